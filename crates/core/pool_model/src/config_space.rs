@@ -25,9 +25,9 @@ impl ConfigSpace {
             return "delete snapshots or volumes".into();
         };
         format!(
-            "delete snapshots or volumes, or replace each device that limits it ({}) by one of 16 GiB or more: 'ringfence device \
-             replace {first} --path PATH'; growing a device does not help",
-            self.limited_by.join(", ")
+            "delete snapshots or volumes, or replace each device that limits it ({}) by one of 16 GiB or more: '{}'; growing a device does not help",
+            self.limited_by.join(", "),
+            advice::command!("device replace {} --path PATH", first)
         )
     }
 }

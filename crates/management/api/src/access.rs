@@ -115,8 +115,8 @@ impl Caller {
             Rights::Token { role, .. } if roles.contains(role) => return Ok(()),
             _ if self.tenant().is_some() => "ask your provider for one".to_owned(),
             _ => format!(
-                "make one on the server with 'ringfence token add NAME --role {}'",
-                roles[0]
+                "make one on the server with '{}'",
+                advice::command!("token add NAME --role {}", roles[0])
             ),
         };
         Err(denied(format!(

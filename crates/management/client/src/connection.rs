@@ -216,7 +216,7 @@ pub fn serve_command(state: &Path) -> String {
     if state == Path::new(api::defaults::DEFAULT_STATE) {
         "systemctl start ringfence, or ringfence serve".to_owned()
     } else {
-        format!("ringfence serve --state {}", state.display())
+        advice::command!("serve --state {}", state.display()).to_string()
     }
 }
 

@@ -198,10 +198,8 @@ fn sign(
         let path = directory.join(file);
         let text = read_pem(&path).map(|pem| String::from_utf8_lossy(&pem).into_owned());
         text.map_err(|error| {
-            Failure::failed(format!("{} cannot be read: {error}", path.display())).advise(format!(
-                "ringfence certificate init {}",
-                directory.display()
-            ))
+            Failure::failed(format!("{} cannot be read: {error}", path.display()))
+                .advise(advice::command!("certificate init {}", directory.display()).to_string())
         })
     };
     let authority_key = KeyPair::from_pem(&read(AUTHORITY_KEY)?).map_err(|error| failed(&error))?;

@@ -207,8 +207,9 @@ pub fn run(context: &Context, command: AlertCommand) -> Result<(), Failure> {
             context.output.show(&alert, |alert| {
                 let name = &alert.name;
                 format!(
-                    "alert {name} sends to {}; test it with: ringfence alert test {name}",
-                    alert.to
+                    "alert {name} sends to {}; test it with: {}",
+                    alert.to,
+                    advice::command!("alert test {}", name)
                 )
             })
         }

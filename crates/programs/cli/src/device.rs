@@ -306,10 +306,10 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
             let device = fail(context, name, force)?;
             context.output.show(&device, |device| {
                 format!(
-                    "device {} is no longer used ({}); bring it back with: ringfence device online {}",
+                    "device {} is no longer used ({}); bring it back with: {}",
                     device.name,
                     device.reason.as_deref().unwrap_or("it failed"),
-                    device.name
+                    advice::command!("device online {}", device.name)
                 )
             })
         }

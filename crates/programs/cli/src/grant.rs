@@ -149,15 +149,22 @@ fn granted(grant: &Grant) -> String {
     let mut lines = vec![format!("{who}: {} on {volume}", grant.access)];
     if !grant.exceptions.is_empty() {
         lines.push(format!(
-            "other grants still give more access to {}; see: ringfence grants {volume}",
-            grant.exceptions.join(", ")
+            "other grants still give more access to {}; see: {}",
+            grant.exceptions.join(", "),
+            advice::command!("grants {}", volume)
         ));
     }
     lines.extend(grant.keys_left.iter().map(|left| {
-        let reserved = if left.holder { " and holds the reservation" } else { "" };
+        let reserved = if left.holder {
+            " and holds the reservation"
+        } else {
+            ""
+        };
         format!(
-            "{} is still registered with key {}{reserved}; remove that with: ringfence keys remove {volume} {}",
-            left.initiator, left.key, left.key
+            "{} is still registered with key {}{reserved}; remove that with: {}",
+            left.initiator,
+            left.key,
+            advice::command!("keys remove {} {}", volume, left.key)
         )
     }));
     lines.join("\n")

@@ -266,10 +266,10 @@ pub fn started_or(
             .iter()
             .map(|job| {
                 format!(
-                    "{} of {} continues in the background; wait for it with: ringfence job wait {}",
+                    "{} of {} continues in the background; wait for it with: {}",
                     job_word(job.job.as_str()),
                     job.volume,
-                    job.volume
+                    advice::command!("job wait {}", job.volume)
                 )
             })
             .collect();
@@ -356,8 +356,14 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
         JobOutcome::Done => None,
         JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
             kind if kind == api::model::JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
-            _ if end.reason.as_ref().is_some_and(|it| it.starts_with("the pool is full")) => format!("the job continues automatically when there is room. To cancel it: ringfence job cancel {volume}"),
-            _ => format!("the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: ringfence job cancel {volume}"),
+            _ if end.reason.as_ref().is_some_and(|it| it.starts_with("the pool is full")) => format!(
+                "the job continues automatically when there is room. To cancel it: {}",
+                advice::command!("job cancel {}", volume)
+            ),
+            _ => format!(
+                "the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: {}",
+                advice::command!("job cancel {}", volume)
+            ),
         })),
         JobOutcome::Failed => Some(
             Failure::failed(format!(

@@ -77,8 +77,8 @@ impl Notices {
                 let is_paused = progress.state == JobStatus::Paused;
                 if !self.is_paused.swap(is_paused, Relaxed) && is_paused {
                     eprintln!(
-                        "\nthe job is paused; 'ringfence job resume {}' continues it",
-                        progress.volume
+                        "\nthe job is paused; '{}' continues it",
+                        advice::command!("job resume {}", progress.volume)
                     );
                 }
             }

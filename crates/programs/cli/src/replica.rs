@@ -363,10 +363,14 @@ fn check_leaving(context: &Context, name: &str) -> Result<(), Failure> {
         ReplicaRole::Leaving => return Ok(()),
         ReplicaRole::Primary => "this site still serves it".to_owned(),
         ReplicaRole::HandingOver => format!(
-            "site {} may be serving it already. If that site is lost, run 'ringfence replica promote {name} --force'",
-            group.site
+            "site {} may be serving it already. If that site is lost, run '{}'",
+            group.site,
+            advice::command!("replica promote {} --force", name)
         ),
-        _ => format!("'ringfence replica show {name}' shows this site's role"),
+        _ => format!(
+            "'{}' shows this site's role",
+            advice::command!("replica show {}", name)
+        ),
     };
     Err(Failure::refused(format!(
         "group {name} has no switch that can be cancelled here"

@@ -133,7 +133,7 @@ pub fn run(context: &Context, command: SiteCommand) -> Result<(), Failure> {
                 );
             }
             return context.output.show(&invitation, |it| {
-                format!("ringfence site add NAME --invitation {}", it.invitation)
+                advice::command!("site add NAME --invitation {}", it.invitation).to_string()
             });
         }
         SiteCommand::Add {

@@ -170,7 +170,13 @@ pub fn run(context: &Context, command: TenantCommand) -> Result<(), Failure> {
                 new_name: args.name,
             })?;
             return context.output.show(&volume, |it| {
-                format!("volume {} is now {1}, at LUN {2}; see how to connect with: ringfence volume connection {1}", args.volume, it.name, it.lun)
+                format!(
+                    "volume {} is now {}, at LUN {}; see how to connect with: {}",
+                    args.volume,
+                    it.name,
+                    it.lun,
+                    advice::command!("volume connection {}", it.name)
+                )
             });
         }
         TenantCommand::Show(NameArgs { name }) => context.ask(commands::TenantShow { name })?,
@@ -238,8 +244,8 @@ fn describe(tenant: &Tenant) -> String {
     ]);
     match tenant.from.is_empty() && tenant.chap_accounts == 0 {
         true => format!(
-            "{text}\nno initiator can log in yet; add an account with: ringfence --tenant {} chap add USER --secret-file FILE",
-            tenant.name
+            "{text}\nno initiator can log in yet; add an account with: {}",
+            advice::command!("--tenant {} chap add USER --secret-file FILE", tenant.name)
         ),
         false => text,
     }

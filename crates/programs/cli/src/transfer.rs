@@ -157,7 +157,10 @@ impl Copy<'_> {
                     format!("volume {volume} is rolled back to the data that it had")
                 }
                 (Err(_), _) if may_be_finished => {
-                    format!("'ringfence volume show {volume}' says whether the image has arrived")
+                    format!(
+                        "'{}' says whether the image has arrived",
+                        advice::command!("volume show {}", volume)
+                    )
                 }
                 (Err(_), _) => "the daemon undoes the transfer by itself".to_owned(),
             };

@@ -42,9 +42,10 @@ pub fn slot(named: Option<&str>, head: &HeadArea, directory: &Directory) -> Resu
     own.iter().find_map(|name| directory.slot_of_initiator(name)).ok_or_else(|| {
         let initiator = own.join(",");
         NodeError::NoMember(format!(
-            "the initiator {initiator} is not a member of {}: add it with `ringfence domain member add {} NAME --initiator {initiator}`, \
-             or give --member, one of {}",
-            head.name, head.name, names()
+            "the initiator {initiator} is not a member of {}: add it with `{}`, or give --member, one of {}",
+            head.name,
+            advice::command!("domain member add {} NAME --initiator {}", head.name, initiator),
+            names()
         ))
     })
 }

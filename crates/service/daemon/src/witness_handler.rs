@@ -147,7 +147,10 @@ pub fn leave_local_disks(state: &Path, links: &Links, probes: &Probes) -> Result
     probes.check_all();
     if let Some(me) = links.me().filter(|_| !probes.is_removed()) {
         return Err(Failure::refused("this computer still belongs to the pool, and may have a vote or the only copy of some data")
-            .advise(format!("remove it first: run 'ringfence server remove {}' on a server", me.name)));
+            .advise(format!(
+                "remove it first: run '{}' on a server",
+                advice::command!("server remove {}", me.name)
+            )));
     }
     cluster::local_disks::member::leave(
         links,

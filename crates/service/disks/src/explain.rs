@@ -26,8 +26,11 @@ pub fn explain(error: &PoolError) -> Failure {
     }
     if let PoolError::Overcommitted(refusal) = error {
         return failure.advise(format!(
-            "add a device, or allow it with 'ringfence pool set --overcommit {}'; writes can then fail when the pool is full",
-            api::model::space::overcommit_allowing(refusal.needed_percent)
+            "add a device, or allow it with '{}'; writes can then fail when the pool is full",
+            advice::command!(
+                "pool set --overcommit {}",
+                api::model::space::overcommit_allowing(refusal.needed_percent)
+            )
         ));
     }
     match way_out(error) {
@@ -47,8 +50,8 @@ pub fn way_out(error: &PoolError) -> Option<String> {
         return None;
     };
     Some(format!(
-        "bring the missing devices back; only if they are permanently lost: ringfence pool recover {} --dry-run",
-        devices.replace(", ", " ")
+        "bring the missing devices back; only if they are permanently lost: {}",
+        advice::command!("pool recover {} --dry-run", devices.replace(", ", " "))
     ))
 }
 

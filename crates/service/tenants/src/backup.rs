@@ -64,7 +64,11 @@ impl Tenants {
                 )));
             }
             if !chap_left_out.is_empty() {
-                warnings.push(format!("the backup has no secrets for the CHAP accounts {} of {what}: add them with 'ringfence --tenant {name} chap add'", chap_left_out.join(", ")));
+                warnings.push(format!(
+                    "the backup has no secrets for the CHAP accounts {} of {what}: add them with '{}'",
+                    chap_left_out.join(", "),
+                    advice::command!("--tenant {} chap add", name)
+                ));
             }
         }
         let of_volumes = backup.all_volumes().map(|it| {

@@ -132,7 +132,8 @@ impl Tenants {
         let most = self.most_copies(usable.clone()).ok()?;
         let copies = rules.copies_min.unwrap_or(1);
         let more_devices = format!(
-            "repair its devices, or give it more: ringfence tenant set {name} --on DEVICE,..."
+            "repair its devices, or give it more: {}",
+            advice::command!("tenant set {} --on DEVICE,...", name)
         );
         let on = rules.on.clone();
         let usual = self.on_pool(async move |pool| Ok(pool.servers().default_mirrors(&on).await));

@@ -133,7 +133,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             return Err(ReplicaError::refused(
                 "a group needs a volume",
                 format!(
-                    "add another with --add, or end the group with 'ringfence replica remove {name}'"
+                    "add another with --add, or end the group with '{}'",
+                    advice::command!("replica remove {}", name)
                 ),
             ));
         }
@@ -160,7 +161,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         Err(ReplicaError::refused(
             format!("this site may have the only copy of group {name}"),
             format!(
-                "if site {site} serves the group, run 'ringfence replica sync {name}' there, and then try again"
+                "if site {site} serves the group, run '{}' there, and then try again",
+                advice::command!("replica sync {}", name)
             ),
         ))
     }

@@ -183,7 +183,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     "no site may be serving group {name}, and its volumes would stay closed here"
                 ),
                 format!(
-                    "first run 'ringfence replica promote {name}' or 'ringfence replica rejoin {name}', or add --force"
+                    "first run '{}' or '{}', or add --force",
+                    advice::command!("replica promote {}", name),
+                    advice::command!("replica rejoin {}", name)
                 ),
             ));
         }
@@ -193,7 +195,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     "both sites have their own data of group {name}, and both would keep serving the same disks"
                 ),
                 format!(
-                    "first run 'ringfence replica rejoin {name}' at the site that is to give way, or add --force"
+                    "first run '{}' at the site that is to give way, or add --force",
+                    advice::command!("replica rejoin {}", name)
                 ),
             ));
         }
@@ -266,8 +269,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             return Err(ReplicaError::refused(
                 format!("volume {volume} is a replica of group {name}"),
                 format!(
-                    "take it out of the group at site {}, and run 'ringfence replica sync {name}' there",
-                    group.site
+                    "take it out of the group at site {}, and run '{}' there",
+                    group.site,
+                    advice::command!("replica sync {}", name)
                 ),
             ));
         }

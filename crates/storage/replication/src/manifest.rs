@@ -186,8 +186,12 @@ impl VolumeManifest {
             }),
             (copies < self.copies)
                 .then(|| format!("volume {name} has {copies} of {} copies there", self.copies)),
-            (self.has_checksums && record.checksums.is_none())
-                .then(|| format!("volume {name} has no checksums there (try 'ringfence volume set {} --checksums on')", record.name)),
+            (self.has_checksums && record.checksums.is_none()).then(|| {
+                format!(
+                    "volume {name} has no checksums there (try '{}')",
+                    advice::command!("volume set {} --checksums on", record.name)
+                )
+            }),
         ]
         .into_iter()
         .flatten()

@@ -34,12 +34,16 @@ impl Group {
             None => Ok(()),
             Some(_) if self.is_superseded() => Err(ReplicaError::refused(
                 format!("site {site} was promoted, and has its own data of group {name}"),
-                format!("stop the guests here, and run 'ringfence replica rejoin {name}' here"),
+                format!(
+                    "stop the guests here, and run '{}' here",
+                    advice::command!("replica rejoin {}", name)
+                ),
             )),
             Some(_) => Err(ReplicaError::refused(
                 format!("site {site} still has its own data of group {name}"),
                 format!(
-                    "stop the guests at site {site}, and run 'ringfence replica rejoin {name}' there"
+                    "stop the guests at site {site}, and run '{}' there",
+                    advice::command!("replica rejoin {}", name)
                 ),
             )),
         }
@@ -59,7 +63,10 @@ impl Group {
             ),
             Role::Leaving { .. } => (
                 "is switching",
-                format!("wait, or run 'ringfence replica switch {name} --cancel'"),
+                format!(
+                    "wait, or run '{}'",
+                    advice::command!("replica switch {} --cancel", name)
+                ),
             ),
             Role::Offering => (
                 "has given up",
@@ -118,7 +125,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 format!(
                     "{member} is fenced by 'fabric', and could log in here again when domain {domain} has left"
                 ),
-                format!("stop the fenced guest, then run: ringfence unfence {domain} {member}"),
+                format!(
+                    "stop the fenced guest, then run: {}",
+                    advice::command!("unfence {} {}", domain, member)
+                ),
             ));
         }
         Ok(())

@@ -147,7 +147,8 @@ pub(crate) fn went_back(group: &Group) -> ReplicaError {
     ReplicaError::refused(
         format!("this site went back in time, and site {site} has newer data of group {name}"),
         format!(
-            "run 'ringfence replica promote {name} --force --members ...' at the site whose data is to be served"
+            "run '{}' at the site whose data is to be served",
+            advice::command!("replica promote {} --force --members ...", name)
         ),
     )
 }

@@ -284,8 +284,8 @@ pub enum RequestError {
     Domain(#[from] DomainError),
     /// The fence is not proven, so that it cannot be ended: somebody may wait for it to be complete.
     #[error(
-        "the fence of {member} is not proven yet, so it cannot be lifted; to accept the loss of its access as sufficient, run `ringfence \
-         fence {domain} {member} --method reservation` first"
+        "the fence of {member} is not proven yet, so it cannot be lifted; to accept the loss of its access as sufficient, run `{}` first",
+        advice::command!("fence {} {} --method reservation", .domain, .member)
     )]
     Unproven {
         /// The domain.

@@ -138,7 +138,8 @@ pub enum DomainError {
     Secret,
     /// A member that is fenced cannot leave: its fence would be forgotten.
     #[error(
-        "member {member} of {domain} is fenced; removing it would lift the fence: run `ringfence unfence {domain} {member}` first"
+        "member {member} of {domain} is fenced; removing it would lift the fence: run `{}` first",
+        advice::command!("unfence {} {}", .domain, .member)
     )]
     Fenced {
         /// The domain.
@@ -148,8 +149,10 @@ pub enum DomainError {
     },
     /// A volume is to leave while somebody is fenced on it.
     #[error(
-        "a member of {0} is fenced; a volume can leave the domain only when no member is fenced: see `ringfence domain show {0}` and \
-         `ringfence unfence`"
+        "a member of {} is fenced; a volume can leave the domain only when no member is fenced: see `{}` and \
+         `ringfence unfence`",
+        .0,
+        advice::command!("domain show {}", .0)
     )]
     VolumesWhileFenced(String),
     /// The document of the domain contradicts itself.

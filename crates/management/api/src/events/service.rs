@@ -275,13 +275,15 @@ fn not_granted(initiator: &str, address: &str, lun: Option<u16>, volume: Option<
             "{initiator} from {address} has no grant, and a name with '*' cannot be granted alone: rename the initiator"
         ),
         (Some(lun), Some(volume)) => format!(
-            "{volume}: {initiator} from {address} asked for LUN {lun} and has no grant: ringfence grant {volume} {who} rw"
+            "{volume}: {initiator} from {address} asked for LUN {lun} and has no grant: {}",
+            advice::command!("grant {} {} rw", volume, who)
         ),
         (Some(lun), None) => {
             format!("{initiator} from {address} asked for LUN {lun}, which no volume has")
         }
         (None, _) => format!(
-            "{initiator} from {address} sees no volume, since it has no grant: ringfence grant VOLUME {who} rw"
+            "{initiator} from {address} sees no volume, since it has no grant: {}",
+            advice::command!("grant VOLUME {} rw", who)
         ),
     }
 }

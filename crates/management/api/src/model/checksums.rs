@@ -96,7 +96,7 @@ pub fn damage_advice(
         );
     }
     format!(
-        "overwrite these ranges in the guest, for example from a backup{snapshots}; or accept the damaged data with \
-         'ringfence volume verify {volume} --repair --believe DEVICE'"
+        "overwrite these ranges in the guest, for example from a backup{snapshots}; or accept the damaged data with '{}'",
+        advice::command!("volume verify {} --repair --believe DEVICE", volume)
     )
 }

@@ -209,7 +209,8 @@ impl ReplicaGroup {
             ),
         };
         let mut advice = format!(
-            "run 'ringfence replica promote {name} --force --members ...' at the site whose data is to be served"
+            "run '{}' at the site whose data is to be served",
+            advice::command!("replica promote {} --force --members ...", name)
         );
         if self.both_are_replicas {
             advice += "; it serves its last point, and its later writes are in the snapshots diverged-DATE-TIME";

@@ -204,7 +204,8 @@ impl Volume {
             level,
             format!("volume {name} refuses I/O and reservations, because {why}"),
             format!(
-                "{remedy}, or serve the partly erased volume: 'ringfence volume cancel-sanitize {name}'"
+                "{remedy}, or serve the partly erased volume: '{}'",
+                advice::command!("volume cancel-sanitize {}", name)
             ),
         ))
     }

@@ -11,7 +11,7 @@ const WORN_PERCENT: u64 = 90;
 pub fn symptoms(device: &Device, record: &Record, held: Option<&str>) -> Vec<Symptom> {
     let name = &device.name;
     let replace = replacing(device);
-    let clear = format!("'ringfence device clear-errors {name}'");
+    let clear = format!("'{}'", advice::command!("device clear-errors {}", name));
     let of_disks = |find: &dyn Fn(&PhysicalDisk) -> Option<String>| {
         let found = device
             .disks
@@ -74,17 +74,25 @@ fn replacing(device: &Device) -> String {
         }
         (_, DeviceStatus::Evacuating) => {
             format!(
-                "when its evacuation has ended ('ringfence job list'), remove it: 'ringfence device remove {name}'"
+                "when its evacuation has ended ('ringfence job list'), remove it: '{}'",
+                advice::command!("device remove {}", name)
             )
         }
         (_, DeviceStatus::Evacuated) => {
-            format!("it is empty, so remove it: 'ringfence device remove {name}'")
+            format!(
+                "it is empty, so remove it: '{}'",
+                advice::command!("device remove {}", name)
+            )
         }
         _ if device.path.is_absolute() => {
-            format!("replace it while it works: 'ringfence device replace {name} --path PATH'")
+            format!(
+                "replace it while it works: '{}'",
+                advice::command!("device replace {} --path PATH", name)
+            )
         }
         _ => format!(
-            "replace it while it works: 'ringfence device add NEW PATH', 'ringfence device replace {name} NEW'"
+            "replace it while it works: 'ringfence device add NEW PATH', '{}'",
+            advice::command!("device replace {} NEW", name)
         ),
     }
 }

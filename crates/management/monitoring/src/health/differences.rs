@@ -63,7 +63,10 @@ impl Differences {
                 HumanSize(difference.bytes)
             );
             let finding = Finding::new("volume-differs", &name, Level::Warning, what);
-            Some(finding.advise(format!("run 'ringfence volume verify {name} --repair'; with two copies, add '--believe DEVICE' to name the good one")))
+            Some(finding.advise(format!(
+                "run '{}'; with two copies, add '--believe DEVICE' to name the good one",
+                advice::command!("volume verify {} --repair", name)
+            )))
         };
         self.volumes.iter().filter_map(finding).collect()
     }

@@ -270,8 +270,9 @@ fn claim_deleted(volume: &Volume) -> Option<Finding> {
     (is_own && volume.labels.contains_key(label)).then(|| {
         let what = format!("the Kubernetes claim of volume {name} was deleted, but a snapshot has kept the volume");
         Finding::new("claim-deleted", name, Level::Warning, what).advise(format!(
-            "delete its VolumeSnapshots, and then what 'ringfence snapshot list {name}' shows; or set its PersistentVolume to \
-             Retain, and run 'ringfence volume set {name} --remove-label {label}'"
+            "delete its VolumeSnapshots, and then what '{}' shows; or set its PersistentVolume to Retain, and run '{}'",
+            advice::command!("snapshot list {}", name),
+            advice::command!("volume set {} --remove-label {}", name, label)
         ))
     })
 }
@@ -381,20 +382,27 @@ fn device(device: &Device) -> Vec<Finding> {
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     found.extend(match device.state {
         DeviceStatus::Failed => Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
-            "run 'ringfence device online {name}' if it works again; otherwise replace it: 'ringfence device replace {name} --path PATH'"
+            "run '{}' if it works again; otherwise replace it: '{}'",
+            advice::command!("device online {}", name),
+            advice::command!("device replace {} --path PATH", name)
         ))),
         DeviceStatus::Missing if device.locked => Some(encryption::locked(device)),
         DeviceStatus::Missing if is_on_the_network(device) => {
             Some(one("device-missing", Level::Warning, said("is missing")).advise(format!(
-                "once that is fixed it is used again automatically, or immediately with 'ringfence device online {name}'; if it is \
-                 permanently lost: 'ringfence device add NEW PATH', 'ringfence device replace {name} NEW'"
+                "once that is fixed it is used again automatically, or immediately with '{}'; if it is \
+                 permanently lost: 'ringfence device add NEW PATH', '{}'",
+                advice::command!("device online {}", name),
+                advice::command!("device replace {} NEW", name)
             )))
         }
         DeviceStatus::Missing => Some(one("device-missing", Level::Warning, said("is missing")).advise(missing::advice(device))),
         DeviceStatus::Hung => Some(
             one("device-hung", Level::Warning, said("does not answer"))
-                .advise(format!("check the disk and its path; 'ringfence device fail {name}' continues without it; in a shared pool, \
-                     another server may still reach it"))
+                .advise(format!(
+                    "check the disk and its path; '{}' continues without it; in a shared pool, \
+                     another server may still reach it",
+                    advice::command!("device fail {}", name)
+                ))
                 .after(Duration::from_secs(10)),
         ),
         // What to do is in the reason.
@@ -433,7 +441,10 @@ fn keys_lost(volume: &Volume) -> Option<Finding> {
     volume.keys_lost.then(|| {
         let what = format!("the keys of volume {name} were recovered, and initiators get errors until they register again");
         Finding::new("keys-lost", name, Level::Warning, what)
-            .advise(format!("let the guests register again, or run 'ringfence keys clear {name}'"))
+            .advise(format!(
+                "let the guests register again, or run '{}'",
+                advice::command!("keys clear {}", name)
+            ))
     })
 }
 
@@ -447,18 +458,24 @@ fn volume(volume: &Volume) -> Option<Finding> {
     match volume.health {
         VolumeHealth::NotServed if volume.chunks_lost => Some(
             one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
-                "stop the guests, and continue without the lost data: 'ringfence volume accept-older-data {name}'; or delete the volume"
+                "stop the guests, and continue without the lost data: '{}'; or delete the volume",
+                advice::command!("volume accept-older-data {}", name)
             )),
         ),
         VolumeHealth::NotServed if volume.rolled_back => Some(
             one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
                 "if a missing device has a current copy, bring it back first; if the volume still waits, stop the guests and run \
-                 'ringfence volume accept-older-data {name}': it keeps a copy that was not reverted, or else discards later writes"
+                 '{}': it keeps a copy that was not reverted, or else discards later writes",
+                advice::command!("volume accept-older-data {}", name)
             )),
         ),
         VolumeHealth::NotServed => Some(
             one("volume-not-served", Level::Critical, format!("volume {name} is not served{}", reason()))
-                .advise(format!("'ringfence volume show {name}' and 'ringfence keys {name}' show details")),
+                .advise(format!(
+                    "'{}' and '{}' show details",
+                    advice::command!("volume show {}", name),
+                    advice::command!("keys {}", name)
+                )),
         ),
         // Its snapshot is the problem, which is reported with its own advice.
         VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
@@ -477,12 +494,18 @@ fn volume(volume: &Volume) -> Option<Finding> {
         ),
         VolumeHealth::Degraded => Some(
             one("volume-degraded", Level::Warning, format!("volume {name} has fewer good copies than it should{}", reason()))
-                .advise(format!("'ringfence volume show {name}' shows which; a device that comes back is resynchronized automatically")),
+                .advise(format!(
+                    "'{}' shows which; a device that comes back is resynchronized automatically",
+                    advice::command!("volume show {}", name)
+                )),
         ),
         // The same problem as `Degraded`, so that its warning lasts until the copy is complete.
         VolumeHealth::Resync => Some(
             one("volume-degraded", Level::Warning, format!("volume {name} has a copy that is still being resynchronized"))
-                .advise(format!("wait for the resync; 'ringfence volume show {name}' shows its progress"))
+                .advise(format!(
+                    "wait for the resync; '{}' shows its progress",
+                    advice::command!("volume show {}", name)
+                ))
                 .after(PASSING),
         ),
         VolumeHealth::Good => None,
@@ -504,8 +527,8 @@ fn domain(domain: &Domain) -> Vec<Finding> {
                 )
                 .advise(format!(
                     "'ringfence events --since 1h' shows what was tried; if nothing helps, power the member off manually, then run \
-                     'ringfence fence {name} {} --method reservation' to end the wait",
-                    member.member
+                     '{}' to end the wait",
+                    advice::command!("fence {} {} --method reservation", name, member.member)
                 ))
                 .after(FENCE),
             ),
@@ -545,7 +568,10 @@ fn domain(domain: &Domain) -> Vec<Finding> {
         );
         found.push(
             Finding::new("quorum-device", name, Level::Warning, what)
-                .advise(format!("'ringfence domain show {name}' shows which it is; bring it back, or name another one"))
+                .advise(format!(
+                    "'{}' shows which it is; bring it back, or name another one",
+                    advice::command!("domain show {}", name)
+                ))
                 .after(FENCE),
         );
     }

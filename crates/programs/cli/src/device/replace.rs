@@ -43,7 +43,8 @@ pub(super) fn warn_of_damage(context: &Context, device: &str) -> Vec<Volume> {
     for ranges in volumes.iter().filter_map(Volume::damage_in_words) {
         eprintln!(
             "warning: this gives up the copy on {device}, which may have these damaged blocks intact: {ranges}; \
-             'ringfence device online {device}' can repair them only until the jobs end"
+             '{}' can repair them only until the jobs end",
+            advice::command!("device online {}", device)
         );
     }
     volumes

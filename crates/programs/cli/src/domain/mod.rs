@@ -274,8 +274,11 @@ fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let domain = context.ask(request)?;
     context.output.show(&domain, |domain| {
         format!(
-            "domain {} created, mailbox {} is LUN {}; add members with: ringfence domain member add {} MEMBER --initiator NAME",
-            domain.name, domain.mailbox.volume, domain.mailbox.lun, domain.name
+            "domain {} created, mailbox {} is LUN {}; add members with: {}",
+            domain.name,
+            domain.mailbox.volume,
+            domain.mailbox.lun,
+            advice::command!("domain member add {} MEMBER --initiator NAME", domain.name)
         )
     })
 }

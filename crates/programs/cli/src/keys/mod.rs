@@ -114,8 +114,8 @@ pub fn describe(keys: &Keys) -> String {
         None => String::new(),
         Some(_) => format!(
             "\n\nBring the missing devices back ('ringfence device online NAME'). If they are permanently lost,\n\
-             review the remaining copies and choose one with: ringfence keys recover {}",
-            keys.volume
+             review the remaining copies and choose one with: {}",
+            advice::command!("keys recover {}", keys.volume)
         ),
     };
     format!("{head}\n\n{registrations}\n\n{copies}{next}")

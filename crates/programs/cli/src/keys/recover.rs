@@ -139,9 +139,12 @@ fn all_versions(versions: &[KeysRecovery]) -> String {
     ];
     parts.extend(versions.iter().map(|version| {
         format!(
-            "With: ringfence keys recover {} --from {}\n\n{}",
-            version.volume,
-            version.chosen.devices.first().map_or("DEV", String::as_str),
+            "With: {}\n\n{}",
+            advice::command!(
+                "keys recover {} --from {}",
+                version.volume,
+                version.chosen.devices.first().map_or("DEV", String::as_str)
+            ),
             loss(version)
         )
     }));
@@ -188,12 +191,14 @@ fn not_lost(keys: &Keys) -> Option<Failure> {
                 "no information about the keys of volume {volume} was lost: there is nothing to recover"
             ))
             .advise(format!(
-                "to remove all registrations and the reservation: ringfence keys clear {volume}"
+                "to remove all registrations and the reservation: {}",
+                advice::command!("keys clear {}", volume)
             )),
         ),
         (Some(reason), _) => Some(
             Failure::refused(format!("volume {volume} is not served: {reason}")).advise(format!(
-                "first choose a copy of its keys: ringfence keys recover {volume}"
+                "first choose a copy of its keys: {}",
+                advice::command!("keys recover {}", volume)
             )),
         ),
     }
@@ -230,8 +235,9 @@ fn afterwards(recovery: &KeysRecovery, until: Option<LostUntil>) -> String {
             .to_owned(),
         Some(LostUntil::Replaced) => format!(
             "AFTERWARDS (--until replaced): every initiator {TOLD}\n\
-             until one sends REPLACE LOST RESERVATION, or you run 'ringfence keys recover {volume} --clear'.\n\
-             Registering does not end the condition."
+             until one sends REPLACE LOST RESERVATION, or you run '{}'.\n\
+             Registering does not end the condition.",
+            advice::command!("keys recover {} --clear", volume)
         ),
         Some(LostUntil::Registered) => {
             let copy = &recovery.chosen;

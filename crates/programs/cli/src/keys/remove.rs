@@ -90,12 +90,13 @@ fn run(context: &Context, volume: String, which: WhichKeys, ask: AskArgs) -> Res
     let keys = context.ask(request)?;
     let (Some(generation), None) = (keys.generation, &keys.reason) else {
         let reason = keys.reason.as_deref().unwrap_or("they cannot be read");
-        return Err(
-            Failure::refused(format!("the keys of volume {volume} cannot be changed: {reason}"))
-                .advise(format!(
-                    "bring its devices back ('ringfence device list'), or see: ringfence keys recover {volume}"
-                )),
-        );
+        return Err(Failure::refused(format!(
+            "the keys of volume {volume} cannot be changed: {reason}"
+        ))
+        .advise(format!(
+            "bring its devices back ('ringfence device list'), or see: {}",
+            advice::command!("keys recover {}", volume)
+        )));
     };
     let going = going(&keys, &which);
     if going.registrations.is_empty() && !(which == WhichKeys::All && keys.lost_until.is_some()) {
@@ -128,7 +129,10 @@ fn nothing(context: &Context, keys: &Keys, which: &WhichKeys) -> Result<(), Fail
     Err(Failure::not_found(format!(
         "no initiator is registered on volume {volume} with {what}"
     ))
-    .advise(format!("'ringfence keys {volume}' lists the registrations")))
+    .advise(format!(
+        "'{}' lists the registrations",
+        advice::command!("keys {}", volume)
+    )))
 }
 
 /// `keys` with only those registrations that go, and the reservation if it goes with them.

@@ -45,8 +45,14 @@ fn age(group: &ReplicaGroup) -> String {
 fn remarks(group: &ReplicaGroup) -> Vec<(&'static str, String)> {
     let (name, site) = (&group.name, &group.site);
     let conflict = group.conflict.map(|promoted| match promoted {
-        PromotedSite::This => format!("site {site} still has its own data; run 'ringfence replica rejoin {name}' there"),
-        PromotedSite::Other => format!("site {site} was promoted; stop the guests here, and run 'ringfence replica rejoin {name}'"),
+        PromotedSite::This => format!(
+            "site {site} still has its own data; run '{}' there",
+            advice::command!("replica rejoin {}", name)
+        ),
+        PromotedSite::Other => format!(
+            "site {site} was promoted; stop the guests here, and run '{}'",
+            advice::command!("replica rejoin {}", name)
+        ),
     });
     let receiver = if group.role == ReplicaRole::Replica {
         "this site".to_owned()
@@ -60,7 +66,13 @@ fn remarks(group: &ReplicaGroup) -> Vec<(&'static str, String)> {
         .map(|it| ("conflict", it))
         .or(group.failure.clone().map(|it| ("failure", it)));
     let left_out = group.left_out.iter().map(|volume| {
-        ("left out", format!("volume {volume} is not replicated; run 'ringfence replica set {name} --add {volume}'"))
+        (
+            "left out",
+            format!(
+                "volume {volume} is not replicated; run '{}'",
+                advice::command!("replica set {} --add {}", name, volume)
+            ),
+        )
     });
     first
         .into_iter()
@@ -268,8 +280,9 @@ pub(super) fn promoted(promotion: &Promotion, is_dry_run: bool) -> String {
         .filter(|_| !promotion.fenced.is_empty())
     {
         lines.push(format!(
-            "fenced: {}; let one in with: ringfence unfence {domain} MEMBER",
-            promotion.fenced.join(", ")
+            "fenced: {}; let one in with: {}",
+            promotion.fenced.join(", "),
+            advice::command!("unfence {} MEMBER", domain)
         ));
     }
     if !promotion.recovered.is_empty() {
@@ -286,10 +299,13 @@ pub(super) fn promoted(promotion: &Promotion, is_dry_run: bool) -> String {
         lines.push("grants were set to none; give one back with:".to_owned());
         lines.extend(promotion.suspended.iter().map(|it| {
             format!(
-                "  ringfence grant {} {} {}",
-                it.volume,
-                shell_word(&it.initiator),
-                it.access
+                "  {}",
+                advice::command!(
+                    "grant {} {} {}",
+                    it.volume,
+                    shell_word(&it.initiator),
+                    it.access
+                )
             )
         }));
     }

@@ -395,7 +395,10 @@ fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
         if all_volumes().is_ok_and(|all| all.into_iter().any(is_thin)) {
             let advice = match args.dry_run {
                 true => "first take a snapshot of the present data with --reserve".to_owned(),
-                false => format!("run 'ringfence snapshot hold {}' now", text::group(&undo)),
+                false => format!(
+                    "run '{}' now",
+                    advice::command!("snapshot hold {}", text::group(&undo))
+                ),
             };
             eprintln!(
                 "warning: thin volumes are short of space, and a full pool gives up the snapshot that undoes the rollback; to keep \
@@ -413,8 +416,8 @@ fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
     let undoing = match args.no_undo {
         true => "it cannot be undone".to_owned(),
         false => format!(
-            "to undo it: ringfence snapshot rollback {}",
-            text::group(&undo)
+            "to undo it: {}",
+            advice::command!("snapshot rollback {}", text::group(&undo))
         ),
     };
     if args.detach {

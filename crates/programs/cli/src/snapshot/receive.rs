@@ -110,8 +110,8 @@ pub(super) fn run(
     if file.is_dir() && !is_stdin {
         return Err(
             Failure::usage(format!("{name} is a directory")).advise(format!(
-                "restore the chain of images in it with: ringfence snapshot restore {volume} {}",
-                path_word(&file)
+                "restore the chain of images in it with: {}",
+                advice::command!("snapshot restore {} {}", volume, path_word(&file))
             )),
         );
     }

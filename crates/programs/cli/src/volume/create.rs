@@ -170,7 +170,8 @@ fn in_words(volume: &Volume) -> String {
     );
     let filling = match volume.origin.is_some() && !is_view {
         true => format!(
-            "\nit can be used at once; 'ringfence job wait {name}' waits until it is filled"
+            "\nit can be used at once; '{}' waits until it is filled",
+            advice::command!("job wait {}", name)
         ),
         false => String::new(),
     };

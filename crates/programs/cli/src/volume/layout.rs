@@ -131,13 +131,16 @@ pub(super) fn add_mirror(context: &Context, args: AddMirrorArgs) -> Result<(), F
         on: args.on,
         rate_bytes_per_second: args.start.rate,
     };
-    let jobs = context.ask(request).map_err(|failure| match failure.message.contains(NO_FREE_SERVER) {
-        true => failure.advise(format!(
-            "to move a copy to another disk, name a device for each copy in: ringfence volume migrate {} --to DEV,DEV",
-            args.name
-        )),
-        false => failure,
-    })?;
+    let jobs =
+        context
+            .ask(request)
+            .map_err(|failure| match failure.message.contains(NO_FREE_SERVER) {
+                true => failure.advise(format!(
+                    "to move a copy to another disk, name a device for each copy in: {}",
+                    advice::command!("volume migrate {} --to DEV,DEV", args.name)
+                )),
+                false => failure,
+            })?;
     job::started(context, &jobs, args.start.detach)
 }
 

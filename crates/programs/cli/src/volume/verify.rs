@@ -146,18 +146,23 @@ fn verdict(found: &Verified, repair: bool, volume: Option<&Volume>) -> Result<()
     if found.skipped_bytes > 0 && found.mismatched_bytes == found.repaired_bytes {
         return Err(Failure::failed(format!("a copy of volume {name} is detached or out of date")).advise(format!(
             "bring its device back ('ringfence device list', 'ringfence device online NAME'), wait for the resync, and then run: \
-             ringfence volume verify {name} --repair"
+             {}",
+            advice::command!("volume verify {} --repair", name)
         )));
     }
     let advice = if found.undecided_bytes > 0 {
         format!(
             "there is no majority or checksum to decide which copy is correct, so these blocks were not changed. Find the faulty device ('ringfence device \
-             list', SMART), then name a good one: ringfence volume verify {name} --repair --believe DEVICE"
+             list', SMART), then name a good one: {}",
+            advice::command!("volume verify {} --repair --believe DEVICE", name)
         )
     } else if repair {
         "some differences could not be repaired. Find the device with errors ('ringfence device list') and replace it".to_owned()
     } else {
-        format!("repair them: ringfence volume verify {name} --repair")
+        format!(
+            "repair them: {}",
+            advice::command!("volume verify {} --repair", name)
+        )
     };
     Err(Failure::failed(format!("the copies of volume {name} differ")).advise(advice))
 }

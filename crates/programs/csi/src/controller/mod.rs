@@ -103,8 +103,14 @@ impl Controller {
         {
             Some(volume) if !volume.labels.contains_key(NAME_LABEL) => {
                 Err(Status::failed_precondition(format!(
-                    "volume {0} does not belong to Kubernetes; hand it over with: ringfence volume set {0} --label {NAME_LABEL}={0}",
-                    volume.name
+                    "volume {} does not belong to Kubernetes; hand it over with: {}",
+                    volume.name,
+                    advice::command!(
+                        "volume set {} --label {}={}",
+                        volume.name,
+                        NAME_LABEL,
+                        volume.name
+                    )
                 )))
             }
             None => self.confirm_pool().map(|()| None),

@@ -315,7 +315,8 @@ impl ActiveServer {
             {
                 problems.push(format!(
                     "the computer with the hardware address {mac} has the pool address {ip}: stop ringfence there, or take the address \
-                     anyway with 'ringfence pool address add {ip} --force'"
+                     anyway with '{}'",
+                    advice::command!("pool address add {} --force", ip)
                 ));
                 continue;
             }
@@ -395,9 +396,14 @@ impl ActiveServer {
                 let ip = address.address.to_string();
                 let what =
                     format!("initiators cannot rely on the pool address {ip}: it is {special}");
-                found.push(Finding::new("pool-address-special", &ip, Level::Warning, what).advise(format!(
-                    "remove it ('ringfence pool address remove {ip}'), and add the address of a single computer"
-                )));
+                found.push(
+                    Finding::new("pool-address-special", &ip, Level::Warning, what).advise(
+                        format!(
+                            "remove it ('{}'), and add the address of a single computer",
+                            advice::command!("pool address remove {}", ip)
+                        ),
+                    ),
+                );
             }
         }
         found

@@ -123,8 +123,13 @@ impl ActiveServer {
                 && disks::disk::lent(it.path.as_ref()).is_some_and(|at| at.machine != server)
         });
         if is_elsewhere {
-            return Err(Failure::refused(format!("{server} is in maintenance, and the pool may need device {device} while it is away"))
-                .advise(format!("wait until it is back, or run 'ringfence server maintenance {server} --cancel'; --force does it anyway")));
+            return Err(Failure::refused(format!(
+                "{server} is in maintenance, and the pool may need device {device} while it is away"
+            ))
+            .advise(format!(
+                "wait until it is back, or run '{}'; --force does it anyway",
+                advice::command!("server maintenance {} --cancel", server)
+            )));
         }
         Ok(())
     }
@@ -184,7 +189,10 @@ impl ActiveServer {
                 let name = other.server;
                 return Err(Failure::refused(format!("{name} is in maintenance"))
                     .with_code(Code::TryAgain)
-                    .advise(format!("wait until it is back, or run 'ringfence server maintenance {name} --cancel'")));
+                    .advise(format!(
+                        "wait until it is back, or run '{}'",
+                        advice::command!("server maintenance {} --cancel", name)
+                    )));
             }
             Some(it) if it == new => self.record_maintenance(HeadEvent::MaintenanceBegun {
                 server: it.server,
@@ -359,12 +367,15 @@ impl ActiveServer {
             false => (
                 format!("{server} is being prepared for maintenance, and must not be stopped yet"),
                 format!(
-                    "'ringfence server maintenance {server} --dry-run' shows what it waits for"
+                    "'{}' shows what it waits for",
+                    advice::command!("server maintenance {} --dry-run", server)
                 ),
             ),
         };
-        let advice =
-            format!("{next}; 'ringfence server maintenance {server} --cancel' ends it now");
+        let advice = format!(
+            "{next}; '{}' ends it now",
+            advice::command!("server maintenance {} --cancel", server)
+        );
         findings.push(Finding::new("maintenance", &server, Level::Warning, what).advise(advice));
     }
 }
@@ -374,7 +385,8 @@ fn excuse_absence(server: &str, findings: &mut [Finding]) {
     let ids = ["machine", "head-silent", "head-fenced"].map(|kind| format!("{kind}:{server}"));
     for away in findings.iter_mut().filter(|it| ids.contains(&it.id)) {
         away.advice = Some(format!(
-            "it is in maintenance; if it does not return, 'ringfence server maintenance {server} --cancel' lets the repair begin"
+            "it is in maintenance; if it does not return, '{}' lets the repair begin",
+            advice::command!("server maintenance {} --cancel", server)
         ));
     }
 }

@@ -30,7 +30,8 @@ impl ActiveServer {
         if self.in_maintenance().is_some_and(|it| it.server == to) {
             return Err(
                 Failure::refused(format!("{to} is in maintenance")).advise(format!(
-                    "restart it, or run 'ringfence server maintenance {to} --cancel'"
+                    "restart it, or run '{}'",
+                    advice::command!("server maintenance {} --cancel", to)
                 )),
             );
         }

@@ -267,8 +267,8 @@ fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> 
     };
     Err(Failure::refused(format!("this server has missed writes to volume {}{more}; nothing was changed", first.volume)).advise(format!(
         "if the disks with the newer data still exist, use them: see docs/operators/recovery.md; only if they are lost for good: \
-         'ringfence pool recover --lost {} --accept-older-data'",
-        plan.lost.join(",")
+         '{}'",
+        advice::command!("pool recover --lost {} --accept-older-data", plan.lost.join(","))
     )))
 }
 

@@ -58,7 +58,8 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
     let lost = others.join(",");
     let recover = format!(
         "if the disks of another server still exist, they may have newer data than this one: see docs/operators/recovery.md; only if \
-         all other servers are lost for good: 'ringfence pool recover --lost {lost}'"
+         all other servers are lost for good: '{}'",
+        advice::command!("pool recover --lost {}", lost)
     );
     if silent.is_empty() {
         return Some(format!(
@@ -68,7 +69,7 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
     }
     let commands = silent
         .iter()
-        .map(|name| format!("'ringfence server address {name} ADDRESS'"));
+        .map(|name| format!("'{}'", advice::command!("server address {} ADDRESS", name)));
     Some(format!(
         "check this server's network, because the others may serve the pool without it; start ringfence on {}; if one has \
          a new address: {}; {recover}",

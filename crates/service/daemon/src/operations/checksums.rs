@@ -195,8 +195,8 @@ impl ChecksumOps<'_> {
         Ok(is_withheld.then(|| {
             format!(
                 "it has no checksums, because a server of the pool runs an older version or has not reported its version; later, \
-                 run 'ringfence volume set {} --checksums on'",
-                record.name
+                 run '{}'",
+                advice::command!("volume set {} --checksums on", record.name)
             )
         }))
     }
@@ -277,7 +277,8 @@ impl ChecksumOps<'_> {
 pub(super) fn warn_of_no_checksums(name: &str, reason: &str, jobs: &mut [Job]) {
     if let Some(job) = jobs.first_mut() {
         job.warnings.push(format!(
-            "volume {name} gets no checksums, because {reason}; later, run 'ringfence volume set {name} --checksums on'"
+            "volume {name} gets no checksums, because {reason}; later, run '{}'",
+            advice::command!("volume set {} --checksums on", name)
         ));
     }
 }

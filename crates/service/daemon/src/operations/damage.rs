@@ -79,8 +79,11 @@ impl VolumeOps {
                 mark_text()
             )
         }));
-        warnings.extend(list(&failing).map(|ranges| format!("these damaged blocks still cannot be read, because their slab keeps its checksums for another volume: \
-                 {ranges}; overwrite them, or accept them with 'ringfence volume verify {name} --repair --believe DEVICE'")));
+        warnings.extend(list(&failing).map(|ranges| format!(
+            "these damaged blocks still cannot be read, because their slab keeps its checksums for another volume: \
+                 {ranges}; overwrite them, or accept them with '{}'",
+            advice::command!("volume verify {} --repair --believe DEVICE", name)
+        )));
         Ok(warnings)
     }
 }

@@ -445,8 +445,8 @@ fn what_ails(
 fn halted_resync(job: &Job) -> Option<String> {
     match (job.job, job.state) {
         (JobKind::Resync, JobStatus::Paused) => Some(format!(
-            "the resync is paused; 'ringfence job resume {}' resumes it",
-            job.volume
+            "the resync is paused; '{}' resumes it",
+            advice::command!("job resume {}", job.volume)
         )),
         (JobKind::Resync, JobStatus::Stalled) => Some(format!(
             "the resync cannot continue: {}",

@@ -233,7 +233,8 @@ impl DeviceOps {
                 let failure = explain(&error);
                 Err(match &error {
                     PoolError::AlreadyMember { name, .. } => failure.advise(format!(
-                        "to use that device again, run 'ringfence device online {name}'"
+                        "to use that device again, run '{}'",
+                        advice::command!("device online {}", name)
                     )),
                     PoolError::Foreign { .. } if encryption == Encryption::Encrypted => {
                         failure.advise("a new dm-crypt mapping reads as random data, so it needs --force too")
@@ -398,7 +399,8 @@ impl DeviceOps {
             PoolError::Job(JobError::WouldLose { losses, .. }) => explain(&error)
                 .would_lose(losses.iter().map(describe_loss).collect())
                 .advise(format!(
-                    "bring other devices online, or move its data away first ('ringfence device evacuate {name}'); --force does it anyway"
+                    "bring other devices online, or move its data away first ('{}'); --force does it anyway",
+                    advice::command!("device evacuate {}", name)
                 )),
             _ => explain(&error),
         })?;
@@ -471,7 +473,8 @@ impl DeviceOps {
         let opened = patience::until(deadline, || self.opener.open(&entry));
         let device = opened.map_err(|failure| match failure.kind {
             FailureKind::NotFound if failure.advice.is_none() => failure.advise(format!(
-                "attach it; or, if its path has changed, give the new one: ringfence device online {name} --path PATH"
+                "attach it; or, if its path has changed, give the new one: {}",
+                advice::command!("device online {} --path PATH", name)
             )),
             _ => failure,
         })?;

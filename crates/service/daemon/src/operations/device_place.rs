@@ -99,8 +99,8 @@ impl DeviceOps {
         let is_named = self.servers.is_shared() || is_known || list.get(path).is_some();
         if !is_named {
             let failure = Failure::refused(format!(
-                "it was not named in 'pool import', so it is used only after 'ringfence device online {} PATH'",
-                info.name
+                "it was not named in 'pool import', so it is used only after '{}'",
+                advice::command!("device online {} PATH", info.name)
             ));
             self.opener.note(path, Some(&failure));
         }
@@ -176,7 +176,8 @@ impl DeviceOps {
         let machine = lent(self.device_info(device)?.path.as_ref()).map(|it| it.machine);
         match machine.filter(|name| self.links.peer(name).is_ok_and(|peer| peer.is_witness)) {
             Some(name) => Err(Failure::refused(format!("device {device} is the vote of the witness {name}")).advise(format!(
-                "to replace the witness, let another one join ('ringfence server invite --witness'), then run 'ringfence server remove {name}'"
+                "to replace the witness, let another one join ('ringfence server invite --witness'), then run '{}'",
+                advice::command!("server remove {}", name)
             ))),
             None => Ok(()),
         }

@@ -40,16 +40,19 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
                 lent(Path::new(path)).filter(|it| it.path == Path::new(links::WITNESS_PATH)) =>
         {
             Some(format!(
-                "the file of the witness was deleted or moved, and its vote ends with its next start: run 'ringfence server remove {}', and let it \
+                "the file of the witness was deleted or moved, and its vote ends with its next start: run '{}', and let it \
              join again",
-                witness.machine
+                advice::command!("server remove {}", witness.machine)
             ))
         }
         Place::Deleted | Place::Moved(None) if info.role == DeviceRole::Witness => {
             // Only a single server replaces its tiebreaker.
             let advice = match lent(Path::new(path)) {
                 None => {
-                    format!("run 'ringfence device fail {name}', and the daemon creates a new one")
+                    format!(
+                        "run '{}', and the daemon creates a new one",
+                        advice::command!("device fail {}", name)
+                    )
                 }
                 Some(_) => {
                     "the pool does not need it once two servers and a witness have a device each"
@@ -62,8 +65,9 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
         }
         Place::Deleted => Some(format!(
             "its file was deleted, and its data is LOST WHEN THE DAEMON STOPS. Keep the daemon running, and move the data to a new \
-             device: 'ringfence device add NEW PATH --size {}', then 'ringfence device replace {name} NEW'",
-            exact(info.size_bytes)
+             device: '{}', then '{}'",
+            advice::command!("device add NEW PATH --size {}", exact(info.size_bytes)),
+            advice::command!("device replace {} NEW", name)
         )),
         Place::Unreachable(since, why) => Some(format!(
             "it has been unreachable for {} s ({why}): its I/O waits, and continues when it is back",
@@ -75,7 +79,8 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
         )),
         Place::Moved(None) => Some(format!(
             "{path} is missing or is now something else, so the next start will not find the device: fix the path, or move its data to a \
-             new device: 'ringfence device add NEW PATH', then 'ringfence device replace {name} NEW'"
+             new device: 'ringfence device add NEW PATH', then '{}'",
+            advice::command!("device replace {} NEW", name)
         )),
     }
 }
@@ -112,9 +117,10 @@ pub(super) fn warnings(info: &DeviceInfo, condition: &Condition) -> Vec<String> 
             file_system: "btrfs",
         } => format!(
             "its file is copy-on-write: when btrfs is full, no guest can be fenced or registered. Move the data to a file that is \
-             overwritten in place: 'ringfence device add NEW PATH --size {}' creates one, and 'ringfence device replace {name} NEW' \
+             overwritten in place: '{}' creates one, and '{}' \
              moves everything",
-            exact(info.size_bytes)
+            advice::command!("device add NEW PATH --size {}", exact(info.size_bytes)),
+            advice::command!("device replace {} NEW", name)
         ),
         Below::CopyOnWrite { file_system } => format!(
             "{file_system} is copy-on-write: when it is full, no guest can be fenced or registered. Reserve space for the file there"

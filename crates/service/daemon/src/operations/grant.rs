@@ -204,8 +204,9 @@ impl AccessOps {
         check_no_write_is_left(&volume)?;
         if !exists {
             return Err(
-                Failure::not_found(format!("volume {name} has no grant to {initiator}"))
-                    .advise(format!("'ringfence grants {name}' lists its grants")),
+                Failure::not_found(format!("volume {name} has no grant to {initiator}")).advise(
+                    format!("'{}' lists its grants", advice::command!("grants {}", name)),
+                ),
             );
         }
         Ok(grants_of(&volume))
@@ -405,7 +406,8 @@ fn check_alone(
         Failure::refused(format!("volume {volume} is also granted to {others}"))
             .with_code(Code::InUse)
             .advise(format!(
-                "remove those grants first: ringfence grant {volume} INITIATOR --remove"
+                "remove those grants first: {}",
+                advice::command!("grant {} INITIATOR --remove", volume)
             )),
     )
 }

@@ -254,7 +254,10 @@ impl JobOps {
             return Err(Failure::wrong_state(format!(
                 "the job of volume {volume} has not finished"
             ))
-            .advise(format!("wait for it with 'ringfence job wait {volume}'")));
+            .advise(format!(
+                "wait for it with '{}'",
+                advice::command!("job wait {}", volume)
+            )));
         }
         let ended = self.endings.last_of(volume, choice);
         ended

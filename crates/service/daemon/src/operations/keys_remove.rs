@@ -49,12 +49,17 @@ impl KeyOps {
 fn explain(name: &str, error: RemovalError) -> Failure {
     let message = format!("the keys of volume {name} are unchanged: {error}");
     match error {
-        RemovalError::NotRegistered => Failure::not_found(message)
-            .advise(format!("'ringfence keys {name}' shows who is registered")),
-        RemovalError::Changed => Failure::wrong_state(message)
-            .advise(format!("check again: ringfence keys {name}")),
+        RemovalError::NotRegistered => Failure::not_found(message).advise(format!(
+            "'{}' shows who is registered",
+            advice::command!("keys {}", name)
+        )),
+        RemovalError::Changed => Failure::wrong_state(message).advise(format!(
+            "check again: {}",
+            advice::command!("keys {}", name)
+        )),
         RemovalError::NotServed(_) => Failure::refused(message).advise(format!(
-            "bring its devices back ('ringfence device list'), or see: ringfence keys recover {name}"
+            "bring its devices back ('ringfence device list'), or see: {}",
+            advice::command!("keys recover {}", name)
         )),
         RemovalError::NotPersisted => {
             Failure::failed(message).advise("'ringfence device list' shows which device has errors")

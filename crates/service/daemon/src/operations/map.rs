@@ -29,7 +29,8 @@ impl VolumeOps {
                     "volume {name} is thin, so an offset has no fixed place"
                 ))
                 .advise(format!(
-                    "'ringfence volume map {name}' shows the slabs that hold its chunks"
+                    "'{}' shows the slabs that hold its chunks",
+                    advice::command!("volume map {}", name)
                 )));
             }
             for plex in 0..map.plexes() {

@@ -37,13 +37,13 @@ impl KeyOps {
 fn explain(volume: &str, error: &IdentifyError) -> Failure {
     let advice = match error {
         IdentifyError::Ambiguous(Ambiguous::Keys(_) | Ambiguous::Sessions(_)) => format!(
-            "'ringfence keys {volume}' shows the registrations; make the initiators unregister, or remove them with 'ringfence keys \
-             remove'"
+            "'{}' shows the registrations; make the initiators unregister, or remove them with 'ringfence keys remove'",
+            advice::command!("keys {}", volume)
         ),
         IdentifyError::Ambiguous(Ambiguous::Lost) => {
-            format!("see 'ringfence keys {volume}'")
+            format!("see '{}'", advice::command!("keys {}", volume))
         }
-        _ => format!("see 'ringfence volume show {volume}'"),
+        _ => format!("see '{}'", advice::command!("volume show {}", volume)),
     };
     let message = format!("the registrant mode of volume {volume} is unchanged: {error}");
     match error {

@@ -248,7 +248,7 @@ impl BackupOps {
         Err(Failure::refused(message).advise(format!(
             "add new devices with these names, at any path: {}",
             known.map_or_else(
-                || format!("ringfence device add {first} PATH"),
+                || advice::command!("device add {} PATH", first).to_string(),
                 |it| how_to_add(it, &self.links)
             )
         )))

@@ -17,8 +17,10 @@ impl VolumeOps {
         let held = self.hold(name)?;
         let unit = self.target.logical_unit(held.volume().lun());
         let unit = unit.filter(|_| !held.volume().is_store()).ok_or_else(|| {
-            Failure::wrong_state(format!("volume {name} is not served"))
-                .advise(format!("'ringfence volume show {name}' shows why"))
+            Failure::wrong_state(format!("volume {name} is not served")).advise(format!(
+                "'{}' shows why",
+                advice::command!("volume show {}", name)
+            ))
         })?;
         let was_sanitizing = self.on_control(move || async move { unit.cancel_sanitize().await })?.map_err(|_| {
             Failure::failed(format!("the SANITIZE of volume {name} has stopped, but that cannot be recorded"))

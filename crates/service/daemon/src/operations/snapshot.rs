@@ -314,9 +314,15 @@ impl SnapshotOps {
             return Ok(());
         };
         let (name, first) = (&volume.record().name, shell_word(first));
-        Err(Failure::refused(format!("volume {name} cannot {what} while initiators with access to it are logged in: {}", first_few(users.iter().copied())))
-            .with_code(Code::InUse)
-            .advise(format!("unmount it in the guests, then log them out or take their access away: ringfence grant {name} {first} none")))
+        Err(Failure::refused(format!(
+            "volume {name} cannot {what} while initiators with access to it are logged in: {}",
+            first_few(users.iter().copied())
+        ))
+        .with_code(Code::InUse)
+        .advise(format!(
+            "unmount it in the guests, then log them out or take their access away: {}",
+            advice::command!("grant {} {} none", name, first)
+        )))
     }
 
     fn snapshot_changes(

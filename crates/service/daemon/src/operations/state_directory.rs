@@ -27,11 +27,13 @@ fn lost_list(state: &Path) -> Option<Finding> {
         "pool {} is not served, because {LIST_NAME} is missing from the state directory",
         lost.pool
     );
-    Some(Finding::new("device-list", "", Level::Critical, what).advise(format!(
-        "run 'ringfence pool import {}'; if the pool has moved to another server, remove {} instead",
-        paths.join(" "),
-        state.join(known::NAME).display()
-    )))
+    Some(
+        Finding::new("device-list", "", Level::Critical, what).advise(format!(
+            "run '{}'; if the pool has moved to another server, remove {} instead",
+            advice::command!("pool import {}", paths.join(" ")),
+            state.join(known::NAME).display()
+        )),
+    )
 }
 
 fn lost_counters(state: &Path) -> Option<Finding> {

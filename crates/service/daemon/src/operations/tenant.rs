@@ -71,12 +71,15 @@ impl Operations {
         {
             in_use(
                 format!("has a grant to {domain}"),
-                format!("remove it: ringfence grant {name} {domain} --remove"),
+                format!(
+                    "remove it: {}",
+                    advice::command!("grant {} {} --remove", name, domain)
+                ),
             )
         } else if let Some(user) = self.access.who_uses(&volume).disks.first() {
             let advice = format!(
-                "unmount it there, and log out or revoke the access: ringfence grant {name} {} none",
-                shell_word(user)
+                "unmount it there, and log out or revoke the access: {}",
+                advice::command!("grant {} {} none", name, shell_word(user))
             );
             in_use(format!("is a disk of {user}"), advice)
         } else {

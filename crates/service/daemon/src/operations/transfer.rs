@@ -163,7 +163,8 @@ impl SnapshotOps {
         Err(Failure::refused(format!("snapshot {held} is held"))
             .with_code(api::failure::Code::InUse)
             .advise(format!(
-                "release it first: ringfence snapshot release {held}"
+                "release it first: {}",
+                advice::command!("snapshot release {}", held)
             )))
     }
 

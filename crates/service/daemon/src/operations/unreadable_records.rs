@@ -84,9 +84,14 @@ impl PoolOps {
         found.dedup_by_key(|(record, _)| record.name);
         let findings = found.into_iter().map(|(record, _)| {
             let name = record.name;
-            let what = format!("the pool's record {name} cannot be read, so {}", record.effect);
+            let what = format!(
+                "the pool's record {name} cannot be read, so {}",
+                record.effect
+            );
             Finding::new("record-unreadable", name, record.level, what).advise(format!(
-                "run the version that wrote it; or run 'ringfence pool discard-record {name}', and then {}", record.afterwards
+                "run the version that wrote it; or run '{}', and then {}",
+                advice::command!("pool discard-record {}", name),
+                record.afterwards
             ))
         });
         Ok(findings.collect())

@@ -38,7 +38,8 @@ impl Users {
             let have = if disks.len() == 1 { "has" } else { "have" };
             uses.push(format!("{} {have} it as a disk", disks.join(", ")));
             advice.push(format!(
-                "unmount it there and revoke the access: ringfence grant {name} {first} none"
+                "unmount it there and revoke the access: {}",
+                advice::command!("grant {} {} none", name, first)
             ));
         }
         match self.registrations {
@@ -47,7 +48,8 @@ impl Users {
                 let s = if count == 1 { "" } else { "s" };
                 uses.push(format!("{count} registration{s}"));
                 advice.push(format!(
-                    "remove keys that are no longer needed: ringfence keys clear {name}"
+                    "remove keys that are no longer needed: {}",
+                    advice::command!("keys clear {}", name)
                 ));
             }
             None => uses.push("its registrations cannot be read".to_owned()),

@@ -229,7 +229,8 @@ impl VerifyOps {
                 "the verification of volume {name} is incomplete: {gap}"
             ))
             .advise(format!(
-                "verify it again when 'ringfence volume show {name}' shows two complete copies"
+                "verify it again when '{}' shows two complete copies",
+                advice::command!("volume show {}", name)
             ))),
             None => Ok(found),
         }

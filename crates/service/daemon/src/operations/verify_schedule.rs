@@ -395,24 +395,25 @@ impl VerifyOps {
     /// The verifications that fail or are overdue.
     pub(super) fn verification_findings(&self, now: Timestamp) -> Vec<Finding> {
         let planned = lock(&self.verifier.planned);
-        let finding = |(lun, planned): (&u16, &Planned)| {
-            let record = self.pool.volume_at(*lun)?.record();
-            let name = record.verify.as_ref().map(|_| &record.name)?;
-            let what = match &planned.postponed {
-                Some((_, Some(reason))) => {
-                    format!("the scheduled verification of volume {name} fails: {reason}")
-                }
-                _ if now > planned.due + planned.period.max(OVERDUE) => format!(
-                    "the verification of volume {name} that was due at {:.0} has not ended",
-                    planned.due
-                ),
-                _ => return None,
-            };
-            Some(Finding::new("verify", name, Level::Warning, what).advise(format!(
-                "remove the cause, and the daemon tries again within 10 minutes; or run 'ringfence volume set {name} \
-                 --verify-every never'"
+        let finding =
+            |(lun, planned): (&u16, &Planned)| {
+                let record = self.pool.volume_at(*lun)?.record();
+                let name = record.verify.as_ref().map(|_| &record.name)?;
+                let what = match &planned.postponed {
+                    Some((_, Some(reason))) => {
+                        format!("the scheduled verification of volume {name} fails: {reason}")
+                    }
+                    _ if now > planned.due + planned.period.max(OVERDUE) => format!(
+                        "the verification of volume {name} that was due at {:.0} has not ended",
+                        planned.due
+                    ),
+                    _ => return None,
+                };
+                Some(Finding::new("verify", name, Level::Warning, what).advise(format!(
+                "remove the cause, and the daemon tries again within 10 minutes; or run '{}'",
+                advice::command!("volume set {} --verify-every never", name)
             )))
-        };
+            };
         let name_of = |uuid| Some(self.pool.volume_with(uuid)?.record().name.clone());
         let of_pool = self.pool_schedule.finding(now, name_of);
         planned.iter().filter_map(finding).chain(of_pool).collect()

@@ -488,12 +488,16 @@ impl VolumeOps {
             ))
             .with_code(Code::InUse)
             .advise(format!(
-                "it is deleted with the domain: ringfence domain delete {domain}"
+                "it is deleted with the domain: {}",
+                advice::command!("domain delete {}", domain)
             ))
         } else {
-            Failure::wrong_state(format!("volume {name} is in fence domain {domain}")).advise(format!(
-                "remove it from the domain first: ringfence domain volume remove {domain} {name}"
-            ))
+            Failure::wrong_state(format!("volume {name} is in fence domain {domain}")).advise(
+                format!(
+                    "remove it from the domain first: {}",
+                    advice::command!("domain volume remove {} {}", domain, name)
+                ),
+            )
         })
     }
 

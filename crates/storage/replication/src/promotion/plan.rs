@@ -75,7 +75,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             return Err(ReplicaError::refused(
                 format!("site {site} may still serve group {name}, and may have newer writes"),
                 format!(
-                    "if site {site} works, run 'ringfence replica switch {name}' there. If it is lost, make sure that its guests are off, and add --force"
+                    "if site {site} works, run '{}' there. If it is lost, make sure that its guests are off, and add --force",
+                    advice::command!("replica switch {}", name)
                 ),
             ));
         }
@@ -226,8 +227,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     .is_some_and(|it| it.is_served_elsewhere);
             match (self.pool.replicas().loss_of(&volume), snapshot.loss()) {
                 _ if is_served_elsewhere => lost.push(format!(
-                    "volume {name} has left the group, and site {} still has it (if that site is lost, run 'ringfence replica release {name}' and roll it back)",
-                    group.site
+                    "volume {name} has left the group, and site {} still has it (if that site is lost, run '{}' and roll it back)",
+                    group.site,
+                    advice::command!("replica release {}", name)
                 )),
                 (Some(why), _) => lost.push(format!("volume {name} cannot be used: {why}")),
                 (_, Some(why)) => {
@@ -327,7 +329,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     return Err(ReplicaError::refused(
                         format!("the mailbox of fence domain {domain} cannot be created: {error}"),
                         format!(
-                            "if the pool is full, add a device, or keep fewer points with 'ringfence replica set {name} --keep TIME'"
+                            "if the pool is full, add a device, or keep fewer points with '{}'",
+                            advice::command!("replica set {} --keep TIME", name)
                         ),
                     ));
                 }
@@ -341,7 +344,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         Err(ReplicaError::refused(
             format!("the quorum device of fence domain {domain} cannot be used: {why}"),
             format!(
-                "choose another with 'ringfence replica set {name} --quorum-device DEVICE', or none with --no-quorum"
+                "choose another with '{}', or none with --no-quorum",
+                advice::command!("replica set {} --quorum-device DEVICE", name)
             ),
         ))
     }
@@ -410,8 +414,8 @@ pub(super) fn to_roll_back<D: BlockDevice>(volumes: &Volumes<D>, point: &Point) 
 
 fn no_point(group: &Group, what: &str) -> ReplicaError {
     let advice = format!(
-        "'ringfence replica show {}' lists its points; choose one with --at",
-        group.name
+        "'{}' lists its points; choose one with --at",
+        advice::command!("replica show {}", group.name)
     );
     ReplicaError::refused(format!("group {} has {what}", group.name), advice)
 }

@@ -26,8 +26,8 @@ const LISTED: usize = 8;
 /// What to do about a replica that cannot be used.
 pub(super) fn lost_advice(volume: &str) -> String {
     format!(
-        "bring its device back at the receiving site. If that is gone for good, run 'ringfence volume delete {volume} --snapshots \
-         --force' there, and the next point sends the volume again. Until then, the other volumes get points only if this one leaves the group"
+        "bring its device back at the receiving site. If that is gone for good, run '{}' there, and the next point sends the volume again. Until then, the other volumes get points only if this one leaves the group",
+        advice::command!("volume delete {} --snapshots --force", volume)
     )
 }
 
@@ -169,7 +169,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// The replicas that are damaged or were deleted. Damage that the source has too does not block a switch.
     pub(crate) fn damage_lacks(&self, group: &Group) -> Vec<Lack> {
         let (volumes, slot) = (self.volumes(group), self.slot(&group.name));
-        let sync = format!("run 'ringfence replica sync {}' at the primary", group.name);
+        let sync = format!(
+            "run '{}' at the primary",
+            advice::command!("replica sync {}", group.name)
+        );
         let mut lacks = Vec::from_iter((volumes.len() < group.volumes.len()).then(|| Lack {
             level: LackLevel::Blocking,
             what: format!("a deleted replica has not been sent again yet ({sync})"),

@@ -209,7 +209,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             }
             Some(_) => {
                 let advice = format!(
-                    "choose another name with --name, or run 'ringfence replica remove {name}' at that site"
+                    "choose another name with --name, or run '{}' at that site",
+                    advice::command!("replica remove {}", name)
                 );
                 return Err(ReplicaError::refused(
                     format!("replica group {name} exists there already"),
@@ -291,7 +292,8 @@ fn unknown(GroupId { name, .. }: &GroupId) -> ReplicaError {
     ReplicaError::refused(
         format!("{NO_GROUP} {name}"),
         format!(
-            "to create it there again, run 'ringfence replica sync {name}' at the site that serves it"
+            "to create it there again, run '{}' at the site that serves it",
+            advice::command!("replica sync {}", name)
         ),
     )
 }

@@ -157,7 +157,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         Err(ReplicaError::refused(
             format!("the replicas and their points need {used}, and the quota is {quota}"),
             format!(
-                "at the receiving site, run 'ringfence site set {site} --quota SIZE', or keep fewer points"
+                "at the receiving site, run '{}', or keep fewer points",
+                advice::command!("site set {} --quota SIZE", site)
             ),
         ))
     }
@@ -208,10 +209,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ),
             ([twin], _) => {
                 let advice = format!(
-                    "it may be the only copy of that data, so check which site has the good one. To overwrite it, run 'ringfence \
-                     replica adopt {} --from {}' there",
-                    twin.record().name,
-                    group.site
+                    "it may be the only copy of that data, so check which site has the good one. To overwrite it, run '{}' there",
+                    advice::command!("replica adopt {} --from {}", twin.record().name, group.site)
                 );
                 (twin.clone(), "identity", advice)
             }

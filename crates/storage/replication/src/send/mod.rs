@@ -243,8 +243,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         };
         if volumes.is_empty() {
             let advice = format!(
-                "add a volume with 'ringfence replica set {0} --add VOLUME', or end the group with 'ringfence replica remove {0}'",
-                group.name
+                "add a volume with '{}', or end the group with '{}'",
+                advice::command!("replica set {} --add VOLUME", group.name),
+                advice::command!("replica remove {}", group.name)
             );
             return Err(ReplicaError::refused(
                 format!("all volumes of replica group {} were deleted", group.name),
@@ -262,8 +263,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
 fn no_domain(group: &Group) -> ReplicaError {
     let advice = format!(
-        "remove the group with 'ringfence replica remove {}'",
-        group.name
+        "remove the group with '{}'",
+        advice::command!("replica remove {}", group.name)
     );
     ReplicaError::refused(
         format!(

@@ -68,8 +68,8 @@ fn damage_with_advice(volume: &str, may_return: bool) -> String {
     match may_return {
         true => damage,
         false => format!(
-            "{damage}; 'ringfence volume verify {volume}' lists all damage; overwrite or accept it in the volume, and then \
-             take a new snapshot"
+            "{damage}; '{}' lists all damage; overwrite or accept it in the volume, and then take a new snapshot",
+            advice::command!("volume verify {}", volume)
         ),
     }
 }

@@ -239,7 +239,10 @@ pub enum PoolError {
         "device {name} is in use by {volumes}; {}",
         match .is_last {
             true => "it is the last device for data, so delete them first".to_owned(),
-            false => format!("first move them with `ringfence device evacuate {name}`, or delete them"),
+            false => format!(
+                "first move them with `{}`, or delete them",
+                advice::command!("device evacuate {}", name)
+            ),
         }
     )]
     DeviceInUse {
@@ -304,7 +307,10 @@ pub enum PoolError {
         problem: String,
     },
     /// A device that is missing.
-    #[error("device {name} is not at {path}; fix that, then run `ringfence device online {name}`")]
+    #[error(
+        "device {name} is not at {path}; fix that, then run `{}`",
+        advice::command!("device online {}", .name)
+    )]
     DeviceMissing {
         /// The device.
         name: String,
@@ -377,7 +383,8 @@ pub enum PoolError {
     },
     /// The version of the keys that an operator chose is not, or no longer, on that device.
     #[error(
-        "device {device} does not hold that version of the keys of volume {volume}; look again with `ringfence keys {volume}`"
+        "device {device} does not hold that version of the keys of volume {volume}; look again with `{}`",
+        advice::command!("keys {}", .volume)
     )]
     KeysNotThere {
         /// The volume.

@@ -275,7 +275,8 @@ impl<D: BlockDevice> Inner<D> {
         let problem = match (record.failed.clone(), handle.health()) {
             (Some(reason), _) | (None, DeviceHealth::Failed { reason }) => {
                 format!(
-                    "it failed: {reason}; when it is healthy, `ringfence device online {name}` brings it back"
+                    "it failed: {reason}; when it is healthy, `{}` brings it back",
+                    advice::command!("device online {}", name)
                 )
             }
             (None, DeviceHealth::Online) => match handle.abandoned() {

@@ -519,8 +519,8 @@ pub(super) async fn open_volume<D: BlockDevice>(
                     if volume.record().plexes.len() == 1 && !volume.is_store() =>
                 {
                     format!(
-                        "the region log of its only copy cannot be used; `ringfence volume set {} --checksums off` serves it without one",
-                        volume.record().name
+                        "the region log of its only copy cannot be used; `{}` serves it without one",
+                        advice::command!("volume set {} --checksums off", volume.record().name)
                     )
                 }
                 VolumeError::NoCopy { .. } => {

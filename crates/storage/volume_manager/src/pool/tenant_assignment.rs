@@ -43,8 +43,9 @@ fn obstacle(config: &Config, record: &VolumeRecord) -> Option<String> {
             false => &other.name,
         };
         format!(
-            "it may share data with {}; separate them with `ringfence volume migrate {converted} --thick`",
-            other.name
+            "it may share data with {}; separate them with `{}`",
+            other.name,
+            advice::command!("volume migrate {} --thick", converted)
         )
     } else {
         return None;

@@ -28,7 +28,8 @@ fn token(token: &Expiring) -> Finding {
         ),
     };
     Finding::new("token", name, level, what).advise(format!(
-        "give its clients a new token ('ringfence token add --help'), then run 'ringfence token remove {name}'"
+        "give its clients a new token ('ringfence token add --help'), then run '{}'",
+        advice::command!("token remove {}", name)
     ))
 }
 
@@ -43,7 +44,10 @@ pub(super) fn alerts(facts: &Facts) -> Vec<Finding> {
         if let Some((since, why)) = &receiver.failure {
             let (name, to) = (&receiver.alert, &receiver.to);
             let what = format!("alert {name} cannot be delivered to {to} ({why})");
-            let advice = format!("fix the receiver, then run 'ringfence alert test {name}'");
+            let advice = format!(
+                "fix the receiver, then run '{}'",
+                advice::command!("alert test {}", name)
+            );
             let finding = Finding::new(UNDELIVERED, name, Level::Warning, what);
             add(*since, finding.advise(advice).after(RESTART));
         }

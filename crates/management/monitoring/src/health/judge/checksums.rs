@@ -42,7 +42,8 @@ fn damaged(volume: &Volume) -> Option<Finding> {
         None => (
             "every copy",
             format!(
-                "'ringfence volume verify {name}' lists all ranges; {}",
+                "'{}' lists all ranges; {}",
+                advice::command!("volume verify {}", name),
                 damage_advice(name, volume.replica_of.as_deref(), &volume.damaged)
             ),
         ),
@@ -62,7 +63,8 @@ fn unprotected(name: &str, checksums: &VolumeChecksums) -> Option<Finding> {
         );
         return Some(warning(what).advise(format!(
             "the checksums are computed again automatically; look for a failing disk ('ringfence device list'), and clear this \
-             warning with 'ringfence volume verify {name}'"
+             warning with '{}'",
+            advice::command!("volume verify {}", name)
         )));
     }
     (checksums.unprotected_bytes > 0 && !checksums.computing).then(|| {
@@ -70,7 +72,10 @@ fn unprotected(name: &str, checksums: &VolumeChecksums) -> Option<Finding> {
             "up to {} of volume {name} have no checksums, usually because its copies differ there",
             HumanSize(checksums.unprotected_bytes)
         );
-        let advice = format!("run 'ringfence volume verify {name} --repair'; with two copies, add '--believe DEVICE' to name the good one");
+        let advice = format!(
+            "run '{}'; with two copies, add '--believe DEVICE' to name the good one",
+            advice::command!("volume verify {} --repair", name)
+        );
         warning(what).advise(advice).after(PASSING)
     })
 }

@@ -21,12 +21,13 @@ pub(super) fn findings(device: &Device) -> Vec<Finding> {
     for warning in &device.warnings {
         if warning.starts_with(Device::SLOW) {
             found.push(one("device-slow", warning).advise(format!(
-                "guests' writes wait for it: check the disk and its path; 'ringfence device fail {name}' continues without it"
+                "guests' writes wait for it: check the disk and its path; '{}' continues without it",
+                advice::command!("device fail {}", name)
             )));
         } else if warning.starts_with(Device::UNREADABLE) {
             found.push(one("device-unreadable", warning).advise(format!(
-                "check the disk and its path; if it is permanently lost: 'ringfence device add NEW PATH', 'ringfence device replace \
-                 {name} NEW'"
+                "check the disk and its path; if it is permanently lost: 'ringfence device add NEW PATH', '{}'",
+                advice::command!("device replace {} NEW", name)
             )));
         } else {
             risks.push(warning.as_str());

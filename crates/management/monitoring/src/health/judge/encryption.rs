@@ -20,7 +20,8 @@ pub(super) fn locked(device: &Device) -> Finding {
         .unwrap_or_default();
     Finding::new("device-locked", name, Level::Warning, format!("device {name} is locked{place} ({reason})")).advise(format!(
         "check the Tang server or the TPM, or unlock it by hand, and it is used again automatically; no repair starts until then, \
-         unless you run 'ringfence device fail {name}'"
+         unless you run '{}'",
+        advice::command!("device fail {}", name)
     ))
 }
 
@@ -43,7 +44,8 @@ pub(super) fn unencrypted(facts: &Facts) -> Vec<Finding> {
         match (device.encryption, device.role) {
             (Encryption::Encrypted, _) => None,
             (Encryption::Plain, DeviceRole::Data) => Some(one(format!("device {name} is not encrypted")).advise(format!(
-                "move its data to an encrypted disk: 'ringfence device replace {name} --path PATH'; then erase the plain one"
+                "move its data to an encrypted disk: '{}'; then erase the plain one",
+                advice::command!("device replace {} --path PATH", name)
             ))),
             (Encryption::Plain, DeviceRole::Witness) => Some(
                 one(format!("device {name} is not encrypted"))

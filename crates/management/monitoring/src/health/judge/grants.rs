@@ -21,7 +21,7 @@ pub(super) fn literal(grants: &[LiteralGrant]) -> Option<Finding> {
         let others = first_few(grants[1..].iter().map(|grant| grant.volume.as_str()));
         what = format!("{what}; there are more such grants on {others}");
     }
-    let command = format!("ringfence grant {volume} {}", shell_word(initiator));
+    let command = advice::command!("grant {} {}", volume, shell_word(initiator)).to_string();
     let advice = match prefix_of(initiator) {
         Some(_) => format!(
             "make it a prefix with \"{command} {access}\", or remove it with \"{command} --remove\""

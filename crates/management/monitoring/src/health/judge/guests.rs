@@ -57,8 +57,8 @@ pub fn stuck(stuck: &StuckIo) -> Finding {
         stuck.volume
     );
     let finding = Finding::new("io-stuck", &stuck.volume, Level::Critical, what).advise(format!(
-        "'ringfence volume show {}' names its devices; check them and their paths ('ringfence device list')",
-        stuck.volume
+        "'{}' names its devices; check them and their paths ('ringfence device list')",
+        advice::command!("volume show {}", stuck.volume)
     ));
     Finding {
         since: Some(stuck.since),
@@ -105,7 +105,8 @@ pub(super) fn qemu(guest: &QemuRegistrant) -> Finding {
         what,
     )
     .advise(format!(
-        "run 'ringfence volume set {volume} --registrants initiator'"
+        "run '{}'",
+        advice::command!("volume set {} --registrants initiator", volume)
     ));
     match guest.registration {
         Registration::AtRisk => finding,

@@ -65,7 +65,10 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
         let name = &head.head;
         let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
         let problems = head.problems.join("; ");
-        let if_gone = format!("if it is permanently gone: 'ringfence server remove {name}'");
+        let if_gone = format!(
+            "if it is permanently gone: '{}'",
+            advice::command!("server remove {}", name)
+        );
         found.extend(match head.state {
             HeadState::Active if problems.is_empty() => None,
             HeadState::Active if problems.contains(Head::NO_INTERFACE) => Some(

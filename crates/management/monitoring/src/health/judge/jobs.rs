@@ -50,7 +50,10 @@ pub(super) fn held_up(job: &Job) -> Option<Finding> {
         // The volume lacks redundancy, or is not usable.
         (JobStatus::Paused, JobKind::Resync | JobKind::Rollback | JobKind::Receive) => {
             let what = format!("the {kind} job of volume {volume} is paused");
-            let advice = format!("'ringfence job resume {volume} --job {kind}'");
+            let advice = format!(
+                "'{}'",
+                advice::command!("job resume {} --job {}", volume, kind)
+            );
             Some(Finding::new("job-paused", &subject, Level::Warning, what).advise(advice))
         }
         _ => None,

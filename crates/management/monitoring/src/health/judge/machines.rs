@@ -21,8 +21,9 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
                 "add a witness: 'ringfence server invite --witness'".to_owned()
             }
             Some(empty) => format!(
-                "add a disk of {0}: 'ringfence device add NAME {0}:/path'",
-                empty.name
+                "add a disk of {}: '{}'",
+                empty.name,
+                advice::command!("device add NAME {}:/path", empty.name)
             ),
             None => "the votes move when two servers and a witness, or three servers, are online"
                 .to_owned(),
@@ -35,13 +36,15 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
         if let Some(reason) = &machine.reason {
             let reinstalled = match role {
                 MachineRole::Server => format!(
-                    "if it was reinstalled and still has its disks: 'ringfence server invite --replace {name}'; "
+                    "if it was reinstalled and still has its disks: '{}'; ",
+                    advice::command!("server invite --replace {}", name)
                 ),
                 MachineRole::Witness => String::new(),
             };
             found.push(one("machine", format!("{role} {name} is unreachable ({reason})")).advise(format!(
-                "check that ringfence runs there; if it has a new address: 'ringfence server address {name} ADDRESS'; {reinstalled}if it \
-                 is permanently gone: 'ringfence server remove {name}'"
+                "check that ringfence runs there; if it has a new address: '{}'; {reinstalled}if it is permanently gone: '{}'",
+                advice::command!("server address {} ADDRESS", name),
+                advice::command!("server remove {}", name)
             )));
             continue;
         }
@@ -97,8 +100,10 @@ fn quorum_devices(facts: &Facts) -> Vec<Finding> {
         let witness = witnesses.first().filter(|_| !witnesses.contains(&device))?;
         let what =
             format!("the quorum device {device} of domain {name} would fail with its server");
-        let advice =
-            format!("move it to the witness: 'ringfence domain quorum {name} --device {witness}'");
+        let advice = format!(
+            "move it to the witness: '{}'",
+            advice::command!("domain quorum {} --device {}", name, witness)
+        );
         Some(Finding::new("quorum-on-server", name, Level::Warning, what).advise(advice))
     });
     found.collect()

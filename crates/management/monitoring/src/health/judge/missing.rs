@@ -18,7 +18,10 @@ pub(super) fn advice(device: &Device) -> String {
     };
     let replace = match is_witness {
         true => "replace the witness (docs/operators/recovery.md)".to_owned(),
-        false => format!("'ringfence device replace {} --path PATH'", device.name),
+        false => format!(
+            "'{}'",
+            advice::command!("device replace {} --path PATH", device.name)
+        ),
     };
     format!("{repair} is used again automatically; if it is permanently lost: {replace}")
 }

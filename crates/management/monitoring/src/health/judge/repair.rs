@@ -52,9 +52,12 @@ fn held_up(repair: &Repair, state: State, volumes: &[&VolumeRepair]) -> Option<F
         ),
         State::NoDevice => format!("bring the device back, or replace it: {replace}"),
         State::Cancelled => "'ringfence pool repair resume' allows it again".to_owned(),
-        State::Paused => format!("'ringfence job resume {volume}'"),
+        State::Paused => format!("'{}'", advice::command!("job resume {}", volume)),
         State::BlockedByJob => {
-            format!("let that job finish, or cancel it: 'ringfence job show {volume}'")
+            format!(
+                "let that job finish, or cancel it: '{}'",
+                advice::command!("job show {}", volume)
+            )
         }
         State::OldHead => "upgrade every server ('ringfence server list')".to_owned(),
         State::Failed | State::Stalled => {

@@ -62,11 +62,13 @@ fn role(group: &ReplicaGroup) -> Option<Finding> {
         let what =
             format!("both sites serve {volumes}, and the fences of site {site} do not apply here");
         return Some(conflict(Level::Critical, what).advise(format!(
-            "stop the guests here, take a snapshot, and run 'ringfence replica adopt {first} --from {site}'"
+            "stop the guests here, take a snapshot, and run '{}'",
+            advice::command!("replica adopt {} --from {}", first, site)
         )));
     }
     let rejoin = format!(
-        "run 'ringfence replica rejoin {name}' here, which keeps this site's data in a snapshot"
+        "run '{}' here, which keeps this site's data in a snapshot",
+        advice::command!("replica rejoin {}", name)
     );
     Some(match (group.role, group.conflict) {
         (ReplicaRole::Primary, Some(PromotedSite::Other)) => {
@@ -74,13 +76,25 @@ fn role(group: &ReplicaGroup) -> Option<Finding> {
         }
         (_, Some(PromotedSite::Other)) => conflict(Level::Critical, format!("replica group {name} is not served here, because site {site} was promoted")).advise(rejoin),
         (_, Some(PromotedSite::This)) => conflict(Level::Warning, format!("replica group {name} is not replicated, because site {site} still has its own data"))
-            .advise(format!("stop the guests at site {site}, and run 'ringfence replica rejoin {name}' there")),
+            .advise(format!(
+                "stop the guests at site {site}, and run '{}' there",
+                advice::command!("replica rejoin {}", name)
+            )),
         (ReplicaRole::Primary | ReplicaRole::Replica, None) => return None,
-        (ReplicaRole::Superseded, None) => closed(format!("no site serves replica group {name}")).advise(format!("run 'ringfence replica promote {name}' here")),
+        (ReplicaRole::Superseded, None) => closed(format!("no site serves replica group {name}")).advise(format!(
+            "run '{}' here",
+            advice::command!("replica promote {}", name)
+        )),
         (ReplicaRole::Leaving, None) => closed(format!("no site serves replica group {name}, because its switch to site {site} has not finished{}", why(group)))
-            .advise(format!("it continues by itself; to serve the group here again, run 'ringfence replica switch {name} --cancel'")),
+            .advise(format!(
+                "it continues by itself; to serve the group here again, run '{}'",
+                advice::command!("replica switch {} --cancel", name)
+            )),
         (ReplicaRole::HandingOver, None) => closed(format!("site {site} has not confirmed that it serves replica group {name}{}", why(group)))
-            .advise(format!("the switch continues by itself; if site {site} is lost, run 'ringfence replica promote {name} --force' here")),
+            .advise(format!(
+                "the switch continues by itself; if site {site} is lost, run '{}' here",
+                advice::command!("replica promote {} --force", name)
+            )),
     })
 }
 
@@ -103,13 +117,20 @@ fn late(group: &ReplicaGroup) -> Option<Finding> {
     };
     let advice = match (group.role, &group.failure) {
         (ReplicaRole::Replica, None) => {
-            format!("run 'ringfence replica show {name}' at site {site}")
+            format!(
+                "run '{}' at site {site}",
+                advice::command!("replica show {}", name)
+            )
         }
         _ if group.paused => {
-            format!("it is paused; run 'ringfence replica set {name} --pause off'")
+            format!(
+                "it is paused; run '{}'",
+                advice::command!("replica set {} --pause off", name)
+            )
         }
         (_, None) => format!(
-            "a transfer is running; if transfers take this long as a rule, change --rate or --every with 'ringfence replica set {name}'"
+            "a transfer is running; if transfers take this long as a rule, change --rate or --every with '{}'",
+            advice::command!("replica set {}", name)
         ),
         (_, Some(_)) => "the transfer continues by itself when the cause is gone".to_owned(),
     };
@@ -142,7 +163,8 @@ fn incomplete(group: &ReplicaGroup) -> Option<Finding> {
         "volumes of replica group {name} were deleted and created again, and are not replicated: {volumes}"
     );
     let advice = format!(
-        "run 'ringfence replica set {name} --add {volumes}', or the same with --remove to leave them out"
+        "run '{}', or the same with --remove to leave them out",
+        advice::command!("replica set {} --add {}", name, volumes)
     );
     (!volumes.is_empty())
         .then(|| Finding::new("replica-incomplete", name, Level::Warning, what).advise(advice))

@@ -21,16 +21,20 @@ pub(super) fn finding(shared: &SharedDisk) -> Finding {
              and has room"
         );
         return Finding::new("keys-on-one-disk", device, Level::Warning, what).advise(format!(
-            "move them with 'ringfence device evacuate {device}', then run 'ringfence device online {device}'; if its data \
-             fits nowhere else, name devices on different disks in 'ringfence volume migrate VOLUME --to DEVICES --keys-to DEVICES'"
+            "move them with '{}', then run '{}'; if its data \
+             fits nowhere else, name devices on different disks in 'ringfence volume migrate VOLUME --to DEVICES --keys-to DEVICES'",
+            advice::command!("device evacuate {}", device),
+            advice::command!("device online {}", device)
         ));
     }
     let what = format!(
         "two copies of {volumes} are on the physical disk {disk}, although device {better} is on another disk and has room"
     );
     Finding::new("copies-on-one-disk", device, Level::Warning, what).advise(format!(
-        "move the copies with 'ringfence device evacuate {device}', then run 'ringfence device online {device}'; or move one \
-         volume with 'ringfence volume migrate VOLUME --to {device},{better}'"
+        "move the copies with '{}', then run '{}'; or move one volume with '{}'",
+        advice::command!("device evacuate {}", device),
+        advice::command!("device online {}", device),
+        advice::command!("volume migrate VOLUME --to {},{}", device, better)
     ))
 }
 
@@ -40,9 +44,12 @@ pub(super) fn on_two_servers(volumes: &[String]) -> Option<Finding> {
     let what = format!(
         "the only copy of {volumes} is spread over several servers, so the loss of any of them stops it"
     );
-    Some(Finding::new("copy-on-two-servers", "", Level::Warning, what).advise(format!(
-        "add a disk or free space in one server, and move each volume there: 'ringfence volume migrate {first} --to DEVICE'"
-    )))
+    Some(
+        Finding::new("copy-on-two-servers", "", Level::Warning, what).advise(format!(
+            "add a disk or free space in one server, and move each volume there: '{}'",
+            advice::command!("volume migrate {} --to DEVICE", first)
+        )),
+    )
 }
 
 #[cfg(test)]

@@ -76,7 +76,10 @@ fn without_origin(name: &str, origin: Option<&Origin>, reason: &str) -> Finding 
         .filter(|origin| !origin.view)
         .and_then(|origin| origin.snapshot.as_ref());
     let force = force.map_or_else(String::new, |it| {
-        format!(", or keep what it has: delete the snapshot's views, and run 'ringfence snapshot delete {it} --force'")
+        format!(
+            ", or keep what it has: delete the snapshot's views, and run '{}'",
+            advice::command!("snapshot delete {} --force", it)
+        )
     });
     Finding::new(WITHOUT_ORIGIN, name, Level::Critical, what).advise(format!(
         "bring missing devices back or make room; if the data is lost, delete the volume{force}"
@@ -87,7 +90,8 @@ fn not_zeroed(name: &str, reason: &str) -> Finding {
     let what = format!("volume {name} cannot be zeroed, and I/O to its new space fails ({reason})");
     Finding::new(NOT_ZEROED, name, Level::Critical, what).advise(format!(
         "bring missing devices back or make room; if the map is damaged or out of date, stop the guests and run \
-         'ringfence volume accept-older-data {name} --zero unmarked', whose help has other choices"
+         '{}', whose help has other choices",
+        advice::command!("volume accept-older-data {} --zero unmarked", name)
     ))
 }
 
@@ -123,9 +127,13 @@ pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
             "volume {name} has lost snapshots: {}",
             first_few(snapshots.lost.iter().map(String::as_str))
         );
-        found.push(Finding::new("snapshot-lost", name, Level::Warning, what).advise(format!(
-            "'ringfence snapshot list {name}' says why; take a new one if you need it, and run 'ringfence snapshot delete {name}@{first}'"
-        )));
+        found.push(
+            Finding::new("snapshot-lost", name, Level::Warning, what).advise(format!(
+                "'{}' says why; take a new one if you need it, and run '{}'",
+                advice::command!("snapshot list {}", name),
+                advice::command!("snapshot delete {}@{}", name, first)
+            )),
+        );
     }
     found.extend(
         snapshots
@@ -153,10 +161,13 @@ pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
             "volume {name} is being rolled back to snapshot {snapshot}, and its data is not served"
         );
         found.push(match &rollback.stalled {
-            None => Finding::new("rollback", name, Level::Warning, what).advise(format!("wait; 'ringfence volume show {name}' shows the progress")),
+            None => Finding::new("rollback", name, Level::Warning, what).advise(format!(
+                "wait; '{}' shows the progress",
+                advice::command!("volume show {}", name)
+            )),
             Some(reason) => Finding::new("rollback", name, Level::Critical, format!("{what}; that has stalled ({reason})")).advise(format!(
-                "bring missing devices back or make room; or accept a mixture of old and new data with \
-                 'ringfence snapshot delete {name}@{snapshot} --force'"
+                "bring missing devices back or make room; or accept a mixture of old and new data with '{}'",
+                advice::command!("snapshot delete {}@{} --force", name, snapshot)
             )),
         });
     }
@@ -167,9 +178,12 @@ pub(super) fn of_schedule(schedule: &Schedule, now: Timestamp) -> Option<Finding
     let name = &schedule.name;
     let warning = |what| Finding::new("snapshot-schedule", name, Level::Warning, what);
     if let Some(failure) = &schedule.failure {
-        return Some(warning(format!("schedule {name} fails: {failure}")).advise(format!(
-            "remove the cause, and the daemon tries again within a minute; or run 'ringfence snapshot unschedule {name}'"
-        )));
+        return Some(
+            warning(format!("schedule {name} fails: {failure}")).advise(format!(
+                "remove the cause, and the daemon tries again within a minute; or run '{}'",
+                advice::command!("snapshot unschedule {}", name)
+            )),
+        );
     }
     let is_late = !schedule.suspended && now.as_second() - schedule.next.as_second() > 2;
     is_late.then(|| {

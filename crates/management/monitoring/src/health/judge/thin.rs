@@ -148,8 +148,8 @@ fn of_group(group: &ThinGroup) -> Finding {
     let more_room = match group.on.is_empty() {
         true => more_room(std::iter::once(group)),
         false => format!(
-            "move volumes to devices with free space ('ringfence volume migrate {} --to DEVICE,...')",
-            group.first_volume
+            "move volumes to devices with free space ('{}')",
+            advice::command!("volume migrate {} --to DEVICE,...", group.first_volume)
         ),
     };
     finding.advise(format!("{more_room}; or {FREE_SPACE}"))
@@ -166,10 +166,11 @@ fn of_slab(trouble: &SlabTrouble) -> Finding {
         ),
     };
     let devices = trouble.devices.join(", ");
-    let accept = format!(
-        "ringfence volume accept-older-data {}",
+    let accept = advice::command!(
+        "volume accept-older-data {}",
         names.first().unwrap_or(&"VOLUME")
-    );
+    )
+    .to_string();
     let give_up = format!(
         "delete its volumes, or continue each of them without the lost chunks: '{accept} --without-lost-slabs'"
     );

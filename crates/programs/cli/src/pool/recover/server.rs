@@ -75,8 +75,8 @@ pub(super) fn run(context: &Context, args: &RecoverArgs) -> Result<(), Failure> 
         if !has_left {
             text += &format!(
                 "\nA lost device stays until nothing is on it ('ringfence device list'). Delete a volume that has no copy here, and \
-                 move a quorum device: 'ringfence domain quorum DOMAIN --device {}'.",
-                done.devices.first().map_or("NAME", String::as_str)
+                 move a quorum device: '{}'.",
+                advice::command!("domain quorum DOMAIN --device {}", done.devices.first().map_or("NAME", String::as_str))
             );
         }
         text + "\nLet a new server and a witness join with 'ringfence server invite', and then run 'ringfence pool protect'."

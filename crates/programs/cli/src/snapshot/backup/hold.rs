@@ -44,7 +44,8 @@ pub(super) fn run(context: &Context, args: HoldArgs, held: bool) -> Result<(), F
     {
         let name = format!("{}@{}", lost.volume, lost.name);
         warn(&format!(
-            "snapshot {name} is lost, and a hold does not bring it back; before you can delete it, run: ringfence snapshot release {name}"
+            "snapshot {name} is lost, and a hold does not bring it back; before you can delete it, run: {}",
+            advice::command!("snapshot release {}", name)
         ));
     }
     let is_at_risk =
@@ -52,7 +53,8 @@ pub(super) fn run(context: &Context, args: HoldArgs, held: bool) -> Result<(), F
     for Snapshot { volume, name, .. } in snapshots.iter().filter(is_at_risk) {
         warn(&format!(
             "a hold keeps no room, so {volume}@{name} is still lost if the pool fills up; a snapshot that is taken with \
-             'ringfence snapshot create {volume}@NAME --reserve' is not"
+             '{}' is not",
+            advice::command!("snapshot create {}@NAME --reserve", volume)
         ));
     }
     context.output.show(&snapshots, |snapshots| {

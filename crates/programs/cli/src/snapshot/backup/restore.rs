@@ -206,9 +206,8 @@ fn carry_out(
         let snapshot = receive(context, volume, input, &file, new).map_err(|failure| {
             match failure.code == Code::Exists && entry.label.base_uuid.is_none() {
                 true => failure.advise(format!(
-                    "if the volume is empty, delete its snapshots first; otherwise restore into a new volume with: ringfence snapshot restore NEW@{} DIRECTORY --from {}",
-                    plain(&goal.label.snapshot),
-                    plain(&goal.label.volume)
+                    "if the volume is empty, delete its snapshots first; otherwise restore into a new volume with: {}",
+                    advice::command!("snapshot restore NEW@{} DIRECTORY --from {}", plain(&goal.label.snapshot), plain(&goal.label.volume))
                 )),
                 false => failure,
             }

@@ -410,7 +410,8 @@ impl ActiveServer {
                 list(&names)
             );
             let advice = format!(
-                "{connect}, or switch back ('ringfence server switch {server}'); this warning clears when they log in, or after an hour"
+                "{connect}, or switch back ('{}'); this warning clears when they log in, or after an hour",
+                advice::command!("server switch {}", server)
             );
             found.push(Finding::new("guests-left-behind", "", Level::Warning, what).advise(advice));
         }

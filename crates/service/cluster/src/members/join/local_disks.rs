@@ -81,8 +81,14 @@ impl Members {
     fn replaceable(&self, name: &str, by_witness: bool) -> Result<Replaced, Failure> {
         let old = self.active.links.peer(name)?;
         if old.is_witness {
-            return Err(Failure::refused(format!("{name} is a witness, and has no data to keep"))
-                .advise(format!("run 'ringfence server remove {name}', and then 'ringfence server invite --witness'")));
+            return Err(
+                Failure::refused(format!("{name} is a witness, and has no data to keep")).advise(
+                    format!(
+                        "run '{}', and then 'ringfence server invite --witness'",
+                        advice::command!("server remove {}", name)
+                    ),
+                ),
+            );
         }
         if by_witness {
             return Err(Failure::usage(
@@ -243,11 +249,12 @@ impl Members {
                 let name = &known.name;
                 let advice = match known.is_witness {
                     true => format!(
-                        "remove the old one ('ringfence server remove {name}' on a server), or {rename}"
+                        "remove the old one ('{}' on a server), or {rename}",
+                        advice::command!("server remove {}", name)
                     ),
                     false => format!(
-                        "if this computer is {name} after a reinstallation, keep the data on its disks with the invitation of 'ringfence \
-                         server invite --replace {name}'; otherwise {rename}"
+                        "if this computer is {name} after a reinstallation, keep the data on its disks with the invitation of '{}'; otherwise {rename}",
+                        advice::command!("server invite --replace {}", name)
                     ),
                 };
                 return Err(Failure::exists(format!(

@@ -70,10 +70,13 @@ impl Members {
                 .to_owned();
         }
         format!(
-            "bring {name} back; if it was reinstalled, or its disks are in another server now: 'ringfence server invite --replace {name}'; \
-             a quorum device is moved with 'ringfence domain quorum'; only if the disks of {name} are lost for good: 'ringfence pool \
-             recover --lost {}'",
-            crate::local_disks::describe::others(&self.active.links).join(",")
+            "bring {name} back; if it was reinstalled, or its disks are in another server now: '{}'; \
+             a quorum device is moved with 'ringfence domain quorum'; only if the disks of {name} are lost for good: '{}'",
+            advice::command!("server invite --replace {}", name),
+            advice::command!(
+                "pool recover --lost {}",
+                crate::local_disks::describe::others(&self.active.links).join(",")
+            )
         )
     }
 

@@ -34,7 +34,8 @@ impl Members {
         if !dead {
             self.fence(&server).map_err(|why| {
                 Failure::refused(format!("{name} is not fenced: {why}")).advise(format!(
-                    "set a fence agent ('ringfence server fence-by {name}'); or make sure that it is off and stays off, then add --dead"
+                    "set a fence agent ('{}'); or make sure that it is off and stays off, then add --dead",
+                    advice::command!("server fence-by {}", name)
                 ))
             })?;
         }

@@ -76,8 +76,8 @@ impl DomainOps {
                 return Err(match deleted {
                     Ok(()) => failure,
                     Err(error) => failure.advise(format!(
-                        "the mailbox was left behind ({error}): delete it with 'ringfence volume delete {}'",
-                        mailbox_name(&wanted.name)
+                        "the mailbox was left behind ({error}): delete it with '{}'",
+                        advice::command!("volume delete {}", mailbox_name(&wanted.name))
                     )),
                 });
             }
@@ -381,7 +381,10 @@ impl DomainOps {
         let standing = fenced(&running.domain());
         let busy = || {
             Failure::wrong_state(format!("an operation is in progress in domain {name}")).advise(
-                format!("'ringfence domain show {name}' shows it; wait until it finishes"),
+                format!(
+                    "'{}' shows it; wait until it finishes",
+                    advice::command!("domain show {}", name)
+                ),
             )
         };
         if let Some(first) = standing.first() {
@@ -394,7 +397,8 @@ impl DomainOps {
                 }
             ))
             .advise(format!(
-                "stop the fenced guest, then run: ringfence unfence {name} {first}"
+                "stop the fenced guest, then run: {}",
+                advice::command!("unfence {} {}", name, first)
             )));
         }
         if !self.domains.stop(&running, false) {
@@ -430,7 +434,10 @@ impl DomainOps {
                 "domain {name} is deleted, but not its mailbox: {}",
                 failure.message
             ))
-            .advise(format!("delete it with: ringfence volume delete {mailbox}"))
+            .advise(format!(
+                "delete it with: {}",
+                advice::command!("volume delete {}", mailbox)
+            ))
         })?;
         self.audit
             .log()

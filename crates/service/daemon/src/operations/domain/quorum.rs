@@ -24,7 +24,8 @@ fn nobody_is_fenced(domain: &Domain) -> Result<(), Failure> {
             "{member} is fenced in domain {name}, and the fence may depend on the quorum device"
         ))
         .advise(format!(
-            "stop the fenced guest, then run: ringfence unfence {name} {member}"
+            "stop the fenced guest, then run: {}",
+            advice::command!("unfence {} {}", name, member)
         )))
     })
 }
@@ -67,7 +68,8 @@ impl DomainOps {
                 "an operation is in progress in domain {name}"
             ))
             .advise(format!(
-                "'ringfence domain show {name}' shows it; wait until it finishes"
+                "'{}' shows it; wait until it finishes",
+                advice::command!("domain show {}", name)
             )));
         }
         // Between the first look and now somebody may have been fenced.

@@ -90,7 +90,8 @@ impl DomainOps {
             racing.member
         ))
         .advise(format!(
-            "check the domain with 'ringfence domain show {name}', then claim again"
+            "check the domain with '{}', then claim again",
+            advice::command!("domain show {}", name)
         )))
     }
 
@@ -141,8 +142,9 @@ impl DomainOps {
                 patience.as_secs()
             ))
             .advise(format!(
-                "'ringfence domain show {name}' and 'ringfence events' show the progress; until the fence is proven, assume that the \
-                 member can still write"
+                "'{}' and 'ringfence events' show the progress; until the fence is proven, assume that the \
+                 member can still write",
+                advice::command!("domain show {}", name)
             ))),
         }
     }

@@ -95,7 +95,8 @@ impl DomainOps {
                 "{volume} is the only volume of domain {domain}"
             ))
             .advise(format!(
-                "delete the domain with: ringfence domain delete {domain}"
+                "delete the domain with: {}",
+                advice::command!("domain delete {}", domain)
             )));
         }
         if let Some(member) = before.state.fenced.keys().next() {
@@ -103,7 +104,8 @@ impl DomainOps {
                 "{member} is fenced in domain {domain}, and could access {volume} again if the volume left the domain"
             ))
             .advise(format!(
-                "stop what is fenced, then: ringfence unfence {domain} {member}"
+                "stop what is fenced, then: {}",
+                advice::command!("unfence {} {}", domain, member)
             )));
         }
         let described = self.change(&running, Change::Volumes(volumes))?;

@@ -82,9 +82,8 @@ impl AccessOps {
         let failure = Failure::usage(format!("{name:?}: {why}"));
         Err(match record.grants.contains_key(name) {
             true => failure.advise(format!(
-                "then remove the old grant: ringfence grant {} {} --remove",
-                record.name,
-                shell_word(name)
+                "then remove the old grant: {}",
+                advice::command!("grant {} {} --remove", record.name, shell_word(name))
             )),
             false => failure,
         })
@@ -194,10 +193,12 @@ impl AccessOps {
             let volumes = first_few(volumes.iter().map(String::as_str));
             what = format!("{what}; there are more such grants on {volumes}");
         }
-        Some(Finding::new("grant-name", "", Level::Warning, what).advise(format!(
-            "set the access of each initiator separately, then run: ringfence grant {volume} {} --remove",
-            shell_word(name)
-        )))
+        Some(
+            Finding::new("grant-name", "", Level::Warning, what).advise(format!(
+                "set the access of each initiator separately, then run: {}",
+                advice::command!("grant {} {} --remove", volume, shell_word(name))
+            )),
+        )
     }
 }
 
@@ -218,9 +219,9 @@ fn mistaken_members(domain: &Domain) -> impl Iterator<Item = Finding> + '_ {
         );
         let finding = Finding::new("member-name", &format!("{domain}/{member}"), Level::Warning, what);
         Some(finding.advise(format!(
-            "add it again, with its votes and methods: ringfence domain member remove {domain} {member}; ringfence domain member add \
-             {domain} {member} {}",
-            options.join(" ")
+            "add it again, with its votes and methods: {}; {}",
+            advice::command!("domain member remove {} {}", domain, member),
+            advice::command!("domain member add {} {} {}", domain, member, options.join(" "))
         )))
     })
 }

@@ -74,8 +74,10 @@ impl ReplicaOps {
         let group = self.group(&name)?;
         if !self.clones_of(&group).is_empty() {
             return Err(
-                Failure::exists(format!("a drill of group {name} is running"))
-                    .advise(format!("end it with 'ringfence replica test {name} --end'")),
+                Failure::exists(format!("a drill of group {name} is running")).advise(format!(
+                    "end it with '{}'",
+                    advice::command!("replica test {} --end", name)
+                )),
             );
         }
         let point = at.as_ref().map_or(group.last_point(), |at| {
@@ -88,7 +90,10 @@ impl ReplicaOps {
                     "group {name} has no usable recovery point{}",
                     at.map(|at| format!(" {at}")).unwrap_or_default()
                 ))
-                .advise(format!("'ringfence replica show {name}' lists its points"))
+                .advise(format!(
+                    "'{}' lists its points",
+                    advice::command!("replica show {}", name)
+                ))
             })?;
         let is_thick = volumes.iter().any(|it| it.record().thin.is_none());
         for volume in volumes {
@@ -141,8 +146,12 @@ impl ReplicaOps {
                         failure.advise("the drill needs that name; rename the volume that has it")
                     }
                     Code::NoSpace if is_thick => failure.advise(format!(
-                        "{FULL_COPY}; add a device, or read the point with 'ringfence volume create NAME --from {}@{} --view'",
-                        record.name, point.name
+                        "{FULL_COPY}; add a device, or read the point with '{}'",
+                        advice::command!(
+                            "volume create NAME --from {}@{} --view",
+                            record.name,
+                            point.name
+                        )
                     )),
                     _ => failure,
                 });

@@ -56,7 +56,10 @@ impl ReplicaOps {
         })?;
         let warning = |it: &Lack| format!("at site {}: {}", group.site, it.what);
         let left_out = self.replicator.left_out(group).into_iter().map(|it| {
-            format!("volume {it} is not in the group, and stays here (add it with 'ringfence replica set {} --add {it}')", group.name)
+            format!(
+                "volume {it} is not in the group, and stays here (add it with '{}')",
+                advice::command!("replica set {} --add {}", group.name, it)
+            )
         });
         Ok(lacks.iter().map(warning).chain(left_out).collect())
     }
@@ -121,7 +124,8 @@ pub(super) async fn test_way_back(
         level: LackLevel::Note,
         what: format!(
             "it can neither replicate nor switch back: {why}. Open the port of site {site} with 'ringfence site listen', and run \
-             'ringfence site set {site} --address HOST:PORT' at the other site"
+             '{}' at the other site",
+            advice::command!("site set {} --address HOST:PORT", site)
         ),
     })
 }

@@ -47,8 +47,8 @@ impl ReplicaOps {
                     domain.name
                 ))
                 .advise(format!(
-                    "replicate the whole domain: ringfence replica create domain:{} --to SITE",
-                    domain.name
+                    "replicate the whole domain: {}",
+                    advice::command!("replica create domain:{} --to SITE", domain.name)
                 )));
             }
         }
@@ -234,8 +234,14 @@ impl ReplicaOps {
         let (_changing, found) = (self.change_volumes([&*volume])?, self.volume(&volume)?);
         self.sites.site(&site)?;
         if let Some(domain) = self.domains.of_volume(found.uuid()) {
-            return Err(Failure::refused(format!("volume {volume} belongs to fence domain {}", domain.name))
-                .advise(format!("the domain comes from the other site; delete this one with 'ringfence domain delete {}'", domain.name)));
+            return Err(Failure::refused(format!(
+                "volume {volume} belongs to fence domain {}",
+                domain.name
+            ))
+            .advise(format!(
+                "the domain comes from the other site; delete this one with '{}'",
+                advice::command!("domain delete {}", domain.name)
+            )));
         }
         let is_served = found.record().replica.is_none();
         let _closed = is_served

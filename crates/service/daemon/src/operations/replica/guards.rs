@@ -24,8 +24,8 @@ pub(in crate::operations) fn check_not_replica(
                     replica.site
                 ),
                 None => format!(
-                    "make it an ordinary volume first: ringfence replica release {}",
-                    record.name
+                    "make it an ordinary volume first: {}",
+                    advice::command!("replica release {}", record.name)
                 ),
             },
         ),
@@ -169,8 +169,8 @@ impl ReplicaOps {
             ))
             .with_code(Code::InUse)
             .advise(format!(
-                "run 'ringfence replica remove {}' first",
-                group.name
+                "run '{}' first",
+                advice::command!("replica remove {}", group.name)
             ))),
         }
     }

@@ -146,8 +146,10 @@ impl ReplicaOps {
             });
         }
         turn.step().map(|()| warnings).map_err(|failure| {
-            Failure::failed(format!("the switch has not finished: {failure}"))
-                .advise(format!("'ringfence replica show {name}' shows this site's role; a switch that is not cancelled continues by itself"))
+            Failure::failed(format!("the switch has not finished: {failure}")).advise(format!(
+                "'{}' shows this site's role; a switch that is not cancelled continues by itself",
+                advice::command!("replica show {}", name)
+            ))
         })
     }
 

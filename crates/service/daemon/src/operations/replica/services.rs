@@ -196,7 +196,8 @@ impl Services for DaemonServices {
         if let Some(shared) = &group.domain {
             let (name, domain) = (&group.name, &shared.domain.name);
             let what = format!(
-                "fence domain {domain} has no quorum device (choose one with 'ringfence replica set {name} --quorum-device DEVICE')"
+                "fence domain {domain} has no quorum device (choose one with '{}')",
+                advice::command!("replica set {} --quorum-device DEVICE", name)
             );
             note(
                 shared.had_quorum && group.local.quorum.is_none(),

@@ -237,7 +237,8 @@ impl ScheduleOps {
                         "schedule {name} exists, and is for other volumes"
                     ))
                     .advise(format!(
-                        "give another --name, or first run 'ringfence snapshot unschedule {name}'"
+                        "give another --name, or first run '{}'",
+                        advice::command!("snapshot unschedule {}", name)
                     )));
                 }
                 None => {}

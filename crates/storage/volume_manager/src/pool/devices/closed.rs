@@ -146,8 +146,8 @@ pub(in crate::pool) fn complete(
             if comes {
                 return Err(PoolError::DeviceUnusable {
                     problem: format!(
-                        "its server is being removed; `ringfence device online {}` takes it into use again",
-                        record.name
+                        "its server is being removed; `{}` takes it into use again",
+                        advice::command!("device online {}", record.name)
                     ),
                     name: record.name,
                 });

@@ -438,9 +438,8 @@ impl<D: BlockDevice> Filler<'_, D> {
         };
         written.map_err(|error| match error {
             VolumeError::Damaged { .. } => Refusal::for_good(format!(
-                "the snapshot has a damaged block, which only a clone with checksums can take; run 'ringfence volume set {} \
-                 --checksums on'",
-                self.volume.record().name
+                "the snapshot has a damaged block, which only a clone with checksums can take; run '{}'",
+                advice::command!("volume set {} --checksums on", self.volume.record().name)
             )),
             other => Refusal::of_write(other),
         })?;

@@ -156,7 +156,8 @@ impl<D: BlockDevice> Integrity<'_, D> {
                         id: fresh_uuid(),
                         job: JobName::Checksums,
                         reason: format!(
-                            "it has no checksums any more: {error}; make room, and run 'ringfence volume set {name} --checksums on'"
+                            "it has no checksums any more: {error}; make room, and run '{}'",
+                            advice::command!("volume set {} --checksums on", name)
                         ),
                     });
                 }

@@ -11,8 +11,10 @@ use pool_config::StoreKind;
 pub enum JobError {
     /// A volume has at most one job that moves data.
     #[error(
-        "volume {volume} has a job already ({}); wait for it with `ringfence job wait {volume}`, or cancel it with `ringfence job cancel {volume}`",
-        .job.replace("add-mirror", "add-copy")
+        "volume {volume} has a job already ({}); wait for it with `{}`, or cancel it with `{}`",
+        .job.replace("add-mirror", "add-copy"),
+        advice::command!("job wait {}", .volume),
+        advice::command!("job cancel {}", .volume)
     )]
     Busy {
         /// The volume.
@@ -22,7 +24,9 @@ pub enum JobError {
     },
     /// One of a volume's several jobs is in the way, so the advice names it.
     #[error(
-        "{why}; wait for that job with `ringfence job wait {volume} --job {id}`, or cancel it with `ringfence job cancel {volume} --job {id}`"
+        "{why}; wait for that job with `{}`, or cancel it with `{}`",
+        advice::command!("job wait {} --job {}", .volume, .id),
+        advice::command!("job cancel {} --job {}", .volume, .id)
     )]
     InTheWay {
         /// What the job has to do with the command.
@@ -46,7 +50,8 @@ pub enum JobError {
     },
     /// The filling of a clone cannot be cancelled, because the clone would stay incomplete.
     #[error(
-        "the filling of clone {volume} cannot be cancelled; pause it, or delete the clone: `ringfence volume delete {volume}`"
+        "the filling of clone {volume} cannot be cancelled; pause it, or delete the clone: `{}`",
+        advice::command!("volume delete {}", .volume)
     )]
     Clone {
         /// The volume.
@@ -99,8 +104,9 @@ pub enum JobError {
     },
     /// A dead device is to be emptied, and it has the only copy of some data.
     #[error(
-        "volume {volume} has {ranges} only on device {device}, which cannot be read: bring it back (`ringfence device online {device}`), \
+        "volume {volume} has {ranges} only on device {device}, which cannot be read: bring it back (`{}`), \
          or if it is permanently lost, {}; then repeat the command",
+        advice::command!("device online {}", .device),
         how_to_delete(volume)
     )]
     OnlyOnDead {
@@ -127,9 +133,9 @@ pub enum JobError {
     #[error(
         "device {device} cannot be emptied, because thin volumes ({}) lack a small area of their own, which holds none of their \
          chunks: bring its devices back (`ringfence device list`), or if they are permanently lost, give each volume a new area \
-         (`ringfence volume accept-older-data {} --without-lost-slabs`); then repeat the command",
+         (`{}`); then repeat the command",
         volumes.join(", "),
-        volumes.first().map_or("", String::as_str)
+        advice::command!("volume accept-older-data {} --without-lost-slabs", volumes.first().map_or("", String::as_str))
     )]
     OwnCopiesLost {
         /// The device.
@@ -138,7 +144,10 @@ pub enum JobError {
         volumes: Vec<String>,
     },
     /// No plex of that description.
-    #[error("volume {volume} has no copy {which}; `ringfence volume show {volume}` lists them")]
+    #[error(
+        "volume {volume} has no copy {which}; `{}` lists them",
+        advice::command!("volume show {}", .volume)
+    )]
     NoSuchPlex {
         /// The volume.
         volume: String,
@@ -303,7 +312,8 @@ pub enum JobError {
     },
     /// The older data must be accepted before the keys are recovered.
     #[error(
-        "the data of volume {volume} went back to an older state: accept it first with `ringfence volume accept-older-data {volume}`"
+        "the data of volume {volume} went back to an older state: accept it first with `{}`",
+        advice::command!("volume accept-older-data {}", .volume)
     )]
     RollbackNotAccepted {
         /// The volume.
@@ -387,16 +397,23 @@ impl JobError {
 fn how_to_delete(volume: &str) -> String {
     match StoreKind::in_name(volume) {
         Some((owner, StoreKind::Snapshots)) => {
-            format!("delete all snapshots of volume {owner} (`ringfence snapshot list {owner}`)")
+            format!(
+                "delete all snapshots of volume {owner} (`{}`)",
+                advice::command!("snapshot list {}", owner)
+            )
         }
         Some((owner, StoreKind::Clone | StoreKind::Zeroing)) => how_to_delete(owner),
         Some((owner, StoreKind::Checksums)) => {
             format!(
-                "drop the checksums of volume {owner} (`ringfence volume set {owner} --verify-every never`)"
+                "drop the checksums of volume {owner} (`{}`)",
+                advice::command!("volume set {} --verify-every never", owner)
             )
         }
         Some((_, StoreKind::Slab)) | None => {
-            format!("delete the volume (`ringfence volume delete {volume}`)")
+            format!(
+                "delete the volume (`{}`)",
+                advice::command!("volume delete {}", volume)
+            )
         }
     }
 }

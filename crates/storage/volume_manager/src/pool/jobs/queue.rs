@@ -267,7 +267,8 @@ impl<D: BlockDevice> Jobs<'_, D> {
         ) {
             _ if queued.job.paused => JobState::Paused,
             (Some(JobState::Stalled { reason, .. }), _) => stalled(format!(
-                "the volume's earlier job has stalled ({reason}); `ringfence job cancel {volume}` cancels that job, and this one then begins"
+                "the volume's earlier job has stalled ({reason}); `{}` cancels that job, and this one then begins",
+                advice::command!("job cancel {}", volume)
             )),
             (Some(_), _) => JobState::Queued {
                 waits_for: format!("the earlier job of volume {volume}"),

@@ -7,7 +7,8 @@ use thiserror::Error;
 pub enum MoveError {
     /// The command cannot run beside a conversion.
     #[error(
-        "volume {volume} is being converted between thick and thin; wait for that with `ringfence job wait {volume}`, or cancel it"
+        "volume {volume} is being converted between thick and thin; wait for that with `{}`, or cancel it",
+        advice::command!("job wait {}", .volume)
     )]
     Converting {
         /// The volume.
@@ -15,9 +16,10 @@ pub enum MoveError {
     },
     /// Thick and thin snapshots are stored differently.
     #[error(
-        "volume {volume} has snapshots, which cannot be converted; to keep them, make a converted clone with `ringfence volume \
-         create NAME --from {volume}@SNAPSHOT` and --thin or --thick; otherwise take the volume out of its schedule and its \
-         replica group, and delete what `ringfence snapshot list {volume}` shows"
+        "volume {volume} has snapshots, which cannot be converted; to keep them, make a converted clone with `{}` and --thin or --thick; otherwise take the volume out of its schedule and its \
+         replica group, and delete what `{}` shows",
+        advice::command!("volume create NAME --from {}@SNAPSHOT", .volume),
+        advice::command!("snapshot list {}", .volume)
     )]
     HasSnapshots {
         /// The volume.
@@ -41,7 +43,8 @@ pub enum MoveError {
     },
     /// The volume has a job that must end first.
     #[error(
-        "volume {volume} cannot be converted while {what}; wait for that with `ringfence job wait {volume}`, and try again"
+        "volume {volume} cannot be converted while {what}; wait for that with `{}`, and try again",
+        advice::command!("job wait {}", .volume)
     )]
     HasJob {
         /// The volume.
@@ -76,7 +79,8 @@ pub enum MoveError {
     /// The job undoes a cancelled one, or completes a conversion.
     #[error(
         "the job of volume {volume} undoes a cancelled job or completes a conversion, so it can be paused or limited, but not \
-         cancelled; `ringfence volume migrate {volume} --to DEVICE` replaces it"
+         cancelled; `{}` replaces it",
+        advice::command!("volume migrate {} --to DEVICE", .volume)
     )]
     Returning {
         /// The volume.
@@ -112,7 +116,10 @@ pub enum MoveError {
     )]
     ReclaimHeld,
     /// A slab keeps a move from ending.
-    #[error("{slab} {problem}; see `ringfence volume show {slab}`")]
+    #[error(
+        "{slab} {problem}; see `{}`",
+        advice::command!("volume show {}", .slab)
+    )]
     Slab {
         /// Its name.
         slab: String,
@@ -133,6 +140,9 @@ pub enum MoveError {
 fn way_apart(volume: &str, has_snapshots: bool) -> String {
     match has_snapshots {
         true => String::new(),
-        false => format!(", and `ringfence volume migrate {volume} --thick` ends the sharing"),
+        false => format!(
+            ", and `{}` ends the sharing",
+            advice::command!("volume migrate {} --thick", volume)
+        ),
     }
 }

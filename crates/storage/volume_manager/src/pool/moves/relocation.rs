@@ -130,8 +130,14 @@ impl<D: BlockDevice> Moves<'_, D> {
         };
         let (name, relocation) = (&leader.name, leader.resume.relocation.as_ref());
         let way_out = match relocation.is_some_and(RelocationRecord::is_returning) {
-            true => format!("`ringfence volume migrate {name} --to DEVICE` replaces this job"),
-            false => format!("`ringfence job cancel {name}` undoes this job"),
+            true => format!(
+                "`{}` replaces this job",
+                advice::command!("volume migrate {} --to DEVICE", name)
+            ),
+            false => format!(
+                "`{}` undoes this job",
+                advice::command!("job cancel {}", name)
+            ),
         };
         self.stall(job, format!("{}; {way_out}", reason_of(error)))
             .await;

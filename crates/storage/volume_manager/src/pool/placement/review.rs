@@ -84,7 +84,10 @@ impl Placing<'_> {
             .filter(|it| self.is_failing(*it));
         let mut warnings = Vec::from_iter(failing.map(|device| {
             let name = self.name(device);
-            format!("a copy is on device {name}, whose disk is failing; replace the disk with 'ringfence device replace {name} --path PATH'")
+            format!(
+                "a copy is on device {name}, whose disk is failing; replace the disk with '{}'",
+                advice::command!("device replace {} --path PATH", name)
+            )
         }));
         let is_file = |device| self.disks.get(&device).is_some_and(|it| it.is_file);
         let shared = self.shared_disk(lasting_plexes(record));

@@ -9,7 +9,8 @@ use pool_device::fresh_uuid::fresh_uuid;
 pub(in crate::pool) fn doubtful(volume: &str) -> String {
     format!(
         "the pool was recovered without a majority of its configuration, or a device went back to an older state: check the grants, then \
-         choose the keys with `ringfence keys recover {volume} --from DEV`"
+         choose the keys with `{}`",
+        advice::command!("keys recover {} --from DEV", volume)
     )
 }
 

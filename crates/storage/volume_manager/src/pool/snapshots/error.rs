@@ -11,7 +11,8 @@ use volume::SnapshotReadError;
 pub enum SnapshotError {
     /// The volume has no snapshot of that name.
     #[error(
-        "volume {volume} has no snapshot named {name}; `ringfence snapshot list {volume}` shows them"
+        "volume {volume} has no snapshot named {name}; `{}` shows them",
+        advice::command!("snapshot list {}", .volume)
     )]
     NoSuchSnapshot {
         /// The volume.
@@ -65,8 +66,9 @@ pub enum SnapshotError {
     },
     /// A volume with snapshots is not deleted.
     #[error(
-        "volume {volume} has snapshots ({count}); delete them first, see `ringfence snapshot list {volume}`, or delete them with \
-         the volume: `ringfence volume delete {volume} --snapshots`"
+        "volume {volume} has snapshots ({count}); delete them first, see `{}`, or delete them with the volume: `{}`",
+        advice::command!("snapshot list {}", .volume),
+        advice::command!("volume delete {} --snapshots", .volume)
     )]
     VolumeHasSnapshots {
         /// The volume.
@@ -84,7 +86,8 @@ pub enum SnapshotError {
     },
     /// The volume is being rolled back.
     #[error(
-        "volume {volume} is being rolled back; wait until that has ended, see `ringfence volume show {volume}`"
+        "volume {volume} is being rolled back; wait until that has ended, see `{}`",
+        advice::command!("volume show {}", .volume)
     )]
     RollingBack {
         /// The volume.
@@ -109,7 +112,8 @@ pub enum SnapshotError {
     /// A clone has no checksums until it is filled. If it is thin, or its source was deleted by force, it has no snapshots
     /// either.
     #[error(
-        "volume {volume} is a clone that is not filled yet; wait for that with `ringfence job wait {volume}`"
+        "volume {volume} is a clone that is not filled yet; wait for that with `{}`",
+        advice::command!("job wait {}", .volume)
     )]
     IsFilling {
         /// The volume.
@@ -117,7 +121,8 @@ pub enum SnapshotError {
     },
     /// A view reads from the snapshot.
     #[error(
-        "volume {view} is a view of snapshot {snapshot}; delete the view first: `ringfence volume delete {view}`"
+        "volume {view} is a view of snapshot {snapshot}; delete the view first: `{}`",
+        advice::command!("volume delete {}", .view)
     )]
     HasView {
         /// The snapshot, with its volume.
@@ -127,8 +132,9 @@ pub enum SnapshotError {
     },
     /// A clone is being filled from the snapshot.
     #[error(
-        "clone {clone} is still being filled from snapshot {snapshot}; wait with `ringfence job wait {clone}`, or delete the \
-         clone, or use --force to leave its unfilled part zeroed and lose its own snapshots, with their views and unfilled clones"
+        "clone {clone} is still being filled from snapshot {snapshot}; wait with `{}`, or delete the \
+         clone, or use --force to leave its unfilled part zeroed and lose its own snapshots, with their views and unfilled clones",
+        advice::command!("job wait {}", .clone)
     )]
     HasClone {
         /// The snapshot, with its volume.
@@ -175,8 +181,8 @@ pub enum SnapshotError {
     },
     /// The volume differs from the snapshot that an increment builds on.
     #[error(
-        "volume {volume} was changed after snapshot {base}, which this increment builds on; to discard those changes, run \
-         `ringfence snapshot rollback {volume}@{base}`"
+        "volume {volume} was changed after snapshot {base}, which this increment builds on; to discard those changes, run `{}`",
+        advice::command!("snapshot rollback {}@{}", .volume, .base)
     )]
     BaseChanged {
         /// The volume.

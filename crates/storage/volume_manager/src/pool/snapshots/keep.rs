@@ -44,11 +44,15 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                     view.name
                 ),
                 Some(clone) => format!(
-                    "clone {0} is still being filled from {name}; wait with `ringfence job wait {0}`",
-                    clone.name
+                    "clone {} is still being filled from {name}; wait with `{}`",
+                    clone.name,
+                    advice::command!("job wait {}", clone.name)
                 ),
                 None if snapshot.held => {
-                    format!("{name} is held; release it first: `ringfence snapshot release {name}`")
+                    format!(
+                        "{name} is held; release it first: `{}`",
+                        advice::command!("snapshot release {}", name)
+                    )
                 }
                 None if record.restoring == Some(snapshot.uuid) => {
                     "it is being rolled back or receives an image; wait until that has ended"

@@ -119,11 +119,13 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
         let advice = match is_reverted {
             true => format!(
                 "put the disk's current state back if you have it; either way its snapshots are lost, and the volume is served after \
-                 'ringfence volume accept-older-data {name}'"
+                 '{}'",
+                advice::command!("volume accept-older-data {}", name)
             ),
             false => format!(
                 "bring its devices back; if the slab is lost for good, delete the volume, or continue without the lost chunks \
-                 with 'ringfence volume accept-older-data {name} --without-lost-slabs'"
+                 with '{}'",
+                advice::command!("volume accept-older-data {} --without-lost-slabs", name)
             ),
         };
         Some(SlabTrouble {
@@ -167,14 +169,15 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             }
             None => "no volume reads it, so wait until the pool has deleted it".to_owned(),
             Some(first) if is_reverted => format!(
-                "it has chunks of {}; put the disk's current state back if you have it, and either way run `ringfence volume \
-                 accept-older-data {first}`",
-                some_of(&names)
+                "it has chunks of {}; put the disk's current state back if you have it, and either way run `{}`",
+                some_of(&names),
+                advice::command!("volume accept-older-data {}", first)
             ),
             Some(first) => format!(
                 "it has chunks of {}; bring its devices back (`ringfence device list`), or if they are permanently lost, delete \
-                 those volumes or continue without these chunks (`ringfence volume accept-older-data {first} --without-lost-slabs`)",
-                some_of(&names)
+                 those volumes or continue without these chunks (`{}`)",
+                some_of(&names),
+                advice::command!("volume accept-older-data {} --without-lost-slabs", first)
             ),
         };
         let slab = StoreKind::slab_name(slab);

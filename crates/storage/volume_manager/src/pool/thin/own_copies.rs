@@ -37,9 +37,11 @@ pub(in crate::pool) fn with_advice<D: BlockDevice>(
 ) -> String {
     match can_replace(record) && !is_reached(record, devices) {
         true => format!(
-            "{fault}; if its devices are lost for good, do not delete it: `ringfence volume accept-older-data {} \
-             --without-lost-slabs` serves all chunks that are on other devices",
-            record.name
+            "{fault}; if its devices are lost for good, do not delete it: `{}` serves all chunks that are on other devices",
+            advice::command!(
+                "volume accept-older-data {} --without-lost-slabs",
+                record.name
+            )
         ),
         false => fault,
     }

@@ -46,15 +46,16 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
     if hold.slabs && devices.is_empty() {
         return format!(
             "a slab with some of its chunks was given up, or was accepted in an older state; no returning device changes that, and \
-             `ringfence volume accept-older-data {volume}` serves what is left"
+             `{}` serves what is left",
+            advice::command!("volume accept-older-data {}", volume)
         );
     }
     if hold.diverged {
         return format!(
             "{} came from a copy of the pool that was served separately, so the volume's data, grants and fences are not those \
-             that this server served; stop the daemon and put the right disks back, or run `ringfence volume accept-older-data \
-             {volume}` to serve what is on the devices now",
-            devices.join(", ")
+             that this server served; stop the daemon and put the right disks back, or run `{}` to serve what is on the devices now",
+            devices.join(", "),
+            advice::command!("volume accept-older-data {}", volume)
         );
     }
     let what = match hold.configuration {
@@ -62,8 +63,9 @@ pub(in crate::pool) fn not_served(volume: &str, hold: &RolledBack) -> String {
         false => "and no other complete copy of the volume is there",
     };
     format!(
-        "{} went back to an older state, {what}; `ringfence volume accept-older-data {volume}` serves the older data",
-        devices.join(", ")
+        "{} went back to an older state, {what}; `{}` serves the older data",
+        devices.join(", "),
+        advice::command!("volume accept-older-data {}", volume)
     )
 }
 
