@@ -9,10 +9,12 @@
 //!
 //! An NVMe host has an NQN instead. [`initiator`] accepts both kinds of name, for grants, fence domains and keys.
 
+mod grantee;
 mod nqn;
 pub mod tenant;
 mod text;
 
+pub use grantee::Grantee;
 pub use nqn::{fold, initiator, is_nqn, subsystem_nqn};
 pub use text::{disturbs, is_invisible};
 

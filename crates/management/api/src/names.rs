@@ -3,7 +3,7 @@
 mod several;
 mod url;
 
-pub use ::iscsi_name::{fold, is_nqn, tenant};
+pub use ::iscsi_name::{Grantee, fold, is_nqn, tenant};
 use rustls_pki_types::ServerName;
 pub use several::{Mistake, comment_in, mistake};
 pub(crate) use url::{HostPort, UrlParts};
@@ -83,19 +83,14 @@ pub fn iscsi_names(text: &str) -> Result<Vec<String>, String> {
         .collect()
 }
 
-/// What a grant to all members of a fence domain begins with; no iSCSI name does.
-pub const DOMAIN_PREFIX: &str = "domain:";
-
 /// Whom to grant to: an iSCSI name, a host NQN, `domain:NAME` for the members of a fence domain, `PREFIX*`, or `*` for everyone.
 ///
 /// It accepts a name with a [`mistake`], because released versions have stored such grants. They must load and be removable.
 pub fn grantee(text: &str) -> Result<String, String> {
-    if text == "*" {
-        return Ok(text.to_owned());
-    }
-    if let Some(domain) = text.strip_prefix(DOMAIN_PREFIX) {
-        owned_name(domain)?;
-        return Ok(text.to_owned());
+    match Grantee::parse(text) {
+        Grantee::Everyone => return Ok(text.to_owned()),
+        Grantee::Domain(domain) => return owned_name(domain).map(|_| text.to_owned()),
+        Grantee::Initiator(_) | Grantee::Prefix(_) | Grantee::InvalidPattern(_) => {}
     }
     ::iscsi_name::initiator(pasted_initiator(text)).map_err(|error| {
         format!("{error}; or domain:NAME for the members of a fence domain, or '*' (quoted) for everyone")

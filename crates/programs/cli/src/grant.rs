@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use api::commands;
 use api::failure::Failure;
 use api::model::{AccessRight, Grant, GrantInForce, Grants, Session};
-use api::names::{DOMAIN_PREFIX, grantee, mistake};
+use api::names::{Grantee, grantee, mistake};
 use clap::Args;
 
 use super::Context;
@@ -140,10 +140,10 @@ fn set(
 }
 
 fn granted(grant: &Grant) -> String {
-    let who = match grant.initiator.strip_prefix(DOMAIN_PREFIX) {
-        Some(domain) => format!("the members of {domain}"),
-        None if grant.initiator == "*" => "everyone".to_owned(),
-        None => shown(grant),
+    let who = match Grantee::parse(&grant.initiator) {
+        Grantee::Domain(domain) => format!("the members of {domain}"),
+        Grantee::Everyone => "everyone".to_owned(),
+        _ => shown(grant),
     };
     let volume = &grant.volume;
     let mut lines = vec![format!("{who}: {} on {volume}", grant.access)];
@@ -258,15 +258,16 @@ fn revoke_one(
     initiator: &str,
     sessions: &[Session],
 ) -> Result<(Vec<Grant>, bool), Failure> {
-    let is_meant = |name: &str| match initiator.strip_suffix('*') {
-        Some(prefix) => name.starts_with(prefix),
-        None => name == initiator,
+    let is_meant = |name: &str| match Grantee::parse(initiator) {
+        Grantee::Everyone => true,
+        Grantee::Prefix(prefix) => name.starts_with(prefix),
+        _ => name == initiator,
     };
     let mut is_known = sessions.iter().any(|session| is_meant(&session.initiator));
     let mut grants = Vec::new();
     let mut failed: Vec<(String, Failure)> = Vec::new();
     for old in uses(context, initiator)? {
-        is_known |= is_meant(&old.through) || old.through.starts_with(DOMAIN_PREFIX);
+        is_known |= is_meant(&old.through) || Grantee::parse(&old.through).domain().is_some();
         // A grant of `none` to this name is set again: an earlier revoke may have failed before the I/O had ended.
         if old.access == AccessRight::None
             && (old.through != old.initiator || mistake(&old.initiator).is_some())
@@ -329,12 +330,11 @@ fn uses(context: &Context, initiator: &str) -> Result<Vec<GrantInForce>, Failure
 /// The first that fits counts: names, then domains, then prefixes with the longest first, then everyone.
 fn in_order(grants: &Grants) -> impl Iterator<Item = &Grant> {
     let mut grants: Vec<&Grant> = grants.grants.iter().collect();
-    grants.sort_by_key(|grant| {
-        let name = &grant.initiator;
-        // `*` is the shortest prefix.
-        let is_prefix = name.ends_with('*') && !grant.literal;
-        let length = is_prefix.then_some(Reverse(name.len()));
-        (length, name.starts_with(DOMAIN_PREFIX))
+    grants.sort_by_key(|grant| match Grantee::parse(&grant.initiator) {
+        Grantee::Domain(_) => (1, Reverse(0)),
+        Grantee::Prefix(prefix) if !grant.literal => (2, Reverse(prefix.len())),
+        Grantee::Everyone => (3, Reverse(0)),
+        _ => (0, Reverse(0)),
     });
     grants.into_iter()
 }

@@ -5,7 +5,7 @@ mod text;
 use api::commands;
 use api::failure::Failure;
 use api::model::{ReplicaGroup, ReplicaRole};
-use api::names::{DOMAIN_PREFIX, host_port, object_name, owned_name};
+use api::names::{Grantee, host_port, object_name, owned_name};
 use api::protocol::QuorumLocation;
 use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args, Subcommand};
@@ -395,7 +395,7 @@ fn new_group(args: CreateArgs) -> Result<commands::ReplicaCreate, Failure> {
         .map(|it| it.trim())
         .filter(|it| !it.is_empty())
     {
-        match word.strip_prefix(DOMAIN_PREFIX) {
+        match Grantee::parse(word).domain() {
             Some(domain) => domains.push(owned_name(domain).map_err(Failure::usage)?),
             None => volumes.push(owned_name(word).map_err(Failure::usage)?),
         }

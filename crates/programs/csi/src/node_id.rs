@@ -4,7 +4,7 @@
 //! An attachment logs in as `INITIATOR:csi-TAG-RANDOM`, where `TAG` stands for the name in Kubernetes. An ID without that name
 //! gives `INITIATOR:csi-RANDOM`. For NVMe, the name begins with `nqn.` in place of `iqn.`.
 
-use api::names::iscsi_name;
+use api::names::{Grantee, iscsi_name};
 
 use crate::identity::digest;
 
@@ -105,11 +105,14 @@ impl NodeId {
 
     /// Whether a grant that is not the node's own may apply to its attachment `name`, or to a new one.
     pub fn may_be_in(&self, grantee: &str, names: &[&str]) -> bool {
-        grantee.starts_with("domain:")
-            || grantee.strip_suffix('*').is_some_and(|prefix| {
+        match Grantee::parse(grantee) {
+            Grantee::Domain(_) | Grantee::Everyone => true,
+            Grantee::Prefix(prefix) => {
                 self.prefixes().iter().any(|own| own.starts_with(prefix))
                     || names.iter().any(|name| name.starts_with(prefix))
-            })
+            }
+            Grantee::Initiator(_) | Grantee::InvalidPattern(_) => false,
+        }
     }
 }
 

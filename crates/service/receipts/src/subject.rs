@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::names::Grantee;
 use api::protocol::{Request, VolumeCreate};
 
 /// What a request changes, if it can be repeated.
@@ -39,7 +40,7 @@ impl<'a> Subject<'a> {
             Request::VolumeGrow(grow) => Self::Size(&grow.name),
             Request::VolumeSet(set) => Self::Settings(&set.name),
             // Deleting a domain removes its grants without a request on their topic.
-            Request::Grant(grant) if grant.initiator.starts_with(api::names::DOMAIN_PREFIX) => {
+            Request::Grant(grant) if Grantee::parse(&grant.initiator).domain().is_some() => {
                 return None;
             }
             Request::Grant(grant) => Self::Grant {

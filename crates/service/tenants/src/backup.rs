@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::commands::{ChapAdd, TenantCreate};
 use api::events::Operator;
 use api::failure::Failure;
-use api::names::{DOMAIN_PREFIX, tenant};
+use api::names::{Grantee, tenant};
 use api::protocol::{Backup, BackupTenant};
 
 use crate::Tenants;
@@ -76,7 +76,7 @@ impl Tenants {
                 &it.name,
                 it.grants
                     .keys()
-                    .filter_map(|to| to.strip_prefix(DOMAIN_PREFIX))
+                    .filter_map(|to| Grantee::parse(to).domain())
                     .collect::<Vec<_>>(),
             )
         });

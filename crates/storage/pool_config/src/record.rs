@@ -1,5 +1,6 @@
 //! The records of a pool's configuration, as data.
 
+use iscsi_name::Grantee;
 use pool_model::JobName;
 pub use pool_model::{DeviceRole, Persist, Writes};
 pub(crate) mod checksums;
@@ -525,7 +526,7 @@ impl VolumeRecord {
     /// The grants whose names look like patterns but match only an initiator of exactly that name.
     pub fn literal_patterns(&self) -> impl Iterator<Item = (&str, Access)> {
         let grants = self.grants.iter();
-        let patterns = grants.filter(|(name, _)| *name != "*" && name.contains('*'));
+        let patterns = grants.filter(|(name, _)| Grantee::parse(name).is_pattern());
         patterns.map(|(name, access)| (name.as_str(), *access))
     }
 

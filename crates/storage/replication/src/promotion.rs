@@ -7,6 +7,7 @@ mod forecast;
 mod plan;
 
 use block::BlockDevice;
+use iscsi_name::Grantee;
 use reservation::State;
 use uuid::Uuid;
 use volume_manager::{Access, VolumeRecord};
@@ -225,7 +226,7 @@ async fn preview<D: BlockDevice>(plan: &Opening<'_, D>) -> Result<Promoted> {
 
 /// Sets all grants to `none` but those that are named. An initiator that is named keeps the access that it had.
 fn suspend_grants(record: &mut VolumeRecord, named: &[String]) -> Vec<(String, String, Access)> {
-    let is_initiator = |name: &&String| !name.contains('*') && !name.starts_with("domain:");
+    let is_initiator = |name: &&String| Grantee::parse(name).is_initiator();
     let kept = Vec::from_iter(
         named
             .iter()

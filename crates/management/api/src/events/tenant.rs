@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Event;
-use crate::names::{DOMAIN_PREFIX, tenant};
+use crate::names::{Grantee, tenant};
 
 /// What a tenant is told instead of a reason that may name devices or servers.
 pub const WITHHELD: &str = "the storage has a problem; ask your provider";
@@ -59,8 +59,10 @@ pub fn seen_by_tenant(event: &Event) -> Option<(String, Event)> {
             }
             ("reason", value) => *value = WITHHELD.into(),
             ("proof", value) if is_agent => *value = "the provider's agent has confirmed it".into(),
-            ("initiator", Value::String(grantee)) if grantee.starts_with(DOMAIN_PREFIX) => {
-                *grantee = grantee.replacen(&prefix, "", 1)
+            ("initiator", Value::String(grantee)) => {
+                if let Grantee::Domain(domain) = Grantee::parse(grantee) {
+                    *grantee = Grantee::Domain(tenant::split(domain).1).to_string();
+                }
             }
             ("by", by) if by.is_object() && by.get("initiator").is_none() => {
                 let own = OWNED

@@ -3,7 +3,7 @@
 //! A name may contain spaces and commas, because QEMU derives it from the name of the virtual machine. So a list of names is a
 //! valid name too. No guest has it, and a revoke or a fence of it would stop nobody.
 
-use super::DOMAIN_PREFIX;
+use super::Grantee;
 
 const TYPES: [&str; 4] = ["iqn.", "eui.", "naa.", "nqn."];
 
@@ -42,7 +42,7 @@ fn is_separator(c: char) -> bool {
 fn begins_name(before: char, rest: &str) -> bool {
     let after_type = TYPES.iter().find_map(|kind| rest.strip_prefix(kind));
     if is_separator(before) {
-        return after_type.is_some() || rest.starts_with(DOMAIN_PREFIX);
+        return after_type.is_some() || Grantee::parse(rest).domain().is_some();
     }
     // A text field joins pasted lines without a separator. Only the date shows that a name begins there.
     let is_dated = |rest: &str| {
@@ -68,9 +68,9 @@ pub fn mistake(name: &str) -> Option<Mistake> {
         let part = part.split_once(",i,0x").map_or(part, |(name, _)| name);
         let part = part.trim_end_matches(LEFTOVERS);
         let (authority, rest) = part.split_at(part.find(':').unwrap_or(part.len()));
-        match part.starts_with(DOMAIN_PREFIX) {
-            true => part.to_owned(),
-            false => super::fold(&(authority.replace(' ', "") + rest)),
+        match Grantee::parse(part) {
+            Grantee::Domain(_) => part.to_owned(),
+            _ => super::fold(&(authority.replace(' ', "") + rest)),
         }
     };
     let meant: Vec<String> = bounds

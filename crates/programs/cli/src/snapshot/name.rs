@@ -1,7 +1,7 @@
 //! How snapshots are named on the command line: `VOLUME@NAME`, `VOLUME,VOLUME@NAME` or `domain:DOMAIN@NAME`.
 
 use api::names::owned_name;
-use api::names::{DOMAIN_PREFIX, object_name};
+use api::names::{Grantee, object_name};
 
 /// The snapshots with one name, of one volume or several.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(super) fn group(text: &str) -> Result<Group, String> {
 }
 
 pub(super) fn subject(text: &str) -> Result<Subject, String> {
-    Ok(match text.trim().strip_prefix(DOMAIN_PREFIX) {
+    Ok(match Grantee::parse(text.trim()).domain() {
         Some(domain) => Subject {
             volumes: Vec::new(),
             domain: Some(part("fence domain", domain)?),

@@ -3,8 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::{At, NewSchedule, Schedule, schedule_period};
-use api::names::DOMAIN_PREFIX;
-use api::names::owned_name;
+use api::names::{Grantee, owned_name};
 use api::time::Period;
 use clap::Args;
 use jiff::tz::TimeZone;
@@ -108,7 +107,7 @@ pub(super) fn remove(
 
 fn subject(schedule: &Schedule) -> String {
     match &schedule.domain {
-        Some(domain) => format!("{DOMAIN_PREFIX}{domain}"),
+        Some(domain) => Grantee::Domain(domain).to_string(),
         None if schedule.volumes.is_empty() => "(deleted)".to_owned(),
         None => schedule.volumes.join(","),
     }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use api::names::{DOMAIN_PREFIX, mistake};
+use api::names::{Grantee, mistake};
 use fencing::{Domain, FencedMember, Method};
 use logical_unit::UnitPolicy;
 use uuid::Uuid;
@@ -12,7 +12,7 @@ use volume_manager::Access;
 
 /// The grantee that stands for the members of a domain in the grants of a volume.
 pub fn grantee_of(domain: &str) -> String {
-    format!("{DOMAIN_PREFIX}{domain}")
+    Grantee::Domain(domain).to_string()
 }
 
 /// The policy of the volume with this identity and these grants.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::failure::Failure;
-use api::names::DOMAIN_PREFIX;
+use api::names::Grantee;
 use api::protocol::{
     BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, DomainCreate, LayoutName, NewMember,
     OPTIONS_LEFT_OUT, QuorumLocation, Shape, VolumeCreate, VolumeIdentity,
@@ -160,7 +160,7 @@ impl BackupOps {
         };
         // A grant to a fence domain that does not exist has no effect, and a restore would refuse it.
         let grants = record.grants.iter().filter(|(grantee, _)| {
-            let domain = grantee.strip_prefix(DOMAIN_PREFIX);
+            let domain = Grantee::parse(grantee).domain();
             domain.is_none_or(|name| domains.iter().any(|domain| domain.name == name))
         });
         VolumeCreate {

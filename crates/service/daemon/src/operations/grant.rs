@@ -8,11 +8,10 @@ use std::sync::{Arc, Mutex};
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{AccessRight, Grant, GrantInForce, Grants, KeyLeft, TokenRole};
-use api::names::{DOMAIN_PREFIX, grantee};
+use api::names::{Grantee, grantee};
 use disks::disk::Disk;
 use event_log::repeats::Repeats;
 use logical_unit::FenceError;
-use volume_manager::pool::prefix_of;
 use volume_manager::{Access, Volume as PoolVolume};
 
 use super::{Base, Operations};
@@ -87,7 +86,7 @@ impl AccessOps {
         let held = self.hold(name)?;
         self.check_mailbox(held.volume(), operator)?;
         super::replica::check_not_replica(held.volume(), "change its grants")?;
-        if let Some(domain) = initiator.strip_prefix(DOMAIN_PREFIX) {
+        if let Grantee::Domain(domain) = Grantee::parse(&initiator) {
             self.domain(domain)?;
             super::tenant::check_same_owner(name, domain)?;
         }
@@ -148,7 +147,9 @@ impl AccessOps {
         if access != AccessRight::ReadWrite {
             check_no_write_is_left(&volume)?;
         }
-        let narrower = prefix_of(&initiator).map(|prefix| self.narrower(&volume, prefix));
+        let narrower = Grantee::parse(&initiator)
+            .prefix()
+            .map(|prefix| self.narrower(&volume, prefix));
         let narrower = narrower.into_iter().flatten();
         let exceptions = narrower.filter(|(_, granted, _)| *granted > wanted);
         let exceptions = exceptions.map(|(initiator, ..)| initiator).collect();
@@ -256,13 +257,14 @@ impl AccessOps {
         for volume in self.pool.volumes() {
             let (record, policy) = (volume.record(), self.target.policy(volume.uuid()));
             let general = match record.prefix_grant(prefix) {
-                Some((shorter, access)) => Some((access, format!("{shorter}*"))),
+                Some((shorter, access)) => Some((access, Grantee::Prefix(shorter).to_string())),
                 None => record
                     .grants
                     .get("*")
                     .map(|access| (*access, "*".to_owned())),
             };
-            let general = general.map(|(access, through)| (format!("{prefix}*"), access, through));
+            let general = general
+                .map(|(access, through)| (Grantee::Prefix(prefix).to_string(), access, through));
             let all = general.into_iter().chain(self.narrower(&volume, prefix));
             grants.extend(all.map(|(initiator, access, through)| GrantInForce {
                 volume: record.name.clone(),
@@ -302,7 +304,7 @@ impl AccessOps {
     /// What `initiator` may use, and what it is refused by name. Of a domain and of everyone only their own grants.
     pub(super) fn grants_to(&self, initiator: &str) -> Result<Vec<GrantInForce>, Failure> {
         let initiator = grantee(initiator).map_err(Failure::usage)?;
-        let grants = match prefix_of(&initiator) {
+        let grants = match Grantee::parse(&initiator).prefix() {
             Some(prefix) => self.grants_to_prefix(prefix),
             None => self.grants_to_name(&initiator),
         };
@@ -322,7 +324,10 @@ impl AccessOps {
 
     /// It reads the pool's records. A volume has no logical unit while it is reopened, and a revoke must not miss it then.
     fn grants_to_name(&self, initiator: &str) -> Vec<GrantInForce> {
-        let is_one = initiator != "*" && !initiator.starts_with(DOMAIN_PREFIX);
+        let is_one = !matches!(
+            Grantee::parse(initiator),
+            Grantee::Everyone | Grantee::Domain(_)
+        );
         let mut grants = Vec::new();
         for volume in self.pool.volumes() {
             let (record, policy) = (volume.record(), self.target.policy(volume.uuid()));
@@ -339,7 +344,7 @@ impl AccessOps {
             let of_prefix = || {
                 record
                     .prefix_grant(initiator)
-                    .map(|(prefix, access)| (access, format!("{prefix}*")))
+                    .map(|(prefix, access)| (access, Grantee::Prefix(prefix).to_string()))
             };
             let of_everyone = || {
                 record
@@ -374,7 +379,7 @@ impl AccessOps {
         let domain = member
             .as_ref()
             .and_then(|(member, _)| Some(member.rsplit_once('/')?.0));
-        format!("{DOMAIN_PREFIX}{}", domain.unwrap_or_default())
+        Grantee::Domain(domain.unwrap_or_default()).to_string()
     }
 
     pub(super) fn grants(&self, name: &str) -> Result<Grants, Failure> {
@@ -389,7 +394,7 @@ fn check_alone(
     initiator: &str,
     access: AccessRight,
 ) -> Result<(), Failure> {
-    if access == AccessRight::None || initiator == "*" {
+    if access == AccessRight::None || Grantee::parse(initiator) == Grantee::Everyone {
         return Err(Failure::usage(
             "an exclusive grant gives 'rw' or 'ro' to an initiator, a prefix or a fence domain",
         ));
@@ -430,7 +435,7 @@ fn grants_of(volume: &PoolVolume<Disk>) -> Grants {
         volume: record.name.clone(),
         initiator: initiator.to_owned(),
         access,
-        literal: initiator != "*" && initiator.contains('*'),
+        literal: Grantee::parse(initiator).is_pattern(),
         exceptions: Vec::new(),
         keys_left: Vec::new(),
         unknown: false,
@@ -442,7 +447,7 @@ fn grants_of(volume: &PoolVolume<Disk>) -> Grants {
         .collect();
     grants.extend(record.prefix_grants.iter().map(|(prefix, access)| Grant {
         literal: false,
-        ..grant(&format!("{prefix}*"), right(*access))
+        ..grant(&Grantee::Prefix(prefix).to_string(), right(*access))
     }));
     // The default is stated, so that the list is never read as if it were open to others.
     if !record.grants.contains_key("*") {

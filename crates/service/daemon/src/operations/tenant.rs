@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::{Code, Failure};
-use api::names::{DOMAIN_PREFIX, object_name, shell_word, tenant};
+use api::names::{Grantee, object_name, shell_word, tenant};
 
 use super::{BackupOps, Operations};
 use crate::explain::explain;
@@ -67,7 +67,7 @@ impl Operations {
         } else if let Some(domain) = record
             .grants
             .keys()
-            .find(|it| it.starts_with(DOMAIN_PREFIX))
+            .find(|it| Grantee::parse(it).domain().is_some())
         {
             in_use(
                 format!("has a grant to {domain}"),

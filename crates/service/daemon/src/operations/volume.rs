@@ -7,6 +7,7 @@ use api::commands::VolumeList;
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{AccessRight, Volume, verify_period};
+use api::names::Grantee;
 use api::names::{grantee, owned_name};
 use api::protocol::{Growth, VolumeCreate, VolumeIdentity};
 use api::size::HumanSize;
@@ -30,7 +31,7 @@ pub(super) enum Content {
 
 /// A request of a client, whose grants mean what they mean to `grant`. Those of a backup are literal.
 pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
-    let is_pattern = |(name, _): &(String, AccessRight)| name != "*" && name.contains('*');
+    let is_pattern = |(name, _): &(String, AccessRight)| Grantee::parse(name).is_pattern();
     let (patterns, names): (BTreeMap<_, _>, _) = std::mem::take(&mut wanted.grants)
         .into_iter()
         .partition(is_pattern);
@@ -59,7 +60,7 @@ pub(super) fn new_volume(
     for domain in wanted
         .grants
         .keys()
-        .filter_map(|grantee| grantee.strip_prefix(api::names::DOMAIN_PREFIX))
+        .filter_map(|grantee| Grantee::parse(grantee).domain())
     {
         super::tenant::check_same_owner(&wanted.name, domain)?;
     }

@@ -5,7 +5,7 @@ use api::failure::{Code, Failure, FailureKind};
 use api::model::{
     Domain, DomainMember, Grant, Grants, Job, JobKind, Snapshot, SnapshotState, Volume,
 };
-use api::names::{DOMAIN_PREFIX, tenant};
+use api::names::{Grantee, tenant};
 use api::protocol::Answer;
 
 use super::View;
@@ -17,8 +17,8 @@ pub(super) fn shorten(name: &mut String) {
 }
 
 fn shorten_grantee(grantee: &mut String) {
-    if let Some(domain) = grantee.strip_prefix(DOMAIN_PREFIX) {
-        *grantee = format!("{DOMAIN_PREFIX}{}", tenant::split(domain).1);
+    if let Grantee::Domain(domain) = Grantee::parse(grantee) {
+        *grantee = Grantee::Domain(tenant::split(domain).1).to_string();
     }
 }
 

@@ -3,7 +3,7 @@
 use api::commands::{self, Request, VolumeCreate};
 use api::failure::{Code, Failure};
 use api::model::AccessRight;
-use api::names::{DOMAIN_PREFIX, object_name, tenant};
+use api::names::{Grantee, object_name, tenant};
 use api::protocol::{QuorumLocation, Shape};
 
 use super::View;
@@ -95,8 +95,8 @@ impl View<'_> {
     }
 
     fn grantee(&self, grantee: &mut String) -> Result<(), Failure> {
-        if let Some(domain) = grantee.strip_prefix(DOMAIN_PREFIX) {
-            *grantee = format!("{DOMAIN_PREFIX}{}", self.full(domain)?);
+        if let Grantee::Domain(domain) = Grantee::parse(grantee) {
+            *grantee = Grantee::Domain(&self.full(domain)?).to_string();
         }
         Ok(())
     }

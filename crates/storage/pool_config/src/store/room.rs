@@ -6,6 +6,7 @@
 use super::{Change, Config};
 use crate::envelope::PAYLOAD_BYTES;
 use crate::{Access, DeviceRecord, DocumentRecord, VolumeRecord};
+use iscsi_name::Grantee;
 use page_store::{Geometry, PAGE_BYTES};
 use pool_device::label::CONFIG_MAX_BYTES;
 use pool_model::ConfigSpace;
@@ -95,7 +96,7 @@ fn adds_grant(before: &VolumeRecord, after: &VolumeRecord) -> bool {
     let general = before
         .grants
         .iter()
-        .filter(|(name, _)| *name == "*" || name.starts_with("domain:"));
+        .filter(|(name, _)| matches!(Grantee::parse(name), Grantee::Everyone | Grantee::Domain(_)));
     let most = general
         .chain(&before.prefix_grants)
         .map(|(_, access)| *access)

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use block::BlockDevice;
 use fencing::mailbox::MAILBOX_BYTES;
 use fencing::{Domain, QuorumPlace};
+use iscsi_name::Grantee;
 use pool_device::fresh_uuid::fresh_uuid;
 use volume_manager::config::{Basis, ReplicaRecord};
 use volume_manager::{Access, CreateVolume, Feature, PoolError, VolumeIdentity, VolumeRecord};
@@ -422,10 +423,7 @@ fn no_point(group: &Group, what: &str) -> ReplicaError {
 
 /// Refuses a name that would keep no grant, because it is mistyped.
 fn check_grantees<D: BlockDevice>(volumes: &Volumes<D>, named: &[String]) -> Result<()> {
-    let has = |record: &VolumeRecord, name: &str| match name
-        .strip_suffix('*')
-        .filter(|prefix| !prefix.is_empty())
-    {
+    let has = |record: &VolumeRecord, name: &str| match Grantee::parse(name).prefix() {
         Some(prefix) => record.prefix_grants.contains_key(prefix),
         None => {
             record.grants.contains_key(name)

@@ -7,24 +7,18 @@ use std::collections::BTreeMap;
 
 use super::{Feature, Pool, PoolError};
 use block::BlockDevice;
+use iscsi_name::Grantee;
 use pool_config::Access;
 
 /// The stored form of a grantee. iSCSI names are compared without case, NQNs and names of domains with case.
 fn normal(grantee: &str) -> Result<String, PoolError> {
-    if grantee == "*" || grantee.starts_with("domain:") {
+    if let Grantee::Everyone | Grantee::Domain(_) = Grantee::parse(grantee) {
         return Ok(grantee.to_owned());
     }
     iscsi_name::initiator(grantee).map_err(|reason| PoolError::InvalidInitiator {
         name: grantee.into(),
         reason,
     })
-}
-
-/// The prefix that a grantee stands for: its only `*` is at its end, and something is before it.
-pub fn prefix_of(grantee: &str) -> Option<&str> {
-    let prefix = grantee.strip_suffix('*')?;
-    let is_prefix = !prefix.is_empty() && !prefix.contains('*') && !prefix.starts_with("domain:");
-    is_prefix.then_some(prefix)
 }
 
 /// Grants to prefixes as a record stores them.
@@ -36,7 +30,7 @@ pub(super) fn prefix_grants(
 ) -> Result<BTreeMap<String, Access>, PoolError> {
     let stored = given.iter().map(|(name, access)| {
         let name = normal(name)?;
-        match prefix_of(&name) {
+        match Grantee::parse(&name).prefix() {
             Some(prefix) => Ok((prefix.to_owned(), *access)),
             None => Err(PoolError::InvalidPrefix { name }),
         }
@@ -58,19 +52,24 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<(), PoolError> {
         let name = normal(grantee)?;
         self.set(volume, |record| {
-            if let Some(prefix) = prefix_of(&name) {
-                // If the volume already has one, older servers cannot open it anyway. Removing access must always be possible.
-                if record.prefix_grants.is_empty() {
-                    self.check_prefix_grants()?;
+            match Grantee::parse(&name) {
+                Grantee::Prefix(prefix) => {
+                    // If the volume already has one, older servers cannot open it anyway. Removing access must always be possible.
+                    if record.prefix_grants.is_empty() {
+                        self.check_prefix_grants()?;
+                    }
+                    record.grants.remove(&name);
+                    record.prefix_grants.insert(prefix.to_owned(), access);
                 }
-                record.grants.remove(&name);
-                record.prefix_grants.insert(prefix.to_owned(), access);
-            } else if name == "*" && access == Access::None {
-                record.grants.remove("*");
-            } else if name != "*" && name.contains('*') && !record.grants.contains_key(&name) {
-                return Err(PoolError::InvalidPrefix { name });
-            } else {
-                record.grants.insert(name, access);
+                Grantee::Everyone if access == Access::None => {
+                    record.grants.remove("*");
+                }
+                Grantee::InvalidPattern(_) if !record.grants.contains_key(&name) => {
+                    return Err(PoolError::InvalidPrefix { name });
+                }
+                _ => {
+                    record.grants.insert(name, access);
+                }
             }
             Ok(())
         })
@@ -85,7 +84,7 @@ impl<D: BlockDevice> Pool<D> {
         let name = normal(grantee)?;
         self.set(volume, |record| {
             record.grants.remove(&name);
-            if let Some(prefix) = prefix_of(&name) {
+            if let Some(prefix) = Grantee::parse(&name).prefix() {
                 record.prefix_grants.remove(prefix);
             }
             Ok(())

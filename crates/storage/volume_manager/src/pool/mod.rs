@@ -84,7 +84,6 @@ pub use error_kind::PoolErrorKind;
 pub use features::Feature;
 pub use filling::{Filling, OriginStatus, ZeroAgain, ZeroedFirst, ZeroingSizes};
 pub use forecast::{Forecast, Lack};
-pub use grants::prefix_of;
 pub use identity::VolumeIdentity;
 pub use machines::MachineState;
 pub use model::{

@@ -3,7 +3,6 @@
 use api::health::Level;
 use api::names::{first_few, shell_word};
 use volume_manager::pool::keeper::LiteralGrant;
-use volume_manager::pool::prefix_of;
 
 use super::Finding;
 
@@ -22,7 +21,7 @@ pub(super) fn literal(grants: &[LiteralGrant]) -> Option<Finding> {
         what = format!("{what}; there are more such grants on {others}");
     }
     let command = advice::command!("grant {} {}", volume, shell_word(initiator)).to_string();
-    let advice = match prefix_of(initiator) {
+    let advice = match Grantee::parse(initiator).prefix() {
         Some(_) => format!(
             "make it a prefix with \"{command} {access}\", or remove it with \"{command} --remove\""
         ),

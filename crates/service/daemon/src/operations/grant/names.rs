@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::failure::Failure;
 use api::health::Level;
 use api::model::Domain;
-use api::names::{DOMAIN_PREFIX, comment_in, first_few, mistake, shell_word, tenant};
+use api::names::{Grantee, comment_in, first_few, mistake, shell_word, tenant};
 use disks::disk::Disk;
 use monitoring::health::Finding;
 use volume_manager::Volume;
@@ -91,8 +91,7 @@ impl AccessOps {
 
     /// Whether a grantee is the name of one initiator that has no grant or key on the volume, and no session.
     pub(super) fn is_unknown(&self, volume: &Volume<Disk>, name: &str) -> bool {
-        !name.ends_with('*')
-            && !name.starts_with(DOMAIN_PREFIX)
+        Grantee::parse(name).is_initiator()
             && !volume.record().grants.contains_key(name)
             && !self.target.policy(volume.uuid()).grants.contains_key(name)
             && !self.is_real(volume, name)

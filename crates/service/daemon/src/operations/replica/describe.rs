@@ -3,6 +3,7 @@
 use api::commands::ReplicaCreate;
 use api::failure::Failure;
 use api::model::{Lack, LackLevel, PromotedSite, RecoveryPoint, ReplicaGroup, ReplicaRole};
+use api::names::Grantee;
 use api::protocol::Backup;
 use api::time::seconds_text;
 use jiff::Timestamp;
@@ -36,7 +37,7 @@ pub(in crate::operations) fn left_out(backup: &Backup) -> impl Iterator<Item = S
         format!("site {name} ({}) is not paired: run 'ringfence site invite NAME' there, and 'ringfence site add {name}{quota} --invitation ...' here", site.addresses.join(","))
     });
     let groups = backup.replicas.iter().map(|group| {
-        let subject = group.domain.as_ref().map_or_else(|| group.volumes.join(","), |domain| format!("domain:{domain}"));
+        let subject = group.domain.as_ref().map_or_else(|| group.volumes.join(","), |domain| Grantee::Domain(domain).to_string());
         let options = [
             group.name.as_ref().map(|name| format!(" --name {name}")),
             group.every.as_ref().map(|every| format!(" --every {every}")),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api::events::replica::ReplicaEvent;
 use api::failure::Failure;
+use api::names::Grantee;
 use fencing::Domain;
 use futures_channel::oneshot;
 use replication::{Group, Happening, Lack, LackLevel, Services, SiteFacts};
@@ -59,9 +60,7 @@ impl DaemonServices {
                     .is_none_or(|only| iscsi_name::same(only, name))
             }),
         };
-        names.retain(|it| {
-            !it.contains('*') && !it.starts_with(api::names::DOMAIN_PREFIX) && !has_account(it)
-        });
+        names.retain(|it| Grantee::parse(it).is_initiator() && !has_account(it));
         names
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use api::failure::Failure;
 use api::model::{NewSchedule, PoolAddress};
-use api::names::{DOMAIN_PREFIX, grantee, iscsi_name, object_name};
+use api::names::{Grantee, grantee, iscsi_name, object_name};
 use api::protocol::{Backup, DomainCreate, OPTIONS_LEFT_OUT, VolumeCreate};
 use fencing::mailbox::MAILBOX_BYTES;
 
@@ -87,7 +87,7 @@ fn check_volume(volume: &VolumeCreate, domains: &[DomainCreate]) -> Result<(), S
     let mut seen = BTreeSet::new();
     for named in volume.grants.keys() {
         let normal = grantee(named).map_err(|why| format!("the grant to {named:?}: {why}"))?;
-        if let Some(name) = normal.strip_prefix(DOMAIN_PREFIX)
+        if let Grantee::Domain(name) = Grantee::parse(&normal)
             && domains.iter().all(|domain| domain.name != name)
         {
             return Err(format!(
