@@ -1,7 +1,7 @@
 //! Grants that do not do what they seem to.
 
 use api::health::Level;
-use api::names::{first_few, shell_word};
+use api::names::{Grantee, first_few, shell_word};
 use volume_manager::pool::keeper::LiteralGrant;
 
 use super::Finding;
