@@ -74,6 +74,8 @@ declare global {
     /** The value to sort by. */
     by?: (row: Row) => string | number;
     numeric?: boolean;
+    /** The first click on its title sorts in descending order. */
+    greatestFirst?: boolean;
   }
 
   interface Table<Row> {
@@ -82,6 +84,8 @@ declare global {
     rows: Row[];
     key: (row: Row) => string;
     columns: Column<Row>[];
+    /** The title of the column to sort by at first, after a `-` for descending order. */
+    sortedBy?: string;
     /** The text that a search looks in. */
     text?: (row: Row) => string;
     filters?: Record<string, (row: Row) => boolean>;

@@ -21,6 +21,7 @@ use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 use browser::{Browser, DIALOG};
 use tools::loops::LoopDevice;
+use tools::process::wait_for;
 use tour::Tour;
 
 /// For what a daemon does in the background: only a hang reaches it.
@@ -91,6 +92,7 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     let daemon = start("pool")?;
     let mut sessions = furnish(&daemon)?;
     fences(&daemon, browser, &mut sessions).context("fences")?;
+    activity(tour, &mut sessions[1]).context("activity")?;
     volumes(&daemon, tour).context("volumes")?;
     let commands = every_view(&daemon, tour)?;
     failures(&daemon, tour).context("failures")?;
@@ -288,6 +290,21 @@ fn fences(daemon: &Ringfence, browser: &Browser, sessions: &mut [Session]) -> Re
     Ok(())
 }
 
+/// The only guest that writes, vm2, is listed with its volume and a latency.
+fn activity(tour: &Tour, guest: &mut Session) -> Result<()> {
+    let find = "return [...document.querySelectorAll('table[aria-label=guests] tr')]\
+                .some((row) => /^vm2sql-data.* ms/.test(row.textContent))";
+    tour.browser.go("activity")?;
+    let mut is_listed = || -> Result<bool> {
+        guest.write(Lun::default(), 0, vec![2; 4096].into(), 512, false)?;
+        Ok(tour.browser.run(find)? == true)
+    };
+    wait_for("the busy guest", PATIENCE, || {
+        is_listed().map(|found| found.then_some(())).transpose()
+    })??;
+    tour.views("busy", &["activity?paused=yes"])
+}
+
 /// Snapshots, clones, settings, an upload and a job.
 fn volumes(daemon: &Ringfence, tour: &Tour) -> Result<()> {
     let browser = tour.browser;
@@ -440,6 +457,7 @@ fn tenant(daemon: &Ringfence, tour: &Tour) -> Result<()> {
         "volumes/own/copies",
         "snapshots",
         "domains",
+        "activity",
         "sessions",
         "jobs",
         "events",

@@ -34,7 +34,7 @@ const FILES: &[(&str, &str, &str)] = files! {
         "store.js" "table.js" "widgets.js";
     SCRIPT: "actions/access.js" "actions/accounts.js" "actions/devices.js" "actions/domains.js" "actions/pool.js"
         "actions/replicas.js" "actions/servers.js" "actions/sites.js" "actions/snapshots.js" "actions/upload.js" "actions/volumes.js";
-    SCRIPT: "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"
+    SCRIPT: "views/activity.js" "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"
         "views/fencing.js" "views/jobs.js" "views/overview.js" "views/picture.js" "views/replicas.js" "views/servers.js"
         "views/sessions.js" "views/snapshots.js" "views/space.js" "views/unserved.js" "views/volume.js"
         "views/volumes.js";

@@ -6,6 +6,7 @@ import { focusTitle, h, svg, update } from "./dom.js";
 import { moment, sentence } from "./format.js";
 import { here, href } from "./route.js";
 import { follow, isCurrent, redraw, startAgain, state, tenant, thisServer } from "./store.js";
+import { activityView } from "./views/activity.js";
 import { accessView, alertsView, poolView, tenantsView } from "./views/administration.js";
 import { deviceView, devicesView } from "./views/devices.js";
 import { domainView, domainsView } from "./views/domains.js";
@@ -42,6 +43,7 @@ const VIEWS = [
   { part: "snapshots", title: "Snapshots", icon: "M4 8h4l2-3h4l2 3h4v11H4zM9 13a3 3 0 1 0 6 0a3 3 0 1 0-6 0", draw: snapshotsView },
   { part: "space", title: "Space", icon: "M12 4a8 8 0 1 0 8 8h-8zM15 3.5a7 7 0 0 1 5.5 5.5H15z", draw: spaceView },
   { part: "domains", title: "Fence domains", icon: "M12 3l8 3v6c0 5-4 8-8 9c-4-1-8-4-8-9V6z", draw: (_, name) => (name ? domainView(name) : domainsView()) },
+  { part: "activity", title: "Activity", icon: "M3 12h4l3-7l4 14l3-7h4", draw: activityView },
   { part: "sessions", title: "Sessions", icon: "M4 8h15l-4-4M20 16H5l4 4", draw: sessionsView },
   {
     part: "devices", title: "Devices", icon: "M3 14l3-9h12l3 9v5H3zM3 14h18M7 16.5h2", isProviders: true,

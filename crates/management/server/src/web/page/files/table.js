@@ -16,14 +16,16 @@ const collator = new Intl.Collator("en", { numeric: true });
 const compare = (a, b) => (typeof a === "number" && typeof b === "number" ? a - b : collator.compare(String(a), String(b)));
 
 /**
- * Rows are sorted by the first column until another is chosen. If that column cannot be sorted, they keep their order.
+ * Rows are sorted by `sortedBy`, or else the first column, until another is chosen. If that column cannot be sorted, they keep their order.
  * @template Row
  * @param {Table<Row>} table
  */
-export function table({ name, rows, key, columns, text, filters, actions, empty }) {
+export function table({ name, rows, key, columns, text, filters, actions, empty, sortedBy = "" }) {
   if (rows.length === 0) return nothing(empty);
   const { query } = here();
-  const [search, filter, sort, page] = ["search", "filter", "sort", "page"].map((what) => query.get(`${name}.${what}`) ?? "");
+  const [search, filter, chosenSort, page] = ["search", "filter", "sort", "page"].map((what) => query.get(`${name}.${what}`) ?? "");
+  const sort = chosenSort || sortedBy;
+  const label = name.replaceAll("-", " ");
   /**
    * @param {string} what
    * @param {string} value
@@ -42,12 +44,14 @@ export function table({ name, rows, key, columns, text, filters, actions, empty 
   const first = shown * PAGE_ROWS;
 
   /** @param {Column<Row>} column */
+  const nextSort = (column) => ((column === sorted ? direction > 0 : column.greatestFirst) ? "-" : "") + column.title;
+  /** @param {Column<Row>} column */
   const header = (column) => h("th", {
     scope: "col",
     class: column.numeric && "numeric",
     "aria-sort": column === sorted && Boolean(by) && (direction > 0 ? "ascending" : "descending"),
   }, column.by
-    ? h("button", { type: "button", onclick: () => set("sort", (column === sorted && direction > 0 ? "-" : "") + column.title) }, column.title)
+    ? h("button", { type: "button", onclick: () => set("sort", nextSort(column)) }, column.title)
     : column.title);
   /** @param {Row} row */
   const line = (row) => h("tr", { "data-key": key(row) },
@@ -57,11 +61,11 @@ export function table({ name, rows, key, columns, text, filters, actions, empty 
   return h("div", { class: "table", "data-key": name },
     (filters || (text && (rows.length > 5 || search))) && h("div", { class: "tools" },
       text && h("input", {
-        type: "search", value: search, placeholder: `Search ${name}`, "aria-label": `Search ${name}`,
+        type: "search", value: search, placeholder: `Search ${label}`, "aria-label": `Search ${label}`,
         oninput: (event) => set("search", event.target.value),
       }),
-      filters && switcher(`Filter ${name}`, [ALL, ...Object.keys(filters)], filterName, (it) => set("filter", it === ALL ? "" : it))),
-    found.length === 0 ? nothing("Nothing matches.") : h("table", { "aria-label": name },
+      filters && switcher(`Filter ${label}`, [ALL, ...Object.keys(filters)], filterName, (it) => set("filter", it === ALL ? "" : it))),
+    found.length === 0 ? nothing("Nothing matches.") : h("table", { "aria-label": label },
       h("thead", {}, h("tr", {}, columns.map(header), actions && h("th", { scope: "col" }, h("span", { class: "unseen" }, "Actions")))),
       h("tbody", {}, found.slice(first, first + PAGE_ROWS).map(line))),
     last > 0 && h("div", { class: "pages" },

@@ -19,6 +19,9 @@ const WORK = {
 export const allJobs = (summary) => [...summary?.jobs ?? [], ...summary?.more_jobs ?? []];
 
 /** @param {Api["Job"]} job */
+const work = ({ job, device, to }) => [WORK[job], device && quiet(` from ${device}`), to.length > 0 && quiet(` to ${list(to)}`)];
+
+/** @param {Api["Job"]} job */
 const stateWord = (job) => (job.waits_for ? "queued" : job.state);
 
 /** @param {Api["Job"]} job */
@@ -41,7 +44,7 @@ export const jobTable = (rows) => table({
   empty: "No job is in progress.",
   columns: [
     { title: "Volume", cell: (job) => link(job.volume, "volumes", job.volume.split(":")[0], "copies"), by: (job) => job.volume },
-    { title: "Work", cell: (job) => [WORK[job.job], job.to.length > 0 && quiet(` to ${list(job.to)}`)], by: (job) => job.job },
+    { title: "Work", cell: work, by: (job) => job.job },
     { title: "State", cell: stateCell, by: stateWord },
     { title: "Progress", cell: progress, by: (job) => job.percent },
   ],
@@ -57,14 +60,15 @@ const finishedTable = (jobs) => table({
   name: "finished-jobs",
   rows: jobs.filter((job) => job.ended),
   key: (job) => `${job.volume} ${job.job} ${job.ended}`,
-  text: (job) => `${job.volume} ${job.job} ${job.state}`,
+  text: (job) => `${job.volume} ${job.job} ${job.device ?? ""} ${job.state}`,
   empty: "No job has finished.",
+  sortedBy: "-Ended",
   columns: [
     { title: "Volume", cell: (job) => job.volume, by: (job) => job.volume },
-    { title: "Work", cell: (job) => WORK[job.job], by: (job) => job.job },
+    { title: "Work", cell: work, by: (job) => job.job },
     { title: "Result", cell: stateCell, by: stateWord },
-    { title: "Started", cell: (job) => job.started && moment(job.started), by: (job) => job.started ?? "" },
-    { title: "Ended", cell: (job) => job.ended && moment(job.ended), by: (job) => job.ended ?? "" },
+    { title: "Started", cell: (job) => job.started && moment(job.started), by: (job) => Date.parse(job.started ?? "") || 0 },
+    { title: "Ended", cell: (job) => job.ended && moment(job.ended), by: (job) => Date.parse(job.ended ?? "") },
   ],
 });
 

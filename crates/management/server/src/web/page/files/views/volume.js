@@ -18,7 +18,7 @@ import { fencingTab } from "./fencing.js";
 import { allJobs, jobTable } from "./jobs.js";
 import { scheduleTable, snapshotTable } from "./snapshots.js";
 import { bar } from "./space.js";
-import { copiesOf } from "./volumes.js";
+import { copiesOf, volumeState } from "./volumes.js";
 
 /** @typedef {Api["Volume"]} Volume */
 
@@ -54,7 +54,7 @@ function copiesTab(volume) {
   const jobs = allJobs(state.summary).filter((job) => job.volume === volume.name);
   return [
     jobs.length > 0 && card("Job", null, jobTable(jobs)),
-    tenant() && card("Copies of the data", null, facts({ Copies: volume.mirrors, State: stateOf(volume.health) }),
+    tenant() && card("Copies of the data", null, facts({ Copies: volume.mirrors, State: volumeState(volume) }),
       h("p", { class: "quiet" }, "Your provider manages the disks that they are on.")),
     !tenant() && card("Copies of the data",
       [
@@ -139,7 +139,7 @@ export function volumeView(name, tab) {
   if (!brief) return [heading(name, link("All volumes", "volumes")), error ? failure(error) : quiet("Loading…")];
   return [
     heading(name, [
-      stateOf(brief.health), ` ${size(brief.size_bytes)}${brief.thin ? " thin" : ""} · ${copiesOf(brief)} · LUN ${brief.lun}`,
+      volumeState(brief), ` ${size(brief.size_bytes)}${brief.thin ? " thin" : ""} · ${copiesOf(brief)} · LUN ${brief.lun}`,
       brief.domain && [" · fence domain ", link(brief.domain, "domains", brief.domain)],
     ], button("Grant access", () => grant(name), "primary")),
     problemsOf(/^(volume|keys|snapshots?-(?!schedule)|rollback|verify|origin|io-stuck|writes|qemu)/, name),

@@ -14,6 +14,12 @@ const HEALTH = ["not-served", "failed", "degraded", "resync", "good"];
 /** @param {Api["VolumeSummary"] | undefined} volume */
 export const isDead = (volume) => volume?.health === "failed" || volume?.health === "not-served";
 
+/**
+ * The state of a volume, in the word of `volume list`.
+ * @param {{health: string}} volume
+ */
+export const volumeState = ({ health }) => stateOf(health === "good" ? "online" : health);
+
 /** @param {Api["VolumeSummary"]} volume */
 const goodCopies = ({ mirrors, good_copies }) => Math.min(good_copies ?? mirrors, mirrors);
 
@@ -57,7 +63,7 @@ export const volumeTable = (rows, empty, actions) => table({
   actions,
   columns: [
     { title: "Name", cell: (it) => link(it.name, "volumes", it.name), by: (it) => it.name },
-    { title: "Health", cell: (it) => stateOf(it.health), by: (it) => HEALTH.indexOf(it.health) },
+    { title: "State", cell: volumeState, by: (it) => HEALTH.indexOf(it.health) },
     { title: "Size", cell: (it) => [it.thin && quiet("thin "), size(it.size_bytes)], by: (it) => it.size_bytes, numeric: true },
     { title: "Copies", cell: (it) => (goodCopies(it) < it.mirrors ? `${goodCopies(it)} of ${it.mirrors}` : it.mirrors), by: goodCopies, numeric: true },
     { title: "LUN", cell: (it) => it.lun, by: (it) => it.lun, numeric: true },
