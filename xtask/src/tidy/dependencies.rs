@@ -66,7 +66,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("portals", "api block buffers host iscsi iscsi_name links logical_unit nvme reactor reservation scsi volume_manager"),
     ("links", "api block buffers host reactor"),
     ("receipts", "api host"),
-    ("sites", "api host links replication"),
+    ("sites", "api host job_engine links replication"),
     ("stonith", "host"),
     ("tenants", "api credentials disks event_log host logical_unit monitoring portals reactor volume_manager"),
     // programs

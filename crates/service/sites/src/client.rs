@@ -1,7 +1,7 @@
 //! Calls another site.
 
 use std::collections::VecDeque;
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, Write};
 use std::net::{Shutdown, TcpStream, ToSocketAddrs};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use api::failure::Failure;
 use api::plain::plain;
 use futures_channel::oneshot;
+use job_engine::Rate;
 use links::Identity;
 use parking_lot::{Condvar, Mutex};
 use replication::wire::{Codec, read_short};
@@ -19,7 +20,6 @@ use rustls::{ClientConnection, StreamOwned};
 
 use crate::connection::{GREETING_BYTES, Greeting, PATIENCE, Pairing, Socket, Welcome, handshake};
 use crate::directory::Site;
-use crate::pace::{Pace, Paced};
 
 /// The most connections of one client.
 const CONNECTIONS: usize = 4;
@@ -55,11 +55,36 @@ struct Shared {
     name: String,
     site: Site,
     sending: Sending,
-    pace: Pace,
+    /// All connections keep to the rate together. Its time counts from `created`.
+    rate: Rate,
+    created: Instant,
     /// The position of the address that has worked last.
     preferred: AtomicUsize,
     queue: Mutex<Queue>,
     changed: Condvar,
+}
+
+/// Writes no faster than the group's present rate allows.
+struct Paced<'a, W> {
+    output: W,
+    shared: &'a Shared,
+}
+
+impl<W: Write> Write for Paced<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        const STEP_BYTES: usize = 64 << 10;
+        let shared = self.shared;
+        let Some(limit) = (shared.sending.tuning)().rate_bytes_per_second else {
+            return self.output.write(bytes);
+        };
+        let (step, now) = (bytes.len().min(STEP_BYTES), shared.created.elapsed());
+        std::thread::sleep(shared.rate.charge(step as u64, limit, now));
+        self.output.write_all(&bytes[..step]).map(|()| step)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
 }
 
 #[derive(Default)]
@@ -186,7 +211,8 @@ impl Client {
             name: name.to_owned(),
             site,
             sending,
-            pace: Pace::default(),
+            rate: Rate::default(),
+            created: Instant::now(),
             preferred: AtomicUsize::new(0),
             queue: Mutex::default(),
             changed: Condvar::new(),
@@ -299,8 +325,7 @@ impl Shared {
         let (tuning, Connection { stream, codec, .. }) = (&self.sending.tuning, &mut connection);
         let paced = Paced {
             output: &mut *stream,
-            pace: &self.pace,
-            rate: || tuning().rate_bytes_per_second,
+            shared: self,
         };
         let mut output = BufWriter::with_capacity(WRITE_BYTES, paced);
         let written = codec.write(&mut output, request, &frames, tuning().compress);

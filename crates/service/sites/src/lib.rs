@@ -9,7 +9,6 @@ mod connection;
 mod directory;
 mod invitation;
 mod listener;
-mod pace;
 mod progress;
 #[cfg(test)]
 mod tests;

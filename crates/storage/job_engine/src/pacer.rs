@@ -48,32 +48,39 @@ pub struct ClientLoad {
     pub in_flight: u64,
 }
 
+/// Keeps a flow of bytes to a rate: the pieces of jobs, or what is sent to another site. It has the time at which the next bytes
+/// are allowed.
+#[derive(Default)]
+pub struct Rate(Mutex<Duration>);
+
+impl Rate {
+    /// Counts `bytes`, and returns how long they must wait.
+    pub fn charge(&self, bytes: u64, bytes_per_second: u64, now: Duration) -> Duration {
+        let cost = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second.max(1));
+        let cost = Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX));
+        let mut next_at = self.0.lock();
+        let turn = (*next_at).max(now.saturating_sub(BURST));
+        *next_at = turn.saturating_add(cost);
+        turn.saturating_sub(now)
+    }
+
+    fn wait(&self, now: Duration) -> Duration {
+        self.0.lock().saturating_sub(now)
+    }
+}
+
 /// A rate that one job keeps to, or several jobs together.
 pub(crate) struct Limit {
     bytes_per_second: u64,
-    /// When the next piece is allowed.
-    next_at: Mutex<Duration>,
+    rate: Rate,
 }
 
 impl Limit {
     pub(crate) fn new(bytes_per_second: u64) -> Arc<Limit> {
         Arc::new(Limit {
-            bytes_per_second: bytes_per_second.max(1),
-            next_at: Mutex::default(),
+            bytes_per_second,
+            rate: Rate::default(),
         })
-    }
-
-    fn wait(&self, now: Duration) -> Duration {
-        self.next_at.lock().saturating_sub(now)
-    }
-
-    fn charge(&self, bytes: u64, now: Duration) {
-        let cost = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
-        let cost = Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX));
-        let mut next_at = self.next_at.lock();
-        *next_at = (*next_at)
-            .max(now.saturating_sub(BURST))
-            .saturating_add(cost);
     }
 }
 
@@ -132,7 +139,7 @@ impl Pacer {
     /// How long the next piece must wait for the rate, or for the end of a rest.
     pub(crate) fn wait(&self, now: Duration) -> Duration {
         match &self.limit {
-            Some(limit) => limit.wait(now),
+            Some(limit) => limit.rate.wait(now),
             None if self.yields(now) => self.rest_until.saturating_sub(now),
             None => Duration::ZERO,
         }
@@ -141,12 +148,26 @@ impl Pacer {
     pub(crate) fn begin(&mut self, bytes: u64, now: Duration) {
         self.in_flight += 1;
         if let Some(limit) = &self.limit {
-            limit.charge(bytes, now);
+            limit.rate.charge(bytes, limit.bytes_per_second, now);
         }
     }
 
     pub(crate) fn end(&mut self, began: Duration, now: Duration) {
         self.in_flight -= 1;
         self.rest_until = now + (now.saturating_sub(began) * REST).min(LONGEST_REST);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_holds_and_a_pause_earns_only_a_short_burst() {
+        let (rate, second) = (Rate::default(), Duration::from_secs(1));
+        let waits = Vec::from_iter((0..9).map(|_| rate.charge(250, 1000, Duration::ZERO)));
+        assert_eq!((waits[0], waits[8]), (Duration::ZERO, 2 * second));
+        assert_eq!(rate.charge(1000, 1000, 60 * second), Duration::ZERO);
+        assert_eq!(rate.charge(1, 1000, 60 * second), second - BURST);
     }
 }

@@ -9,7 +9,7 @@ use block::{BlockDevice, Clock};
 use event_listener::Event;
 use uuid::Uuid;
 use volume_manager::config::{DocumentRecord, SnapshotRecord};
-use volume_manager::job_engine::Job;
+use volume_manager::job_engine::{Job, JobGuard};
 use volume_manager::pool::{GroupChange, NewSnapshot};
 use volume_manager::{Pool, PoolError, Volume, VolumeRecord};
 
@@ -59,6 +59,8 @@ pub(crate) struct Slot<D> {
 pub(crate) struct Round<D> {
     pub(crate) id: Uuid,
     pub(crate) point: Uuid,
+    /// The job ends with the round, and so do the requests that wait for its permits.
+    pub(crate) job: JobGuard,
     /// The replicas in the order of the manifest, each with the size that the sender has.
     pub(crate) volumes: Vec<(Arc<Volume<D>>, u64)>,
     /// The data that has arrived since the quota was checked.

@@ -24,6 +24,13 @@ pub struct JobGuard {
     outcome: Option<Outcome>,
 }
 
+impl JobGuard {
+    /// The job.
+    pub fn job(&self) -> &Job {
+        &self.job
+    }
+}
+
 impl Drop for JobGuard {
     fn drop(&mut self) {
         match (self.outcome.take(), self.job.check()) {

@@ -1,15 +1,16 @@
-//! Running the pieces of a job, several at a time.
+//! Cutting the ranges of a job into pieces of the size that its pace allows.
 
-use std::future::pending;
+use std::cell::Cell;
+use std::convert::identity;
 use std::ops::Range;
 use std::pin::pin;
 
 use futures_lite::future::{or, yield_now};
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream;
 use pool_device::device::in_background;
 
 use super::Job;
+use crate::pieces::{InFlight, run_pieces};
 
 /// How far [`Job::run`] came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,56 +38,49 @@ impl Job {
         until: impl Future<Output = ()>,
         work: impl Fn(Range<u64>) -> F,
     ) -> Result<Ran, E> {
-        let (mut until, mut in_flight) = (pin!(until), FuturesUnordered::new());
-        let (mut reached, mut is_first, mut failure) = (0, true, None);
-        let mut is_complete = true;
-        'ranges: for range in ranges {
-            reached = range.start;
-            while reached < range.end {
-                let size = self.chunk_bytes().next_multiple_of(unit_bytes.max(1));
-                let piece = reached..range.end.min((reached / size + 1).saturating_mul(size));
-                let failed = async {
-                    while let Some(result) = in_flight.next().await {
-                        if let Err(error) = result {
-                            failure = Some(error);
-                            return None;
-                        }
-                    }
-                    pending().await
-                };
-                let ended = async {
-                    until.as_mut().await;
-                    None
-                };
-                let granted = async {
-                    match is_first {
-                        true => self.permit(piece.end - piece.start).await.ok(),
-                        false => self.permit_soon(piece.end - piece.start).await,
-                    }
-                };
-                let Some(permit) = or(failed, or(ended, granted)).await else {
-                    is_complete = false;
-                    break 'ranges;
-                };
-                (reached, is_first) = (piece.end, false);
-                let work = in_background(work(piece));
-                in_flight.push(async move {
-                    let _permit = permit;
-                    work.await
-                });
+        let (reached, is_complete, is_first) =
+            (&Cell::new(0_u64), &Cell::new(false), &Cell::new(true));
+        let (until, work) = (pin!(until), &work);
+        let start = (ranges.into_iter(), 0_u64, until);
+        let pieces = stream::unfold(start, |(mut ranges, mut end, mut until)| async move {
+            if !is_first.get() {
                 // A device that never waits must not keep the thread from its other work.
                 yield_now().await;
             }
-        }
-        while let Some(result) = in_flight.next().await {
-            failure = failure.or(result.err());
-        }
-        match failure {
-            Some(error) => Err(error),
-            None => Ok(Ran {
-                reached,
-                is_complete,
-            }),
-        }
+            while reached.get() >= end {
+                let Some(range) = ranges.next() else {
+                    is_complete.set(true);
+                    return None;
+                };
+                reached.set(range.start);
+                end = range.end;
+            }
+            let from = reached.get();
+            let size = self.chunk_bytes().next_multiple_of(unit_bytes.max(1));
+            let to = end.min((from / size + 1).saturating_mul(size));
+            let ended = async {
+                until.as_mut().await;
+                None
+            };
+            let granted = async {
+                match is_first.replace(false) {
+                    true => self.permit(to - from).await.ok(),
+                    false => self.permit_soon(to - from).await,
+                }
+            };
+            let permit = or(ended, granted).await?;
+            reached.set(to);
+            let piece = async move {
+                let _permit = permit;
+                in_background(work(from..to)).await.map(|()| true)
+            };
+            Some((piece, (ranges, end, until)))
+        });
+        // The permits limit the pieces in flight.
+        run_pieces(InFlight::AnyOrder(usize::MAX), pieces, identity).await?;
+        Ok(Ran {
+            reached: reached.get(),
+            is_complete: is_complete.get(),
+        })
     }
 }

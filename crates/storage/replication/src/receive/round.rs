@@ -18,7 +18,7 @@ use futures_util::{StreamExt, stream};
 use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume_manager::config::{Arriving, Basis, ReplicaRecord};
-use volume_manager::job_engine::in_background;
+use volume_manager::job_engine::{InFlight, Permit, in_background, run_pieces};
 use volume_manager::pool::{Arrival, GroupChange, IncomingChunk, KeepSnapshot, SnapshotError};
 use volume_manager::volume::Layer;
 use volume_manager::volume::damage::MarksDamage;
@@ -107,9 +107,19 @@ fn arriving_of(record: &mut VolumeRecord, point: Uuid) -> Result<&mut Arriving, 
 }
 
 fn current<D>(round: Option<&Round<D>>, id: Uuid) -> Result<&Round<D>> {
-    round
-        .filter(|round| round.id == id)
-        .ok_or_else(|| ReplicaError::Busy("the receiving site has ended this transfer".into()))
+    round.filter(|round| round.id == id).ok_or_else(ended)
+}
+
+fn ended() -> ReplicaError {
+    ReplicaError::Busy("the receiving site has ended this transfer".into())
+}
+
+/// Waits until a request may use the disks. The round is not locked meanwhile, so a promotion never waits for other jobs.
+async fn permit<D: BlockDevice>(slot: &Slot<D>, id: Uuid, bytes: u64) -> Result<Permit> {
+    let round = slot.share_round().await;
+    let job = current(round.as_ref(), id)?.job.job().clone();
+    drop(round);
+    job.permit(bytes).await.map_err(|_| ended())
 }
 
 impl<D: BlockDevice> Round<D> {
@@ -201,8 +211,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             Ok(())
         };
         self.store_with(group, &volumes, &note).await?;
+        let job = self.pool.register_arrival(fresh_uuid(), &volumes);
+        let job = job.ok_or_else(|| ReplicaError::invalid("a point without volumes"))?;
         let mut round = Round {
-            id: fresh_uuid(),
+            id: job.id(),
+            job: job.leave_on_drop(),
             point,
             volumes: Vec::new(),
             unchecked_bytes: AtomicU64::new(0),
@@ -319,13 +332,14 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         frames: Vec<Frame>,
         lost: &[Lost],
     ) -> Result<Reply> {
+        let data_bytes = frames.iter().map(Frame::data_bytes).sum();
+        let _permit = permit(slot, id, data_bytes).await?;
         let round = slot.share_round().await;
         let round = current(round.as_ref(), id)?;
         if !are_within(lost, &frames) {
             return Err(ReplicaError::invalid("lost blocks outside its data"));
         }
         round.untouched.lock().clear();
-        let data_bytes = frames.iter().map(Frame::data_bytes).sum();
         if round.unchecked_bytes.fetch_add(data_bytes, Relaxed) >= QUOTA_STEP_BYTES {
             self.check_quota(caller, 0).await?;
             round.unchecked_bytes.store(0, Relaxed);
@@ -349,13 +363,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 }
             }?)
         };
-        let writes = stream::iter(frames)
-            .map(|frame| boxed(write(frame)))
-            .buffer_unordered(IN_FLIGHT);
-        let written: Vec<Result<()>> = in_background(writes.collect()).await;
-        written
-            .into_iter()
-            .collect::<Result<()>>()
+        let writes = stream::iter(frames).map(|frame| boxed(write(frame)));
+        let note = |written: Result<()>| written.map(|()| true);
+        in_background(run_pieces(InFlight::AnyOrder(IN_FLIGHT), writes, note))
+            .await
             .map_err(|error| match error {
                 ReplicaError::Pool(PoolError::Device(error)) if error.is_full() => {
                     ReplicaError::refused(
@@ -431,6 +442,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         from: Cursor,
         length_bytes: u64,
     ) -> Result<Reply> {
+        let _permit = permit(slot, id, length_bytes).await?;
         let round = slot.share_round().await;
         let volume = current(round.as_ref(), id)?.volume(from, length_bytes)?;
         if length_bytes > HASHED_BYTES {

@@ -1,19 +1,20 @@
 //! Sends the data of one point, with several requests in flight.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::convert::identity;
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use async_lock::Mutex;
 use block::BlockDevice;
-use block::join::{boxed, join_all};
+use block::join::boxed;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use uuid::Uuid;
 use volume_manager::config::Basis;
-use volume_manager::job_engine::{Job, Permit, in_background};
+use volume_manager::job_engine::{InFlight, Job, Permit, in_background, run_pieces};
 use volume_manager::volume::damage::Salvaged;
 
 use super::batches::{Batch, Batches, Piece, Source, Work};
@@ -27,7 +28,7 @@ use crate::replicator::Volumes;
 use crate::services::{Happening, Peer, Services};
 
 /// The batches in flight. Together they have 32 MiB.
-const WORKERS: usize = 8;
+const BATCHES: usize = 8;
 /// The reads of one batch that are in flight at a time.
 const READS: usize = 4;
 /// The receiver stores the position after so much data, or after so much time.
@@ -45,7 +46,6 @@ pub(super) struct Transfer<'a, D, S, P> {
     /// The batches, and the number of the next one.
     batches: Mutex<(Batches<'a, D>, u64)>,
     progress: RefCell<Progress>,
-    has_failed: Cell<bool>,
 }
 
 /// Which batches the receiver has confirmed. They end in any order.
@@ -156,22 +156,13 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
                 saved_at: this.clock.now(),
                 ..Progress::default()
             }),
-            has_failed: Cell::new(false),
         };
         if plans.iter().all(|plan| plan.checks_room) {
             boxed(transfer.ask_for_room(covered_bytes)).await?;
         }
-        // Each runs to its end, because a read must not be dropped.
-        let worker = async || {
-            transfer
-                .work()
-                .await
-                .inspect_err(|_| transfer.has_failed.set(true))
-        };
-        join_all((0..WORKERS).map(|_| boxed(worker())))
-            .await
-            .into_iter()
-            .collect()
+        let batches = stream::repeat_with(|| boxed(transfer.send_next()));
+        run_pieces(InFlight::AnyOrder(BATCHES), batches, identity).await?;
+        Ok(())
     }
 
     /// Fails if the receiver has no room for the `total_bytes` that the batches cover.
@@ -191,40 +182,40 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
         .await
     }
 
-    async fn work(&self) -> Result<()> {
-        while !self.has_failed.get() {
-            let (batch, number) = {
-                let (batches, next) = &mut *self.batches.lock().await;
-                *next += 1;
-                (batches.next().await?, *next - 1)
-            };
-            let Some(batch) = batch else { break };
-            match &batch.pieces[..] {
-                [piece] if piece.work == Work::Compare => boxed(self.compare(piece)).await?,
-                _ => boxed(self.copy(&batch)).await?,
-            }
-            self.job.advance(batch.read_bytes);
-            if let Some(left_bytes) = &mut self.link.slot.activity.lock().left_bytes {
-                *left_bytes = left_bytes.saturating_sub(batch.read_bytes);
-            }
-            let done =
-                self.progress
-                    .borrow_mut()
-                    .note(number, &batch, self.link.replicator.clock.now());
-            if let Some(done) = done {
-                self.send(
-                    Ask::Checkpoint {
-                        round: self.round,
-                        done,
-                    },
-                    Vec::new(),
-                )
-                .await?;
-            }
+    /// Sends the next batch. Returns false if none is left.
+    async fn send_next(&self) -> Result<bool> {
+        let (batch, number) = {
+            let (batches, next) = &mut *self.batches.lock().await;
+            *next += 1;
+            (batches.next().await?, *next - 1)
+        };
+        let Some(batch) = batch else { return Ok(false) };
+        match &batch.pieces[..] {
+            [piece] if piece.work == Work::Compare => boxed(self.compare(piece)).await?,
+            _ => boxed(self.copy(&batch)).await?,
         }
-        Ok(())
+        self.job.advance(batch.read_bytes);
+        if let Some(left_bytes) = &mut self.link.slot.activity.lock().left_bytes {
+            *left_bytes = left_bytes.saturating_sub(batch.read_bytes);
+        }
+        let done =
+            self.progress
+                .borrow_mut()
+                .note(number, &batch, self.link.replicator.clock.now());
+        if let Some(done) = done {
+            self.send(
+                Ask::Checkpoint {
+                    round: self.round,
+                    done,
+                },
+                Vec::new(),
+            )
+            .await?;
+        }
+        Ok(true)
     }
 
+    /// The permit is dropped before the other site is called, because that site may be waiting for a place in this pool.
     async fn permit(&self, bytes: u64) -> Result<Permit> {
         let waiting = async {
             self.job

@@ -1,15 +1,15 @@
 //! Comparing plexes, region by region, while clients use the volume.
 
-use std::cell::Cell;
-use std::future::ready;
 use std::ops::Range;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use job_engine::{InFlight, run_pieces};
 use uuid::Uuid;
 
 use super::copy::{CHUNK_BYTES, Pace, SyncError};
+use crate::chunks::push_range;
 use crate::mirror::checksums::{Sum, Table};
 use crate::mirror::write_table::Use;
 use crate::mirror::{Layout, Mirror};
@@ -121,10 +121,7 @@ async fn common_holes<D: BlockDevice>(
                 Err(_) => break 'runs,
             }
         }
-        match holes.last_mut() {
-            Some(last) if last.end == at => last.end = end,
-            _ => holes.push(at..end),
-        }
+        push_range(&mut holes, at..end);
         at = end;
     }
     holes
@@ -176,7 +173,6 @@ impl<D: BlockDevice> Mirror<D> {
             self.check_pages(table, bytes).await?;
         }
         let within = &within;
-        let has_ended = &Cell::new(false);
         let compare = |(index, start): (usize, u64)| async move {
             let (chunk, sum) = (
                 start..bytes.end.min(start + CHUNK_BYTES),
@@ -217,20 +213,13 @@ impl<D: BlockDevice> Mirror<D> {
         let starts = bytes.clone().step_by(CHUNK_BYTES as usize).enumerate();
         let starts =
             starts.filter(|(_, start)| *start < within.end && within.start < start + CHUNK_BYTES);
-        let mut chunks = stream::iter(starts)
-            .take_while(|_| ready(!has_ended.get()))
-            .map(compare)
-            .buffered(CHUNKS_IN_FLIGHT);
-        // Every chunk that was begun is awaited, because a repair must not be dropped halfway.
-        let (mut all, mut failure) = (Compared::default(), None);
-        while let Some(compared) = chunks.next().await {
-            match compared {
-                Ok(compared) => all.append(compared),
-                Err(error) => failure = failure.or(Some(error)),
-            }
-            has_ended.set(all.stopped || failure.is_some());
-        }
-        failure.map_or(Ok(all), Err)
+        let (pieces, mut all) = (stream::iter(starts).map(compare), Compared::default());
+        run_pieces(InFlight::InOrder(CHUNKS_IN_FLIGHT), pieces, |compared| {
+            all.append(compared?);
+            Ok::<_, SyncError>(!all.stopped)
+        })
+        .await?;
+        Ok(all)
     }
 
     /// Reads a range within one region from each copy. It is for data that has failed its own checksum.

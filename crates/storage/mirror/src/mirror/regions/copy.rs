@@ -15,9 +15,12 @@
 
 pub use job_engine::Pace;
 use std::cell::{Cell, RefCell};
+use std::convert::identity;
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
+use job_engine::{InFlight, run_pieces};
 use thiserror::Error;
 use uuid::Uuid;
 
@@ -28,7 +31,7 @@ use crate::mirror::write::{Change, push_copies};
 use crate::mirror::write_table::Use;
 use crate::mirror::{Layout, LayoutGuard, Mirror};
 use block::BlockDevice;
-use block::join::{boxed, join_all};
+use block::join::boxed;
 use pool_device::error::VolumeError;
 
 /// The most bytes that are copied at once.
@@ -36,7 +39,7 @@ pub const CHUNK_BYTES: u64 = 1 << 20;
 /// The unit in which unreadable or differing data is located, in bytes.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// How many chunks of one region ask the pace for a permit at the same time.
-const TOGETHER: u64 = 8;
+const TOGETHER: usize = 8;
 
 /// What was done for a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -156,34 +159,33 @@ impl<D: BlockDevice> Mirror<D> {
         for range in missed {
             boxed(self.fill_long_holes(&filling, range, pace)).await?;
         }
-        let has_ended = Cell::new(false);
-        let copy_chunks = async || -> Result<(), SyncError> {
-            while !has_ended.get() {
-                let Some(next) = filling.left.borrow().iter().next() else {
-                    break;
-                };
-                let chunk = next.start..next.end.min(next.start + chunk_bytes());
-                filling.left.borrow_mut().remove(&chunk);
-                // No layout is held during this wait, because a change of the layout may wait for its end.
-                let permit = pace.permit(chunk.end - chunk.start).await;
-                if permit.is_some() && !has_ended.get() && self.fill_chunk(&filling, &chunk).await?
-                {
-                    pace.done(region, chunk.end - chunk.start);
-                } else {
-                    filling.synced.borrow_mut().stopped = true;
-                    has_ended.set(true);
-                }
+        let (filling, has_ended) = (&filling, &Cell::new(false));
+        let chunks = std::iter::from_fn(|| {
+            let next = filling.left.borrow().iter().next()?;
+            let chunk = next.start..next.end.min(next.start + chunk_bytes());
+            filling.left.borrow_mut().remove(&chunk);
+            Some(chunk)
+        });
+        let pieces = stream::iter(chunks).map(|chunk| async move {
+            // No layout is held during this wait, because a change of the layout may wait for its end.
+            let permit = pace.permit(chunk.end - chunk.start).await;
+            let copied = match permit.is_some() && !has_ended.get() {
+                true => self.fill_chunk(filling, &chunk).await,
+                false => Ok(false),
+            };
+            match copied {
+                Ok(true) => pace.done(region, chunk.end - chunk.start),
+                // The chunks that wait for a permit must not go to a plex that has just failed.
+                _ => has_ended.set(true),
             }
-            Ok(())
-        };
-        let chunks_of = |range: Range<u64>| (range.end - range.start).div_ceil(chunk_bytes());
-        let chunks: u64 = filling.left.borrow().iter().map(chunks_of).sum();
-        let workers = (0..chunks.clamp(1, TOGETHER))
-            .map(|_| boxed(async { copy_chunks().await.inspect_err(|_| has_ended.set(true)) }));
-        let results = join_all(workers).await;
+            copied
+        });
+        let is_complete =
+            run_pieces(InFlight::AnyOrder(TOGETHER), pieces.map(boxed), identity).await?;
         *synced = filling.synced.take();
+        synced.stopped = !is_complete;
         synced.unreadable.sort_by_key(|range| range.start);
-        results.into_iter().collect()
+        Ok(())
     }
 
     /// Copies the long holes of a range. Each counts as one chunk for the pace, because it moves no data.

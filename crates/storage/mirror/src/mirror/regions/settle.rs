@@ -9,8 +9,7 @@
 //! A block comes from a plex that passes its checksum, or else from the first readable plex. The chunk then gets the checksums of
 //! what all plexes have. Blocks that differed, or were accepted against their checksums, are reported.
 
-use std::cell::Cell;
-use std::future::ready;
+use std::convert::identity;
 use std::ops::Range;
 
 use block::join::{boxed, join_all};
@@ -18,6 +17,7 @@ use block::{BlockDevice, aligned_buffer};
 use bytes::Bytes;
 use futures_lite::future::zip;
 use futures_util::{StreamExt, stream};
+use job_engine::{InFlight, run_pieces};
 use pool_device::error::VolumeError;
 
 use super::RegionTracker;
@@ -98,7 +98,7 @@ impl<D: BlockDevice> Mirror<D> {
     /// [`SyncError`].
     pub async fn settle_region<P: Pace>(&self, region: u32, pace: &P) -> Result<Synced, SyncError> {
         let tracker = &self.tracked()?.tracker().clone();
-        let (bytes, has_ended) = (tracker.bytes_of(region, u64::MAX), &Cell::new(false));
+        let bytes = tracker.bytes_of(region, u64::MAX);
         let settle = |start: u64| async move {
             // No layout is held during this wait, because a change of the layout may wait for its end.
             let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
@@ -114,22 +114,14 @@ impl<D: BlockDevice> Mirror<D> {
             Ok(true)
         };
         let ranges = tracker.unsettled_in(&bytes).into_iter();
-        let mut chunks = stream::iter(ranges.flat_map(|it| it.step_by(CHUNK_BYTES as usize)))
-            .take_while(|_| ready(!has_ended.get()))
-            .map(settle)
-            .buffer_unordered(TOGETHER);
-        // Every chunk that was begun is awaited, because a write must not be dropped halfway.
-        let mut failure = None;
-        while let Some(settled) = chunks.next().await {
-            has_ended.set(has_ended.get() || !matches!(settled, Ok(true)));
-            failure = failure.or(settled.err());
-        }
-        let synced = Synced {
-            stopped: has_ended.get(),
+        let starts = stream::iter(ranges.flat_map(|it| it.step_by(CHUNK_BYTES as usize)));
+        let is_complete =
+            run_pieces(InFlight::AnyOrder(TOGETHER), starts.map(settle), identity).await?;
+        Ok(Synced {
+            stopped: !is_complete,
             unreadable: tracker.unread_in(&bytes),
             ..Synced::default()
-        };
-        failure.map_or(Ok(synced), Err)
+        })
     }
 
     /// Settles one chunk, if it is unsettled. Like any write, this waits for the keeper if a plex fails. So the keeper must run

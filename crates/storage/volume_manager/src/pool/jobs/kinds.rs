@@ -112,6 +112,27 @@ impl<D: BlockDevice> Pool<D> {
         settings: Settings,
         others: &[&Arc<Volume<D>>],
     ) -> Job {
+        self.engine
+            .register(self.job_spec(volume, id, kind, settings, others))
+    }
+
+    /// Registers the job that writes a recovery point to replicas. It needs a place and yields to guests. No volume lists it,
+    /// because operators control the transfer at the sending site. `None` if there is no replica.
+    pub fn register_arrival(&self, id: Uuid, replicas: &[Arc<Volume<D>>]) -> Option<Job> {
+        let (first, others) = replicas.split_first()?;
+        let others = Vec::from_iter(others);
+        let spec = self.job_spec(first, id, JobName::Receive, Settings::default(), &others);
+        Some(self.engine.register(Spec { volume: id, ..spec }))
+    }
+
+    fn job_spec(
+        &self,
+        volume: &Arc<Volume<D>>,
+        id: Uuid,
+        kind: JobName,
+        settings: Settings,
+        others: &[&Arc<Volume<D>>],
+    ) -> Spec {
         let record = volume.record();
         let moving = record.job.as_ref().filter(|job| job.uuid == id);
         let is_lost = |plex: &Plex| {
@@ -122,7 +143,7 @@ impl<D: BlockDevice> Pool<D> {
             record.store_kind(),
             Some(StoreKind::Zeroing | StoreKind::Clone)
         );
-        self.engine.register(Spec {
+        Spec {
             id,
             kind,
             volume: record.uuid,
@@ -141,6 +162,6 @@ impl<D: BlockDevice> Pool<D> {
             }),
             restores_redundancy: (is_map || record.queued_copies() > 0) && moving.is_some()
                 || record.plexes.iter().any(is_lost),
-        })
+        }
     }
 }

@@ -16,9 +16,10 @@ mod request;
 use std::sync::Arc;
 
 use block::BlockDevice;
-use block::join::{boxed, join_all};
+use block::join::boxed;
 use futures_lite::future::or;
-use job_engine::{Job, Outcome, Settings, in_background};
+use futures_util::stream;
+use job_engine::{InFlight, Job, Outcome, Settings, in_background, run_pieces};
 use uuid::Uuid;
 
 use self::base::is_unchanged;
@@ -304,12 +305,9 @@ impl<D: BlockDevice> Transfers<'_, D> {
         let writes = parts
             .into_iter()
             .map(|(offset_bytes, data)| boxed(request.write(offset_bytes, data)));
-        request.check(
-            in_background(join_all(writes))
-                .await
-                .into_iter()
-                .collect::<Result<(), _>>(),
-        )?;
+        let all = InFlight::AnyOrder(writes.len());
+        let writing = run_pieces(all, stream::iter(writes), |written| written.map(|()| true));
+        request.check(in_background(writing).await.map(drop))?;
         job.set_progress(listed_bytes().max(end).min(size_bytes), size_bytes);
         Ok(())
     }

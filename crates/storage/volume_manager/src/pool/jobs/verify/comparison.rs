@@ -1,15 +1,14 @@
 //! Compares the regions of a volume, several at a time.
 
-use std::cell::{Cell, RefCell};
-use std::future::ready;
+use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
 use futures_lite::future::yield_now;
-use futures_util::{StreamExt, stream};
-use job_engine::{Job, Stopped};
+use futures_util::{FutureExt, StreamExt, stream};
+use job_engine::{InFlight, Job, Stopped, run_pieces};
 use pool_config::{Findings, Plex, StoreKind, VerificationRecord, VerifyOptions, VolumeRecord};
 use pool_model::{DamagedRange, Mismatch};
 use uuid::Uuid;
@@ -164,51 +163,47 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         Ok(stopped)
     }
 
-    /// Compares the next regions, and advances `position`. Returns whether none was stopped. It waits for all that it has begun,
-    /// because a repair must not be dropped halfway.
+    /// Compares the next regions, and advances `position`. Returns whether none was stopped.
     async fn batch(
         &self,
         record: &VolumeRecord,
         position: &RefCell<VerificationRecord>,
     ) -> Result<bool, PoolError> {
-        let (clock, has_ended) = (&self.pool.clock, &Cell::new(false));
+        let clock = &self.pool.clock;
         let (from_bytes, until) = (position.borrow().done_bytes, clock.now() + BATCH_TIME);
         let starts = (from_bytes..record.plex_bytes().min(from_bytes + BATCH_BYTES))
             .step_by(record.region_bytes as usize);
-        let mut regions = stream::iter(starts)
-            .take_while(|start| {
-                ready(*start == from_bytes || !has_ended.get() && clock.now() < until)
-            })
-            .map(|start| async move {
-                let bytes = start..record.plex_bytes().min(start + record.region_bytes);
-                // A hole needs no I/O, and must not keep the thread from its other work.
-                yield_now().await;
-                (
-                    bytes.end,
-                    self.region((start / record.region_bytes) as u32, &bytes)
-                        .await,
-                )
-            })
-            .buffered((IN_FLIGHT_BYTES / record.region_bytes).max(1) as usize);
-        let mut ending = Ok(true);
-        while let Some((end, compared)) = regions.next().await {
+        let starts = starts.take_while(|start| *start == from_bytes || clock.now() < until);
+        // A hole needs no I/O, and must not keep the thread from its other work.
+        let starts = stream::iter(starts).then(|start| yield_now().map(move |()| start));
+        let regions = starts.map(|start| async move {
+            let bytes = start..record.plex_bytes().min(start + record.region_bytes);
+            let region = (start / record.region_bytes) as u32;
+            (bytes.end, self.region(region, &bytes).await)
+        });
+        let in_flight = InFlight::InOrder((IN_FLIGHT_BYTES / record.region_bytes) as usize);
+        let (mut has_ended, mut is_stopped) = (false, false);
+        run_pieces(in_flight, regions, |(end, compared)| {
+            // The position must not pass a region that was not compared.
+            let is_after_gap = has_ended;
+            has_ended |= !matches!(compared, Ok(Some(_)));
             match compared {
-                _ if has_ended.get() => continue,
+                _ if is_after_gap => {}
                 Ok(Some(findings)) => {
                     let mut position = position.borrow_mut();
                     position.done_bytes = end;
                     merge(&mut position.findings, findings);
                     self.set_progress(end, record.plex_bytes());
-                    continue;
                 }
-                Ok(None) => ending = Ok(false),
+                Ok(None) => is_stopped = true,
                 // The other copies were removed meanwhile.
                 Err(_) if !self.volume.record().has_region_log() => {}
-                Err(error) => ending = Err(error),
+                Err(error) => return Err(error),
             }
-            has_ended.set(true);
-        }
-        ending
+            Ok(!has_ended)
+        })
+        .await?;
+        Ok(!is_stopped)
     }
 
     /// `None` if the job was stopped, or the region log was replaced.

@@ -5,9 +5,6 @@ use std::time::Duration;
 
 use crate::pool::repair::RepairState;
 
-/// Repair jobs at a time. A stalled job does not count, but a paused one does: a pause is meant to lower the load.
-pub(super) const AT_ONCE: usize = 4;
-
 /// A device that is absent when the pool is opened gets this long to appear, however long it was absent before.
 const AFTER_OPENING: Duration = Duration::from_secs(60);
 
@@ -45,6 +42,8 @@ pub(super) struct Policy {
     pub(super) is_understood: bool,
     /// A majority of the configuration can be written.
     pub(super) has_quorum: bool,
+    /// The pool's limit of jobs. A stalled repair does not count, but a paused one does: a pause is meant to lower the load.
+    pub(super) job_limit: usize,
 }
 
 /// Whether the replacement of a copy can be placed.
@@ -132,7 +131,10 @@ pub(super) fn decide(policy: Policy, cases: &[Case]) -> Vec<Verdict> {
         });
     }
     queue.sort_unstable();
-    for (_, position) in queue.into_iter().take(AT_ONCE.saturating_sub(running)) {
+    for (_, position) in queue
+        .into_iter()
+        .take(policy.job_limit.saturating_sub(running))
+    {
         verdicts[position] = Verdict::Start;
     }
     verdicts
@@ -179,6 +181,11 @@ mod tests {
     /// The pool, then volumes, separated by commas; each is some words that change the plain case.
     fn run(pool: &str, volumes: &str) -> String {
         let policy = Policy {
+            job_limit: if pool.contains("limit 1") {
+                1
+            } else {
+                job_engine::DEFAULT_LIMIT
+            },
             is_on: !pool.contains("off"),
             is_suspended: pool.contains("suspended"),
             is_understood: !pool.contains("old-head"),
@@ -257,6 +264,7 @@ mod tests {
             ("suspended", "stalled target-lost", "stalled"),
             ("off", "stalled target-lost", "stalled"),
             // Many volumes.
+            ("limit 1", "due, due", "Start queued"),
             (
                 "",
                 "due, due, due, due, due",

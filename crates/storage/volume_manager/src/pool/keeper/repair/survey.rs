@@ -212,6 +212,7 @@ impl<D: BlockDevice> Repairs<'_, D> {
             locked,
             pool: config.pool.uuid,
             policy: Policy {
+                job_limit: self.pool.jobs().limit(),
                 is_on: record.after.delay().is_some(),
                 is_suspended: record.suspended_at_s.is_some(),
                 is_understood: self.pool.may_write(Feature::AutomaticRepair),
