@@ -197,7 +197,7 @@ fn cannot_open(error: &PoolError) -> Failure {
             .advise("no data was changed on the devices");
     }
     let way_out = crate::explain::way_out(error)
-        .unwrap_or_else(|| "see docs/operators/troubleshooting.md".to_owned());
+        .unwrap_or_else(|| "see docs/operators/recovery.md".to_owned());
     let message = match error {
         PoolError::NotOpened { .. } => error.to_string(),
         _ => format!("the pool cannot be opened: {error}"),

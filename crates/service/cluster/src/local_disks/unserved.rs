@@ -57,7 +57,7 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
         .collect();
     let lost = others.join(",");
     let recover = format!(
-        "if the disks of another server still exist, they may have newer data than this one: see docs/operators/recovery.md; only if \
+        "if the disks of another server still exist, they may have newer data than this one: see docs/operators/lost-servers.md; only if \
          all other servers are lost for good: '{}'",
         advice::command!("pool recover --lost {}", lost)
     );

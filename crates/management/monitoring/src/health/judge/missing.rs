@@ -17,7 +17,7 @@ pub(super) fn advice(device: &Device) -> String {
         _ => "attach it, and it".to_owned(),
     };
     let replace = match is_witness {
-        true => "replace the witness (docs/operators/recovery.md)".to_owned(),
+        true => "replace the witness (docs/operators/lost-servers.md)".to_owned(),
         false => format!(
             "'{}'",
             advice::command!("device replace {} --path PATH", device.name)

@@ -1,4 +1,4 @@
-//! Writes the table of `docs/operators/metrics.md` from what the daemon serves, so that the help texts are the documentation.
+//! Writes the table of `docs/metrics.md` from what the daemon serves, so that the help texts are the documentation.
 
 use serde_json::json;
 
@@ -103,7 +103,7 @@ fn documentation_is_current() {
     rows.sort();
 
     let header = "| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n";
-    tools::generated::assert_current("docs/operators/metrics.md", |page| {
+    tools::generated::assert_current("docs/metrics.md", |page| {
         let (text, _) = page.split_once(header).unwrap();
         format!("{text}{header}{}", rows.concat())
     });

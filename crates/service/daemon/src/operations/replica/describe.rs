@@ -46,7 +46,7 @@ pub(in crate::operations) fn left_out(backup: &Backup) -> impl Iterator<Item = S
             group.thin.then(|| " --thin".to_owned()),
         ];
         format!(
-            "{subject} is not replicated. If site {0} has the only data, follow 'When a site is rebuilt' in docs/operators/disaster-recovery.md. Otherwise run: ringfence replica create {subject} --to {0}{1}",
+            "{subject} is not replicated. If site {0} has the only data, follow 'When a site is rebuilt' in docs/operators/lost-site.md. Otherwise run: ringfence replica create {subject} --to {0}{1}",
             group.site,
             String::from_iter(options.into_iter().flatten())
         )
