@@ -26,43 +26,62 @@ macro_rules! command {
 macro_rules! other_program {
     ($template:expr $(, $argument:expr)* $(,)?) => {{
         const _: () = $crate::check($template, &[$(stringify!($argument)),*]);
-        $crate::Command::new($template, vec![$($argument.to_string()),*])
+        $crate::Command::new($template, &[$($argument.to_string()),*])
     }};
 }
 
 /// A command with its arguments. It is displayed as a line for a POSIX shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    template: &'static str,
-    arguments: Vec<String>,
+    words: Vec<String>,
 }
 
 impl Command {
     #[doc(hidden)]
-    pub fn new(template: &'static str, arguments: Vec<String>) -> Self {
+    pub fn new(template: &str, arguments: &[String]) -> Self {
+        let mut arguments = arguments.iter();
+        let words = template.split(' ').map(|word| {
+            let mut texts = word.split("{}");
+            let start = texts.next().unwrap_or_default().to_owned();
+            texts
+                .zip(&mut arguments)
+                .fold(start, |word, (text, argument)| word + argument + text)
+        });
         Self {
-            template,
-            arguments,
+            words: words.collect(),
         }
     }
 
-    /// Adds more values to the last argument, for a command that takes a list.
-    pub fn and(mut self, values: impl IntoIterator<Item = impl ToString>) -> Self {
-        self.arguments
+    /// Adds a list of arguments.
+    pub fn with_values(mut self, values: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.words
             .extend(values.into_iter().map(|it| it.to_string()));
         self
+    }
+
+    /// Adds an option such as `--to {}` once for each value, and so not at all for `None`.
+    pub fn with_option(
+        mut self,
+        template: &'static str,
+        values: impl IntoIterator<Item = impl ToString>,
+    ) -> Self {
+        for value in values {
+            self.words
+                .extend(Self::new(template, &[value.to_string()]).words);
+        }
+        self
+    }
+
+    /// Adds an option that never varies, if it is wanted.
+    pub fn with_flag(self, flag: &'static str, is_wanted: bool) -> Self {
+        self.with_values(flag.split(' ').filter(|_| is_wanted))
     }
 }
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut arguments = self.arguments.iter().map(|it| shell_word(it));
-        let mut texts = self.template.split("{}");
-        f.write_str(texts.next().unwrap_or_default())?;
-        for (text, argument) in texts.zip(&mut arguments) {
-            write!(f, "{argument}{text}")?;
-        }
-        arguments.try_for_each(|argument| write!(f, " {argument}"))
+        let words = Vec::from_iter(self.words.iter().map(|it| shell_word(it)));
+        f.write_str(&words.join(" "))
     }
 }
 
@@ -108,10 +127,23 @@ mod tests {
             delete.to_string(),
             "ringfence snapshot delete acme/db@7 --force"
         );
-        let import = command!("pool import {}", "/x/old disk").and(["/dev/sdb"]);
+        let import = command!("pool import {}", "/x/old disk").with_values(["/dev/sdb"]);
         assert_eq!(
             import.to_string(),
             "ringfence pool import '/x/old disk' /dev/sdb"
+        );
+    }
+
+    #[test]
+    fn an_option_without_a_value_is_left_out() {
+        let add = command!("device add d {}:{}", "b", "/a b")
+            .with_option("--size {}", Some(5))
+            .with_option("--secret-file {}", None::<&str>)
+            .with_flag("--direct", true)
+            .with_flag("--force", false);
+        assert_eq!(
+            add.to_string(),
+            "ringfence device add d 'b:/a b' --size 5 --direct"
         );
     }
 
@@ -132,7 +164,9 @@ mod tests {
             "\"",
             "é",
         ];
-        let line = other_program!("printf {}", "%s|").and(words).to_string();
+        let line = other_program!("printf {}", "%s|")
+            .with_values(words)
+            .to_string();
         let output = std::process::Command::new("sh")
             .args(["-c", &line])
             .output()

@@ -106,15 +106,6 @@ pub fn first_few<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// A name as one word of a command that the reader may paste into a shell. A guest chooses its initiator name.
-pub fn shell_word(name: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
-    match name.chars().all(plain) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', r"'\''")),
-    }
-}
-
 /// Checks `HOST:PORT`: a name or an address (IPv6 in brackets) and a port from 1.
 pub fn host_port(text: &str) -> Result<String, String> {
     let wrong = || {

@@ -26,8 +26,8 @@ fn read_at_most(path: &Path, what: &str, max_bytes: u64) -> Result<Vec<u8>, Fail
             metadata.mode() & 0o7777
         ))
         .advise(format!(
-            "chmod 600 {}, and change the secrets if others may have read them",
-            path.display()
+            "{}, and change the secrets if others may have read them",
+            advice::other_program!("chmod 600 {}", path.display())
         )));
     }
     let own = rustix::process::geteuid().as_raw();

@@ -199,7 +199,7 @@ fn sign(
         let text = read_pem(&path).map(|pem| String::from_utf8_lossy(&pem).into_owned());
         text.map_err(|error| {
             Failure::failed(format!("{} cannot be read: {error}", path.display()))
-                .advise(advice::command!("certificate init {}", directory.display()).to_string())
+                .advise(advice::command!("certificate init {}", directory.display()))
         })
     };
     let authority_key = KeyPair::from_pem(&read(AUTHORITY_KEY)?).map_err(|error| failed(&error))?;

@@ -142,7 +142,9 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             })
         }
         // Scripts may expect the released line.
-        HeadCommand::Invite(args) => invite(context, args, "pool join"),
+        HeadCommand::Invite(args) => invite(context, args, |it| {
+            advice::command!("pool join --invitation {}", it)
+        }),
         HeadCommand::Remove(RemoveArgs { name, dead }) => {
             let head = name.clone();
             let heads = context.ask(commands::HeadRemove { head, dead })?;
@@ -190,7 +192,11 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
 }
 
 /// Creates an invitation, and prints it as an argument of the command `join`.
-pub(crate) fn invite(context: &Context, args: InviteArgs, join: &str) -> Result<(), Failure> {
+pub(crate) fn invite(
+    context: &Context,
+    args: InviteArgs,
+    join: fn(&str) -> advice::Command,
+) -> Result<(), Failure> {
     let invitation = context.ask(commands::HeadInvite {
         witness: args.witness,
         valid_seconds: args.valid,
@@ -204,9 +210,9 @@ pub(crate) fn invite(context: &Context, args: InviteArgs, join: &str) -> Result<
             invitation.role
         );
     }
-    context.output.show(&invitation, |it| {
-        format!("ringfence {join} --invitation {}", it.invitation)
-    })
+    context
+        .output
+        .show(&invitation, |it| join(&it.invitation).to_string())
 }
 
 /// Replaces the failure for an unknown server if `name` is the witness, which `server list` shows too.

@@ -66,7 +66,9 @@ pub fn run(context: &Context, command: ServerCommand) -> Result<(), Failure> {
             let server = server.ok_or_else(|| head::unknown(&name))?;
             context.output.show(&server, describe)
         }
-        ServerCommand::Invite(args) => head::invite(context, args, "server join"),
+        ServerCommand::Invite(args) => head::invite(context, args, |it| {
+            advice::command!("server join --invitation {}", it)
+        }),
         ServerCommand::Join(args) => pool::run(context, PoolCommand::Join(args)),
         ServerCommand::Switch(args) => head::run(context, HeadCommand::Switch(args)),
         ServerCommand::Maintenance(args) => super::maintenance::run(context, args),

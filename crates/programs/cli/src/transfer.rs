@@ -53,18 +53,11 @@ pub(crate) enum Destination {
     Base,
 }
 
-/// A path as one word of a command. No program takes it for an option, and QEMU does not take it for a protocol.
-pub(crate) fn path_word(path: &Path) -> String {
+/// A path as an argument of a command. No program takes it for an option, and QEMU does not take it for a protocol.
+pub(crate) fn path_argument(path: &Path) -> String {
     let text = path.to_string_lossy();
     let needs_prefix = path.is_relative() && (text.starts_with('-') || text.contains(':'));
-    let text = format!("{}{text}", if needs_prefix { "./" } else { "" });
-    match text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-._/@".contains(c))
-    {
-        true => text,
-        false => api::names::shell_word(&text),
-    }
+    format!("{}{text}", if needs_prefix { "./" } else { "" })
 }
 
 /// What is wrong with a source.

@@ -76,8 +76,9 @@ fn problem(server: &KnownServer, reserved: bool) -> Option<String> {
         .err()?,
     };
     Some(format!(
-        "nothing would prove that {name} is off ({why}); see 'ringfence server fence-by {name}'",
-        name = server.name
+        "nothing would prove that {} is off ({why}); see '{}'",
+        server.name,
+        advice::command!("server fence-by {}", server.name)
     ))
 }
 

@@ -1,12 +1,17 @@
 //! Why an image of Ceph cannot be opened, and what to do about it.
 
+use advice::shell_word;
 use api::failure::Failure;
 use rbd_disk::{Address, OpenError};
 
 /// The failure for an operator.
 pub(super) fn explain(address: &Address, error: &OpenError) -> Failure {
     let message = format!("the image {address} cannot be opened: {error}");
-    let (user, pool, image) = (&address.user, &address.pool, address.spec());
+    let (user, pool, image) = (
+        shell_word(&address.user),
+        &address.pool,
+        shell_word(&address.spec()),
+    );
     let (place, scope) = match &address.namespace {
         Some(name) => (
             format!("{pool}/{name}"),
@@ -14,7 +19,11 @@ pub(super) fn explain(address: &Address, error: &OpenError) -> Failure {
         ),
         None => (pool.clone(), format!("pool={pool}")),
     };
-    let caps = format!("mon 'profile rbd' osd 'profile rbd {scope}'");
+    let (place, profile) = (
+        shell_word(&place),
+        shell_word(&format!("profile rbd {scope}")),
+    );
+    let caps = format!("mon 'profile rbd' osd {profile}");
     match error {
         OpenError::Libraries(_) => Failure::failed(message)
             .advise("install the libraries of Ceph 16 or later: 'apt install librbd1', 'dnf install librbd1'"),

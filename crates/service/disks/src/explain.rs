@@ -51,7 +51,9 @@ pub fn way_out(error: &PoolError) -> Option<String> {
     };
     Some(format!(
         "bring the missing devices back; only if they are permanently lost: {}",
-        advice::command!("pool recover {} --dry-run", devices.replace(", ", " "))
+        advice::command!("pool recover")
+            .with_values(devices)
+            .with_flag("--dry-run", true)
     ))
 }
 

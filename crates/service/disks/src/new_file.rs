@@ -75,7 +75,7 @@ fn explain(path: &Path, size_bytes: u64, error: &io::Error) -> Failure {
                     "for a path on another server, write SERVER:/path; an older command line needs --head SERVER and the absolute path",
                 ),
                 Some(folder) => {
-                    failure.advise(format!("make it with: mkdir -p {}", folder.display()))
+                    failure.advise(format!("make it with: {}", advice::other_program!("mkdir -p {}", folder.display())))
                 }
                 None => failure,
             }

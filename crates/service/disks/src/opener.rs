@@ -223,9 +223,8 @@ impl Opener {
                 self.initiator_name
             )),
             NetworkError::Unreachable(_) => Failure::not_found(message).advise(format!(
-                "check that the target is running and listens at that address; 'iscsiadm -m discovery -t sendtargets -p {}:{}' lists its \
-                 targets",
-                address.host, address.port
+                "check that the target is running and listens at that address; '{}' lists its targets",
+                advice::other_program!("iscsiadm -m discovery -t sendtargets -p {}:{}", address.host, address.port)
             )),
             NetworkError::NotReady(_) => Failure::refused(message)
                 .advise("bring the LUN online at its target, or name a portal that serves it"),
@@ -284,8 +283,8 @@ fn explain(path: &Path, error: &OpenError) -> Failure {
         }
         OpenError::ReadOnly { .. } => place::read_only(path).unwrap_or_else(|| {
             Failure::refused(message).advise(format!(
-                "remove its write protection (on the disk itself, or with 'blockdev --setrw {}'), or name another device",
-                path.display()
+                "remove its write protection (on the disk itself, or with '{}'), or name another device",
+                advice::other_program!("blockdev --setrw {}", path.display())
             ))
         }),
         OpenError::LargeBlocks { .. } => Failure::refused(message).advise(

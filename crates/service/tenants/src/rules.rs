@@ -161,14 +161,16 @@ impl Tenants {
             "volume {} has fewer copies than its tenant requires, or may use other devices{more}",
             first.name
         );
-        let to = match rules.on.is_empty() {
-            true => String::new(),
-            false => format!(" --to {}", usable.join(",")),
-        };
+        let to = (!rules.on.is_empty()).then(|| usable.join(","));
         let (volume, copies) = (&first.name, first.plexes.len().max(copies));
-        Some(warning(what).advise(match most < copies {
-            true => format!("{volume} needs {copies} devices of the tenant; {more_devices}"),
-            false => format!("ringfence volume migrate {volume}{to} --copies {copies}"),
-        }))
+        Some(
+            warning(what).advise(match most < copies {
+                true => format!("{volume} needs {copies} devices of the tenant; {more_devices}"),
+                false => advice::command!("volume migrate {}", volume)
+                    .with_option("--to {}", to)
+                    .with_option("--copies {}", [copies])
+                    .to_string(),
+            }),
+        )
     }
 }

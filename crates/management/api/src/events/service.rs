@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::Operator;
 use crate::model::TokenRole;
-use crate::names::shell_word;
 
 /// How a daemon ended that did not stop by itself.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,7 +267,6 @@ fn of_tenant(tenant: &Option<String>) -> String {
 }
 
 fn not_granted(initiator: &str, address: &str, lun: Option<u16>, volume: Option<&str>) -> String {
-    let who = shell_word(initiator);
     match (lun, volume) {
         // The usual command would be a grant to a prefix, which the initiator chose.
         (Some(_), Some(_)) | (None, _) if initiator.contains('*') => format!(
@@ -276,14 +274,14 @@ fn not_granted(initiator: &str, address: &str, lun: Option<u16>, volume: Option<
         ),
         (Some(lun), Some(volume)) => format!(
             "{volume}: {initiator} from {address} asked for LUN {lun} and has no grant: {}",
-            advice::command!("grant {} {} rw", volume, who)
+            advice::command!("grant {} {} rw", volume, initiator)
         ),
         (Some(lun), None) => {
             format!("{initiator} from {address} asked for LUN {lun}, which no volume has")
         }
         (None, _) => format!(
             "{initiator} from {address} sees no volume, since it has no grant: {}",
-            advice::command!("grant VOLUME {} rw", who)
+            advice::command!("grant VOLUME {} rw", initiator)
         ),
     }
 }
@@ -306,7 +304,6 @@ mod tests {
             text.ends_with(r"ringfence grant data 'iqn.x:sql server'\''s' rw"),
             "{text}"
         );
-        assert_eq!(shell_word("iqn.x:a-1"), "iqn.x:a-1");
         let text = not_granted("iqn.*", "10.0.0.7:4000", Some(3), Some("data"));
         assert!(!text.contains("ringfence grant"), "{text}");
     }

@@ -147,9 +147,11 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
     start(context, args, &device.name).map_err(|failure| match failure.kind {
         FailureKind::Refused => Failure {
             message: format!(
-                "{}. The new device {name} stays in the pool: repeat the command to use it, or run 'ringfence device evacuate {name}' and 'ringfence device remove {name}'",
+                "{}. The new device {} stays in the pool: repeat the command to use it, or run '{}' and '{}'",
                 failure.message,
-                name = device.name
+                device.name,
+                advice::command!("device evacuate {}", device.name),
+                advice::command!("device remove {}", device.name)
             ),
             ..failure
         },

@@ -1,7 +1,7 @@
 //! Replica groups, for people.
 
 use api::model::{PromotedSite, Promotion, Rejoined, ReplicaGroup, ReplicaRole};
-use api::names::{first_few, shell_word};
+use api::names::first_few;
 use api::plain::plain_lines;
 use api::time::{rough_seconds_text, seconds_text};
 use pool_model::HumanSize;
@@ -300,12 +300,7 @@ pub(super) fn promoted(promotion: &Promotion, is_dry_run: bool) -> String {
         lines.extend(promotion.suspended.iter().map(|it| {
             format!(
                 "  {}",
-                advice::command!(
-                    "grant {} {} {}",
-                    it.volume,
-                    shell_word(&it.initiator),
-                    it.access
-                )
+                advice::command!("grant {} {} {}", it.volume, it.initiator, it.access)
             )
         }));
     }

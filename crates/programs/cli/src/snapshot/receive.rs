@@ -21,7 +21,7 @@ use self::empty::Empty;
 use super::backup::hold::keep_for_next_increment;
 use crate::Context;
 use crate::new_volume::NewVolumeArgs;
-use crate::transfer::{Copy, Destination, path_word, unreadable};
+use crate::transfer::{Copy, Destination, path_argument, unreadable};
 
 /// `snapshot receive`.
 #[derive(Debug, Args)]
@@ -111,7 +111,7 @@ pub(super) fn run(
         return Err(
             Failure::usage(format!("{name} is a directory")).advise(format!(
                 "restore the chain of images in it with: {}",
-                advice::command!("snapshot restore {} {}", volume, path_word(&file))
+                advice::command!("snapshot restore {} {}", volume, path_argument(&file))
             )),
         );
     }

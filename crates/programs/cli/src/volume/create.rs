@@ -177,8 +177,9 @@ fn in_words(volume: &Volume) -> String {
     };
     let notes = notes(volume);
     let access = if is_view { "ro" } else { "rw" };
+    let grant = advice::command!("grant {} INITIATOR {}", name, access);
     format!(
-        "volume {name} created: LUN {}, {}{}; grant access with: ringfence grant {name} INITIATOR {access}{filling}{notes}",
+        "volume {name} created: LUN {}, {}{}; grant access with: {grant}{filling}{notes}",
         volume.lun,
         made(volume.size_bytes),
         if volume.thin { ", thin" } else { "" }

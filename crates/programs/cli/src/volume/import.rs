@@ -16,7 +16,7 @@ use images::{Identity, Source, qcow2, vmdk};
 
 use super::create::ImportArgs;
 use crate::Context;
-use crate::transfer::{Copy, Destination, path_word, unreadable};
+use crate::transfer::{Copy, Destination, path_argument, unreadable};
 
 const INITIATOR: &str = "iqn.2026-11.dev.ringfence:import";
 
@@ -123,11 +123,11 @@ fn open_file(path: &Path, name: &str, args: &ImportArgs) -> Result<Opened, Failu
 
 /// What makes a file into something that can be imported. A command comes last, so that it can be copied.
 fn advice(path: &Path, way: Way) -> String {
-    let file = path_word(path);
+    let file = advice::shell_word(&path_argument(path));
     let beside = |suffix: &str| {
         let mut name = path.as_os_str().to_owned();
         name.push(suffix);
-        path_word(Path::new(&name))
+        advice::shell_word(&path_argument(Path::new(&name)))
     };
     match way {
         Way::Read("vmdk") => "give --format vmdk --linked-files".to_owned(),

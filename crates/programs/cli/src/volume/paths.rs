@@ -81,7 +81,7 @@ fn commands(connection: &Connection) -> String {
     for portal in connection.iscsi_reach().multipath.portals {
         let node = format!(
             "  iscsiadm -m node -T {} -p '{portal}'",
-            connection.iscsi.target
+            advice::shell_word(&connection.iscsi.target)
         );
         lines.push(format!("{node} -o new"));
         lines.extend(connection.authentication.then(|| {
@@ -106,7 +106,7 @@ fn commands(connection: &Connection) -> String {
             .filter_map(|it| it.rsplit_once(':'))
         {
             let host = host.trim_matches(['[', ']']);
-            lines.push(format!("  nvme connect -t tcp -a {host} -s {port} -n {} --reconnect-delay 1 --ctrl-loss-tmo -1{secret}", nvme.nqn));
+            lines.push(format!("  nvme connect -t tcp -a {host} -s {port} -n {} --reconnect-delay 1 --ctrl-loss-tmo -1{secret}", advice::shell_word(&nvme.nqn)));
         }
     }
     lines.join("\n")

@@ -209,8 +209,9 @@ impl Controller {
             .find(|grant| grant.access != AccessRight::None && is_wider(&grant.initiator))
         {
             return Err(Status::failed_precondition(format!(
-                "the grant to {0} may apply to this node; remove it with: ringfence grant {volume} '{0}' --remove",
-                wider.initiator
+                "the grant to {} may apply to this node; remove it with: {}",
+                wider.initiator,
+                advice::command!("grant {} {} --remove", volume, wider.initiator)
             )));
         }
         for grant in own {

@@ -47,7 +47,7 @@ impl Narrator {
         } else {
             ("", "")
         };
-        let line: Vec<String> = arguments.iter().map(|argument| quoted(argument)).collect();
+        let line: Vec<String> = arguments.iter().map(|it| advice::shell_word(it)).collect();
         let mut text = format!("   {on}$ ringfence {}{off}\n", line.join(" "));
         for line in printed.lines() {
             text.push_str(if line.is_empty() { "" } else { "     " });
@@ -63,14 +63,5 @@ impl Narrator {
         let _ = stdout
             .write_all(text.as_bytes())
             .and_then(|()| stdout.flush());
-    }
-}
-
-fn quoted(argument: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/,=+".contains(c);
-    if argument.chars().all(plain) {
-        argument.to_owned()
-    } else {
-        format!("'{argument}'")
     }
 }

@@ -100,7 +100,7 @@ impl DeviceOps {
         if !is_named {
             let failure = Failure::refused(format!(
                 "it was not named in 'pool import', so it is used only after '{}'",
-                advice::command!("device online {} PATH", info.name)
+                advice::command!("device online {} --path PATH", info.name)
             ));
             self.opener.note(path, Some(&failure));
         }

@@ -88,8 +88,12 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
 /// The command that moves a file back to the path in the pool's configuration, and where to run it.
 fn move_back(now: &str, path: &str) -> String {
     match lent(Path::new(path)) {
-        Some(it) => format!("'mv {now} {}' on {}", it.path.display(), it.machine),
-        None => format!("'mv {now} {path}'"),
+        Some(it) => format!(
+            "'{}' on {}",
+            advice::other_program!("mv {} {}", now, it.path.display()),
+            it.machine
+        ),
+        None => format!("'{}'", advice::other_program!("mv {} {}", now, path)),
     }
 }
 
@@ -355,6 +359,7 @@ mod tests {
     fn a_file_is_moved_back_on_its_own_server() {
         assert_eq!(move_back("/new", "head://b/old"), "'mv /new /old' on b");
         assert_eq!(move_back("/new", "/old"), "'mv /new /old'");
+        assert_eq!(move_back("/a $(b)", "/old"), "'mv '/a $(b)' /old'");
     }
 
     #[test]

@@ -145,8 +145,11 @@ impl AccessOps {
             "a fenced member of domain {domain} could still write to volume {volume} over {protocol}: the volume is \
              granted to '{grantee}', and the domain knows no {name} of {members}"
         );
-        Some(Finding::new("fence-bypass", domain, Level::Warning, what).advise(format!(
-            "grant the volume to domain:{domain}, and run: ringfence grant {volume} '{grantee}' --remove"
-        )))
+        Some(
+            Finding::new("fence-bypass", domain, Level::Warning, what).advise(format!(
+                "grant the volume to domain:{domain}, and run: {}",
+                advice::command!("grant {} {} --remove", volume, grantee)
+            )),
+        )
     }
 }

@@ -387,21 +387,16 @@ fn how_to_add(device: &BackupDevice, links: &links::Links) -> String {
     let server = in_server.as_ref().map(|it| &it.machine);
     let server = server.filter(|server| links.peer(server).is_ok());
     let server = server.map_or_else(String::new, |server| format!("{server}:"));
-    let mut command = format!("ringfence device add {name} {server}{}", path.display());
     let is_disk = path.starts_with("/dev") || address(path).is_ok_and(|there| there.is_some());
-    if !is_disk && !path.exists() {
-        command += &format!(
-            " --size {}",
-            device.needs_bytes.unwrap_or(device.size_bytes)
-        );
-    }
-    if device.direct {
-        command += " --direct";
-    }
-    if let Some(file) = &device.secret_file {
-        command += &format!(" --secret-file {}", file.display());
-    }
-    command
+    let size = device.needs_bytes.unwrap_or(device.size_bytes);
+    advice::command!("device add {} {}{}", name, server, path.display())
+        .with_option("--size {}", (!is_disk && !path.exists()).then_some(size))
+        .with_flag("--direct", device.direct)
+        .with_option(
+            "--secret-file {}",
+            device.secret_file.as_ref().map(|it| it.display()),
+        )
+        .to_string()
 }
 
 /// Guests that still run keep trying the pool's address. If the restore took it, they would log in to the empty disks.
@@ -414,14 +409,13 @@ fn address_left_out(address: &PoolAddress) -> String {
         target_port,
         nvme,
     } = address;
-    let interface = interface
-        .as_ref()
-        .map(|name| format!(" --interface {name}"));
+    let add = advice::command!("pool address add {}", format!("{address}/{prefix}"))
+        .with_option("--interface {}", interface)
+        .with_option("--tcp-port {}", [tcp_port])
+        .with_option("--target-port {}", [target_port])
+        .with_option("--nvme={}", nvme.map(|nvme| nvme.tcp_port));
     format!(
         "pool address {address} is not restored, so that no running guest reconnects to an empty disk. When the guests are off: \
-         ringfence pool address add {address}/{prefix}{} --tcp-port {tcp_port} --target-port {target_port}{}",
-        interface.unwrap_or_default(),
-        nvme.map(|nvme| format!(" --nvme={}", nvme.tcp_port))
-            .unwrap_or_default()
+         {add}"
     )
 }

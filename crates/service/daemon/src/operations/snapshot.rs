@@ -9,7 +9,7 @@ use api::health::Level;
 use api::model::{
     ChangedRange, Rollback, Snapshot, SnapshotChanges, SnapshotState, VolumeSnapshots,
 };
-use api::names::{first_few, object_name, shell_word};
+use api::names::{first_few, object_name};
 use api::size::HumanSize;
 use disks::disk::Disk;
 use jiff::Timestamp;
@@ -313,7 +313,7 @@ impl SnapshotOps {
         let Some(first) = users.first() else {
             return Ok(());
         };
-        let (name, first) = (&volume.record().name, shell_word(first));
+        let name = &volume.record().name;
         Err(Failure::refused(format!(
             "volume {name} cannot {what} while initiators with access to it are logged in: {}",
             first_few(users.iter().copied())

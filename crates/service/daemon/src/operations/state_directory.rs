@@ -30,7 +30,7 @@ fn lost_list(state: &Path) -> Option<Finding> {
     Some(
         Finding::new("device-list", "", Level::Critical, what).advise(format!(
             "run '{}'; if the pool has moved to another server, remove {} instead",
-            advice::command!("pool import {}", paths.join(" ")),
+            advice::command!("pool import").with_values(paths),
             state.join(known::NAME).display()
         )),
     )

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::{Code, Failure};
-use api::names::{Grantee, object_name, shell_word, tenant};
+use api::names::{Grantee, object_name, tenant};
 
 use super::{BackupOps, Operations};
 use crate::explain::explain;
@@ -79,7 +79,7 @@ impl Operations {
         } else if let Some(user) = self.access.who_uses(&volume).disks.first() {
             let advice = format!(
                 "unmount it there, and log out or revoke the access: {}",
-                advice::command!("grant {} {} none", name, shell_word(user))
+                advice::command!("grant {} {} none", name, user)
             );
             in_use(format!("is a disk of {user}"), advice)
         } else {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use api::failure::{Code, Failure};
-use api::names::shell_word;
+
 use disks::disk::Disk;
 use volume_manager::Volume as PoolVolume;
 
@@ -33,7 +33,7 @@ impl Users {
     /// Why the volume `name` is not deleted, and what to do; `None` when nobody uses it.
     pub(super) fn refusal(&self, name: &str) -> Option<Failure> {
         let (mut uses, mut advice) = (Vec::new(), Vec::new());
-        if let Some(first) = self.disks.first().map(|name| shell_word(name)) {
+        if let Some(first) = self.disks.first() {
             let disks: Vec<&str> = self.disks.iter().map(String::as_str).collect();
             let have = if disks.len() == 1 { "has" } else { "have" };
             uses.push(format!("{} {have} it as a disk", disks.join(", ")));

@@ -52,8 +52,9 @@ impl Container {
         let advice = match (&self.mapping, self.is_open) {
             (Some(name), true) => format!("add its mapping /dev/mapper/{name} instead"),
             (Some(name), false) => format!(
-                "unlock it ('cryptsetup open DISK {name}'), and add its mapping /dev/mapper/{name} instead; if nobody needs it, remove \
-                 it from /etc/crypttab first"
+                "unlock it ('{}'), and add its mapping /dev/mapper/{name} instead; if nobody needs it, remove \
+                 it from /etc/crypttab first",
+                advice::other_program!("cryptsetup open DISK {}", name)
             ),
             (None, _) if force => return None,
             (None, _) => "unlock it ('cryptsetup open DISK NAME'), and add its mapping /dev/mapper/NAME instead; if nobody needs it, \

@@ -139,7 +139,8 @@ impl<'a> Locks<'a> {
             .find(|luks| is_attached(luks) && !open.contains(&luks.uuid))
         {
             UNLOCKED.lock().remove(path);
-            let command = format!("cryptsetup open {} {}", luks.path.display(), luks.mapping);
+            let command =
+                advice::other_program!("cryptsetup open {} {}", luks.path.display(), luks.mapping);
             return Some(format!(
                 "its LUKS container is locked; '{command}' unlocks it by hand"
             ));

@@ -146,7 +146,7 @@ async fn newest_config<D: BlockDevice>(
     }
     let paths: Vec<String> = labelled.iter().map(|it| it.device.path()).collect();
     Err(PoolError::NotOpened {
-        devices: paths.join(", "),
+        devices: paths,
         source: failure,
         missing: String::new(),
     })

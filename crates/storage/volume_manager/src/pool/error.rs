@@ -195,10 +195,10 @@ pub enum PoolError {
         reasons: String,
     },
     /// The copies of the configuration that could be reached do not suffice.
-    #[error("the pool cannot be opened from {devices}: {source}{missing}")]
+    #[error("the pool cannot be opened from {}: {source}{missing}", .devices.join(", "))]
     NotOpened {
         /// The devices that were given and belong to it.
-        devices: String,
+        devices: Vec<String>,
         /// Why.
         source: ConfigError,
         /// What was given but could not be used.

@@ -182,8 +182,7 @@ impl<D: BlockDevice> Pool<D> {
                 .iter()
                 .filter(|labelled| !counters.foreign.contains(&labelled.label.device))
                 .map(|labelled| labelled.device.path())
-                .collect::<Vec<_>>()
-                .join(", "),
+                .collect(),
             source,
             missing: match unusable(offers) {
                 none if none.is_empty() => String::new(),

@@ -105,7 +105,7 @@ impl<D: BlockDevice> Recovery<D> {
                 unusable => format!("; not used: {}", unusable.join("; ")),
             };
             return Err(PoolError::NotOpened {
-                devices: paths.into_values().collect::<Vec<_>>().join(", "),
+                devices: paths.into_values().collect(),
                 source: ConfigError::Store(copies.refusal.unwrap_or(StoreError::Empty)),
                 missing,
             });

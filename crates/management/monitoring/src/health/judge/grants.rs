@@ -1,7 +1,7 @@
 //! Grants that do not do what they seem to.
 
 use api::health::Level;
-use api::names::{Grantee, first_few, shell_word};
+use api::names::{Grantee, first_few};
 use volume_manager::pool::keeper::LiteralGrant;
 
 use super::Finding;
@@ -20,13 +20,14 @@ pub(super) fn literal(grants: &[LiteralGrant]) -> Option<Finding> {
         let others = first_few(grants[1..].iter().map(|grant| grant.volume.as_str()));
         what = format!("{what}; there are more such grants on {others}");
     }
-    let command = advice::command!("grant {} {}", volume, shell_word(initiator)).to_string();
+    let remove = advice::command!("grant {} {} --remove", volume, initiator);
     let advice = match Grantee::parse(initiator).prefix() {
         Some(_) => format!(
-            "make it a prefix with \"{command} {access}\", or remove it with \"{command} --remove\""
+            "make it a prefix with \"{}\", or remove it with \"{remove}\"",
+            advice::command!("grant {} {} {}", volume, initiator, access)
         ),
         None => format!(
-            "a prefix has its only '*' at the end; grant one, then remove this with \"{command} --remove\""
+            "a prefix has its only '*' at the end; grant one, then remove this with \"{remove}\""
         ),
     };
     Some(Finding::new("grant-literal", "", Level::Warning, what).advise(advice))

@@ -166,13 +166,11 @@ fn of_slab(trouble: &SlabTrouble) -> Finding {
         ),
     };
     let devices = trouble.devices.join(", ");
-    let accept = advice::command!(
-        "volume accept-older-data {}",
-        names.first().unwrap_or(&"VOLUME")
-    )
-    .to_string();
+    let first = names.first().unwrap_or(&"VOLUME");
+    let accept = advice::command!("volume accept-older-data {}", first);
     let give_up = format!(
-        "delete its volumes, or continue each of them without the lost chunks: '{accept} --without-lost-slabs'"
+        "delete its volumes, or continue each of them without the lost chunks: '{}'",
+        advice::command!("volume accept-older-data {} --without-lost-slabs", first)
     );
     let (kind, state, advice) = if trouble.reverted {
         let advice = format!(

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{catalog_of, lacks_base};
 use crate::Context;
 use crate::progress::Copying;
-use crate::transfer::{path_word, unreadable};
+use crate::transfer::{path_argument, unreadable};
 
 /// `snapshot verify`.
 #[derive(Debug, Args)]
@@ -147,12 +147,17 @@ impl Verifier<'_> {
             match catalog.images_of(uuid).next() {
                 None => problem = Some(lacks_base(entry)),
                 Some(_) if has_gap || catalog.images_of(uuid).all(is_bad) => {
-                    problem = Some("it is whole, but an image that it builds on is bad or missing".to_owned());
+                    problem = Some(
+                        "it is whole, but an image that it builds on is bad or missing".to_owned(),
+                    );
                 }
                 Some(base) if !qemu_finds_it => notes.push(format!(
-                    "ringfence restores it, but QEMU finds its base only after: qemu-img rebase -u -F qcow2 -b {} {}",
-                    path_word(Path::new(base.path.file_name().unwrap_or_default())),
-                    path_word(&entry.path)
+                    "ringfence restores it, but QEMU finds its base only after: {}",
+                    advice::other_program!(
+                        "qemu-img rebase -u -F qcow2 -b {} {}",
+                        path_argument(Path::new(base.path.file_name().unwrap_or_default())),
+                        path_argument(&entry.path)
+                    )
                 )),
                 Some(_) => {}
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::failure::Failure;
 use api::health::Level;
 use api::model::Domain;
-use api::names::{Grantee, comment_in, first_few, mistake, shell_word, tenant};
+use api::names::{Grantee, comment_in, first_few, mistake, tenant};
 use disks::disk::Disk;
 use monitoring::health::Finding;
 use volume_manager::Volume;
@@ -83,7 +83,7 @@ impl AccessOps {
         Err(match record.grants.contains_key(name) {
             true => failure.advise(format!(
                 "then remove the old grant: {}",
-                advice::command!("grant {} {} --remove", record.name, shell_word(name))
+                advice::command!("grant {} {} --remove", record.name, name)
             )),
             false => failure,
         })
@@ -195,7 +195,7 @@ impl AccessOps {
         Some(
             Finding::new("grant-name", "", Level::Warning, what).advise(format!(
                 "set the access of each initiator separately, then run: {}",
-                advice::command!("grant {} {} --remove", volume, shell_word(name))
+                advice::command!("grant {} {} --remove", volume, name)
             )),
         )
     }
@@ -209,18 +209,16 @@ fn mistaken_members(domain: &Domain) -> impl Iterator<Item = Finding> + '_ {
             Some(found) => found.meant,
             None => vec![name.clone()],
         });
-        let options: Vec<String> = meant
-            .map(|name| format!("--initiator {}", shell_word(&name.replace(',', ",,"))))
-            .collect();
+        let add = advice::command!("domain member add {} {}", domain, member)
+            .with_option("--initiator {}", meant.map(|name| name.replace(',', ",,")));
         let what = format!(
             "member {member} of domain {domain} has the single initiator name {name:?}, so its guest has no vote and gets none of the \
              domain's grants"
         );
         let finding = Finding::new("member-name", &format!("{domain}/{member}"), Level::Warning, what);
         Some(finding.advise(format!(
-            "add it again, with its votes and methods: {}; {}",
-            advice::command!("domain member remove {} {}", domain, member),
-            advice::command!("domain member add {} {} {}", domain, member, options.join(" "))
+            "add it again, with its votes and methods: {}; {add}",
+            advice::command!("domain member remove {} {}", domain, member)
         )))
     })
 }

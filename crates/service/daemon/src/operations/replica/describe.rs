@@ -33,22 +33,26 @@ fn lack(lack: replication::Lack) -> Lack {
 /// What a restore says about the sites and the groups of a backup.
 pub(in crate::operations) fn left_out(backup: &Backup) -> impl Iterator<Item = String> {
     let sites = backup.sites.iter().map(|site| {
-        let (name, quota) = (&site.name, site.quota_bytes.map(|bytes| format!(" --quota {bytes}")).unwrap_or_default());
-        format!("site {name} ({}) is not paired: run 'ringfence site invite NAME' there, and 'ringfence site add {name}{quota} --invitation ...' here", site.addresses.join(","))
+        let add = advice::command!("site add {}", site.name)
+            .with_option("--quota {}", site.quota_bytes)
+            .with_flag("--invitation ...", true);
+        format!(
+            "site {} ({}) is not paired: run 'ringfence site invite NAME' there, and '{add}' here",
+            site.name,
+            site.addresses.join(",")
+        )
     });
     let groups = backup.replicas.iter().map(|group| {
         let subject = group.domain.as_ref().map_or_else(|| group.volumes.join(","), |domain| Grantee::Domain(domain).to_string());
-        let options = [
-            group.name.as_ref().map(|name| format!(" --name {name}")),
-            group.every.as_ref().map(|every| format!(" --every {every}")),
-            group.rate_bytes_per_second.map(|rate| format!(" --rate {rate}")),
-            (group.compress == Some(false)).then(|| " --compress off".to_owned()),
-            group.thin.then(|| " --thin".to_owned()),
-        ];
+        let create = advice::command!("replica create {} --to {}", subject, group.site)
+            .with_option("--name {}", &group.name)
+            .with_option("--every {}", group.every.as_ref())
+            .with_option("--rate {}", group.rate_bytes_per_second)
+            .with_flag("--compress off", group.compress == Some(false))
+            .with_flag("--thin", group.thin);
         format!(
-            "{subject} is not replicated. If site {0} has the only data, follow 'When a site is rebuilt' in docs/operators/lost-site.md. Otherwise run: ringfence replica create {subject} --to {0}{1}",
-            group.site,
-            String::from_iter(options.into_iter().flatten())
+            "{subject} is not replicated. If site {} has the only data, follow 'When a site is rebuilt' in docs/operators/lost-site.md. Otherwise run: {create}",
+            group.site
         )
     });
     sites.chain(groups)

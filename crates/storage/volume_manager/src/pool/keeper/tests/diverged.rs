@@ -204,7 +204,7 @@ fn a_majority_from_a_served_copy_does_not_win_and_the_rest_can_be_recovered() {
         let known = site.pool.servers().counters();
         let error = serve(&next, &ALL, None, known.clone()).await.err().unwrap();
         assert!(error.to_string().contains(&format!("/disk2: {DIVERGED}")));
-        assert!(matches!(error, PoolError::NotOpened { devices, .. } if devices == "/disk1"));
+        assert!(matches!(error, PoolError::NotOpened { devices, .. } if devices == ["/disk1"]));
         let recovery = Recovery::survey(sources(&next, &[1]), None, next.clock()).await;
         recovery.unwrap().go_on().await.unwrap();
         let (pool, _) = serve(&next, &ALL, None, known).await.unwrap();
