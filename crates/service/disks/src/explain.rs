@@ -101,6 +101,7 @@ fn code(error: &PoolError) -> Option<Code> {
         ) => Code::TryAgain,
         E::Snapshot(
             SnapshotError::TooLarge { .. }
+            | SnapshotError::Protected { .. }
             | SnapshotError::StillNeeded { .. }
             | SnapshotError::IsView { .. }
             | SnapshotError::NoBase { .. }

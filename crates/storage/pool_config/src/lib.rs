@@ -20,7 +20,7 @@ pub use record::hidden::{
     DuplicateRecord, StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey,
 };
 pub use record::moves::{ConversionRecord, ConversionStep, RelocationGoal, RelocationRecord};
-pub use record::pool::PoolRecord;
+pub use record::pool::{PoolRecord, PoolVerificationRecord};
 pub use record::queue::{QueuedJob, QueuedOptions, QueuedWork};
 pub use record::replica::{Arriving, Basis, ReplicaRecord};
 pub use record::resume::{

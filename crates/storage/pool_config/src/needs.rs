@@ -88,8 +88,12 @@ const DUPLICATE_METADATA: &str = "duplicate-metadata";
 /// The region log has lists of extents. A reader that ignored them would take copies that differ for equal.
 const EXTENT_LOG: &str = "extent-log";
 
+/// The volume is protected. A reader that ignored this would let it be deleted.
+const PROTECTION: &str = "protection";
+
 /// All names that are known.
 const KNOWN: &[&str] = &[
+    PROTECTION,
     EXTENT_LOG,
     DUPLICATE_METADATA,
     TENANT_RULES,
@@ -184,6 +188,9 @@ impl VolumeRecord {
         }
         if self.snapshots.iter().any(|snapshot| snapshot.held) {
             needs.push(HOLDS);
+        }
+        if self.protected {
+            needs.push(PROTECTION);
         }
         if !self.labels.is_empty() {
             needs.push(LABELS);

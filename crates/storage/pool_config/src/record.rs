@@ -408,6 +408,9 @@ pub struct VolumeRecord {
     /// Grants to all initiators whose names begin with a prefix, by that prefix without its `*`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub prefix_grants: BTreeMap<String, Access>,
+    /// An operator has protected it from deletion and rollback.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
     /// Labels that programs have attached to it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

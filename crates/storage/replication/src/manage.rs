@@ -208,9 +208,13 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
     /// Removes a group, and its replicas that have never had data.
     pub(crate) async fn discard(&self, mut group: Group) -> Result<()> {
-        self.retire_domain(&mut group).await?;
         // The other site may use these volumes for a new group.
-        if group.role != Role::Primary && group.role.has_own_data() {
+        let gives_up_data = group.role != Role::Primary && group.role.has_own_data();
+        if gives_up_data {
+            crate::roles::check_unprotected(&self.volumes(&group))?;
+        }
+        self.retire_domain(&mut group).await?;
+        if gives_up_data {
             self.become_replica(&mut group).await?;
         }
         if group.role == Role::Primary {
@@ -292,6 +296,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// # Errors
     /// [`ReplicaError`].
     pub async fn adopt(&self, volume: &str, site: &str) -> Result<()> {
+        crate::roles::check_unprotected(&[self.pool.own_volume(volume)?])?;
         self.separate(volume).await?;
         let _joining = self.joining.lock().await;
         let volumes = vec![self.pool.own_volume(volume)?];

@@ -9,6 +9,7 @@ use pool_device::fresh_uuid::fresh_uuid;
 use reservation::State;
 use uuid::Uuid;
 use volume_manager::config::{Basis, ReplicaRecord};
+use volume_manager::pool::SnapshotError;
 use volume_manager::{Volume, VolumeRecord};
 
 use crate::domain::{LocalDomain, cut_off_member};
@@ -301,6 +302,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 "'ringfence replica list' shows its role",
             ));
         };
+        check_unprotected(&self.volumes(group))?;
         if group.role == Role::Primary {
             self.close(group, Role::Superseded).await?;
         }
@@ -320,6 +322,17 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             bytes,
         })
     }
+}
+
+/// Refuses to give up the data of volumes if one of them is protected.
+pub(crate) fn check_unprotected<D: BlockDevice>(
+    volumes: &[std::sync::Arc<Volume<D>>],
+) -> Result<()> {
+    for volume in volumes {
+        SnapshotError::check_unprotected(&volume.record())
+            .map_err(volume_manager::PoolError::from)?;
+    }
+    Ok(())
 }
 
 /// What was written to a volume between two points, if it has both.

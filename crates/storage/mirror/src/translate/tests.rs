@@ -44,6 +44,7 @@ fn record(size_bytes: u64, plexes: Vec<Plex>) -> VolumeRecord {
         resume: Default::default(),
         verify: None,
         pool_verify: Default::default(),
+        protected: false,
         checksums: None,
         store: None,
         job: None,

@@ -36,6 +36,12 @@ pub struct PoolVerifyRecord {
     /// When the last verification of that schedule ended, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ms: Option<i64>,
+    /// When the last complete verification ended, whoever had started it. It does not move a schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_ms: Option<i64>,
+    /// What that verification has repaired.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub repaired_bytes: u64,
 }
 
 /// Says that the data of a volume is to have checksums.

@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::checksums::ChecksumSettings;
 use super::is_default;
+use super::resume::StoredJob;
 
 /// The record of the pool itself. Each pool has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,31 @@ pub struct PoolRecord {
     /// How much data may be dirty, if an operator has set that. An older version ignores it, and may drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dirty_limit_bytes: Option<u64>,
+    /// The running or the last verification of the whole pool. An older version ignores it, and may drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<Box<PoolVerificationRecord>>,
+}
+
+/// A verification of all volumes, stores and slabs, in the order of their UUIDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PoolVerificationRecord {
+    /// Its job.
+    pub job: StoredJob,
+    /// When it ended, in milliseconds since 1970. `None` while it runs.
+    pub ended_ms: Option<i64>,
+    /// An operator has ended it early.
+    pub cancelled: bool,
+    /// The last part that is done.
+    pub done: Option<Uuid>,
+    /// The bytes that were compared.
+    pub checked_bytes: u64,
+    /// The bytes that were repaired.
+    pub repaired_bytes: u64,
+    /// How many parts were not verified completely, or keep damage or a difference.
+    pub problems: u32,
+    /// What is wrong with the first of them.
+    pub first_problem: Option<String>,
 }
 
 impl PoolRecord {
@@ -63,6 +89,7 @@ impl PoolRecord {
             give_up_snapshots: Some(GiveUpSnapshots::NEW_POOL),
             checksums: ChecksumSettings::default(),
             dirty_limit_bytes: None,
+            verification: None,
         }
     }
 

@@ -140,6 +140,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let mut plan = self
             .plan_opening(group, epoch, Some(point.clone()), Some(wanted))
             .await?;
+        let is_last = group.points.last().is_some_and(|it| it.uuid == point.uuid);
+        if group.role.has_own_data() || !is_last {
+            crate::roles::check_unprotected(&plan.volumes)?;
+        }
         plan.found.is_damaged = self.damaged_points(group).contains(&point.name);
         plan.found.warnings = warnings(group, point, &plan);
         for record in plan.volumes.iter().map(|it| it.record()) {

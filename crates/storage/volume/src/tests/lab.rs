@@ -129,6 +129,7 @@ pub(super) fn record(plexes: Vec<Plex>, bytes: u64) -> VolumeRecord {
         resume: Default::default(),
         verify: None,
         pool_verify: Default::default(),
+        protected: false,
         checksums: None,
         store: None,
         job: None,

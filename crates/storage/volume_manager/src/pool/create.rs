@@ -510,6 +510,7 @@ fn draft<D: BlockDevice>(
             ..Default::default()
         },
         pool_verify: Default::default(),
+        protected: false,
         checksums: (request.checksums == Some(true)).then(ChecksumsRecord::default),
         verify: request.verify_every_s.map(pool_config::VerifyRecord::new),
         store: None,

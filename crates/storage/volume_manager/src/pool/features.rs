@@ -77,11 +77,13 @@ pub enum Feature {
     ReplicaRules,
     /// Region logs that list active extents and missed ranges.
     ExtentLog,
+    /// Volumes that are protected from deletion and rollback.
+    Protection,
 }
 
 impl Feature {
     /// All that this version understands.
-    pub const ALL: [Feature; 32] = [
+    pub const ALL: [Feature; 33] = [
         Feature::DeviceCounters,
         Feature::PrefixGrants,
         Feature::AutomaticRepair,
@@ -114,6 +116,7 @@ impl Feature {
         Feature::DuplicateMetadata,
         Feature::ReplicaRules,
         Feature::ExtentLog,
+        Feature::Protection,
     ];
 
     /// The name under which servers report it to each other.
@@ -151,6 +154,7 @@ impl Feature {
             Feature::DuplicateMetadata => "duplicate-metadata",
             Feature::ReplicaRules => "replica-rules",
             Feature::ExtentLog => "extent-log",
+            Feature::Protection => "protection",
         }
     }
 
@@ -189,6 +193,7 @@ impl Feature {
             Feature::DuplicateMetadata => "metadata that is stored twice",
             Feature::ReplicaRules => "the newer settings of replica groups",
             Feature::ExtentLog => "the write log of large volumes",
+            Feature::Protection => "protected volumes",
         }
     }
 

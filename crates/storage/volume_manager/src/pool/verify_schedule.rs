@@ -1,13 +1,13 @@
-//! What the pool stores for its schedule of verifications. The daemon runs that schedule.
+//! What the pool stores for its verifications and their schedule. The daemon runs them.
 
 use std::sync::Arc;
 
 use block::BlockDevice;
-use pool_config::PoolVerifyRecord;
+use pool_config::{Change, PoolVerificationRecord, PoolVerifyRecord};
 use volume::Volume;
 
-use super::PoolError;
 use super::parts::Integrity;
+use super::{Pool, PoolError};
 
 impl<D: BlockDevice> Integrity<'_, D> {
     /// Changes the part that a volume, store or slab has in the schedule.
@@ -24,5 +24,28 @@ impl<D: BlockDevice> Integrity<'_, D> {
             Ok(())
         });
         changed.await
+    }
+}
+
+impl<D: BlockDevice> Pool<D> {
+    /// The running or the last verification of the whole pool.
+    pub async fn verification(&self) -> Option<PoolVerificationRecord> {
+        let inner = self.inner.lock().await;
+        inner.config().ok()?.pool.verification.as_deref().cloned()
+    }
+
+    /// Stores that verification.
+    ///
+    /// # Errors
+    /// The error of the commit.
+    pub async fn store_verification(
+        &self,
+        record: PoolVerificationRecord,
+    ) -> Result<(), PoolError> {
+        let mut inner = self.settled().await?;
+        let mut pool = inner.config()?.pool.clone();
+        pool.verification = Some(Box::new(record));
+        inner.commit(vec![Change::Pool(pool)]).await?;
+        Ok(())
     }
 }

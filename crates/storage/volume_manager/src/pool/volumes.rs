@@ -2,7 +2,7 @@
 
 use super::{Feature, Pool, PoolError, SnapshotError};
 use block::BlockDevice;
-use pool_config::{Limits, StoreKind, VolumeRecord, Writes};
+use pool_config::{Basis, Limits, StoreKind, VolumeRecord, Writes};
 
 /// The settings of a volume to change. `None` keeps a setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -177,6 +177,29 @@ impl<D: BlockDevice> Pool<D> {
                 .verify
                 .iter_mut()
                 .for_each(|verify| verify.last_ms = Some(time_ms));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Protects a volume from deletion and rollback, or ends that.
+    ///
+    /// # Errors
+    /// [`PoolError`], also for a volume that the pool deletes by itself if its first data does not arrive.
+    pub async fn volume_set_protected(&self, name: &str, protected: bool) -> Result<(), PoolError> {
+        if protected {
+            self.require(Feature::Protection, "protected volumes")?;
+        }
+        self.set(name, |record| {
+            let is_new_replica = record
+                .replica
+                .as_ref()
+                .is_some_and(|it| it.basis == Basis::Zeroes);
+            if protected && (record.incomplete || is_new_replica) {
+                let (volume, why) = (name.into(), "has not received its data yet".into());
+                return Err(SnapshotError::NotNow { volume, why }.into());
+            }
+            record.protected = protected;
             Ok(())
         })
         .await

@@ -167,6 +167,7 @@ mod tests {
             resume: Default::default(),
             verify: None,
             pool_verify: Default::default(),
+            protected: false,
             checksums: None,
             store: None,
             job: None,

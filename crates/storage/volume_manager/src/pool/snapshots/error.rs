@@ -64,6 +64,15 @@ pub enum SnapshotError {
         /// Which volumes to name instead.
         advice: String,
     },
+    /// The volume is protected from deletion and rollback.
+    #[error(
+        "volume {volume} is protected from deletion and rollback; if you mean to give up its data, first run `{}`",
+        advice::command!("volume set {} --protected off", .volume)
+    )]
+    Protected {
+        /// The volume.
+        volume: String,
+    },
     /// A volume with snapshots is not deleted.
     #[error(
         "volume {volume} has snapshots ({count}); delete them first, see `{}`, or delete them with the volume: `{}`",
@@ -231,6 +240,19 @@ fn about(volume: &str, error: &SnapshotReadError) -> String {
 }
 
 impl SnapshotError {
+    /// Checks that the data of a volume may be given up.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Protected`].
+    pub fn check_unprotected(record: &pool_config::VolumeRecord) -> Result<(), Self> {
+        match record.protected {
+            true => Err(Self::Protected {
+                volume: record.name.clone(),
+            }),
+            false => Ok(()),
+        }
+    }
+
     /// What kind of failure it is.
     pub fn kind(&self) -> PoolErrorKind {
         match self {
@@ -246,6 +268,7 @@ impl SnapshotError {
             | Self::IsStore { .. }
             | Self::IsSlab { .. }
             | Self::VolumeHasSnapshots { .. }
+            | Self::Protected { .. }
             | Self::StillNeeded { .. }
             | Self::RollingBack { .. }
             | Self::IsSource { .. }

@@ -19,7 +19,7 @@ pub struct KeepSnapshot {
 }
 
 impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Checks that a volume's snapshots do not keep it from being deleted. `with_snapshots` allows deleting them too.
+    /// Checks that neither its protection nor its snapshots keep a volume. `with_snapshots` allows deleting those too.
     ///
     /// # Errors
     /// [`SnapshotError`], which says what to do first.
@@ -28,6 +28,7 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         record: &VolumeRecord,
         with_snapshots: bool,
     ) -> Result<(), SnapshotError> {
+        SnapshotError::check_unprotected(record)?;
         let volume = record.name.clone();
         if let (count @ 1.., false) = (record.snapshots.len(), with_snapshots) {
             return Err(SnapshotError::VolumeHasSnapshots { volume, count });

@@ -162,7 +162,10 @@ impl<D: BlockDevice> Snapshots<'_, D> {
                         }
                         .into());
                     }
-                    (false, true) => orphans.push(reader),
+                    (false, true) => {
+                        SnapshotError::check_unprotected(&own)?;
+                        orphans.push(reader);
+                    }
                 }
             }
         }

@@ -188,6 +188,10 @@ async fn plan<D: BlockDevice>(
     let (mut sources, mut needs) = (Vec::new(), Vec::new());
     for volume in &change.volumes {
         let record = volume.record();
+        // Replication must be able to take back a point that has arrived only in part.
+        if record.replica.is_none() {
+            SnapshotError::check_unprotected(&record)?;
+        }
         let source = named(&record, name)?;
         let unreadable = |source| SnapshotError::Unreadable {
             volume: record.name.clone(),
