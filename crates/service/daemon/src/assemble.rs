@@ -14,18 +14,13 @@ use daemon_process::restart;
 use daemon_process::signals::Order;
 use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
-use logical_unit::{Target, TargetConfig};
-use monitoring::job_endings::Endings;
 use portals::{PortalInfo, Service, ServiceConfig, open_files};
 use volume_manager::Pool;
 
-use super::machine::{Machine, PoolFiles};
-use super::operations::{Base, Operations};
-use super::serving::Serving;
-use super::{runtime, target_name};
-use crate::audit::Audit;
-use crate::certificates::Certificates;
-use crate::domains::Domains;
+use crate::machine::{Machine, PoolFiles};
+use crate::operations::Operations;
+use crate::target_name;
+use crate::units::Units;
 
 /// All that serves a pool; nobody can reach it yet.
 pub struct Assembled {
@@ -119,52 +114,6 @@ pub fn all(
         starting.start(&served).await;
     })?;
 
-    let certificates = Arc::new(Certificates::new(machine.log.clone()));
-    if let Some(identity) = &machine.identity {
-        certificates.use_own(identity)?;
-    }
-    let history = Arc::new(monitoring::history::History::new(
-        units.target.watch_units(),
-    ));
-    let tenants = tenants::Tenants::new(tenants::Parts {
-        history: Arc::clone(&history),
-        control: control.clone(),
-        pool: Arc::clone(&pool),
-        target: Arc::clone(&units.target),
-        service: Arc::clone(&service),
-        tokens: Arc::clone(&machine.credentials.tokens),
-        log: machine.log.clone(),
-    });
-    tenants.follow()?;
-    let base = Base {
-        tenants,
-        history,
-        state: machine.state.to_owned(),
-        target_name,
-        is_named: args.target_name.is_some(),
-        io: match control.backend() {
-            reactor::BackendKind::IoUring => "io_uring".to_owned(),
-            reactor::BackendKind::Epoll => "epoll".to_owned(),
-        },
-        reactors: machine.data.handles().len(),
-        threads: machine.threads.clone(),
-        opener: Arc::clone(&machine.opener),
-        links: Arc::clone(&machine.links),
-        probes: Arc::clone(&machine.probes),
-        alerts: Arc::clone(&machine.alerts),
-        credentials: Arc::clone(&machine.credentials),
-        pool,
-        target: units.target,
-        serving: units.serving,
-        service,
-        audit: units.audit,
-        endings: units.endings,
-        domains: units.domains,
-        certificates,
-        timer: Default::default(),
-        turns: Default::default(),
-        web: Default::default(),
-    };
     let start = Start {
         name: machine.name.clone(),
         initiator: machine.initiator(),
@@ -176,7 +125,15 @@ pub fn all(
         addresses,
         listening: Arc::clone(&listening),
     };
-    let operations = Operations::new(base, start, files.devices.into())?;
+    let operations = Operations::new(
+        machine,
+        pool,
+        units,
+        service,
+        &target_name,
+        start,
+        files.devices.into(),
+    )?;
     if lacks_portals {
         operations.health.without_portals();
     }
@@ -254,65 +211,4 @@ fn bind_portals(
         }
     }
     Ok((portals, ports))
-}
-
-/// The logical units of a pool, and who looks after them; no transport has a part in it.
-struct Units {
-    audit: Arc<Audit>,
-    target: Arc<Target<Disk>>,
-    endings: Arc<Endings>,
-    domains: Arc<Domains>,
-    serving: Arc<Serving>,
-}
-
-impl Units {
-    /// Makes one of each volume, with what the domains want of it, and starts the keeper.
-    fn serve(
-        machine: &Machine,
-        pool: &Arc<Pool<Disk>>,
-        target_name: &str,
-        portals: &[PortalInfo],
-    ) -> Result<Self, Failure> {
-        let control = machine.control();
-        let audit = Arc::new(Audit::new(machine.log.clone()));
-        let target = Target::new(
-            TargetConfig {
-                name: target_name.to_owned(),
-                ports: portals.iter().map(|portal| portal.target_port).collect(),
-                sanitize_bytes_per_second: machine.args.sanitize_rate,
-            },
-            Arc::new(runtime::Reactors),
-            Arc::clone(&audit) as Arc<_>,
-        );
-        let endings = Arc::new(Endings::default());
-        pool.set_events(crate::audit::keeper::KeeperEvents {
-            audit: Arc::clone(&audit),
-            endings: Arc::clone(&endings),
-        });
-        let domains = Domains::new(
-            control.clone(),
-            Arc::clone(pool),
-            Arc::clone(&target),
-            Arc::clone(&audit),
-            machine.remote.clone(),
-        );
-        let loading = Arc::clone(&domains);
-        on_reactor(control, move || async move { loading.load().await })??;
-        let serving = Serving::new(
-            control.clone(),
-            Arc::clone(pool),
-            Arc::clone(&target),
-            Arc::clone(&domains),
-            Arc::clone(&audit),
-        );
-        serving.serve_all()?;
-        machine.threads.start_keeper(pool);
-        Ok(Self {
-            audit,
-            target,
-            endings,
-            domains,
-            serving,
-        })
-    }
 }

@@ -1,11 +1,68 @@
-//! One at a time for each of many things: a lock for each name or number that somebody is at.
+//! The locks that order the work of commands. They guard no data.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
-use std::sync::Arc;
+use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
 
+use api::failure::Failure;
 use async_lock::MutexGuardArc;
+use cluster::pool_lock::PoolLock;
 use parking_lot::Mutex;
+
+/// Serializes the changes of each volume. Different volumes do not wait for each other, so a volume whose device hangs does not keep
+/// others from being fenced.
+pub struct ChangeLocks {
+    pool: Arc<PoolLock>,
+    /// By name.
+    volumes: Locks<String>,
+}
+
+/// The right to change some volumes. The pool is not imported or exported meanwhile.
+pub struct Changing<'a> {
+    _pool: RwLockReadGuard<'a, ()>,
+    _volumes: Vec<MutexGuardArc<()>>,
+}
+
+impl ChangeLocks {
+    /// The crate `cluster` takes `pool` too.
+    pub fn new(pool: &Arc<PoolLock>) -> Self {
+        Self {
+            pool: Arc::clone(pool),
+            volumes: Locks::default(),
+        }
+    }
+
+    /// For a change of a volume or device. It is refused while the pool is being imported or exported.
+    pub fn shared(&self) -> Result<RwLockReadGuard<'_, ()>, Failure> {
+        self.pool.shared()
+    }
+
+    /// For a change of the pool as a whole.
+    pub fn alone(&self) -> Result<RwLockWriteGuard<'_, ()>, Failure> {
+        self.pool.alone()
+    }
+
+    /// Locks these names, whether or not such volumes exist. A volume that grows can hold its lock for hours.
+    pub fn change_volumes<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Changing<'_>, Failure> {
+        let pool = self.shared()?;
+        // Each name once, and always in the same order, so that two commands cannot wait for each other.
+        let names = BTreeSet::from_iter(names).into_iter();
+        Ok(Changing {
+            _pool: pool,
+            _volumes: names
+                .map(|name| self.volumes.take(name.to_owned()))
+                .collect(),
+        })
+    }
+
+    /// Whether no command is changing the volume `name`, or waiting to do so.
+    pub fn is_idle(&self, name: &String) -> bool {
+        self.volumes.is_idle(name)
+    }
+}
 
 type Lock = Arc<async_lock::Mutex<()>>;
 

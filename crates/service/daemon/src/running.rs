@@ -62,8 +62,8 @@ impl<'a> Running<'a> {
             operations.health.without_http(failure);
         }
         operations
-            .web
-            .get_or_init(|| listeners.web_urls(machine.args));
+            .status
+            .set_web_urls(listeners.web_urls(machine.args));
         let start_api = |(address, identity)| {
             let handler = Arc::clone(&operations) as Arc<_>;
             let guard = Arc::clone(&operations.certificates) as Arc<_>;
@@ -113,7 +113,7 @@ impl<'a> Running<'a> {
 
     /// Prints where it listens.
     fn announce(&self) -> Result<(), Failure> {
-        let (output, target_name) = (self.machine.output, &self.operations.target_name);
+        let (output, target_name) = (self.machine.output, self.operations.status.target_name());
         for portal in self.operations.service.portals() {
             let object = json!({
                 "portal": portal.address.to_string(),

@@ -22,6 +22,7 @@ use volume_manager::Pool;
 use super::locks::Locks;
 use crate::audit::Audit;
 use crate::domains::Domains;
+use crate::lookup;
 
 type Volume = Arc<volume_manager::Volume<Disk>>;
 
@@ -115,6 +116,18 @@ impl Serving {
             _order: self.held.take(volume.lun()),
             serving: Arc::clone(self),
             volume,
+        }
+    }
+
+    /// As [`Serving::hold`], for the volume `name`. A caller that also locks the name must do that first. A fence takes only this
+    /// lock, so it never waits for a volume to grow.
+    pub fn hold_named(self: &Arc<Self>, name: &str) -> Result<Held, Failure> {
+        loop {
+            let held = self.hold(lookup::volume(&self.pool, name)?);
+            // The previous holder may have given the name to another volume.
+            if Arc::ptr_eq(&lookup::volume(&self.pool, name)?, held.volume()) {
+                return Ok(held);
+            }
         }
     }
 

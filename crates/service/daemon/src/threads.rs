@@ -13,7 +13,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::failure::Failure;
 use disks::disk::Disk;
+use disks::on_reactor::on_reactor;
 use reactor::{Config, Handle, Runtime, StartError};
 use volume_manager::Pool;
 
@@ -52,6 +54,26 @@ impl Threads {
             heartbeat,
         };
         Ok((threads, runtimes))
+    }
+
+    /// Runs an operation on the pool on the background reactor, beside the keeper.
+    pub fn run<M, F>(&self, make: M) -> Result<F::Output, Failure>
+    where
+        M: FnOnce() -> F + Send + 'static,
+        F: Future + 'static,
+        F::Output: Send + 'static,
+    {
+        on_reactor(&self.background, make)
+    }
+
+    /// Runs a step of a grant or a fence, or anything that uses the domains or the logical units, on the control reactor.
+    pub fn on_control<M, F>(&self, make: M) -> Result<F::Output, Failure>
+    where
+        M: FnOnce() -> F + Send + 'static,
+        F: Future + 'static,
+        F::Output: Send + 'static,
+    {
+        on_reactor(&self.control, make)
     }
 
     /// Writes the marks of `pool` until the reactors stop.

@@ -230,6 +230,39 @@ impl Domains {
         table.values().find(|d| d.domain().name == name).cloned()
     }
 
+    /// As [`Domains::named`], with an error for the operator.
+    pub fn find(&self, name: &str) -> Result<Arc<Running>, Failure> {
+        self.named(name).ok_or_else(|| {
+            let names: Vec<String> = self
+                .documents()
+                .iter()
+                .map(|domain| domain.name.clone())
+                .filter(|other| api::names::tenant::of(other) == api::names::tenant::of(name))
+                .collect();
+            let failure = Failure::not_found(format!("there is no fence domain {name}"));
+            match names.as_slice() {
+                [] => failure
+                    .advise("make one with: ringfence domain create NAME --volumes VOLUME,..."),
+                names => failure.advise(format!("there are: {}", names.join(", "))),
+            }
+        })
+    }
+
+    /// Whether a domain is about to leave for another site, or has not yet arrived.
+    pub fn is_changing_sites(&self, domain: &Domain) -> bool {
+        let mut volumes = domain
+            .volumes
+            .iter()
+            .filter_map(|uuid| self.pool.volume_with(*uuid));
+        volumes.any(|volume| volume.record().replica.is_some())
+    }
+
+    /// Whether `volume` is the mailbox of a domain.
+    pub fn is_mailbox(&self, volume: &PoolVolume<Disk>) -> bool {
+        let domain = self.of_volume(volume.uuid());
+        domain.is_some_and(|domain| domain.mailbox == volume.uuid())
+    }
+
     /// All domains as they are durable, by name.
     pub fn documents(&self) -> Vec<Arc<Domain>> {
         let mut domains: Vec<_> = self.all().iter().map(|running| running.domain()).collect();

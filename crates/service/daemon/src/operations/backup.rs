@@ -1,6 +1,8 @@
 //! `pool backup`: the pool's configuration as the requests that create it again.
 
-use std::sync::Arc;
+mod restore;
+
+use std::sync::{Arc, Mutex};
 
 use api::failure::Failure;
 use api::names::Grantee;
@@ -9,25 +11,146 @@ use api::protocol::{
     OPTIONS_LEFT_OUT, QuorumLocation, Shape, VolumeCreate, VolumeIdentity,
 };
 use api::time::seconds_text;
+use cluster::active::ActiveServer;
+use credentials::Credentials;
+use daemon_process::timer::Timer;
+use disks::disk::Disk;
 use fencing::mailbox::MAILBOX_BYTES;
 use fencing::{Domain, Method, QuorumPlace};
+use links::Links;
+use logical_unit::Target;
+use portals::Service;
+use tenants::Tenants;
 use volume_manager::config::{DEFAULT_THIN_CHUNK_BYTES, DeviceRole};
 use volume_manager::pool::plan::{self, NewDevices, Plan, Wanted};
-use volume_manager::{CreateVolume, DeviceInfo, LayoutRequest, Persist, VolumeRecord};
+use volume_manager::{CreateVolume, DeviceInfo, LayoutRequest, Persist, Pool, VolumeRecord};
 
-use super::describe::DeviceNames;
-use super::grant::right;
-use super::restore::quorum_devices;
-use super::{BackupOps, Operations};
+use self::restore::quorum_devices;
+use super::Operations;
+use super::access::{AccessOps, right};
+use super::checksums::ChecksumOps;
+use super::device::DeviceOps;
+use super::domain::DomainOps;
+use super::encryption::EncryptionOps;
+use super::jobs::JobOps;
+use super::keys::KeyOps;
+use super::pool::PoolOps;
+use super::replica::ReplicaOps;
+use super::schedule::ScheduleOps;
+use super::space::SpaceOps;
+use super::tenant::TenantOps;
+use super::volume::VolumeOps;
+use super::volume::describe::DeviceNames;
+use crate::certificates::Certificates;
+use crate::domains::Domains;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::threads::Threads;
 
 api::handles! { Operations (self, operator, sink):
     PoolBackup { secrets } => self.backups.pool_backup(secrets),
 }
 
+/// Backs up the configuration, and restores it.
+pub(crate) struct BackupOps {
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    timer: Timer,
+    target_name: String,
+    /// Whether the operator has chosen the target name.
+    is_named: bool,
+    target: Arc<Target<Disk>>,
+    service: Arc<Service<Disk>>,
+    domains: Arc<Domains>,
+    tenants: Arc<Tenants>,
+    links: Arc<Links>,
+    credentials: Arc<Credentials>,
+    certificates: Arc<Certificates>,
+    servers: Arc<ActiveServer>,
+    checksums: Arc<ChecksumOps>,
+    jobs: Arc<JobOps>,
+    access: Arc<AccessOps>,
+    reservations: Arc<KeyOps>,
+    volumes: Arc<VolumeOps>,
+    fence_domains: Arc<DomainOps>,
+    replicas: Arc<ReplicaOps>,
+    schedules: Arc<ScheduleOps>,
+    tenancy: Arc<TenantOps>,
+    encryption: Arc<EncryptionOps>,
+    devices: Arc<DeviceOps>,
+    space: Arc<SpaceOps>,
+    whole_pool: Arc<PoolOps>,
+
+    /// One restore runs at a time, because the pool holds the space of one plan.
+    turn: Mutex<()>,
+}
+
 impl BackupOps {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        timer: &Timer,
+        target_name: &str,
+        is_named: bool,
+        target: &Arc<Target<Disk>>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
+        tenants: &Arc<Tenants>,
+        links: &Arc<Links>,
+        credentials: &Arc<Credentials>,
+        certificates: &Arc<Certificates>,
+        servers: &Arc<ActiveServer>,
+        checksums: &Arc<ChecksumOps>,
+        jobs: &Arc<JobOps>,
+        access: &Arc<AccessOps>,
+        reservations: &Arc<KeyOps>,
+        volumes: &Arc<VolumeOps>,
+        fence_domains: &Arc<DomainOps>,
+        replicas: &Arc<ReplicaOps>,
+        schedules: &Arc<ScheduleOps>,
+        tenancy: &Arc<TenantOps>,
+        encryption: &Arc<EncryptionOps>,
+        devices: &Arc<DeviceOps>,
+        space: &Arc<SpaceOps>,
+        whole_pool: &Arc<PoolOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            timer: timer.clone(),
+            target_name: target_name.to_owned(),
+            is_named,
+            target: Arc::clone(target),
+            service: Arc::clone(service),
+            domains: Arc::clone(domains),
+            tenants: Arc::clone(tenants),
+            links: Arc::clone(links),
+            credentials: Arc::clone(credentials),
+            certificates: Arc::clone(certificates),
+            servers: Arc::clone(servers),
+            checksums: Arc::clone(checksums),
+            jobs: Arc::clone(jobs),
+            access: Arc::clone(access),
+            reservations: Arc::clone(reservations),
+            volumes: Arc::clone(volumes),
+            fence_domains: Arc::clone(fence_domains),
+            replicas: Arc::clone(replicas),
+            schedules: Arc::clone(schedules),
+            tenancy: Arc::clone(tenancy),
+            encryption: Arc::clone(encryption),
+            devices: Arc::clone(devices),
+            space: Arc::clone(space),
+            whole_pool: Arc::clone(whole_pool),
+            turn: Default::default(),
+        })
+    }
+
     pub(super) fn pool_backup(&self, secrets: bool) -> Result<Backup, Failure> {
         // Neither the pool nor its domains come or go meanwhile.
-        let shared = self.shared()?;
+        let shared = self.locks.shared()?;
         let changing_domains = self.fence_domains.hold_changes();
         let volumes = self.pool.volumes();
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
@@ -37,7 +160,7 @@ impl BackupOps {
         // The provider's volumes come first, because their LUNs are also their numbers in the pool.
         records.sort_by(|a, b| (a.tenant(), a.public_lun()).cmp(&(b.tenant(), b.public_lun())));
         // After the records, so that every device that they name is known.
-        let infos = self.device_infos()?;
+        let infos = lookup::device_infos(&self.pool, &self.threads)?;
         let new_devices = NewDevices::like(&infos);
         let names = infos.iter().map(|info| {
             let name = new_devices.name(info.uuid).unwrap_or(&info.name);
@@ -45,12 +168,12 @@ impl BackupOps {
         });
         let names = DeviceNames(names.collect());
         let mut documents = self.domains.documents();
-        documents.retain(|domain| !self.is_changing_sites(domain));
+        documents.retain(|domain| !self.domains.is_changing_sites(domain));
         records.retain(|record| {
             !self
                 .pool
                 .volume_with(record.uuid)
-                .is_some_and(|it| self.is_mailbox(&it))
+                .is_some_and(|it| self.domains.is_mailbox(&it))
                 || documents.iter().any(|it| it.mailbox == record.uuid)
         });
         // In the order in which a restore plans them: the volumes, then the mailboxes.
@@ -79,7 +202,7 @@ impl BackupOps {
             }
         });
         let domains = domains.collect();
-        let (overcommit, warn_at) = self.whole_pool.space.to_back_up()?;
+        let (overcommit, warn_at) = self.space.to_back_up()?;
         let mut backup = Backup {
             format: BACKUP_FORMAT.to_owned(),
             version: BACKUP_VERSION,
@@ -90,8 +213,8 @@ impl BackupOps {
             job_limit: super::jobs::chosen_limit(super::jobs::limit_of(&self.pool).limit),
             overcommit,
             warn_at,
-            give_up_snapshots: self.whole_pool.space.give_up_to_back_up()?,
-            require_encryption: self.devices.encryption.is_required()?,
+            give_up_snapshots: self.space.give_up_to_back_up()?,
+            require_encryption: self.encryption.is_required()?,
             checksums: None,
             checksum_cache_bytes: None,
             dirty_limit_bytes: self.whole_pool.dirty_limit_to_back_up(),
@@ -107,7 +230,7 @@ impl BackupOps {
             addresses: self.servers.address_list(),
             placement: Plan::new(),
         };
-        self.checksums().back_up(&mut backup)?;
+        self.checksums.back_up(&mut backup)?;
         drop((changing_domains, shared));
         record_placement(&mut backup, &requests, &new_devices, places);
         backup.version = backup.lowest_version();
@@ -218,7 +341,7 @@ impl BackupOps {
         let mut volumes: Vec<String> = domain
             .volumes
             .iter()
-            .map(|volume| self.volume_name(*volume))
+            .map(|volume| lookup::volume_name(&self.pool, *volume))
             .collect();
         volumes.sort();
         let members = domain.members.iter().map(|(name, member)| {

@@ -9,13 +9,18 @@ use api::model::{ChecksumsDefault, Job, PoolChecksums, verify_period};
 use api::protocol::{Backup, VolumeCreate};
 use api::size::HumanSize;
 use api::time::seconds_text;
+use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
 use volume_manager::config::{self, ChecksumSettings};
 use volume_manager::volume::checksums::{DEFAULT_CACHE_BYTES, MIN_CACHE_BYTES};
-use volume_manager::{Feature, Volume, VolumeRecord};
+use volume_manager::{Feature, Pool, Volume, VolumeRecord};
 
-use super::Base;
+use crate::audit::Audit;
+use crate::domains::Domains;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::threads::Threads;
 
 const MAX_CACHE_BYTES: u64 = 64 << 30;
 
@@ -93,28 +98,46 @@ pub(super) fn to_back_up(record: &VolumeRecord, copies: usize) -> Option<bool> {
 }
 
 /// Shows and changes the settings of checksums.
-#[derive(Clone, Copy)]
-pub(super) struct ChecksumOps<'a>(&'a Base);
-
-impl Base {
-    pub(super) fn checksums(&self) -> ChecksumOps<'_> {
-        ChecksumOps(self)
-    }
+pub(crate) struct ChecksumOps {
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    domains: Arc<Domains>,
 }
 
-impl ChecksumOps<'_> {
-    pub(super) fn settings(self) -> Result<ChecksumSettings, Failure> {
-        let pool = Arc::clone(&self.0.pool);
-        self.0
+impl ChecksumOps {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        domains: &Arc<Domains>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            domains: Arc::clone(domains),
+        })
+    }
+
+    pub(super) fn settings(&self) -> Result<ChecksumSettings, Failure> {
+        let pool = Arc::clone(&self.pool);
+        self.threads
             .run(move || async move { pool.checksums().settings().await })
     }
 
     /// Whether all servers of the pool know checksums.
-    fn are_understood(self) -> bool {
-        self.0.pool.may_write(Feature::BlockChecksums)
+    fn are_understood(&self) -> bool {
+        self.pool.may_write(Feature::BlockChecksums)
     }
 
-    pub(super) fn describe(self) -> Result<PoolChecksums, Failure> {
+    pub(super) fn describe(&self) -> Result<PoolChecksums, Failure> {
         let settings = self.settings()?;
         Ok(PoolChecksums {
             default: settings.default.into(),
@@ -125,29 +148,29 @@ impl ChecksumOps<'_> {
     }
 
     fn configure(
-        self,
+        &self,
         change: impl FnOnce(&mut ChecksumSettings) + Send + 'static,
     ) -> Result<(), Failure> {
-        let pool = Arc::clone(&self.0.pool);
-        self.0
+        let pool = Arc::clone(&self.pool);
+        self.threads
             .run(move || async move { pool.checksums().configure(change).await })?
             .map_err(|error| explain(&error))
     }
 
     /// Gives a pool that has just got its first device the defaults of this version.
-    pub(super) fn set_up_new_pool(self) -> Result<(), Failure> {
+    pub(super) fn set_up_new_pool(&self) -> Result<(), Failure> {
         self.configure(|settings| *settings = NEW_POOL)
     }
 
     pub(super) fn set_for_pool(
-        self,
+        &self,
         changes: ChecksumChanges,
         operator: &Operator,
     ) -> Result<(), Failure> {
         if changes.is_empty() {
             return Ok(());
         }
-        let _shared = self.0.shared()?;
+        let _shared = self.locks.shared()?;
         self.configure(move |settings| changes.apply(settings))?;
         let now = self.describe()?;
         let event = ChecksumEvent::PoolChecksumsSet {
@@ -156,12 +179,12 @@ impl ChecksumOps<'_> {
             verify_every: period_text(now.verify_every_s),
             by: operator.clone(),
         };
-        self.0.audit.log().record(Event::Checksums(event));
+        self.audit.log().record(Event::Checksums(event));
         Ok(())
     }
 
     /// Adds the pool's settings to a backup, if an operator has chosen others than a new pool has.
-    pub(super) fn back_up(self, backup: &mut Backup) -> Result<(), Failure> {
+    pub(super) fn back_up(&self, backup: &mut Backup) -> Result<(), Failure> {
         let mut settings = self.settings()?;
         if std::mem::take(&mut settings.is_chosen) && settings != NEW_POOL {
             backup.checksums = Some(settings.default.into());
@@ -173,7 +196,7 @@ impl ChecksumOps<'_> {
 
     /// Decides for each volume of a backup whether it has checksums. The pool's default does not apply: the volume was without
     /// them, and its devices may have no room for them.
-    pub(super) fn complete(self, backup: &mut Backup) {
+    pub(super) fn complete(&self, backup: &mut Backup) {
         for volume in &mut backup.volumes {
             let copies = volume.shape.mirrors.unwrap_or(1);
             volume.checksums = self.of_request(volume, copies).or(Some(false));
@@ -181,14 +204,14 @@ impl ChecksumOps<'_> {
     }
 
     /// Whether a new volume gets checksums. `None` leaves that to the pool.
-    pub(super) fn of_request(self, wanted: &VolumeCreate, copies: usize) -> Option<bool> {
+    pub(super) fn of_request(&self, wanted: &VolumeCreate, copies: usize) -> Option<bool> {
         let is_implied =
             is_verified_mirror(wanted.verify_every.as_deref(), copies) && self.are_understood();
         wanted.checksums.or(is_implied.then_some(true))
     }
 
     /// The warning for a new volume that the pool's default would have given checksums.
-    pub(super) fn withheld_from(self, record: &VolumeRecord) -> Result<Option<String>, Failure> {
+    pub(super) fn withheld_from(&self, record: &VolumeRecord) -> Result<Option<String>, Failure> {
         let is_withheld = record.checksums.is_none()
             && !self.are_understood()
             && self.settings()?.default.applies_to(record.plexes.len());
@@ -201,27 +224,32 @@ impl ChecksumOps<'_> {
         }))
     }
 
-    fn switch(self, name: &str, on: bool) -> Result<(), Failure> {
-        let (pool, name) = (Arc::clone(&self.0.pool), name.to_owned());
-        self.0
+    fn switch(&self, name: &str, on: bool) -> Result<(), Failure> {
+        let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
+        self.threads
             .run(move || async move { pool.checksums().set(&name, on).await })?
             .map_err(|error| explain(&error))
     }
 
-    pub(super) fn record_switch(self, name: &str, on: bool, operator: &Operator) {
+    pub(super) fn record_switch(&self, name: &str, on: bool, operator: &Operator) {
         let event = ChecksumEvent::VolumeChecksumsSet {
             volume: name.to_owned(),
             on,
             by: operator.clone(),
         };
-        self.0.audit.log().record(Event::Checksums(event));
-        self.0.health_may_have_changed();
+        self.audit.log().record(Event::Checksums(event));
+        self.timer.wake(Task::Health);
     }
 
     /// Turns the checksums of a volume on or off. The caller has taken the volume's turn for changes.
-    pub(super) fn set(self, name: &str, on: bool, operator: &Operator) -> Result<(), Failure> {
-        if self.0.volume(name)?.record().checksums.is_some() != on {
-            let _acting = self.0.audit.acting(name, operator);
+    pub(super) fn set(&self, name: &str, on: bool, operator: &Operator) -> Result<(), Failure> {
+        if lookup::volume(&self.pool, name)?
+            .record()
+            .checksums
+            .is_some()
+            != on
+        {
+            let _acting = self.audit.acting(name, operator);
             self.switch(name, on)?;
             self.record_switch(name, on, operator);
         }
@@ -229,25 +257,26 @@ impl ChecksumOps<'_> {
     }
 
     /// Whether the pool's default gives a volume checksums when it is mirrored. Those of a store or a slab follow its volumes.
-    pub(super) fn are_due_with_mirror(self, name: &str) -> Result<bool, Failure> {
+    pub(super) fn are_due_with_mirror(&self, name: &str) -> Result<bool, Failure> {
         let lacks_them = |volume: Arc<Volume<Disk>>| {
-            volume.record().checksums.is_none() && !self.0.is_mailbox(&volume)
+            volume.record().checksums.is_none() && !self.domains.is_mailbox(&volume)
         };
-        Ok(self.0.volume(name).is_ok_and(lacks_them) && self.settings()?.default.applies_to(2))
+        Ok(lookup::volume(&self.pool, name).is_ok_and(lacks_them)
+            && self.settings()?.default.applies_to(2))
     }
 
     /// Gives a thin volume the checksums that are due, because `jobs` mirror its slabs.
     pub(super) fn add_to_mirror(
-        self,
+        &self,
         name: &str,
         jobs: &mut [Job],
         operator: &Operator,
     ) -> Result<(), Failure> {
         if self.are_due_with_mirror(name)? {
-            let _acting = self.0.audit.acting(name, operator);
-            let (pool, owned) = (Arc::clone(&self.0.pool), name.to_owned());
+            let _acting = self.audit.acting(name, operator);
+            let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
             let skipped = self
-                .0
+                .threads
                 .run(move || async move { pool.checksums().add_to_mirror(&owned).await })?;
             match skipped.map_err(|error| {
                 explain(&error).about(&format!("the checksums of volume {name}"))
@@ -260,8 +289,8 @@ impl ChecksumOps<'_> {
     }
 
     /// Stores whether the pool's schedule of verifications leaves a volume out.
-    pub(super) fn exempt(self, name: &str, is_exempt: bool) -> Result<(), Failure> {
-        let (pool, volume) = (Arc::clone(&self.0.pool), self.0.volume(name)?);
+    pub(super) fn exempt(&self, name: &str, is_exempt: bool) -> Result<(), Failure> {
+        let (pool, volume) = (Arc::clone(&self.pool), lookup::volume(&self.pool, name)?);
         if volume.record().pool_verify.is_exempt == is_exempt {
             return Ok(());
         }
@@ -269,7 +298,7 @@ impl ChecksumOps<'_> {
             let change = |part: &mut config::PoolVerifyRecord| part.is_exempt = is_exempt;
             pool.integrity().change_schedule(&volume, change).await
         };
-        self.0.run(change)?.map_err(|error| explain(&error))
+        self.threads.run(change)?.map_err(|error| explain(&error))
     }
 }
 

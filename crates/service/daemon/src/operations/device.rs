@@ -1,8 +1,17 @@
 //! Devices of the pool.
 
+mod chores;
+mod list;
+mod place;
+mod reverted;
+pub(super) mod state;
+mod target_name;
+mod watch;
+mod write_back;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use api::events::{Event, Operator};
@@ -10,19 +19,34 @@ use api::failure::{DeviceLoss, Failure, FailureKind};
 use api::model::{Device, Encryption, Job};
 use api::names::object_name;
 use api::protocol::Sink;
+use cluster::active::ActiveServer;
 use daemon_process::patience;
 use disks::device_list::{DeviceList, Entry, unwritten};
-use disks::disk::{address, kept_form, lent};
+use disks::disk::{Disk, address, kept_form, lent};
 use disks::new_file::Space;
+use disks::opener::Opener;
 use disks::place;
+use links::Links;
+use tenants::Tenants;
 use volume_manager::pool::jobs::{JobError, Loss};
-use volume_manager::{DeviceInfo, DeviceSource, PoolError};
+use volume_manager::{DeviceInfo, DeviceSource, Pool, PoolError};
 
-use super::chores::forget_gone;
-use super::{Base, DeviceOps, Operations};
+use self::chores::forget_gone;
+use self::watch::Told;
+use super::Operations;
+use super::access::AccessOps;
+use super::checksums::ChecksumOps;
+use super::disk_health::DiskHealthOps;
+use super::encryption::EncryptionOps;
+use super::volume::VolumeOps;
 use crate::audit::Audit;
 use crate::bookkeeping::ends_with_pool;
+use crate::domains::Domains;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 const NO_SUCH_FILE: &str = "name an existing file or block device, or give --size to create a file";
 
@@ -92,7 +116,86 @@ api::handles! { Operations (self, operator, sink):
     DeviceOnline { name, path, secret_file, force } => self.devices.device_online(&name, path, secret_file, force, operator),
 }
 
+/// Adds, watches and removes devices, and keeps the list of those that are opened at startup.
+pub(crate) struct DeviceOps {
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    /// The state directory.
+    state: PathBuf,
+    target_name: String,
+    /// Whether the operator has chosen the target name.
+    is_named: bool,
+    serving: Arc<Serving>,
+    domains: Arc<Domains>,
+    tenants: Arc<Tenants>,
+    opener: Arc<Opener>,
+    links: Arc<Links>,
+    servers: Arc<ActiveServer>,
+    checksums: Arc<ChecksumOps>,
+    access: Arc<AccessOps>,
+    volumes: Arc<VolumeOps>,
+    disk_health: Arc<DiskHealthOps>,
+    encryption: Arc<EncryptionOps>,
+
+    /// Which devices to open at startup.
+    list: Mutex<DeviceList>,
+    /// The target name of an imported pool, once it has been logged.
+    renamed_from: Mutex<Option<String>>,
+    /// What the event log knows of the devices.
+    told: Mutex<Told>,
+    rollbacks: Mutex<reverted::Rollbacks>,
+}
+
 impl DeviceOps {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        state: &Path,
+        target_name: &str,
+        is_named: bool,
+        serving: &Arc<Serving>,
+        domains: &Arc<Domains>,
+        tenants: &Arc<Tenants>,
+        opener: &Arc<Opener>,
+        links: &Arc<Links>,
+        servers: &Arc<ActiveServer>,
+        checksums: &Arc<ChecksumOps>,
+        access: &Arc<AccessOps>,
+        volumes: &Arc<VolumeOps>,
+        disk_health: &Arc<DiskHealthOps>,
+        encryption: &Arc<EncryptionOps>,
+        list: Mutex<DeviceList>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            state: state.to_owned(),
+            target_name: target_name.to_owned(),
+            is_named,
+            serving: Arc::clone(serving),
+            domains: Arc::clone(domains),
+            tenants: Arc::clone(tenants),
+            opener: Arc::clone(opener),
+            links: Arc::clone(links),
+            servers: Arc::clone(servers),
+            checksums: Arc::clone(checksums),
+            access: Arc::clone(access),
+            volumes: Arc::clone(volumes),
+            disk_health: Arc::clone(disk_health),
+            encryption: Arc::clone(encryption),
+            list,
+            renamed_from: Default::default(),
+            told: Default::default(),
+            rollbacks: Default::default(),
+        })
+    }
+
     pub(super) fn device_add(
         &self,
         name: &str,
@@ -108,9 +211,9 @@ impl DeviceOps {
                 "--size creates a file; the size of a network disk is set by its target",
             ));
         }
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let mut list = self.lock_list();
-        let devices = self.device_infos()?;
+        let devices = lookup::device_infos(&self.pool, &self.threads)?;
         // One that was replaced a moment ago may be added again.
         forget_gone(&mut list, &devices)?;
         if let Some(info) = devices.iter().find(|info| info.name == name) {
@@ -163,7 +266,8 @@ impl DeviceOps {
             .filter(|it| !it.online && is_same(it.path.as_ref(), path))
         {
             let (pool, name) = (Arc::clone(&self.pool), dead.name.clone());
-            self.run(move || async move { pool.devices().release(&name).await })?
+            self.threads
+                .run(move || async move { pool.devices().release(&name).await })?
                 .map_err(|error| explain(&error))?;
         }
         Ok(())
@@ -196,7 +300,7 @@ impl DeviceOps {
         // It may be gigabytes: nobody else waits for them.
         self.write_back(name, &device, sink)?;
         let mut list = self.lock_list();
-        let others = self.device_infos()?;
+        let others = lookup::device_infos(&self.pool, &self.threads)?;
         refuse_twice(&list, &others, path)?;
         self.encryption
             .admit(&path.display().to_string(), encryption)?;
@@ -210,11 +314,12 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
         let added = self
+            .threads
             .run(move || async move { pool.devices().add_with(&owned, source, how.force).await })?;
         match added {
             Ok(_) => {
                 if others.is_empty()
-                    && let Err(failure) = self.checksums().set_up_new_pool()
+                    && let Err(failure) = self.checksums.set_up_new_pool()
                 {
                     tracing::warn!(%failure, "the new pool has no default for checksums and no schedule of verifications");
                 }
@@ -252,7 +357,7 @@ impl DeviceOps {
     pub(super) fn device_list(&self) -> Result<Vec<Device>, Failure> {
         let entries = self.device_entries()?;
         let pool = Arc::clone(&self.pool);
-        let (infos, conditions) = self.run(move || async move {
+        let (infos, conditions) = self.threads.run(move || async move {
             (
                 pool.devices().list().await,
                 pool.devices().conditions().await,
@@ -267,9 +372,11 @@ impl DeviceOps {
     }
 
     pub(super) fn device_show(&self, name: &str) -> Result<Device, Failure> {
-        let info = self.device_info(name)?;
+        let info = lookup::device_info(&self.pool, &self.threads, name)?;
         let pool = Arc::clone(&self.pool);
-        let conditions = self.run(move || async move { pool.devices().conditions().await })?;
+        let conditions = self
+            .threads
+            .run(move || async move { pool.devices().conditions().await })?;
         self.disk_health.refresh(std::slice::from_ref(&info))?;
         let condition = conditions.get(&info.uuid);
         Ok(self.describe(&self.device_entries()?, info, condition))
@@ -288,12 +395,12 @@ impl DeviceOps {
     }
 
     pub(super) fn device_remove(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let mut list = self.lock_list();
-        let info = self.device_info(name)?;
+        let info = lookup::device_info(&self.pool, &self.threads, name)?;
         let path = PathBuf::from(&info.path);
-        let has_successor =
-            in_use_at(&self.device_infos()?, &path).is_some_and(|it| it.name != name);
+        let has_successor = in_use_at(&lookup::device_infos(&self.pool, &self.threads)?, &path)
+            .is_some_and(|it| it.name != name);
         let entry = list.get(&path).filter(|_| !has_successor).cloned();
         if let Some(entry) = &entry {
             list.put(Entry {
@@ -304,7 +411,7 @@ impl DeviceOps {
         }
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
-        let removed = self.run(move || async move {
+        let removed = self.threads.run(move || async move {
             pool.devices().remove_despite(&owned, ends_with_pool).await
         })?;
         if let Err(error) = removed {
@@ -329,11 +436,13 @@ impl DeviceOps {
         rate: Option<u64>,
         operator: &Operator,
     ) -> Result<Vec<Job>, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         self.check_not_witness(name)?;
         let _acting = self.audit.acting(&Audit::device(name), operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let begun = self.run(move || async move { pool.devices().evacuate(&owned, rate).await })?;
+        let begun = self
+            .threads
+            .run(move || async move { pool.devices().evacuate(&owned, rate).await })?;
         self.volumes.begun(begun)
     }
 
@@ -344,17 +453,18 @@ impl DeviceOps {
         rate: Option<u64>,
         operator: &Operator,
     ) -> Result<Vec<Job>, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         self.check_not_witness(old)?;
-        let heir = self.device_info(new)?;
+        let heir = lookup::device_info(&self.pool, &self.threads, new)?;
         if heir.present {
             self.encryption.admit_path(Path::new(&heir.path))?;
         }
         let _acting = self.audit.acting(&Audit::device(old), operator);
         let pool = Arc::clone(&self.pool);
         let (owned, with) = (old.to_owned(), new.to_owned());
-        let begun =
-            self.run(move || async move { pool.devices().replace(&owned, &with, rate).await })?;
+        let begun = self
+            .threads
+            .run(move || async move { pool.devices().replace(&owned, &with, rate).await })?;
         // The next volume of a tenant must know the new device. The chores try again after a failure.
         if let Err(failure) = self.tenants.follow() {
             tracing::warn!(%failure, "the tenants cannot be read");
@@ -365,10 +475,13 @@ impl DeviceOps {
     fn device_impact(&self, name: &str) -> Result<api::model::Impact, Failure> {
         let (pool, device, mut impact) = (
             Arc::clone(&self.pool),
-            self.device_info(name)?.uuid,
+            lookup::device_info(&self.pool, &self.threads, name)?.uuid,
             api::model::Impact::default(),
         );
-        for loss in self.run(move || async move { pool.devices().losses_without(device).await })? {
+        for loss in self
+            .threads
+            .run(move || async move { pool.devices().losses_without(device).await })?
+        {
             match loss {
                 Loss::Data { volume, .. } => impact.data.push(volume),
                 Loss::Keys { volume, .. } => impact.keys.push(volume),
@@ -385,11 +498,11 @@ impl DeviceOps {
         force: bool,
         operator: &Operator,
     ) -> Result<Device, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         self.servers.check_may_fail(name, force)?;
         let _acting = self.audit.acting(&Audit::device(name), operator);
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let failed = self.run(move || async move {
+        let failed = self.threads.run(move || async move {
             match force {
                 true => pool.devices().fail_forced(&owned).await.map(drop),
                 false => pool.devices().fail(&owned).await,
@@ -429,9 +542,9 @@ impl DeviceOps {
         path: Option<PathBuf>,
         secret_file: Option<PathBuf>,
     ) -> Result<Device, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let mut list = self.lock_list();
-        let info = self.device_info(name)?;
+        let info = lookup::device_info(&self.pool, &self.threads, name)?;
         let before = PathBuf::from(&info.path);
         // A new path is one of the machine that the device is in.
         let path = match (path, lent(&before)) {
@@ -441,21 +554,23 @@ impl DeviceOps {
         let is_moved_by_operator = path.as_ref().is_some_and(|path| *path != before);
         let path = self.place_of(&mut list, &info, path)?;
         place::check(&path)?;
-        let devices = self.device_infos()?;
+        let devices = lookup::device_infos(&self.pool, &self.threads)?;
         if path != before || !info.online {
             refuse_twice(&list, &devices, &path)?;
         } else {
             drop(list);
             if info.closed.is_some() {
                 let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-                self.run(move || async move { pool.devices().reopen(&owned).await })?
+                self.threads
+                    .run(move || async move { pool.devices().reopen(&owned).await })?
                     .map_err(|error| explain(&error))?;
             }
             // One that was missing may have been taken back a moment before somebody asked for it.
             return self.device_show(name);
         }
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        self.run(move || async move { pool.devices().release(&owned).await })?
+        self.threads
+            .run(move || async move { pool.devices().release(&owned).await })?
             .map_err(|error| explain(&error))?;
         let as_before = list.get(&before).cloned().unwrap_or_default();
         // The entry at the old path may be of another disk, which has that name now.
@@ -488,7 +603,9 @@ impl DeviceOps {
             device: Arc::new(device),
         };
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let taken = self.run(move || async move { pool.devices().online(&owned, source).await })?;
+        let taken = self
+            .threads
+            .run(move || async move { pool.devices().online(&owned, source).await })?;
         match taken {
             Ok(_) => {
                 list.settle(&path).map_err(|error| unwritten(&error))?;
@@ -515,20 +632,6 @@ impl DeviceOps {
         self.tidy_up();
         self.volumes.serve_what_can_be()?;
         self.device_show(name)
-    }
-}
-
-impl Base {
-    pub(super) fn device_infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
-        let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.devices().list().await })
-    }
-
-    pub(super) fn device_info(&self, name: &str) -> Result<DeviceInfo, Failure> {
-        let pool = Arc::clone(&self.pool);
-        let name = name.to_owned();
-        self.run(move || async move { pool.devices().get(&name).await })?
-            .map_err(|error| explain(&error))
     }
 }
 

@@ -11,19 +11,25 @@ use api::events::device::DeviceEvent;
 use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::{Device, Symptom};
-use daemon_process::timer::{Next, Task};
+use daemon_process::timer::{Next, Task, Timer};
+use disks::disk::Disk;
 use disks::facts::DiskFacts;
 use jiff::Timestamp;
+use links::Links;
 use monitoring::disk_health::{DOCUMENT, DOCUMENT_NAME, DeviceLog, Evacuation, Records, symptoms};
 use uuid::Uuid;
-use volume_manager::DeviceInfo;
 use volume_manager::config::DeviceRole;
 use volume_manager::pool::DisksBelow;
+use volume_manager::{DeviceInfo, Pool};
 
 use self::inquiries::Inquiries;
-use super::device_state::describe_briefly;
-use super::{Base, Operations, lock};
+use super::device::state::describe_briefly;
+use super::{Operations, lock};
+use crate::audit::Audit;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::threads::Threads;
 
 /// How often the counters are read.
 const LOOK: Duration = Duration::from_secs(5);
@@ -32,7 +38,7 @@ const REST: Duration = Duration::from_secs(30);
 
 api::handles! { Operations (self, operator, sink):
     DeviceClearErrors { name } => {
-        self.devices.disk_health.clear_errors(&name, operator)?;
+        self.disk_health.clear_errors(&name, operator)?;
         self.devices.device_show(&name)
     },
 }
@@ -63,7 +69,12 @@ fn has_rested(since: Option<Instant>) -> bool {
 
 /// See the [module](self).
 pub(crate) struct DiskHealthOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+
     begun: Instant,
     inquiries: Inquiries,
     /// It is never held while the pool is waited for.
@@ -74,14 +85,23 @@ pub(crate) struct DiskHealthOps {
     storing: Mutex<()>,
 }
 
-derefs_to_base!(DiskHealthOps);
-
 impl DiskHealthOps {
-    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        links: &Arc<Links>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
             begun: Instant::now(),
-            inquiries: Inquiries::new(Arc::clone(&base.links)),
+            inquiries: Inquiries::new(Arc::clone(links)),
             state: Mutex::default(),
             counting: Mutex::default(),
             storing: Mutex::default(),
@@ -132,7 +152,8 @@ impl DiskHealthOps {
             (info.uuid, below)
         }));
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.devices().set_disks(disks).await })
+        self.threads
+            .run(move || async move { pool.devices().set_disks(disks).await })
     }
 
     /// Adds the health of its disks to the description of a device.
@@ -156,7 +177,7 @@ impl DiskHealthOps {
     fn count(&self) -> Result<(), Failure> {
         let _counting = lock(&self.counting);
         let (pool, known) = (Arc::clone(&self.pool), lock(&self.state).pool);
-        let (uuid, loaded, usage) = self.run(move || async move {
+        let (uuid, loaded, usage) = self.threads.run(move || async move {
             let usage = pool.devices().usage().await;
             let uuid = pool.uuid().await;
             let loaded = match uuid == known {
@@ -198,13 +219,13 @@ impl DiskHealthOps {
         if self.is_stored() {
             return Ok(());
         }
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let (uuid, records) = {
             let state = lock(&self.state);
             (state.pool, state.log.records().clone())
         };
         let (pool, content) = (Arc::clone(&self.pool), records.clone());
-        let committed = self.run(move || async move {
+        let committed = self.threads.run(move || async move {
             // The pool may have been exported since the last count.
             match pool.uuid().await == uuid {
                 true => {
@@ -224,7 +245,7 @@ impl DiskHealthOps {
     }
 
     fn clear_errors(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
-        let info = self.device_info(name)?;
+        let info = lookup::device_info(&self.pool, &self.threads, name)?;
         self.refresh(std::slice::from_ref(&info))?;
         let disks = self.facts_of(info.uuid).unwrap_or_default().disks;
         let before = {
@@ -245,13 +266,14 @@ impl DiskHealthOps {
                 checksum_errors: before.checksum_errors,
                 by: operator.clone(),
             }));
-        self.health_may_have_changed();
+        self.timer.wake(Task::Health);
         Ok(())
     }
 
     fn infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.devices().list_without_volumes().await })
+        self.threads
+            .run(move || async move { pool.devices().list_without_volumes().await })
     }
 
     /// One round of the periodic task.
@@ -308,7 +330,7 @@ impl DiskHealthOps {
     fn warn(&self, event: DeviceEvent) {
         tracing::warn!("{event}");
         self.audit.log().record(Event::Device(event));
-        self.health_may_have_changed();
+        self.timer.wake(Task::Health);
     }
 
     /// Evacuates a device that keeps damaging data, and returns whether it has begun to. The device is never failed, because it
@@ -318,7 +340,9 @@ impl DiskHealthOps {
         let has_suspects = lock(&self.state).log.has_suspects();
         let pool = Arc::clone(&self.pool);
         let repair = match has_suspects {
-            true => self.run(move || async move { pool.repairs().status().await })?,
+            true => self
+                .threads
+                .run(move || async move { pool.repairs().status().await })?,
             false => None,
         };
         if let Some((delay, repair)) =
@@ -359,9 +383,10 @@ impl DiskHealthOps {
     }
 
     fn begin_evacuation(&self, info: &DeviceInfo) -> Result<(), Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let (pool, name) = (Arc::clone(&self.pool), info.name.clone());
-        self.run(move || async move { pool.devices().evacuate(&name, None).await })?
+        self.threads
+            .run(move || async move { pool.devices().evacuate(&name, None).await })?
             .map_err(|error| explain(&error))?;
         let checksum_errors = {
             let mut state = lock(&self.state);

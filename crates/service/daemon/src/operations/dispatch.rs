@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::events::Operator;
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use api::protocol::{Answer, Call, Handler, Request, Sink, WantedPool};
 
 use super::Operations;
@@ -34,9 +34,11 @@ impl Handler for Operations {
         sink: &mut dyn Sink,
     ) -> Result<Answer, Failure> {
         self.check_anonymous(operator)?;
-        let staying = self.shared()?;
+        let staying = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
-        let own = self.on_control(move || async move { pool.uuid().await })?;
+        let own = self
+            .threads
+            .on_control(move || async move { pool.uuid().await })?;
         // A tenant knows its own UUID as that of its pool.
         let uuid = match (own, request.tenant()) {
             (None, _) => None,
@@ -56,5 +58,21 @@ impl Handler for Operations {
         );
         let _staying = (!lets_go).then_some(staying);
         self.handle(request, operator, sink)
+    }
+}
+
+impl Operations {
+    /// A standby does not know of the tenants, and so passes on what a local program asks without a token.
+    fn check_anonymous(&self, operator: &Operator) -> Result<(), Failure> {
+        let is_anonymous = matches!(operator, Operator::Token { token, .. } if token == "none");
+        match is_anonymous
+            && !self.tenants.is_empty()
+            && !self.credentials.tokens.has("none", |_| true)
+        {
+            true => {
+                Err(Failure::refused("this request requires a token").with_code(Code::NotPermitted))
+            }
+            false => Ok(()),
+        }
     }
 }

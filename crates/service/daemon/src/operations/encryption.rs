@@ -3,7 +3,7 @@
 //! dm-crypt does the work, below ringfence. Each server reports on its own disks: see [`disks::encryption`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use api::events::encryption::EncryptionEvent;
@@ -12,14 +12,20 @@ use api::failure::{Failure, FailureKind};
 use api::health::Level;
 use api::model::{Device, DeviceStatus, Encryption};
 use api::server_path::for_people;
+use daemon_process::timer::{Task, Timer};
 use disks::device_list::DeviceList;
+use disks::disk::Disk;
 use disks::facts::{DiskFacts, Smart};
+use links::Links;
 use monitoring::health::Finding;
 use uuid::Uuid;
-use volume_manager::{DeviceInfo, Feature};
+use volume_manager::{DeviceInfo, Feature, Pool};
 
-use super::{Base, lock};
+use super::lock;
+use crate::audit::Audit;
 use crate::explain::explain;
+use crate::lookup;
+use crate::threads::Threads;
 
 const GUIDE: &str = "see docs/operators/encryption.md";
 const TURN_OFF: &str = "'ringfence pool set --require-encryption off' allows plain devices";
@@ -28,19 +34,36 @@ const WHEN_KNOWN: &str = "a device counts as encrypted only if it is there, lies
 
 /// Enforces `--require-encryption`, and knows which devices are locked.
 pub(crate) struct EncryptionOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    audit: Arc<Audit>,
+    timer: Timer,
+    /// The state directory.
+    state: PathBuf,
+    links: Arc<Links>,
+
     /// What each locked device waits for.
     locked: Mutex<BTreeMap<Uuid, String>>,
 }
 
-derefs_to_base!(EncryptionOps);
-
 impl EncryptionOps {
-    pub(super) fn new(base: &Arc<Base>) -> Self {
-        Self {
-            base: Arc::clone(base),
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        state: &Path,
+        links: &Arc<Links>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            state: state.to_owned(),
+            links: Arc::clone(links),
             locked: Mutex::default(),
-        }
+        })
     }
 
     /// Asks the server that has `place`. Nothing is known if it does not answer.
@@ -52,7 +75,8 @@ impl EncryptionOps {
     /// Whether only encrypted devices may be added.
     pub(super) fn is_required(&self) -> Result<bool, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.is_needed(Feature::RequiredEncryption).await })
+        self.threads
+            .run(move || async move { pool.is_needed(Feature::RequiredEncryption).await })
     }
 
     /// Turns the rule on or off. The caller has locked the list of devices, so none is added meanwhile.
@@ -69,19 +93,21 @@ impl EncryptionOps {
             self.check_can_require()?;
         }
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move {
-            pool.set_needed(Feature::RequiredEncryption, required)
-                .await?;
-            // An older server may have joined since the check.
-            if required
-                && let Err(error) = pool.require(Feature::RequiredEncryption, "required encryption")
-            {
-                pool.set_needed(Feature::RequiredEncryption, false).await?;
-                return Err(error);
-            }
-            Ok(())
-        })?
-        .map_err(|error| explain(&error))?;
+        self.threads
+            .run(move || async move {
+                pool.set_needed(Feature::RequiredEncryption, required)
+                    .await?;
+                // An older server may have joined since the check.
+                if required
+                    && let Err(error) =
+                        pool.require(Feature::RequiredEncryption, "required encryption")
+                {
+                    pool.set_needed(Feature::RequiredEncryption, false).await?;
+                    return Err(error);
+                }
+                Ok(())
+            })?
+            .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.record(EncryptionEvent::EncryptionSet { required, by });
         Ok(())
@@ -94,7 +120,7 @@ impl EncryptionOps {
             .require(Feature::RequiredEncryption, "required encryption");
         understood.map_err(|error| explain(&error))?;
         let (mut plain, mut unknown) = (Vec::new(), Vec::new());
-        for info in self.device_infos()? {
+        for info in lookup::device_infos(&self.pool, &self.threads)? {
             let named = format!("{} ({})", info.name, for_people(&info.path));
             match self.look(Path::new(&info.path)).encryption {
                 Encryption::Encrypted if info.present => {}
@@ -173,7 +199,9 @@ impl EncryptionOps {
     /// The problem of a single server's pool that needs a tiebreaker, and may not have one.
     pub(super) fn tiebreaker_finding(&self) -> Result<Option<Finding>, Failure> {
         let pool = Arc::clone(&self.pool);
-        if !self.run(move || async move { pool.devices().witness_needed().await })?
+        if !self
+            .threads
+            .run(move || async move { pool.devices().witness_needed().await })?
             || self.allows_tiebreaker()?
         {
             return Ok(None);
@@ -242,6 +270,6 @@ impl EncryptionOps {
 
     fn record(&self, event: EncryptionEvent) {
         self.audit.log().record(Event::Encryption(event));
-        self.health_may_have_changed();
+        self.timer.wake(Task::Health);
     }
 }

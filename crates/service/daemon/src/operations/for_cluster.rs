@@ -7,37 +7,18 @@ use std::sync::{Arc, MutexGuard};
 use api::events::Operator;
 use api::failure::Failure;
 use api::model::{Encryption, LostUntil};
-use cluster::active::{FenceDomains, Parts};
+use cluster::active::FenceDomains;
 use cluster::members::Storage;
 use disks::device_list::DeviceList;
+use disks::disk::Disk;
 use uuid::Uuid;
-use volume_manager::{DeviceInfo, VolumeSettings};
+use volume_manager::{DeviceInfo, Pool, VolumeSettings};
 
-use super::{Base, DeviceOps, KeyOps, VolumeOps};
+use super::device::DeviceOps;
+use super::encryption::EncryptionOps;
+use super::keys::KeyOps;
+use super::volume::VolumeOps;
 use crate::domains::Domains;
-
-impl Base {
-    pub(super) fn cluster_parts(&self) -> Parts {
-        Parts {
-            state: self.state.clone(),
-            target_name: self.target_name.clone(),
-            background: self.threads.background.clone(),
-            control: self.threads.control.clone(),
-            heartbeat: self.threads.heartbeat.clone(),
-            opener: Arc::clone(&self.opener),
-            links: Arc::clone(&self.links),
-            probes: Arc::clone(&self.probes),
-            credentials: Arc::clone(&self.credentials),
-            pool: Arc::clone(&self.pool),
-            pool_lock: Arc::clone(&self.turns.whole),
-            target: Arc::clone(&self.target),
-            service: Arc::clone(&self.service),
-            domains: Arc::clone(&self.domains) as Arc<_>,
-            log: self.audit.log().clone(),
-            timer: self.timer.clone(),
-        }
-    }
-}
 
 impl FenceDomains for Domains {
     fn is_fenced(&self, tenant: Option<&str>, initiator: &str) -> bool {
@@ -56,6 +37,8 @@ impl FenceDomains for Domains {
 
 /// The parts that change devices, volumes and keys.
 pub(super) struct PoolStorage {
+    pub(super) pool: Arc<Pool<Disk>>,
+    pub(super) encryption: Arc<EncryptionOps>,
     pub(super) devices: Arc<DeviceOps>,
     pub(super) volumes: Arc<VolumeOps>,
     pub(super) reservations: Arc<KeyOps>,
@@ -83,19 +66,19 @@ impl Storage for PoolStorage {
     }
 
     fn find_locked(&self, missing: Vec<&DeviceInfo>) -> BTreeSet<Uuid> {
-        self.devices.encryption.find_locked(missing)
+        self.encryption.find_locked(missing)
     }
 
     fn keep_locked(&self, devices: &BTreeSet<Uuid>) {
-        self.devices.encryption.keep_locked(devices);
+        self.encryption.keep_locked(devices);
     }
 
     fn check_encryption(&self, what: &str, encryption: Encryption) -> Result<(), Failure> {
-        self.devices.encryption.admit(what, encryption)
+        self.encryption.admit(what, encryption)
     }
 
     fn check_encryption_at(&self, path: &Path) -> Result<(), Failure> {
-        self.devices.encryption.admit_path(path)
+        self.encryption.admit_path(path)
     }
 
     fn make_durable_for(&self, server: &str) -> Result<(), Failure> {
@@ -108,7 +91,7 @@ impl Storage for PoolStorage {
         let operator = Operator::Head {
             head: server.to_owned(),
         };
-        for volume in self.volumes.pool.volumes() {
+        for volume in self.pool.volumes() {
             let record = volume.record();
             if record.writes != volume_manager::Writes::Durable {
                 self.volumes

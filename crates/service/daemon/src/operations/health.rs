@@ -1,32 +1,63 @@
 //! Whether all is well: what the judge has to know.
 
-use std::path::Path;
+mod load;
+mod metrics;
+mod overview;
+mod state_directory;
+mod unwell_volumes;
+
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::events::Crash;
 use api::failure::Failure;
-use api::health::Health;
+use api::health::{Health, Level};
 use api::model::{Device, Volume};
-use daemon_process::timer::{Next, Task};
+use api::size::HumanSize;
+use cluster::active::ActiveServer;
+use credentials::Credentials;
+use daemon_process::timer::{Next, Task, Timer};
+use disks::disk::Disk;
 use jiff::Timestamp;
+use logical_unit::Target;
+use monitoring::alert::Alerts;
 use monitoring::health::{
     ChecksumFigures, Clock, Facts, Finding, Inspected, Inspections, Memory, guests, judge,
 };
+use monitoring::history::History;
+use portals::Service;
 use rustix::time::{ClockId, clock_gettime};
-use volume_manager::DeviceInfo;
+use tenants::Tenants;
+use volume_manager::{DeviceInfo, Pool};
 
-use super::grant::names::MistakenGrants;
-use super::unwell_volumes::UnwellVolumes;
-use super::{
-    AccessOps, ActiveServer, Base, DeviceOps, DomainOps, JobOps, Operations, PoolOps, ScheduleOps,
-    VerifyOps, VolumeOps, lock,
-};
+use self::unwell_volumes::UnwellVolumes;
+use super::access::AccessOps;
+use super::access::names::MistakenGrants;
+use super::device::DeviceOps;
+use super::disk_health::DiskHealthOps;
+use super::domain::DomainOps;
+use super::encryption::EncryptionOps;
+use super::jobs::JobOps;
+use super::pool::PoolOps;
+use super::replica::ReplicaOps;
+use super::schedule::ScheduleOps;
+use super::space::SpaceOps;
+use super::verify::VerifyOps;
+use super::volume::VolumeOps;
+use super::{Operations, lock};
+use crate::audit::Audit;
+use crate::certificates::Certificates;
+use crate::threads::Threads;
 
 /// How often health is judged for the alerts.
 const PERIOD: Duration = Duration::from_secs(5);
 /// How long an inspection may take before health is reported without it. Monitoring plugins get 10 s as a rule.
 const PATIENCE: Duration = Duration::from_secs(8);
+
+/// A pool is nearly full when less than this share of it is free, and less than so many bytes.
+const LOW_PERCENT: u64 = 5;
+const LOW_BYTES: u64 = 64 << 30;
 
 /// What an inspection of the pool has found.
 #[derive(Clone, Debug, Default)]
@@ -73,52 +104,93 @@ api::handles! { Operations (self, operator, sink):
 
 /// Health, and the figures for monitoring and the web UI.
 pub(crate) struct HealthOps {
-    base: Arc<Base>,
-    pub(super) jobs: Arc<JobOps>,
-    pub(super) access: Arc<AccessOps>,
-    pub(super) servers: Arc<ActiveServer>,
-    pub(super) volumes: Arc<VolumeOps>,
-    pub(super) schedules: Arc<ScheduleOps>,
-    pub(super) verification: Arc<VerifyOps>,
-    pub(super) fence_domains: Arc<DomainOps>,
-    pub(super) devices: Arc<DeviceOps>,
-    pub(super) whole_pool: Arc<PoolOps>,
-    pub(super) replicas: Arc<super::ReplicaOps>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    audit: Arc<Audit>,
+    timer: Timer,
+    /// The state directory.
+    state: PathBuf,
+    target: Arc<Target<Disk>>,
+    service: Arc<Service<Disk>>,
+    tenants: Arc<Tenants>,
+    alerts: Arc<Alerts>,
+    credentials: Arc<Credentials>,
+    certificates: Arc<Certificates>,
+    history: Arc<History>,
+    servers: Arc<ActiveServer>,
+    jobs: Arc<JobOps>,
+    access: Arc<AccessOps>,
+    volumes: Arc<VolumeOps>,
+    verification: Arc<VerifyOps>,
+    fence_domains: Arc<DomainOps>,
+    replicas: Arc<ReplicaOps>,
+    schedules: Arc<ScheduleOps>,
+    disk_health: Arc<DiskHealthOps>,
+    encryption: Arc<EncryptionOps>,
+    devices: Arc<DeviceOps>,
+    space: Arc<SpaceOps>,
+    whole_pool: Arc<PoolOps>,
+
     /// What health is judged by, beside the pool.
     watch: Watch,
-    pub(super) watched: parking_lot::Mutex<Option<super::overview::Watched>>,
+    watched: parking_lot::Mutex<Option<overview::Watched>>,
 }
 
-derefs_to_base!(HealthOps);
-
 impl HealthOps {
-    #[allow(clippy::too_many_arguments)] // one for each part that it uses
     pub(super) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        state: &Path,
+        target: &Arc<Target<Disk>>,
+        service: &Arc<Service<Disk>>,
+        tenants: &Arc<Tenants>,
+        alerts: &Arc<Alerts>,
+        credentials: &Arc<Credentials>,
+        certificates: &Arc<Certificates>,
+        history: &Arc<History>,
+        servers: &Arc<ActiveServer>,
         jobs: &Arc<JobOps>,
         access: &Arc<AccessOps>,
-        servers: &Arc<ActiveServer>,
         volumes: &Arc<VolumeOps>,
-        schedules: &Arc<ScheduleOps>,
         verification: &Arc<VerifyOps>,
         fence_domains: &Arc<DomainOps>,
+        replicas: &Arc<ReplicaOps>,
+        schedules: &Arc<ScheduleOps>,
+        disk_health: &Arc<DiskHealthOps>,
+        encryption: &Arc<EncryptionOps>,
         devices: &Arc<DeviceOps>,
+        space: &Arc<SpaceOps>,
         whole_pool: &Arc<PoolOps>,
-        replicas: &Arc<super::ReplicaOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            state: state.to_owned(),
+            target: Arc::clone(target),
+            service: Arc::clone(service),
+            tenants: Arc::clone(tenants),
+            alerts: Arc::clone(alerts),
+            credentials: Arc::clone(credentials),
+            certificates: Arc::clone(certificates),
+            history: Arc::clone(history),
+            servers: Arc::clone(servers),
             jobs: Arc::clone(jobs),
             access: Arc::clone(access),
-            servers: Arc::clone(servers),
             volumes: Arc::clone(volumes),
-            schedules: Arc::clone(schedules),
             verification: Arc::clone(verification),
             fence_domains: Arc::clone(fence_domains),
-            devices: Arc::clone(devices),
-            whole_pool: Arc::clone(whole_pool),
             replicas: Arc::clone(replicas),
-            watch: Watch::new(&base.state),
+            schedules: Arc::clone(schedules),
+            disk_health: Arc::clone(disk_health),
+            encryption: Arc::clone(encryption),
+            devices: Arc::clone(devices),
+            space: Arc::clone(space),
+            whole_pool: Arc::clone(whole_pool),
+            watch: Watch::new(state),
             watched: Default::default(),
         })
     }
@@ -214,20 +286,20 @@ impl HealthOps {
         mistaken: &mut MistakenGrants,
     ) -> Result<Inspection, Failure> {
         let pool = Arc::clone(&self.pool);
-        let (infos, conditions) = self.run(move || async move {
+        let (infos, conditions) = self.threads.run(move || async move {
             (
                 pool.devices().list_without_volumes().await,
                 pool.devices().conditions().await,
             )
         })?;
         let volumes = self.unwell_volumes(unwell, &infos)?;
-        self.devices.disk_health.refresh(&infos)?;
+        self.disk_health.refresh(&infos)?;
         let describe = |info: DeviceInfo| {
             let condition = conditions.get(&info.uuid);
             self.devices.describe_for_health(info, condition)
         };
         let devices: Vec<Device> = infos.into_iter().map(describe).collect();
-        self.whole_pool.space.note_devices(&devices);
+        self.space.note_devices(&devices);
         let facts = self.facts(devices, volumes)?;
         let mut findings = judge(&facts, Timestamp::now());
         findings.extend(self.verification.difference_findings());
@@ -239,7 +311,7 @@ impl HealthOps {
         findings
             .extend(old_logs.map(|(volume, reason)| monitoring::health::old_log(&volume, &reason)));
         findings.extend(self.verification.verification_findings(Timestamp::now()));
-        findings.extend(self.devices.encryption.tiebreaker_finding()?);
+        findings.extend(self.encryption.tiebreaker_finding()?);
         findings.extend(self.servers.address_findings());
         self.servers.add_maintenance(&mut findings);
         findings.extend(self.servers.record_finding());
@@ -249,7 +321,7 @@ impl HealthOps {
                 .iter()
                 .filter_map(|it| self.pool_space_finding(it)),
         );
-        findings.extend(super::state_directory::findings(
+        findings.extend(state_directory::findings(
             &self.state,
             !facts.devices.is_empty(),
         ));
@@ -262,6 +334,20 @@ impl HealthOps {
             findings,
             well: well(&facts),
             facts: Arc::new(facts),
+        })
+    }
+
+    /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.
+    fn pool_space_finding(&self, pool: &api::model::Pool) -> Option<Finding> {
+        let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
+        (is_low && self.pool.snapshots().exist()).then(|| {
+            let what = format!(
+                "the pool has only {} of {} free, and snapshots are lost when their snapshot stores cannot grow",
+                HumanSize(pool.free_bytes),
+                HumanSize(pool.size_bytes)
+            );
+            Finding::new("pool-space", "", Level::Warning, what)
+                .advise("delete snapshots or volumes, or add a device ('ringfence device add')")
         })
     }
 
@@ -279,11 +365,13 @@ impl HealthOps {
         let now = Timestamp::now();
         let pool = self.whole_pool.describe_pool(&devices, &volumes)?;
         let manager = Arc::clone(&self.pool);
-        let on_two_servers =
-            self.run(move || async move { manager.thin().on_two_servers().await })?;
+        let on_two_servers = self
+            .threads
+            .run(move || async move { manager.thin().on_two_servers().await })?;
         let manager = Arc::clone(&self.pool);
-        let shared_disks =
-            self.run(move || async move { manager.devices().shared_disks().await })?;
+        let shared_disks = self
+            .threads
+            .run(move || async move { manager.devices().shared_disks().await })?;
         let manager = Arc::clone(&self.pool);
         let schedules = self.schedules.schedule_list();
         let facts = Facts {
@@ -300,7 +388,9 @@ impl HealthOps {
             qemu_registrants: self.access.qemu_registrants(),
             advertised_in_vain: self.service.advertised_in_vain(),
             literal_grants: self.pool.literal_grants(),
-            keys_shortage: self.run(move || async move { manager.keys_shortage().await })?,
+            keys_shortage: self
+                .threads
+                .run(move || async move { manager.keys_shortage().await })?,
             on_two_servers,
             contradictions: self.pool.contradictions(),
             shared_disks: shared_disks.map_err(|error| crate::explain::explain(&error))?,
@@ -324,13 +414,6 @@ impl HealthOps {
             clock_set: lock(&self.watch.clock).note(Timestamp::now(), since_boot()),
         };
         Ok(facts)
-    }
-}
-
-impl Base {
-    /// Has health judged for the alerts now.
-    pub(super) fn health_may_have_changed(&self) {
-        self.timer.wake(Task::Health);
     }
 }
 

@@ -13,14 +13,13 @@ use jiff::Timestamp;
 use reactor::Handle;
 use receipts::{Before, Conflicts, Found, Identity, Ledger, Subject};
 use uuid::Uuid;
-use volume_manager::{
-    Feature, Pool,
-    config::{DocumentKind, DocumentRecord},
-};
+use volume_manager::config::{DocumentKind, DocumentRecord};
+use volume_manager::{Feature, Pool};
 
 use super::Operations;
 use crate::explain::explain;
 use crate::locks::Locks;
+use crate::lookup;
 
 const KIND: DocumentKind<Ledger> = DocumentKind::new(receipts::KIND);
 
@@ -126,7 +125,7 @@ impl Operations {
         let Some(conflicts) = Conflicts::of(request) else {
             return Ok(None);
         };
-        drop(self.shared()?);
+        drop(self.locks.shared()?);
         self.receipts.take_topic(conflicts, own).map(Some)
     }
 
@@ -232,7 +231,7 @@ impl Operations {
     /// What the request is about, as it is now.
     fn observe(&self, request: &Request) -> Before {
         let subject = Subject::of(request);
-        let volume = subject.and_then(|subject| self.volume(subject.volume()?).ok());
+        let volume = subject.and_then(|subject| lookup::volume(&self.pool, subject.volume()?).ok());
         let exists = match subject {
             Some(Subject::Grant { volume, initiator }) => {
                 let (initiator, grants) = (
@@ -284,7 +283,7 @@ impl Operations {
             return Ok(None);
         };
         let name = volume.record().name.clone();
-        let _changing = self.change_volumes([&*name])?;
+        let _changing = self.locks.change_volumes([&*name])?;
         self.serving.bring_in_line(&volume)?;
         if let Some(registrants) = registrants {
             self.reservations

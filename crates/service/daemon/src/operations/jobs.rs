@@ -7,18 +7,22 @@ use std::time::{Duration, Instant};
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress, Volume};
-use api::protocol::{Frame, JobAction, JobName, Sink};
-use api::protocol::{JobChoice, JobLimit, JobScope};
+use api::protocol::{Frame, JobAction, JobChoice, JobLimit, JobName, JobScope, Sink};
+use disks::disk::Disk;
 use futures_lite::future::block_on;
+use monitoring::job_endings::Endings;
 use monitoring::job_history::finished_jobs;
-use monitoring::job_rates::Rates;
-use monitoring::job_rates::eta_s;
+use monitoring::job_rates::{Rates, eta_s};
 use uuid::Uuid;
+use volume_manager::Pool;
 use volume_manager::config::StoreKind;
 use volume_manager::pool::jobs::{DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
 
-use super::{Base, Operations, lock};
+use super::{Operations, lock};
+use crate::audit::Audit;
 use crate::explain::explain;
+use crate::lookup;
+use crate::threads::Threads;
 
 /// The shortest and the longest time between two looks at a job that a client waits for.
 const FIRST_LOOK: Duration = Duration::from_millis(10);
@@ -34,7 +38,7 @@ api::handles! { Operations (self, operator, sink):
     JobControl { volume, action, job } => self.jobs.job_control(&volume, JobChoice(job.as_deref()), action, operator, sink),
     JobEnded { volume, job } => self.jobs.job_ended(&volume, JobChoice(job.as_deref())).map(|end| vec![end]),
     JobLimitShow {} => Ok(limit_of(&self.pool)),
-    JobLimitSet { limit } => self.shared().and_then(|_pool| self.jobs.set_job_limit(limit, operator)),
+    JobLimitSet { limit } => self.locks.shared().and_then(|_pool| self.jobs.set_job_limit(limit, operator)),
     JobWait { jobs } => self.jobs.job_wait(&jobs, sink),
 }
 
@@ -52,16 +56,26 @@ pub(super) fn chosen_limit(limit: u16) -> Option<u16> {
 
 /// Lists and controls jobs, and measures their speed.
 pub(crate) struct JobOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    audit: Arc<Audit>,
+    endings: Arc<Endings>,
+
     rates: Mutex<Rates>,
 }
 
-derefs_to_base!(JobOps);
-
 impl JobOps {
-    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        audit: &Arc<Audit>,
+        endings: &Arc<Endings>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            audit: Arc::clone(audit),
+            endings: Arc::clone(endings),
             rates: Default::default(),
         })
     }
@@ -110,7 +124,7 @@ impl JobOps {
     fn job_show(&self, volume: &str, choice: JobChoice<'_>) -> Result<Job, Failure> {
         self.job_of(volume, choice, false).or_else(|_| {
             // The keeper takes a job out of the record and notes its result in one turn of its thread.
-            self.run(|| async {})?;
+            self.threads.run(|| async {})?;
             self.job_of(volume, choice, false)
         })
     }
@@ -121,7 +135,7 @@ impl JobOps {
         choice: JobChoice<'_>,
         must_be_clear: bool,
     ) -> Result<Job, Failure> {
-        let found = [self.volume_or_store(volume)?];
+        let found = [lookup::volume_or_store(&self.pool, volume)?];
         let jobs = self.with_rates(block_on(self.pool.jobs().of_volumes(&found)));
         choice
             .among(jobs, must_be_clear)?
@@ -146,7 +160,10 @@ impl JobOps {
             JobAction::Rate(rate) => JobControl::Rate(rate),
         };
         let (pool, name) = (Arc::clone(&self.pool), volume.to_owned());
-        let (found, (report, result)) = (self.volume_or_store(volume)?, std::sync::mpsc::channel());
+        let (found, (report, result)) = (
+            lookup::volume_or_store(&self.pool, volume)?,
+            std::sync::mpsc::channel(),
+        );
         drop(self.threads.background.spawn(move || async move {
             drop(report.send(pool.jobs().control_of(&name, Some(id), control).await));
         }));
@@ -157,7 +174,7 @@ impl JobOps {
                 .verification_of(&found)
                 .filter(|it| control == JobControl::Cancel && it.id() != id)
         };
-        let info = super::telling::wait_for_job(&result, sink, volume, verification)
+        let info = super::progress::wait_for_job(&result, sink, volume, verification)
             .unwrap_or_else(|_| result.recv().ok())
             .ok_or_else(|| Failure::failed("the request did not finish"))?;
         let job = describe_exactly(info.map_err(|error| explain(&error))?, None);
@@ -183,7 +200,8 @@ impl JobOps {
     ) -> Result<JobLimit, Failure> {
         JobLimit::check(limit)?;
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.jobs().set_limit(chosen_limit(limit)).await })?
+        self.threads
+            .run(move || async move { pool.jobs().set_limit(chosen_limit(limit)).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit
@@ -206,7 +224,10 @@ impl JobOps {
         loop {
             // On the keeper's thread, so that a daemon that stops ends the wait.
             let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
-            let jobs = self.with_rates(self.run(move || async move { pool.jobs().list().await })?);
+            let jobs = self.with_rates(
+                self.threads
+                    .run(move || async move { pool.jobs().list().await })?,
+            );
             let states = last.iter_mut().zip(&mut ends).zip(&mut gone);
             for (name, ((last, end), gone)) in names.iter().zip(states) {
                 if end.is_some() {
@@ -249,7 +270,7 @@ impl JobOps {
 
     /// How the last job of a volume ended, where none is under way.
     fn job_ended(&self, volume: &str, choice: JobChoice<'_>) -> Result<JobEnd, Failure> {
-        self.volume_or_store(volume)?;
+        lookup::volume_or_store(&self.pool, volume)?;
         if self.job_of(volume, choice, false).is_ok() {
             return Err(Failure::wrong_state(format!(
                 "the job of volume {volume} has not finished"
@@ -318,7 +339,9 @@ impl JobOps {
         }
         let reason = if exists(volume) {
             "the daemon no longer knows the result of the job"
-        } else if self.device_infos().is_ok_and(|devices| devices.is_empty()) {
+        } else if lookup::device_infos(&self.pool, &self.threads)
+            .is_ok_and(|devices| devices.is_empty())
+        {
             "the pool was exported; the job continues where the pool is imported"
         } else {
             "the volume was deleted"
@@ -329,7 +352,9 @@ impl JobOps {
     /// Notes how far the jobs are.
     pub(super) fn measure(&self, now: Duration) {
         let pool = Arc::clone(&self.pool);
-        let jobs = self.run(move || async move { pool.jobs().known().await });
+        let jobs = self
+            .threads
+            .run(move || async move { pool.jobs().known().await });
         // The reactor is gone only at the end of the daemon.
         let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.rates);

@@ -1,15 +1,25 @@
 //! The private region of a volume, read back.
 
+mod recover;
+mod registrants;
+mod remove;
+
 use std::sync::Arc;
 
 use api::failure::Failure;
 use api::model::{Keys, KeysRegistration, KeysReplica, KeysReservation, LostUntil, Quorum};
+use disks::disk::Disk;
+use logical_unit::Target;
 use reservation::{Key, Nexus, State};
+use volume_manager::Pool;
 use volume_manager::pool::{KeysCopy, KeysInspection, KeysReplicaStatus};
 
-use super::describe::DeviceNames;
-use super::{Base, Operations};
-use crate::audit::{isid_text, key_text};
+use super::Operations;
+use crate::audit::{Audit, isid_text, key_text};
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 api::handles! { Operations (self, operator, sink):
     Keys { volume } => self.reservations.keys(&volume),
@@ -17,31 +27,36 @@ api::handles! { Operations (self, operator, sink):
 
 /// Shows, removes and recovers the keys of volumes.
 pub(crate) struct KeyOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    target: Arc<Target<Disk>>,
+    serving: Arc<Serving>,
 }
 
-derefs_to_base!(KeyOps);
-
 impl KeyOps {
-    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        target: &Arc<Target<Disk>>,
+        serving: &Arc<Serving>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            target: Arc::clone(target),
+            serving: Arc::clone(serving),
         })
     }
 
     pub(super) fn keys(&self, name: &str) -> Result<Keys, Failure> {
-        self.volume(name)?;
+        lookup::volume(&self.pool, name)?;
         Ok(present(name, self.keys_inspect(name)?))
-    }
-}
-
-impl Base {
-    /// Names of the pool's devices by identity.
-    pub(super) fn device_names(&self) -> Result<DeviceNames, Failure> {
-        let pool = Arc::clone(&self.pool);
-        let states = self.on_control(move || async move { pool.devices().states().await })?;
-        let named = states.into_iter().map(|state| (state.uuid, state.name));
-        Ok(DeviceNames(named.collect()))
     }
 }
 

@@ -1,5 +1,9 @@
 //! The pool as a whole: show, import, export.
 
+pub(super) mod dirty_limit;
+mod set;
+mod unreadable_records;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,18 +11,32 @@ use std::time::Instant;
 use api::events::{Event, Operator};
 use api::failure::{Failure, FailureKind};
 use api::model::{Device, Pool, PoolState, Quorum, Volume, VolumeHealth};
+use cluster::active::ActiveServer;
 use cluster::listen::RENAMED_BY_IMPORT;
 use daemon_process::patience;
+use daemon_process::timer::Timer;
 use disks::device_list::{DeviceList, Entry};
 use disks::disk::{Address, Disk, address, kept_form};
+use disks::opener::Opener;
 use disks::place;
+use links::Links;
+use portals::Service;
+use tenants::Tenants;
 use volume_manager::DeviceSource;
 
+use super::Operations;
+use super::checksums::ChecksumOps;
+use super::device::DeviceOps;
+use super::encryption::EncryptionOps;
 use super::space::SpaceOps;
-use super::{ActiveServer, Base, DeviceOps, Operations, VolumeOps};
+use super::volume::VolumeOps;
+use crate::audit::Audit;
+use crate::domains::Domains;
 use crate::explain::explain;
-use crate::serving::Held;
-use crate::tiebreaker;
+use crate::locks::ChangeLocks;
+use crate::serving::{Held, Serving};
+use crate::threads::Threads;
+use crate::{lookup, tiebreaker};
 
 api::handles! { Operations (self, operator, sink):
     PoolShow {} => self.whole_pool.pool_show(),
@@ -33,28 +51,74 @@ api::handles! { Operations (self, operator, sink):
 
 /// The pool as a whole: showing, importing and exporting it, and its automatic repair.
 pub(crate) struct PoolOps {
-    base: Arc<Base>,
-    pub(super) servers: Arc<ActiveServer>,
-    pub(super) volumes: Arc<VolumeOps>,
-    pub(super) devices: Arc<DeviceOps>,
-    pub(super) space: Arc<SpaceOps>,
+    pool: Arc<volume_manager::Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    /// The state directory.
+    state: PathBuf,
+    target_name: String,
+    /// Whether the operator has chosen the target name.
+    is_named: bool,
+    serving: Arc<Serving>,
+    service: Arc<Service<Disk>>,
+    domains: Arc<Domains>,
+    tenants: Arc<Tenants>,
+    opener: Arc<Opener>,
+    links: Arc<Links>,
+    servers: Arc<ActiveServer>,
+    checksums: Arc<ChecksumOps>,
+    volumes: Arc<VolumeOps>,
+    encryption: Arc<EncryptionOps>,
+    devices: Arc<DeviceOps>,
+    space: Arc<SpaceOps>,
 }
-
-derefs_to_base!(PoolOps);
 
 impl PoolOps {
     pub(super) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<volume_manager::Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        state: &Path,
+        target_name: &str,
+        is_named: bool,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
+        tenants: &Arc<Tenants>,
+        opener: &Arc<Opener>,
+        links: &Arc<Links>,
         servers: &Arc<ActiveServer>,
+        checksums: &Arc<ChecksumOps>,
         volumes: &Arc<VolumeOps>,
+        encryption: &Arc<EncryptionOps>,
         devices: &Arc<DeviceOps>,
+        space: &Arc<SpaceOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            state: state.to_owned(),
+            target_name: target_name.to_owned(),
+            is_named,
+            serving: Arc::clone(serving),
+            service: Arc::clone(service),
+            domains: Arc::clone(domains),
+            tenants: Arc::clone(tenants),
+            opener: Arc::clone(opener),
+            links: Arc::clone(links),
             servers: Arc::clone(servers),
+            checksums: Arc::clone(checksums),
             volumes: Arc::clone(volumes),
+            encryption: Arc::clone(encryption),
             devices: Arc::clone(devices),
-            space: SpaceOps::new(base),
+            space: Arc::clone(space),
         })
     }
 
@@ -69,7 +133,7 @@ impl PoolOps {
         volumes: &[Volume],
     ) -> Result<Pool, Failure> {
         let pool = Arc::clone(&self.pool);
-        let Some(info) = self.run(move || async move { pool.info().await })? else {
+        let Some(info) = self.threads.run(move || async move { pool.info().await })? else {
             return Ok(Pool {
                 uuid: None,
                 state: PoolState::Empty,
@@ -132,8 +196,8 @@ impl PoolOps {
             config: Quorum::new(info.config_current, info.config_members),
             config_space: Some(info.config_space),
             repair: self.repair()?,
-            require_encryption: self.devices.encryption.is_required()?,
-            checksums: Some(self.checksums().describe()?),
+            require_encryption: self.encryption.is_required()?,
+            checksums: Some(self.checksums.describe()?),
             dirty_limit_bytes: Some(self.pool.region_logs().limit_bytes()),
             space: self.space.look()?,
         })
@@ -145,11 +209,9 @@ impl PoolOps {
         required: bool,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let list = self.devices.lock_list();
-        self.devices
-            .encryption
-            .set_required(&list, required, operator)
+        self.encryption.set_required(&list, required, operator)
     }
 
     /// Takes up the pool on `paths`, and serves its volumes.
@@ -163,9 +225,10 @@ impl PoolOps {
     ) -> Result<Pool, Failure> {
         let paths: Result<Vec<PathBuf>, Failure> = paths.into_iter().map(kept_form).collect();
         let paths = paths?;
-        let _alone = self.alone()?;
+        let _alone = self.locks.alone()?;
         let pool = Arc::clone(&self.pool);
         if self
+            .threads
             .run(move || async move { pool.info().await })?
             .is_some()
         {
@@ -209,7 +272,9 @@ impl PoolOps {
         drop((opened, witnesses));
         drop(list);
         let domains = Arc::clone(&self.domains);
-        let loaded = self.on_control(move || async move { domains.load().await })?;
+        let loaded = self
+            .threads
+            .on_control(move || async move { domains.load().await })?;
         taken.and(loaded)?;
         self.servers
             .renumber_portals()
@@ -238,7 +303,9 @@ impl PoolOps {
     /// an initiator that finds the address without its target gives up.
     fn take_name_and_addresses(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
-        let name = self.run(move || async move { crate::target_name::remembered(&pool).await })?;
+        let name = self
+            .threads
+            .run(move || async move { crate::target_name::remembered(&pool).await })?;
         if !self.is_named && name.is_some_and(|name| name != self.target_name) {
             self.servers.start_again(RENAMED_BY_IMPORT);
             return Ok(());
@@ -263,7 +330,7 @@ impl PoolOps {
             result = self.open_pool(opened.iter());
         }
         let known: Vec<PathBuf> = match &result {
-            Ok(()) => self.device_infos()?,
+            Ok(()) => lookup::device_infos(&self.pool, &self.threads)?,
             Err(_) => Vec::new(),
         }
         .into_iter()
@@ -289,7 +356,8 @@ impl PoolOps {
             })
             .collect();
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.import(sources).await })?
+        self.threads
+            .run(move || async move { pool.import(sources).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -311,13 +379,13 @@ impl PoolOps {
         if let Err(failure) = self.servers.remember_target_ports() {
             tracing::warn!(%failure, "the pool may be missing the target ports of this server's portals");
         }
-        let _alone = self.alone()?;
+        let _alone = self.locks.alone()?;
         let before = self.pool_show()?;
         let Some(uuid) = before.uuid.clone() else {
             return Err(Failure::refused("the daemon has no pool"));
         };
         let check_sessions = || {
-            match self.logged_in() {
+            match lookup::logged_in(&self.service) {
             users if users.is_empty() || force => Ok(users),
             users => Err(
                 Failure::refused(format!("initiators are logged in: {}", users.join(", "))).advise(
@@ -341,7 +409,7 @@ impl PoolOps {
         // A guest may have logged in, and used a volume, before that was withdrawn.
         users.extend(check_sessions().map_err(|failure| self.not_exported(&held, failure))?);
         let pool = Arc::clone(&self.pool);
-        let exported = self.run(move || async move {
+        let exported = self.threads.run(move || async move {
             let exported = match pool.close().await {
                 Ok(()) => pool.export().await,
                 Err(error) => Err(error),
@@ -382,18 +450,6 @@ impl PoolOps {
     }
 }
 
-impl Base {
-    /// The initiators that are logged in.
-    pub(super) fn logged_in(&self) -> Vec<String> {
-        let sessions = self.service.sessions().into_iter();
-        let sessions = sessions.filter(|session| !session.discovery);
-        let mut users: Vec<String> = sessions.map(|session| session.initiator).collect();
-        users.sort();
-        users.dedup();
-        users
-    }
-}
-
 impl PoolOps {
     /// Ends the tasks of all domains; what is fenced stays so.
     fn stop_domains(&self, force: bool) -> Result<(), Failure> {
@@ -404,7 +460,8 @@ impl PoolOps {
             let name = running.domain().name.clone();
             // Those that have ended already go on.
             let domains = Arc::clone(&self.domains);
-            self.on_control(move || async move { domains.load().await })??;
+            self.threads
+                .on_control(move || async move { domains.load().await })??;
             self.start_domains()?;
             return Err(Failure::refused(format!("an operation is in progress in fence domain {name}"))
                 .advise("wait until it finishes, or export the pool anyway with --force: fencing continues when the pool is imported"));
@@ -414,7 +471,8 @@ impl PoolOps {
 
     fn start_domains(&self) -> Result<(), Failure> {
         let (domains, service) = (Arc::clone(&self.domains), Arc::clone(&self.service));
-        self.on_control(move || async move { domains.start(&service).await })
+        self.threads
+            .on_control(move || async move { domains.start(&service).await })
     }
 
     /// Goes on with the pool, and says why.
@@ -430,7 +488,8 @@ impl PoolOps {
     /// Serves what is not served of the pool that could not be exported.
     fn serve_again(&self, held: &[Held]) -> Result<(), Failure> {
         let domains = Arc::clone(&self.domains);
-        self.on_control(move || async move { domains.load().await })??;
+        self.threads
+            .on_control(move || async move { domains.load().await })??;
         for held in held {
             held.bring_in_line()?;
         }

@@ -3,11 +3,15 @@
 use std::sync::{Arc, Mutex};
 
 use api::failure::Failure;
+use disks::disk::Disk;
 use fencing::{QuorumRegister, QuorumReply, QuorumRequest};
+use volume_manager::Pool;
 use volume_manager::config::DocumentKind;
 
-use super::{Base, Operations, lock};
+use super::{Operations, lock};
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::threads::Threads;
 
 /// The kind of these documents.
 const KIND: DocumentKind<QuorumRegister> = DocumentKind::new("quorum");
@@ -18,17 +22,24 @@ api::handles! { Operations (self, operator, sink):
 
 /// This server as the quorum server of other pools.
 pub(crate) struct QuorumOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+
     /// Requests are answered one at a time.
     turn: Mutex<()>,
 }
 
-derefs_to_base!(QuorumOps);
-
 impl QuorumOps {
-    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
             turn: Default::default(),
         })
     }
@@ -39,10 +50,11 @@ impl QuorumOps {
         name: &str,
         request: &QuorumRequest,
     ) -> Result<QuorumReply, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _one = lock(&self.turn);
         let (pool, document) = (Arc::clone(&self.pool), name.to_owned());
         let register = self
+            .threads
             .on_control(move || async move { pool.documents_of(KIND).load(&document).await })?
             .map_err(|error| {
                 Failure::failed(format!(
@@ -55,10 +67,11 @@ impl QuorumOps {
             return Ok(reply);
         }
         let (pool, document) = (Arc::clone(&self.pool), name.to_owned());
-        self.on_control(
-            move || async move { pool.documents_of(KIND).store(&document, &next).await },
-        )?
-        .map_err(|error| explain(&error))?;
+        self.threads
+            .on_control(
+                move || async move { pool.documents_of(KIND).store(&document, &next).await },
+            )?
+            .map_err(|error| explain(&error))?;
         if let QuorumRequest::Ask(ask) = request {
             tracing::info!(register = name, epoch = ask.epoch, group = ?ask.group, "votes granted");
         }

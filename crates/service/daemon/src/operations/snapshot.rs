@@ -1,35 +1,39 @@
 //! Snapshots.
 
+mod send;
+mod transfer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api::events::{Attributed, Event, Operator};
 use api::failure::{Code, Failure};
-use api::health::Level;
-use api::model::{
-    ChangedRange, Rollback, Snapshot, SnapshotChanges, SnapshotState, VolumeSnapshots,
-};
+use api::model::{ChangedRange, Snapshot, SnapshotChanges, SnapshotState};
 use api::names::{first_few, object_name};
-use api::size::HumanSize;
+use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
 use jiff::Timestamp;
-use monitoring::health::Finding;
-use volume_manager::Volume;
+use logical_unit::Target;
+use portals::Service;
 use volume_manager::config::{Reader, SnapshotRecord};
 use volume_manager::pool::keeper::PoolEvent;
 use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
+use volume_manager::{Pool, Volume};
 
+use super::Operations;
 use super::replica::check_not_replica;
-use super::volume::{Content, with_prefixes};
-use super::{Base, HealthOps, Operations, VolumeOps};
+use super::volume::{Content, VolumeOps, with_prefixes};
+use crate::audit::Audit;
+use crate::domains::Domains;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 /// About how many ranges a reply has.
 const RANGES: usize = 5000;
-/// A pool is nearly full when less than this share of it is free, and less than so many bytes.
-const LOW_PERCENT: u64 = 5;
-const LOW_BYTES: u64 = 64 << 30;
 
 api::handles! { Operations (self, operator, sink):
     SnapshotCreate { name, volumes, domain, reserve } => {
@@ -37,7 +41,7 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotList { tenant, volume, after, limit } => {
         let volumes = match volume {
-            Some(volume) => vec![self.volume(&volume)?],
+            Some(volume) => vec![lookup::volume(&self.pool, &volume)?],
             None => self.volumes.volumes_listed(tenant.as_deref()),
         };
         let name = |it: &Listed| format!("{}@{}", it.volume_name, it.snapshot.name);
@@ -58,7 +62,7 @@ api::handles! { Operations (self, operator, sink):
         let volumes = self.snapshots.chosen(volumes, domain)?;
         if no_undo && !accept_damage {
             for volume in &volumes {
-                super::damage::check_rollback(&self.pool.integrity().damage_of(&*self.volume(volume)?), volume, &name)?;
+                super::volume::damage::check_rollback(&self.pool.integrity().damage_of(&*lookup::volume(&self.pool, volume)?), volume, &name)?;
             }
         }
         match dry_run {
@@ -67,7 +71,7 @@ api::handles! { Operations (self, operator, sink):
         }
     },
     SnapshotClone { volume, name, new, view, no_reserve } => {
-        super::grant::names::check_new(new.grants.keys().chain(new.prefix_grants.keys()))?;
+        super::access::names::check_new(new.grants.keys().chain(new.prefix_grants.keys()))?;
         let mut new = with_prefixes(*new);
         if let Some(copies) = self.pool.snapshots().thin_copies(&volume).filter(|_| !view && new.thin != Some(false)) {
             let copies = copies.max(self.tenants.least_copies_for(&new.name));
@@ -85,17 +89,43 @@ api::handles! { Operations (self, operator, sink):
 
 /// Snapshots, and sending and receiving them.
 pub(crate) struct SnapshotOps {
-    base: Arc<Base>,
-    pub(super) volumes: Arc<VolumeOps>,
-    pub(super) sends: super::send::Sends,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    target: Arc<Target<Disk>>,
+    serving: Arc<Serving>,
+    service: Arc<Service<Disk>>,
+    domains: Arc<Domains>,
+    volumes: Arc<VolumeOps>,
+
+    sends: send::Sends,
 }
 
-derefs_to_base!(SnapshotOps);
-
 impl SnapshotOps {
-    pub(super) fn new(base: &Arc<Base>, volumes: &Arc<VolumeOps>) -> Arc<Self> {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        target: &Arc<Target<Disk>>,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
+        volumes: &Arc<VolumeOps>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            target: Arc::clone(target),
+            serving: Arc::clone(serving),
+            service: Arc::clone(service),
+            domains: Arc::clone(domains),
             volumes: Arc::clone(volumes),
             sends: Default::default(),
         })
@@ -113,7 +143,7 @@ impl SnapshotOps {
                     "a request can name volumes or a fence domain, but not both",
                 ));
             }
-            let document = self.domain(&domain)?.domain();
+            let document = self.domains.find(&domain)?.domain();
             volumes = document
                 .volumes
                 .iter()
@@ -121,8 +151,8 @@ impl SnapshotOps {
                 .collect();
         }
         for name in &volumes {
-            let volume = self.volume(name)?;
-            if self.is_mailbox(&volume) {
+            let volume = lookup::volume(&self.pool, name)?;
+            if self.domains.is_mailbox(&volume) {
                 return Err(Failure::wrong_state(format!(
                     "volume {name} is the mailbox of a fence domain, and has no snapshots"
                 )));
@@ -134,7 +164,9 @@ impl SnapshotOps {
     }
 
     fn named_snapshots(&self, volumes: &[String], name: &str) -> Result<Vec<Snapshot>, Failure> {
-        let volumes = volumes.iter().map(|volume| self.volume(volume));
+        let volumes = volumes
+            .iter()
+            .map(|volume| lookup::volume(&self.pool, volume));
         self.snapshots_of(volumes.collect::<Result<_, _>>()?, name)
     }
 
@@ -146,9 +178,11 @@ impl SnapshotOps {
         operator: &Operator,
     ) -> Result<Vec<Snapshot>, Failure> {
         object_name(&name).map_err(Failure::usage)?;
-        let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        let _changing = self
+            .locks
+            .change_volumes(volumes.iter().map(String::as_str))?;
         for volume in &volumes {
-            check_not_replica(&*self.volume(volume)?, "take the snapshot")?;
+            check_not_replica(&*lookup::volume(&self.pool, volume)?, "take the snapshot")?;
         }
         let new = NewSnapshot {
             name: name.clone(),
@@ -157,7 +191,8 @@ impl SnapshotOps {
             uuid: None,
         };
         let (pool, names) = (Arc::clone(&self.pool), volumes.clone());
-        self.run(move || async move { pool.snapshots().create(&names, &new).await })?
+        self.threads
+            .run(move || async move { pool.snapshots().create(&names, &new).await })?
             .map_err(|error| explain(&error))?;
         for volume in &volumes {
             self.audit.log().record(Event::SnapshotCreated {
@@ -170,7 +205,9 @@ impl SnapshotOps {
     }
 
     pub(super) fn snapshot_show(&self, volume: &str, name: &str) -> Result<Snapshot, Failure> {
-        let found = self.snapshots_of(vec![self.volume(volume)?], name)?.pop();
+        let found = self
+            .snapshots_of(vec![lookup::volume(&self.pool, volume)?], name)?
+            .pop();
         found.ok_or_else(|| {
             explain(
                 &SnapshotError::NoSuchSnapshot {
@@ -189,10 +226,13 @@ impl SnapshotOps {
         force: bool,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        let _changing = self
+            .locks
+            .change_volumes(volumes.iter().map(String::as_str))?;
         self.check_not_held(&volumes, &name)?;
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
-        self.run(move || async move { pool.snapshots().delete(&names, &snapshot, force).await })?
+        self.threads
+            .run(move || async move { pool.snapshots().delete(&names, &snapshot, force).await })?
             .map_err(|error| explain(&error))?;
         for volume in volumes {
             self.audit.log().record(Event::SnapshotDeleted {
@@ -201,7 +241,7 @@ impl SnapshotOps {
                 by: operator.clone(),
             });
         }
-        self.health_may_have_changed();
+        self.timer.wake(Task::Health);
         Ok(())
     }
 
@@ -211,15 +251,20 @@ impl SnapshotOps {
         name: String,
         with_undo: bool,
     ) -> Result<(), Failure> {
-        let (_shared, pool, names) = (self.shared()?, Arc::clone(&self.pool), volumes.clone());
-        self.run(move || async move {
-            pool.snapshots()
-                .check_rollback(&names, &name, with_undo)
-                .await
-        })?
-        .map_err(|error| explain(&error))?;
+        let (_shared, pool, names) = (
+            self.locks.shared()?,
+            Arc::clone(&self.pool),
+            volumes.clone(),
+        );
+        self.threads
+            .run(move || async move {
+                pool.snapshots()
+                    .check_rollback(&names, &name, with_undo)
+                    .await
+            })?
+            .map_err(|error| explain(&error))?;
         volumes.iter().try_for_each(|volume| {
-            self.check_nobody_logged_in(&*self.volume(volume)?, "be rolled back")
+            self.check_nobody_logged_in(&*lookup::volume(&self.pool, volume)?, "be rolled back")
         })
     }
 
@@ -230,7 +275,9 @@ impl SnapshotOps {
         with_undo: bool,
         operator: &Operator,
     ) -> Result<Vec<Snapshot>, Failure> {
-        let _changing = self.change_volumes(volumes.iter().map(String::as_str))?;
+        let _changing = self
+            .locks
+            .change_volumes(volumes.iter().map(String::as_str))?;
         let (mut found, mut taken) = (Vec::new(), BTreeSet::new());
         for volume in &volumes {
             let (volume, _) = self.snapshot(volume, &name)?;
@@ -250,12 +297,13 @@ impl SnapshotOps {
             uuid: None,
         });
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
-        self.run(move || async move {
-            pool.snapshots()
-                .roll_back(&names, &snapshot, new.as_ref())
-                .await
-        })?
-        .map_err(|error| explain(&error))?;
+        self.threads
+            .run(move || async move {
+                pool.snapshots()
+                    .roll_back(&names, &snapshot, new.as_ref())
+                    .await
+            })?
+            .map_err(|error| explain(&error))?;
         drop(closed);
         for (volume, found) in volumes.iter().zip(&found) {
             self.audit.log().record(Event::RollbackStarted {
@@ -308,7 +356,9 @@ impl SnapshotOps {
     fn check_nobody_logged_in(&self, volume: &Volume<Disk>, what: &str) -> Result<(), Failure> {
         check_not_replica(volume, "run the command")?;
         let sessions = self.service.sessions();
-        let users = sessions.iter().filter(|it| self.may_use(volume, it));
+        let users = sessions
+            .iter()
+            .filter(|it| lookup::may_use(&self.target, volume, it));
         let users: BTreeSet<&str> = users.map(|session| &*session.initiator).collect();
         let Some(first) = users.first() else {
             return Ok(());
@@ -346,7 +396,7 @@ impl SnapshotOps {
             .advise("name the earlier one with --since"));
         }
         let (since_uuid, uuid) = (old.map(|old| old.uuid), new.uuid);
-        let listed = self.run(move || async move {
+        let listed = self.threads.run(move || async move {
             let Some(since) = since_uuid else {
                 return found.snapshot_allocation(uuid, from_bytes, RANGES).await;
             };
@@ -404,7 +454,7 @@ impl SnapshotOps {
             .collect();
         let pool = Arc::clone(&self.pool);
         let has_thin = listed.iter().any(|it| it.snapshot.branch.is_some());
-        let (usages, clones) = self.run(move || async move {
+        let (usages, clones) = self.threads.run(move || async move {
             let mut usages = BTreeMap::new();
             for (uuid, volume) in volumes {
                 // The snapshots of an unfilled clone cannot be read while its source cannot.
@@ -434,7 +484,7 @@ impl SnapshotOps {
                 .snapshot
                 .readers
                 .keys()
-                .map(|uuid| self.volume_name(*uuid))
+                .map(|uuid| lookup::volume_name(&self.pool, *uuid))
                 .collect(),
             clones: clones.get(&it.snapshot.uuid).cloned().unwrap_or_default(),
             ..describe(&it.volume_name, &it.snapshot, &usages[&it.volume.uuid()])
@@ -453,58 +503,6 @@ impl SnapshotOps {
             }
         }
         Ok(all)
-    }
-}
-
-impl HealthOps {
-    /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.
-    pub(super) fn pool_space_finding(&self, pool: &api::model::Pool) -> Option<Finding> {
-        let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
-        (is_low && self.pool.snapshots().exist()).then(|| {
-            let what = format!(
-                "the pool has only {} of {} free, and snapshots are lost when their snapshot stores cannot grow",
-                HumanSize(pool.free_bytes),
-                HumanSize(pool.size_bytes)
-            );
-            Finding::new("pool-space", "", Level::Warning, what)
-                .advise("delete snapshots or volumes, or add a device ('ringfence device add')")
-        })
-    }
-}
-
-impl VolumeOps {
-    pub(super) fn describe_snapshots(&self, volume: &Volume<Disk>) -> Option<VolumeSnapshots> {
-        let record = volume.record();
-        if record.snapshots.is_empty() {
-            return None;
-        }
-        let status = self.pool.snapshots().status(volume);
-        let lost = record.snapshots.iter().filter(|it| !it.is_good());
-        // The record of a transfer says how it would be undone.
-        let rollback = record
-            .rollback_source()
-            .filter(|_| !volume.is_receiving())
-            .map(|source| {
-                let loss = source
-                    .state
-                    .loss()
-                    .map(|why| format!("the snapshot is lost, because {why}"));
-                Rollback {
-                    snapshot: source.name.clone(),
-                    done_bytes: status.restored_bytes,
-                    stalled: loss.or(status.stall).or(volume.fault()),
-                }
-            });
-        Some(VolumeSnapshots {
-            count: record.snapshots.len(),
-            lost: lost.map(|it| it.name.clone()).collect(),
-            store_bytes: status.store_bytes,
-            free_bytes: status.free_bytes,
-            reserved_bytes: status.reserved_bytes,
-            trouble: status.trouble,
-            shortage: status.shortage,
-            rollback,
-        })
     }
 }
 

@@ -8,14 +8,19 @@ use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::space::{overcommit, overcommit_text, warn_at};
 use api::model::{Device, DeviceStatus, GiveUpSnapshots, PoolSpace, SpaceLevel};
-use daemon_process::timer::{Next, Task};
+use daemon_process::timer::{Next, Task, Timer};
+use disks::disk::Disk;
+use logical_unit::Target;
 use monitoring::space::SpaceWatch;
 use volume_manager::config::{DEFAULT_WARN_AT_PERCENT, Overcommit};
 use volume_manager::pool::Overcommitted;
-use volume_manager::{CreateVolume, PoolError};
+use volume_manager::{CreateVolume, Pool, PoolError};
 
-use super::{Base, Operations, lock};
+use super::{Operations, lock};
+use crate::audit::Audit;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::threads::Threads;
 
 /// How often the space is looked at while the pool has thin volumes.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -23,7 +28,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_WITHOUT: Duration = Duration::from_secs(5);
 
 api::handles! { Operations (self, operator, sink):
-    PoolSpace {} => self.whole_pool.space.of_pool(),
+    PoolSpace {} => self.space.of_pool(),
 }
 
 /// Changes of the settings. `None` leaves one as it is.
@@ -65,7 +70,13 @@ impl SpaceSettings {
 
 /// Reports the pool's space, and follows its level.
 pub(crate) struct SpaceOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    target: Arc<Target<Disk>>,
+
     /// It is held while a report is made, so that reports are noted in their order.
     watch: Mutex<SpaceWatch>,
     /// The slabs that could not be used in the last report.
@@ -73,12 +84,22 @@ pub(crate) struct SpaceOps {
     started: Instant,
 }
 
-derefs_to_base!(SpaceOps);
-
 impl SpaceOps {
-    pub(super) fn new(base: &Arc<Base>) -> Arc<Self> {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        target: &Arc<Target<Disk>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            target: Arc::clone(target),
             watch: Mutex::default(),
             unusable_slabs: Mutex::default(),
             started: Instant::now(),
@@ -107,7 +128,9 @@ impl SpaceOps {
     pub(super) fn look(&self) -> Result<Option<PoolSpace>, Failure> {
         let mut watch = lock(&self.watch);
         let pool = Arc::clone(&self.pool);
-        let report = self.run(move || async move { pool.capacity().report().await })?;
+        let report = self
+            .threads
+            .run(move || async move { pool.capacity().report().await })?;
         let Some(report) = report.map_err(|error| explain(&error))? else {
             return Ok(None);
         };
@@ -127,7 +150,7 @@ impl SpaceOps {
         self.follow_slabs(&space);
         for event in events {
             self.audit.log().record(Event::Space(event));
-            self.health_may_have_changed();
+            self.timer.wake(Task::Health);
         }
         Ok(Some(space))
     }
@@ -145,7 +168,7 @@ impl SpaceOps {
             {
                 volume.mark_changed();
             }
-            self.health_may_have_changed();
+            self.timer.wake(Task::Health);
         }
     }
 
@@ -164,18 +187,19 @@ impl SpaceOps {
         if settings.is_empty() {
             return Ok(());
         }
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move {
-            pool.capacity()
-                .set(
-                    settings.overcommit,
-                    settings.warn_at_percent,
-                    settings.give_up_snapshots.map(Into::into),
-                )
-                .await
-        })?
-        .map_err(|error| explain(&error))?;
+        self.threads
+            .run(move || async move {
+                pool.capacity()
+                    .set(
+                        settings.overcommit,
+                        settings.warn_at_percent,
+                        settings.give_up_snapshots.map(Into::into),
+                    )
+                    .await
+            })?
+            .map_err(|error| explain(&error))?;
         let space = self.of_pool()?;
         self.audit.log().record(Event::Space(SpaceEvent::SpaceSet {
             overcommit: overcommit_text(space.overcommit_percent),
@@ -202,7 +226,9 @@ impl SpaceOps {
     /// The setting for snapshots in a backup. It is left out unless an operator has chosen another than a new pool has.
     pub(super) fn give_up_to_back_up(&self) -> Result<Option<GiveUpSnapshots>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let report = self.run(move || async move { pool.capacity().report().await })?;
+        let report = self
+            .threads
+            .run(move || async move { pool.capacity().report().await })?;
         let stored = report
             .map_err(|error| explain(&error))?
             .and_then(|it| it.give_up_snapshots);

@@ -5,17 +5,31 @@ use std::sync::Arc;
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::{Code, Failure};
 use api::names::{Grantee, object_name, tenant};
+use disks::disk::Disk;
+use monitoring::job_endings::Endings;
+use portals::Service;
+use tenants::Tenants;
+use volume_manager::Pool;
 
-use super::{BackupOps, Operations};
+use super::Operations;
+use super::access::AccessOps;
+use super::replica::ReplicaOps;
+use super::schedule::ScheduleOps;
+use super::volume::VolumeOps;
+use crate::audit::Audit;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 api::handles! { Operations (self, operator, sink):
-    TenantCreate(new) => self.shared().and_then(|_pool| self.tenants.create(&new, operator)),
-    TenantSet(set) => self.shared().and_then(|_pool| self.tenants.set(set, operator)),
-    TenantAssign { name, volume, new_name } => self.tenant_assign(&name, &volume, new_name.as_deref(), operator),
+    TenantCreate(new) => self.locks.shared().and_then(|_pool| self.tenants.create(&new, operator)),
+    TenantSet(set) => self.locks.shared().and_then(|_pool| self.tenants.set(set, operator)),
+    TenantAssign { name, volume, new_name } => self.tenancy.tenant_assign(&name, &volume, new_name.as_deref(), operator),
     TenantList {} => Ok(self.tenants.list()),
     TenantShow { name } => self.tenants.show(&name),
-    TenantDelete { name } => self.backups.tenant_delete(&name, operator),
+    TenantDelete { name } => self.tenancy.tenant_delete(&name, operator),
     AsTenant { tenant, request } => self.tenants.carry_out(self, &tenant, *request, operator, sink),
 }
 
@@ -29,18 +43,63 @@ pub(super) fn check_same_owner(one: &str, other: &str) -> Result<(), Failure> {
     }
 }
 
-impl BackupOps {
+/// Deletes tenants, and gives them volumes.
+pub(crate) struct TenantOps {
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    serving: Arc<Serving>,
+    service: Arc<Service<Disk>>,
+    tenants: Arc<Tenants>,
+    endings: Arc<Endings>,
+    access: Arc<AccessOps>,
+    volumes: Arc<VolumeOps>,
+    replicas: Arc<ReplicaOps>,
+    schedules: Arc<ScheduleOps>,
+}
+
+impl TenantOps {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        tenants: &Arc<Tenants>,
+        endings: &Arc<Endings>,
+        access: &Arc<AccessOps>,
+        volumes: &Arc<VolumeOps>,
+        replicas: &Arc<ReplicaOps>,
+        schedules: &Arc<ScheduleOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            serving: Arc::clone(serving),
+            service: Arc::clone(service),
+            tenants: Arc::clone(tenants),
+            endings: Arc::clone(endings),
+            access: Arc::clone(access),
+            volumes: Arc::clone(volumes),
+            replicas: Arc::clone(replicas),
+            schedules: Arc::clone(schedules),
+        })
+    }
+
     pub(super) fn tenant_delete(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
         // First, so that a later tenant of this name finds none.
         if self.tenants.show(name)?.volumes == 0 {
             self.schedules.remove_schedules_of(name)?;
         }
-        self.shared()
+        self.locks
+            .shared()
             .and_then(|_pool| self.tenants.delete(name, operator))
     }
-}
 
-impl Operations {
     /// Refuses a volume that something of the provider refers to, or that an initiator has as a disk.
     fn check_unattached(&self, name: &str) -> Result<(), Failure> {
         let in_use = |what: String, advice: String| {
@@ -48,7 +107,7 @@ impl Operations {
                 .with_code(Code::InUse)
                 .advise(advice))
         };
-        let volume = self.volume(name)?;
+        let volume = lookup::volume(&self.pool, name)?;
         let record = volume.record();
         self.volumes.of_no_domain(&volume)?;
         let mut schedules = self.schedules.schedule_list()?.into_iter();
@@ -98,10 +157,11 @@ impl Operations {
         let short =
             object_name(new_name.unwrap_or(tenant::split(old).1)).map_err(Failure::usage)?;
         let new = tenant::join(Some(tenant), &short);
-        let _changing = self.change_volumes([old, &new])?;
-        let held = self.hold(old)?;
+        let _changing = self.locks.change_volumes([old, &new])?;
+        let held = self.serving.hold_named(old)?;
         let (pool, name, owner) = (Arc::clone(&self.pool), old.to_owned(), tenant.to_owned());
-        self.run(move || async move { pool.tenants().check_assignable(&name, &owner).await })?
+        self.threads
+            .run(move || async move { pool.tenants().check_assignable(&name, &owner).await })?
             .map_err(|error| explain(&error))?;
         self.check_unattached(old)?;
         // A guest may have begun to use it since that check.
@@ -124,7 +184,7 @@ impl Operations {
             [old.to_owned(), new.clone()],
             self.volumes.luns_held(&new),
         );
-        let assigned = self.run(move || async move {
+        let assigned = self.threads.run(move || async move {
             pool.tenants()
                 .assign(&names[0], &names[1], &luns_held)
                 .await
@@ -145,19 +205,5 @@ impl Operations {
         }));
         served.map_err(|failure| failure.about(&format!("volume {new} is not served yet")))?;
         self.volumes.volume_show(&new)
-    }
-
-    /// A standby does not know of the tenants, and so passes on what a local program asks without a token.
-    pub(super) fn check_anonymous(&self, operator: &Operator) -> Result<(), Failure> {
-        let is_anonymous = matches!(operator, Operator::Token { token, .. } if token == "none");
-        match is_anonymous
-            && !self.tenants.is_empty()
-            && !self.credentials.tokens.has("none", |_| true)
-        {
-            true => {
-                Err(Failure::refused("this request requires a token").with_code(Code::NotPermitted))
-            }
-            false => Ok(()),
-        }
     }
 }

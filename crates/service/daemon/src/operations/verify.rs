@@ -1,20 +1,33 @@
 //! `volume verify`, and the verifications that run without a command.
 
-use std::sync::Arc;
+pub(super) mod pool_schedule;
+mod schedule;
+
+use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
 
 use api::events::{Event, Operator};
 use api::failure::{Failure, FailureKind};
 use api::model::{NotVerified, Verified, VerifiedAll};
 use api::protocol::Sink;
+use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
-use volume_manager::Volume;
+use monitoring::health::Differences;
 use volume_manager::job_engine::{Job, Stopped};
 use volume_manager::pool::PoolError;
 use volume_manager::pool::jobs::{self, Verification, VerifyOptions};
+use volume_manager::{Pool, Volume};
 
-use super::{Operations, VerifyOps, telling};
+use self::pool_schedule::PoolSchedule;
+use self::schedule::Verifier;
+use super::checksums::ChecksumOps;
+use super::{Operations, progress};
+use crate::audit::Audit;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::threads::Threads;
 
 /// How many differences of each volume are listed when all volumes are verified.
 const LISTED_OF_EACH: usize = 10;
@@ -33,8 +46,7 @@ pub(super) struct Run {
 impl Run {
     /// Who started it. That is a schedule if a later version has stored an unknown kind of operator.
     pub(super) fn operator(&self) -> Operator {
-        serde_json::from_value(self.options.by.clone())
-            .unwrap_or_else(|_| super::verify_schedule::operator())
+        serde_json::from_value(self.options.by.clone()).unwrap_or_else(|_| schedule::operator())
     }
 
     pub(super) fn is_scheduled(&self) -> bool {
@@ -43,7 +55,7 @@ impl Run {
 
     /// Whether the pool's schedule has started it.
     pub(super) fn is_of_pool(&self) -> bool {
-        self.operator() == super::verify_pool::operator()
+        self.operator() == pool_schedule::operator()
     }
 }
 
@@ -52,7 +64,44 @@ api::handles! { Operations (self, operator, sink):
     VolumeVerifyAll { repair } => self.verification.volume_verify_all(repair, operator, sink),
 }
 
+/// Compares the copies of volumes, on request and on schedule.
+pub(crate) struct VerifyOps {
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    checksums: Arc<ChecksumOps>,
+
+    /// The volumes whose copies were found to differ.
+    differences: Mutex<Differences>,
+    verifier: Verifier,
+    pool_schedule: PoolSchedule,
+}
+
 impl VerifyOps {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        state: &Path,
+        checksums: &Arc<ChecksumOps>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            checksums: Arc::clone(checksums),
+            differences: Differences::load(state).into(),
+            verifier: Default::default(),
+            pool_schedule: Default::default(),
+        })
+    }
+
     fn volume_verify(
         &self,
         name: &str,
@@ -61,7 +110,7 @@ impl VerifyOps {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Verified, Failure> {
-        let volume = self.volume_or_store(name)?;
+        let volume = lookup::volume_or_store(&self.pool, name)?;
         if believe.is_some() && !repair {
             return Err(Failure::usage(
                 "a device can be named as the trusted copy only for a repair",
@@ -71,7 +120,7 @@ impl VerifyOps {
         let believe = match believe {
             Some(device) => {
                 let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
-                let found = self.run(move || async move {
+                let found = self.threads.run(move || async move {
                     pool.jobs().device_to_believe(&name, &device).await
                 })?;
                 Some(found.map_err(|error| explain(&error))?)
@@ -149,7 +198,7 @@ impl VerifyOps {
             })
         });
         let name = run.volume.record().name.clone();
-        let ending = telling::wait_for_job(&run.result, sink, &name, || Some(run.job.clone()));
+        let ending = progress::wait_for_job(&run.result, sink, &name, || Some(run.job.clone()));
         let ending = ending.inspect_err(|_| run.job.cancel())?;
         Ok(self.conclude_verification(&run, ending))
     }
@@ -186,7 +235,7 @@ impl VerifyOps {
                 )));
             }
             _ => {
-                self.volume_or_store(&name)?;
+                lookup::volume_or_store(&self.pool, &name)?;
                 let message = format!(
                     "the verification of volume {name} was interrupted, because the daemon is stopping"
                 );
@@ -213,7 +262,7 @@ impl VerifyOps {
                 .collect(),
         };
         self.note_differences(&run.volume, &found);
-        self.health_may_have_changed();
+        self.timer.wake(Task::Health);
         // The event would say "no difference" of the skipped part too. The job's failure is in the log instead.
         if gap.is_none() || found.mismatched_bytes > 0 {
             self.audit.log().record(Event::VolumeVerified {

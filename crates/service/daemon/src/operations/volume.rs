@@ -1,5 +1,15 @@
 //! Volumes.
 
+mod allocation;
+pub(super) mod damage;
+pub(super) mod describe;
+mod held_luns;
+mod layout;
+mod map;
+mod protect;
+mod sanitize;
+mod set;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -7,20 +17,33 @@ use api::commands::VolumeList;
 use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{AccessRight, Volume, verify_period};
-use api::names::Grantee;
-use api::names::{grantee, owned_name};
+use api::names::{Grantee, grantee, owned_name};
 use api::protocol::{Growth, VolumeCreate, VolumeIdentity};
 use api::size::HumanSize;
+use cluster::active::ActiveServer;
 use disks::disk::Disk;
+use logical_unit::Target;
 use monitoring::health::keys_shortage;
+use monitoring::job_endings::Endings;
+use portals::Service;
+use tenants::Tenants;
 use uuid::Uuid;
 use volume_manager::pool::{NewClone, ZeroedFirst};
-use volume_manager::{Access, CreateVolume, Persist, PoolError, Volume as PoolVolume};
+use volume_manager::{CreateVolume, Persist, Pool, PoolError, Volume as PoolVolume};
 
-use super::grant::access;
-use super::layout::layout_of;
-use super::{AccessOps, ActiveServer, Base, JobOps, KeyOps, Operations};
+use self::layout::layout_of;
+use super::Operations;
+use super::access::{AccessOps, access};
+use super::checksums::ChecksumOps;
+use super::jobs::JobOps;
+use super::keys::KeyOps;
+use crate::audit::Audit;
+use crate::domains::Domains;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 /// Where the data of a new volume comes from.
 pub(super) enum Content {
@@ -122,7 +145,7 @@ pub(super) fn new_volume(
 
 api::handles! { Operations (self, operator, sink):
     VolumeCreate(wanted) => {
-        super::grant::names::check_new(wanted.grants.keys().chain(wanted.prefix_grants.keys()))?;
+        super::access::names::check_new(wanted.grants.keys().chain(wanted.prefix_grants.keys()))?;
         let wanted = with_prefixes(wanted);
         self.volumes.volume_create(wanted, operator)
     },
@@ -137,32 +160,61 @@ api::handles! { Operations (self, operator, sink):
 
 /// Creates, describes, changes and deletes volumes.
 pub(crate) struct VolumeOps {
-    base: Arc<Base>,
-    pub(super) jobs: Arc<JobOps>,
-    pub(super) access: Arc<AccessOps>,
-    pub(super) reservations: Arc<KeyOps>,
-    pub(super) servers: Arc<ActiveServer>,
-    /// LUNs that a new volume must not get.
-    pub(super) held_luns: super::held_luns::HeldLuns,
-    pub(super) allocation: Arc<super::allocation::Allocation>,
-}
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    target: Arc<Target<Disk>>,
+    serving: Arc<Serving>,
+    service: Arc<Service<Disk>>,
+    domains: Arc<Domains>,
+    tenants: Arc<Tenants>,
+    endings: Arc<Endings>,
+    servers: Arc<ActiveServer>,
+    checksums: Arc<ChecksumOps>,
+    jobs: Arc<JobOps>,
+    access: Arc<AccessOps>,
+    reservations: Arc<KeyOps>,
 
-derefs_to_base!(VolumeOps);
+    /// LUNs that a new volume must not get.
+    pub(super) held_luns: held_luns::HeldLuns,
+    allocation: Arc<allocation::Allocation>,
+}
 
 impl VolumeOps {
     pub(super) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        target: &Arc<Target<Disk>>,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
+        tenants: &Arc<Tenants>,
+        endings: &Arc<Endings>,
+        servers: &Arc<ActiveServer>,
+        checksums: &Arc<ChecksumOps>,
         jobs: &Arc<JobOps>,
         access: &Arc<AccessOps>,
         reservations: &Arc<KeyOps>,
-        servers: &Arc<ActiveServer>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            target: Arc::clone(target),
+            serving: Arc::clone(serving),
+            service: Arc::clone(service),
+            domains: Arc::clone(domains),
+            tenants: Arc::clone(tenants),
+            endings: Arc::clone(endings),
+            servers: Arc::clone(servers),
+            checksums: Arc::clone(checksums),
             jobs: Arc::clone(jobs),
             access: Arc::clone(access),
             reservations: Arc::clone(reservations),
-            servers: Arc::clone(servers),
             held_luns: Default::default(),
             allocation: Default::default(),
         })
@@ -221,8 +273,9 @@ impl VolumeOps {
         }
         if is_default {
             let (pool, on) = (Arc::clone(&self.pool), request.on.clone());
-            let usual =
-                self.run(move || async move { pool.servers().default_mirrors(&on).await })?;
+            let usual = self
+                .threads
+                .run(move || async move { pool.servers().default_mirrors(&on).await })?;
             request.mirrors = least.max(usual);
         } else if request.mirrors < least && least > 1 {
             return Err(Failure::usage(format!(
@@ -230,12 +283,12 @@ impl VolumeOps {
             ))
             .advise("leave the number of copies out"));
         }
-        request.checksums = self.checksums().of_request(&wanted, request.mirrors);
+        request.checksums = self.checksums.of_request(&wanted, request.mirrors);
         let follows_pool = request.checksums.is_none() && from.is_none();
         let is_exempt = wanted.verify_every.is_some() && request.verify_every_s.is_none();
         let mut grants = request.grants.clone();
         grants.extend(request.prefix_grants.clone());
-        let _changing = self.change_volumes([&*name])?;
+        let _changing = self.locks.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
         let asked = request.clone();
         let creating = move || async move {
@@ -258,6 +311,7 @@ impl VolumeOps {
             }
         };
         let (volume, transfer, zeroed_first) = self
+            .threads
             .run(creating)?
             .map_err(|error| self.refusal(&error, asked))?;
         let served = self.serving.bring_in_line(&volume);
@@ -288,7 +342,7 @@ impl VolumeOps {
                 .set_registrants(&name, registrants, operator)?;
         }
         if is_exempt {
-            self.checksums().exempt(&name, true)?;
+            self.checksums.exempt(&name, true)?;
         }
         let mut described = with_reason(self.described(&volume)?, zeroed_first);
         if described.missing_copies > 0 {
@@ -299,7 +353,7 @@ impl VolumeOps {
             ));
         }
         if follows_pool {
-            let withheld = self.checksums().withheld_from(&volume.record())?;
+            let withheld = self.checksums.withheld_from(&volume.record())?;
             described.warnings.extend(withheld);
         }
         Ok((described, transfer))
@@ -322,7 +376,7 @@ impl VolumeOps {
         // The request for a clone may leave its size open.
         request.size_bytes = request.size_bytes.max(4096);
         let pool = Arc::clone(&self.pool);
-        match self.run(move || async move { pool.volumes_fit(vec![request]).await.is_ok() }) {
+        match self.threads.run(move || async move { pool.volumes_fit(vec![request]).await.is_ok() }) {
             Ok(true) => failure.advise("bring back the device or server that is down ('ringfence device list'), or use --allow-degraded: the volume then gets its missing copies later"),
             _ => failure,
         }
@@ -332,7 +386,7 @@ impl VolumeOps {
         self.measure_allocation(Some(volume));
         let view = self.view(std::slice::from_ref(volume))?;
         let (pool, one) = (Arc::clone(&self.pool), Arc::clone(volume));
-        let (shortage, of_disks) = self.run(move || async move {
+        let (shortage, of_disks) = self.threads.run(move || async move {
             let of_disks = pool.devices().placement_warnings(&one.record()).await;
             (pool.keys_shortage_of(&one).await, of_disks)
         })?;
@@ -392,7 +446,7 @@ impl VolumeOps {
     }
 
     pub(super) fn volume_show(&self, name: &str) -> Result<Volume, Failure> {
-        let volume = self.volume_or_store(name)?;
+        let volume = lookup::volume_or_store(&self.pool, name)?;
         self.described(&volume)
     }
 
@@ -404,8 +458,8 @@ impl VolumeOps {
         newest_seen: Option<String>,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        let _changing = self.change_volumes([name])?;
-        let held = self.hold(name)?;
+        let _changing = self.locks.change_volumes([name])?;
+        let held = self.serving.hold_named(name)?;
         let volume = held.volume();
         self.of_no_domain(volume)?;
         let record = volume.record();
@@ -449,8 +503,9 @@ impl VolumeOps {
         );
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
-        let deleted =
-            self.run(move || async move { pool.volume_delete_with(&owned, with_snapshots).await })?;
+        let deleted = self
+            .threads
+            .run(move || async move { pool.volume_delete_with(&owned, with_snapshots).await })?;
         let followed = held.bring_in_line();
         if let Err(error) = deleted {
             let failure = explain(&error);
@@ -483,7 +538,7 @@ impl VolumeOps {
             return Ok(());
         };
         let (name, domain) = (volume.record().name.clone(), &domain.name);
-        Err(if self.is_mailbox(volume) {
+        Err(if self.domains.is_mailbox(volume) {
             Failure::refused(format!(
                 "volume {name} is the mailbox of fence domain {domain}"
             ))
@@ -511,7 +566,9 @@ impl VolumeOps {
             if volume.fault().is_some() {
                 let _held = (!volume.is_store()).then(|| self.serving.hold(Arc::clone(&volume)));
                 let (pool, name) = (Arc::clone(&self.pool), volume.record().name.clone());
-                let opened = self.run(move || async move { pool.volume_reopen(&name).await })?;
+                let opened = self
+                    .threads
+                    .run(move || async move { pool.volume_reopen(&name).await })?;
                 volume = opened.map_err(|error| explain(&error))?;
             }
             // The pool may have opened it anew by itself, too.
@@ -532,8 +589,8 @@ impl VolumeOps {
         growth: Growth,
         operator: &Operator,
     ) -> Result<Volume, Failure> {
-        let _changing = self.change_volumes([name])?;
-        let volume = self.volume(name)?;
+        let _changing = self.locks.change_volumes([name])?;
+        let volume = lookup::volume(&self.pool, name)?;
         super::replica::check_not_replica(&volume, "grow it")?;
         let before = volume.capacity_bytes();
         let size_bytes = match growth {
@@ -554,10 +611,11 @@ impl VolumeOps {
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
         let zeroed_first = self
+            .threads
             .run(move || async move { pool.filling().grow(&owned, size_bytes).await })?
             .map_err(|error| explain(&error))?;
         // It may have been opened anew meanwhile.
-        let volume = self.volume(name)?;
+        let volume = lookup::volume(&self.pool, name)?;
         if let Err(failure) = self.serving.bring_in_line(&volume) {
             // It is larger all the same. The chores go on with the rest.
             tracing::warn!(volume = name, %failure, "a change to the volume could not be applied to the iSCSI target");
@@ -568,34 +626,5 @@ impl VolumeOps {
             by: operator.clone(),
         });
         Ok(with_reason(self.described(&volume)?, zeroed_first))
-    }
-}
-
-impl Base {
-    /// Whether it is the mailbox of a domain.
-    pub(super) fn is_mailbox(&self, volume: &PoolVolume<Disk>) -> bool {
-        let domain = self.domains.of_volume(volume.uuid());
-        domain.is_some_and(|domain| domain.mailbox == volume.uuid())
-    }
-
-    /// Whether a session has access to a volume.
-    pub(super) fn may_use(
-        &self,
-        volume: &PoolVolume<Disk>,
-        session: &portals::SessionInfo,
-    ) -> bool {
-        !session.discovery
-            && volume.record().tenant() == session.tenant.as_deref()
-            && self.access_of(volume, &session.initiator) != Access::None
-    }
-
-    /// What an initiator may do with a volume.
-    pub(super) fn access_of(&self, volume: &PoolVolume<Disk>, initiator: &str) -> Access {
-        let unit = self
-            .target
-            .logical_unit(volume.lun())
-            .filter(|_| !volume.is_store());
-        let granted = unit.and_then(|unit| unit.granted(initiator));
-        granted.map_or(Access::None, |(access, _)| access)
     }
 }

@@ -20,13 +20,13 @@ use uuid::Uuid;
 use volume_manager::config::Extent;
 use volume_manager::{CreateVolume, Feature, Volume as PoolVolume};
 
-use super::super::grant::names::check_new;
-use super::super::lock;
-use super::super::volume::new_volume;
-use super::{check_ended, check_methods, wrong};
+use super::{DomainOps, check_ended, check_methods, wrong};
 use crate::domains::{Running, document, policy};
 use crate::explain::explain;
-use crate::operations::{Base, DomainOps, Operations};
+use crate::lookup;
+use crate::operations::access::names::check_new;
+use crate::operations::volume::new_volume;
+use crate::operations::{Operations, lock};
 
 /// The name of a domain's mailbox.
 pub(super) fn mailbox_name(domain: &str) -> String {
@@ -56,7 +56,7 @@ impl DomainOps {
         operator: &Operator,
     ) -> Result<model::Domain, Failure> {
         api::names::owned_name(&wanted.name).map_err(Failure::usage)?;
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
         let volumes: Vec<_> = wanted
             .volumes
@@ -72,7 +72,9 @@ impl DomainOps {
             Ok(running) => running,
             Err(failure) => {
                 let (pool, name) = (Arc::clone(&self.pool), mailbox_name(&wanted.name));
-                let deleted = self.run(move || async move { pool.volume_delete(&name).await })?;
+                let deleted = self
+                    .threads
+                    .run(move || async move { pool.volume_delete(&name).await })?;
                 return Err(match deleted {
                     Ok(()) => failure,
                     Err(error) => failure.advise(format!(
@@ -252,7 +254,7 @@ impl DomainOps {
                 let theirs = other.uuid != domain.uuid
                     && (other.volumes.contains(volume) || other.mailbox == *volume);
                 if theirs {
-                    let name = self.volume_name(*volume);
+                    let name = lookup::volume_name(&self.pool, *volume);
                     return Err(Failure::wrong_state(format!(
                         "volume {name} belongs to fence domain {}",
                         other.name
@@ -270,7 +272,7 @@ impl DomainOps {
     }
 
     fn device_uuid(&self, name: &str) -> Result<Uuid, Failure> {
-        let mut devices = self.device_infos()?.into_iter();
+        let mut devices = lookup::device_infos(&self.pool, &self.threads)?.into_iter();
         let device = devices.find(|device| device.name == name);
         device.map(|device| device.uuid).ok_or_else(|| {
             Failure::not_found(format!("there is no device {name}"))
@@ -322,9 +324,9 @@ impl DomainOps {
             allow_degraded: self.pool.may_write(Feature::QueuedJobs),
             ..self.mailbox_request(wanted, most_copies(volumes))?
         };
-        let _changing = self.change_volumes([&*name])?;
+        let _changing = self.locks.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.volume_create(request).await })?
+        self.threads.run(move || async move { pool.volume_create(request).await })?
             .map_err(|error| {
                 let failure = explain(&error);
                 Failure::new(
@@ -347,6 +349,7 @@ impl DomainOps {
         if let Some(QuorumLocation::Device(device)) = quorum {
             let (pool, device, uuid) = (Arc::clone(&self.pool), device.clone(), domain.uuid);
             let extent = self
+                .threads
                 .run(move || async move { pool.quorum_regions().reserve(&device, uuid).await })?
                 .map_err(|error| explain(&error))?;
             if let Some(quorum) = &mut domain.quorum {
@@ -360,9 +363,13 @@ impl DomainOps {
         }
         let record = document(&domain, extents.clone()).map_err(Failure::failed)?;
         let pool = Arc::clone(&self.pool);
-        if let Err(error) = self.run(move || async move { pool.documents().put(record).await })? {
+        if let Err(error) = self
+            .threads
+            .run(move || async move { pool.documents().put(record).await })?
+        {
             let (pool, uuid) = (Arc::clone(&self.pool), domain.uuid);
-            self.run(move || async move { pool.quorum_regions().release(uuid).await })?;
+            self.threads
+                .run(move || async move { pool.quorum_regions().release(uuid).await })?;
             return Err(explain(&error));
         }
         Ok(Running::new(domain, extents))
@@ -373,9 +380,9 @@ impl DomainOps {
         name: &str,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
-        let running = self.domain(name)?;
+        let running = self.domains.find(name)?;
         let fenced =
             |domain: &Domain| -> BTreeSet<String> { domain.state.fenced.keys().cloned().collect() };
         let standing = fenced(&running.domain());
@@ -417,18 +424,22 @@ impl DomainOps {
             return Err(again(busy()));
         }
         let (pool, uuid) = (Arc::clone(&self.pool), domain.uuid);
-        if let Err(error) = self.run(move || async move { pool.documents().remove(uuid).await })? {
+        if let Err(error) = self
+            .threads
+            .run(move || async move { pool.documents().remove(uuid).await })?
+        {
             return Err(again(explain(&error)));
         }
         let domains = Arc::clone(&self.domains);
-        if let Err(error) =
-            self.on_control(move || async move { domains.forget_boots(uuid).await })?
+        if let Err(error) = self
+            .threads
+            .on_control(move || async move { domains.forget_boots(uuid).await })?
         {
             tracing::warn!(domain = name, %error, "the record of the members' boots could not be removed; it stays in the pool, unused");
         }
         let volumes = self.volumes_of(&domain);
         self.give_up_grants(&domain)?;
-        let mailbox = self.volume_name(domain.mailbox);
+        let mailbox = lookup::volume_name(&self.pool, domain.mailbox);
         self.delete_mailbox(&mailbox).map_err(|failure| {
             Failure::failed(format!(
                 "domain {name} is deleted, but not its mailbox: {}",
@@ -458,36 +469,29 @@ impl DomainOps {
             members: BTreeMap::new(),
             ..domain.as_ref().clone()
         };
-        self.run(move || async move {
-            for volume in pool.volumes() {
-                if volume.record().grants.contains_key(&grantee) {
-                    let name = volume.record().name.clone();
-                    pool.forget_grant(&name, &grantee).await?;
+        self.threads
+            .run(move || async move {
+                for volume in pool.volumes() {
+                    if volume.record().grants.contains_key(&grantee) {
+                        let name = volume.record().name.clone();
+                        pool.forget_grant(&name, &grantee).await?;
+                    }
                 }
-            }
-            domains.follow(&before, &nobody).await;
-            Ok(())
-        })?
-        .map_err(|error| explain(&error))
+                domains.follow(&before, &nobody).await;
+                Ok(())
+            })?
+            .map_err(|error| explain(&error))
     }
 
     pub(super) fn delete_mailbox(&self, name: &str) -> Result<(), Failure> {
-        let _changing = self.change_volumes([name])?;
-        let held = self.hold(name)?;
+        let _changing = self.locks.change_volumes([name])?;
+        let held = self.serving.hold_named(name)?;
         held.withdraw()?;
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
-        let deleted = self.run(move || async move { pool.volume_delete(&owned).await })?;
+        let deleted = self
+            .threads
+            .run(move || async move { pool.volume_delete(&owned).await })?;
         held.bring_in_line()?;
         deleted.map_err(|error| explain(&error))
-    }
-}
-
-impl Base {
-    /// The name of a volume, or else its identity.
-    pub(in crate::operations) fn volume_name(&self, uuid: Uuid) -> String {
-        let mut volumes = self.pool.volumes().into_iter();
-        volumes
-            .find(|volume| volume.uuid() == uuid)
-            .map_or_else(|| uuid.to_string(), |volume| volume.record().name.clone())
     }
 }

@@ -11,9 +11,10 @@ use api::model::{
 use fencing::{Method, QuorumPlace};
 use uuid::Uuid;
 
-use super::super::describe::DeviceNames;
+use super::DomainOps;
 use crate::domains::Running;
-use crate::operations::{DomainOps, Operations};
+use crate::operations::Operations;
+use crate::operations::volume::describe::DeviceNames;
 
 api::handles! { Operations (self, operator, sink):
     DomainList {} => self.fence_domains.domain_list(),
@@ -22,7 +23,7 @@ api::handles! { Operations (self, operator, sink):
 
 impl DomainOps {
     pub(in crate::operations) fn domain_show(&self, name: &str) -> Result<Domain, Failure> {
-        self.describe_domain(&self.domain(name)?)
+        self.describe_domain(&self.domains.find(name)?)
     }
 
     pub(in crate::operations) fn domain_list(&self) -> Result<Vec<Domain>, Failure> {
@@ -177,7 +178,7 @@ impl DomainOps {
         running: &Running,
         quorum: &fencing::Quorum,
     ) -> Result<DomainQuorum, Failure> {
-        let names: DeviceNames = self.device_names()?;
+        let names: DeviceNames = DeviceNames::read(&self.pool, &self.threads)?;
         let (device, server) = match &quorum.place {
             QuorumPlace::Device { device, .. } => (Some(names.name(*device)), None),
             QuorumPlace::Server { address, .. } => (None, Some(address.clone())),

@@ -9,9 +9,8 @@ use api::protocol::MemberAdd;
 use fencing::Method;
 use fencing::coordinator::Change;
 
-use super::super::lock;
-use super::{check_ended, check_methods, wrong};
-use crate::operations::{DomainOps, Operations};
+use super::{DomainOps, check_ended, check_methods, wrong};
+use crate::operations::{Operations, lock};
 
 api::handles! { Operations (self, operator, sink):
     MemberAdd(joining) => self.fence_domains.member_add(joining, operator),
@@ -41,12 +40,13 @@ impl DomainOps {
         if initiators.iter().any(|name| api::names::is_nqn(name)) {
             self.access.require_nvme()?;
         }
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
         let pool = std::sync::Arc::clone(&self.pool);
-        self.run(move || async move { pool.documents().check_room().await })?
+        self.threads
+            .run(move || async move { pool.documents().check_room().await })?
             .map_err(|error| crate::explain::explain(&error))?;
-        let running = self.domain(domain)?;
+        let running = self.domains.find(domain)?;
         let mut planned = running.domain().as_ref().clone();
         planned
             .add_member(&joining.member, &initiators, joining.votes, &methods)
@@ -79,9 +79,9 @@ impl DomainOps {
         member: &str,
         operator: &Operator,
     ) -> Result<Domain, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
-        let running = self.domain(domain)?;
+        let running = self.domains.find(domain)?;
         let volumes = self.volumes_of(&running.domain());
         let change = Change::RemoveMember {
             member: member.to_owned(),

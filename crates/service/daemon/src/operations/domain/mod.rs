@@ -18,11 +18,18 @@ use cluster::fences::check_methods;
 use disks::disk::Disk;
 use fencing::coordinator::{Change, Input, Reply, RequestError};
 use fencing::{ClaimRefusal, DomainError};
+use logical_unit::Target;
+use portals::Service;
 use uuid::Uuid;
-use volume_manager::Volume;
+use volume_manager::{Pool, Volume};
 
-use crate::domains::{Running, policy};
-use crate::operations::{AccessOps, Base, VolumeOps};
+use super::access::AccessOps;
+use super::volume::VolumeOps;
+use crate::audit::Audit;
+use crate::domains::{Domains, Running, policy};
+use crate::locks::ChangeLocks;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 /// How long a change of a domain may take: a commit of the configuration and the drain of those who lose access.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(60);
@@ -31,23 +38,43 @@ const LOOK: Duration = Duration::from_millis(500);
 
 /// The commands for fence domains.
 pub(crate) struct DomainOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    target: Arc<Target<Disk>>,
+    serving: Arc<Serving>,
+    service: Arc<Service<Disk>>,
+    domains: Arc<Domains>,
     access: Arc<AccessOps>,
     volumes: Arc<VolumeOps>,
+
     /// Domains and their members and volumes are changed one at a time.
     turn: Mutex<()>,
 }
 
-derefs_to_base!(DomainOps);
-
 impl DomainOps {
     pub(in crate::operations) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        target: &Arc<Target<Disk>>,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
         access: &Arc<AccessOps>,
         volumes: &Arc<VolumeOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            target: Arc::clone(target),
+            serving: Arc::clone(serving),
+            service: Arc::clone(service),
+            domains: Arc::clone(domains),
             access: Arc::clone(access),
             volumes: Arc::clone(volumes),
             turn: Default::default(),
@@ -113,27 +140,6 @@ impl DomainOps {
             .advise("a device may be hung: see 'ringfence device list'; 'ringfence domain show' shows whether the change was made after \
                  all")),
         }
-    }
-}
-
-impl Base {
-    /// The domain of this name.
-    pub(super) fn domain(&self, name: &str) -> Result<Arc<Running>, Failure> {
-        self.domains.named(name).ok_or_else(|| {
-            let names: Vec<String> = self
-                .domains
-                .documents()
-                .iter()
-                .map(|domain| domain.name.clone())
-                .filter(|other| api::names::tenant::of(other) == api::names::tenant::of(name))
-                .collect();
-            let failure = Failure::not_found(format!("there is no fence domain {name}"));
-            match names.as_slice() {
-                [] => failure
-                    .advise("make one with: ringfence domain create NAME --volumes VOLUME,..."),
-                names => failure.advise(format!("there are: {}", names.join(", "))),
-            }
-        })
     }
 }
 

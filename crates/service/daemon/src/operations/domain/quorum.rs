@@ -13,8 +13,8 @@ use api::model;
 use api::protocol::QuorumLocation;
 use fencing::{Domain, Quorum, QuorumPlace};
 
-use super::super::lock;
-use crate::operations::{DomainOps, Operations};
+use super::DomainOps;
+use crate::operations::{Operations, lock};
 
 /// Refuses while somebody is fenced.
 fn nobody_is_fenced(domain: &Domain) -> Result<(), Failure> {
@@ -41,9 +41,9 @@ impl DomainOps {
         wish: Option<QuorumLocation>,
         operator: &Operator,
     ) -> Result<model::Domain, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
-        let running = self.domain(name)?;
+        let running = self.domains.find(name)?;
         let planned = |before: &Domain| {
             nobody_is_fenced(before)?;
             let old = before.quorum.as_ref();
@@ -78,9 +78,10 @@ impl DomainOps {
         // Whatever became of it: the domain goes on as its document is.
         let domains = Arc::clone(&self.domains);
         let ended = Arc::clone(&running);
-        self.on_control(move || async move { domains.take_up(&ended).await })??;
+        self.threads
+            .on_control(move || async move { domains.take_up(&ended).await })??;
         made?;
-        let described = self.describe_domain(&self.domain(name)?)?;
+        let described = self.describe_domain(&self.domains.find(name)?)?;
         self.audit
             .log()
             .record(Event::Domain(DomainEvent::DomainQuorumChanged {

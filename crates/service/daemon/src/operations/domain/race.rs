@@ -12,10 +12,12 @@ use fencing::coordinator::{Input, Reply};
 use fencing::{Claim, ClaimVerdict, Method};
 use uuid::Uuid;
 
-use super::{CHANGE_PATIENCE, check_methods, no_claim, refused, unexpected, wait, wrong};
+use super::{
+    CHANGE_PATIENCE, DomainOps, check_methods, no_claim, refused, unexpected, wait, wrong,
+};
 use crate::domains::Running;
 use crate::explain::explain;
-use crate::operations::{DomainOps, Operations};
+use crate::operations::Operations;
 
 /// A race ends with its window and the fences of its losers, which go on until they are proven.
 const RACE_PATIENCE: Duration = Duration::from_secs(24 * 3600);
@@ -44,7 +46,7 @@ impl DomainOps {
         sink: &dyn Sink,
     ) -> Result<RaceVerdict, Failure> {
         let name = racing.domain.as_str();
-        let running = self.domain(name)?;
+        let running = self.domains.find(name)?;
         let mut group: BTreeSet<String> = racing.with.into_iter().collect();
         group.insert(racing.member.clone());
         let mut epoch = racing.epoch;
@@ -104,7 +106,7 @@ impl DomainOps {
         operator: &Operator,
         sink: &dyn Sink,
     ) -> Result<Fence, Failure> {
-        let running = self.domain(name)?;
+        let running = self.domains.find(name)?;
         let domain = running.domain();
         domain.member(member).map_err(|error| wrong(&error))?;
         if !methods.is_empty() {
@@ -156,17 +158,18 @@ impl DomainOps {
         boot: Option<Uuid>,
         operator: &Operator,
     ) -> Result<Domain, Failure> {
-        let running = self.domain(name)?;
+        let running = self.domains.find(name)?;
         let domain = running.domain();
         domain.member(member).map_err(|error| wrong(&error))?;
         let incarnation = boot.map(|boot| fencing::incarnation(domain.uuid, boot, member));
         if incarnation.is_some() {
             // Without that record, the boot that was fenced would pass for a new one.
             let (domains, uuid) = (Arc::clone(&self.domains), domain.uuid);
-            self.on_control(
-                move || async move { crate::domains::boots::read(&domains, uuid).await },
-            )?
-            .map_err(|error| explain(&error))?;
+            self.threads
+                .on_control(
+                    move || async move { crate::domains::boots::read(&domains, uuid).await },
+                )?
+                .map_err(|error| explain(&error))?;
         }
         let id = Uuid::new_v4();
         running.asked_by(member, operator);
@@ -207,19 +210,20 @@ impl DomainOps {
     ) -> Result<(), Failure> {
         let (domains, running) = (Arc::clone(&self.domains), Arc::clone(running));
         let name = member.to_owned();
-        self.on_control(move || async move {
-            domains.remember_boot(&running, &name, incarnation).await
-        })?
-        .map_err(|error| {
-            let failure = explain(&error);
-            Failure::new(
-                failure.kind,
-                format!(
-                    "{member} has access, but its current boot could not be recorded: {}",
-                    failure.message
-                ),
-            )
-            .advise("see 'ringfence device list', and try again when the pool can be written")
-        })
+        self.threads
+            .on_control(move || async move {
+                domains.remember_boot(&running, &name, incarnation).await
+            })?
+            .map_err(|error| {
+                let failure = explain(&error);
+                Failure::new(
+                    failure.kind,
+                    format!(
+                        "{member} has access, but its current boot could not be recorded: {}",
+                        failure.message
+                    ),
+                )
+                .advise("see 'ringfence device list', and try again when the pool can be written")
+            })
     }
 }

@@ -9,30 +9,20 @@ use fencing::{Domain, QuorumPlace};
 use uuid::Uuid;
 use volume_manager::{CreateVolume, PoolError};
 
-use super::super::lock;
+use super::DomainOps;
 use super::create::mailbox_name;
 use crate::domains::{KIND, parse};
 use crate::explain::explain;
-use crate::operations::{Base, DomainOps};
+use crate::operations::lock;
+use crate::operations::volume::describe::DeviceNames;
 
 /// How long a fence or a race may take before its domain is stopped. The other site then completes it.
 const IDLE_PATIENCE: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(50);
 
-impl Base {
-    /// Whether a domain is about to leave for another site, or has not yet arrived.
-    pub(in crate::operations) fn is_changing_sites(&self, domain: &Domain) -> bool {
-        let mut volumes = domain
-            .volumes
-            .iter()
-            .filter_map(|uuid| self.pool.volume_with(*uuid));
-        volumes.any(|volume| volume.record().replica.is_some())
-    }
-}
-
 impl DomainOps {
     pub(super) fn check_stays(&self, domain: &Domain) -> Result<(), Failure> {
-        match self.is_changing_sites(domain) {
+        match self.domains.is_changing_sites(domain) {
             false => Ok(()),
             true => Err(Failure::refused(format!(
                 "fence domain {} is changing sites",
@@ -72,7 +62,7 @@ impl DomainOps {
     fn stored_domain(&self, uuid: Uuid) -> Result<Option<Domain>, Failure> {
         let pool = Arc::clone(&self.pool);
         // The commits of a domain run on that reactor too, so none is overtaken.
-        let found = self.on_control(move || async move {
+        let found = self.threads.on_control(move || async move {
             pool.documents().find(KIND, |it| it.uuid == uuid).await
         })?;
         found
@@ -122,7 +112,8 @@ impl DomainOps {
                 domains.forget_boots(uuid).await?;
                 pool.documents().remove(uuid).await
             };
-            self.on_control(removing)?
+            self.threads
+                .on_control(removing)?
                 .map_err(|error| explain(&error))?;
         }
         self.pool
@@ -139,9 +130,9 @@ impl DomainOps {
         let _changing = lock(&self.turn);
         self.check_from_other_site(&domain)?;
         let quorum = match domain.quorum.as_ref().map(|it| &it.place) {
-            Some(QuorumPlace::Device { device, .. }) => {
-                Some(QuorumLocation::Device(self.device_names()?.name(*device)))
-            }
+            Some(QuorumPlace::Device { device, .. }) => Some(QuorumLocation::Device(
+                DeviceNames::read(&self.pool, &self.threads)?.name(*device),
+            )),
             _ => None,
         };
         let pool = Arc::clone(&self.pool);
@@ -157,7 +148,7 @@ impl DomainOps {
                 }
             }
         };
-        let mailbox = self.run(creating)?.map_err(|error| {
+        let mailbox = self.threads.run(creating)?.map_err(|error| {
             explain(&error).about("the mailbox of the fence domain cannot be created")
         })?;
         let running = self.make_durable(quorum.as_ref(), domain).map_err(|failure| match quorum {
@@ -165,7 +156,8 @@ impl DomainOps {
             None => failure,
         })?;
         let domains = Arc::clone(&self.domains);
-        self.on_control(move || async move { domains.take_in(running).await })?;
+        self.threads
+            .on_control(move || async move { domains.take_in(running).await })?;
         self.serving.bring_in_line(&mailbox).map(drop)
     }
 }

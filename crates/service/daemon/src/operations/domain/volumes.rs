@@ -10,11 +10,10 @@ use fencing::coordinator::Change;
 use uuid::Uuid;
 use volume_manager::pool::SnapshotError;
 
+use super::{DomainOps, check_ended};
 use crate::explain::explain;
-
-use super::super::lock;
-use super::check_ended;
-use crate::operations::{DomainOps, Operations};
+use crate::lookup;
+use crate::operations::{Operations, lock};
 
 api::handles! { Operations (self, operator, sink):
     DomainVolumeAdd { domain, volume } => {
@@ -31,9 +30,9 @@ impl DomainOps {
         volume: &str,
         operator: &Operator,
     ) -> Result<Domain, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
-        let running = self.domain(domain)?;
+        let running = self.domains.find(domain)?;
         let uuid = self.volume_for_domain(volume)?.uuid();
         let mut planned = running.domain().as_ref().clone();
         if !planned.volumes.insert(uuid) {
@@ -58,7 +57,7 @@ impl DomainOps {
         &self,
         name: &str,
     ) -> Result<std::sync::Arc<volume_manager::Volume<disks::disk::Disk>>, Failure> {
-        let (found, volume) = (self.volume(name)?, name.to_owned());
+        let (found, volume) = (lookup::volume(&self.pool, name)?, name.to_owned());
         crate::operations::replica::check_not_replica(&found, "change its fence domain")?;
         match (found.record().is_view(), found.record().incomplete) {
             (true, _) => Err(explain(&SnapshotError::IsView { volume }.into())),
@@ -73,11 +72,11 @@ impl DomainOps {
         volume: &str,
         operator: &Operator,
     ) -> Result<Domain, Failure> {
-        let _shared = self.shared()?;
+        let _shared = self.locks.shared()?;
         let _changing = lock(&self.turn);
-        let running = self.domain(domain)?;
+        let running = self.domains.find(domain)?;
         let before = running.domain();
-        let leaving = self.volume(volume)?;
+        let leaving = lookup::volume(&self.pool, volume)?;
         let uuid = leaving.uuid();
         let volumes: BTreeSet<Uuid> = before
             .volumes

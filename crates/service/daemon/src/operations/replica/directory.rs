@@ -5,15 +5,19 @@ use std::sync::Arc;
 
 use api::failure::Failure;
 use api::protocol::BackupSite;
+use cluster::active::ActiveServer;
+use daemon_process::timer::Timer;
+use disks::disk::Disk;
 use jiff::Timestamp;
 use links::Identity;
 use parking_lot::Mutex;
 use sites::{Directory, Handler, Listener, Site, checked_addresses};
-use volume_manager::Feature;
 use volume_manager::config::DocumentKind;
+use volume_manager::{Feature, Pool};
 
 use crate::explain::explain;
-use crate::operations::{ActiveServer, Base};
+use crate::locks::ChangeLocks;
+use crate::threads::Threads;
 
 const KIND: DocumentKind<Directory> = DocumentKind::new("sites");
 const NAME: &str = "sites";
@@ -28,8 +32,12 @@ pub(super) struct Known {
 
 /// The document of the sites, and the port for them.
 pub(in crate::operations) struct SiteOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    timer: Timer,
     pub(super) servers: Arc<ActiveServer>,
+
     /// Held while the document is read, changed and written.
     editing: Mutex<()>,
     known: Mutex<Option<Arc<Known>>>,
@@ -43,17 +51,24 @@ struct Port {
     listener: Result<Listener, String>,
 }
 
-derefs_to_base!(SiteOps);
-
 pub(super) fn no_site(name: &str) -> Failure {
     Failure::not_found(format!("there is no site {name}"))
         .advise("'ringfence site list' shows the sites, and 'ringfence site add' adds one")
 }
 
 impl SiteOps {
-    pub(super) fn new(base: &Arc<Base>, servers: &Arc<ActiveServer>) -> Self {
+    pub(super) fn new(
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        timer: &Timer,
+        servers: &Arc<ActiveServer>,
+    ) -> Self {
         Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            timer: timer.clone(),
             servers: Arc::clone(servers),
             editing: Mutex::new(()),
             known: Mutex::new(None),
@@ -95,7 +110,9 @@ impl SiteOps {
 
     fn read(&self) -> Result<Option<Directory>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let read = self.run(move || async move { pool.documents_of(KIND).load(NAME).await })?;
+        let read = self
+            .threads
+            .run(move || async move { pool.documents_of(KIND).load(NAME).await })?;
         read.map_err(|error| {
             Failure::failed(format!("the pool's list of sites cannot be read: {error}"))
         })
@@ -129,7 +146,7 @@ impl SiteOps {
         &self,
         change: impl FnOnce(&mut Directory) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (_pool, _editing) = (self.shared()?, self.editing.lock());
+        let (_pool, _editing) = (self.locks.shared()?, self.editing.lock());
         let mut directory = self.read()?.map_or_else(Directory::new, Ok)?;
         let entries_before = directory.entries();
         let result = change(&mut directory)?;
@@ -156,7 +173,9 @@ impl SiteOps {
             }
             pool.documents_of(KIND).store(NAME, &directory).await
         };
-        self.run(storing)?.map_err(|error| explain(&error))?;
+        self.threads
+            .run(storing)?
+            .map_err(|error| explain(&error))?;
         self.remember(directory).map(|()| result)
     }
 

@@ -12,8 +12,9 @@ use volume_manager::config::Reader;
 use volume_manager::pool::NewClone;
 
 use super::ReplicaOps;
+use crate::lookup;
 use crate::operations::Operations;
-use crate::operations::grant::names::check_new;
+use crate::operations::access::names::check_new;
 use crate::operations::volume::{Content, with_prefixes};
 
 /// The label of a clone. Its value is the name of the group.
@@ -54,7 +55,7 @@ impl ReplicaOps {
         // The other site chooses the labels of its volumes.
         let groups = self.replicator.groups();
         clones.retain(|name| {
-            self.volume(name).is_ok_and(|volume| {
+            lookup::volume(&self.pool, name).is_ok_and(|volume| {
                 groups
                     .iter()
                     .all(|it| !it.volumes.contains(&volume.record().public_uuid()))
@@ -135,11 +136,10 @@ impl ReplicaOps {
                 snapshot: point.name.clone(),
                 reader: Reader::Clone,
             };
-            if let Err(failure) = self.snapshots.volumes.create_volume(
-                with_prefixes(new),
-                Content::Clone(clone),
-                operator,
-            ) {
+            if let Err(failure) =
+                self.volumes
+                    .create_volume(with_prefixes(new), Content::Clone(clone), operator)
+            {
                 self.end_drill(&name, true, operator)?;
                 return Err(match failure.code {
                     Code::Exists => {
@@ -176,7 +176,12 @@ impl ReplicaOps {
     ) -> Result<ReplicaGroup, Failure> {
         let clones = self.clones_of(&*self.group(name)?);
         for clone in &clones {
-            if !force && !self.volume(clone)?.record().snapshots.is_empty() {
+            if !force
+                && !lookup::volume(&self.pool, clone)?
+                    .record()
+                    .snapshots
+                    .is_empty()
+            {
                 return Err(Failure::refused(format!("clone {clone} has snapshots"))
                     .with_code(Code::InUse)
                     .advise(
@@ -185,8 +190,7 @@ impl ReplicaOps {
             }
         }
         for clone in clones {
-            self.snapshots
-                .volumes
+            self.volumes
                 .volume_delete(&clone, force, true, None, operator)
                 .map_err(|failure| match failure.code {
                     Code::InUse if !force => failure.advise(

@@ -27,7 +27,7 @@ impl ReplicaOps {
                 let begun = Instant::now();
                 for group in this.replicator.groups() {
                     if group.role != Role::Primary
-                        && let Ok(_pool) = this.shared()
+                        && let Ok(_pool) = this.locks.shared()
                         && let Err(failure) = this.forecast(&group.name)
                     {
                         daemon_process::timer::report(&failure);
@@ -68,7 +68,7 @@ impl ReplicaOps {
     pub(super) fn sharing_warning(&self, group: &Group) -> Result<Option<String>, Failure> {
         let records = Vec::from_iter(self.replicator.volumes(group).iter().map(|it| it.record()));
         let pool = Arc::clone(&self.pool);
-        let (here_bytes, there_bytes) = self.run(move || async move {
+        let (here_bytes, there_bytes) = self.threads.run(move || async move {
             let (mut counted, mut here_bytes, mut there_bytes) = (BTreeSet::new(), 0u64, 0u64);
             for record in &records {
                 let Some(thin) = record.thin.filter(|_| !counted.contains(&record.uuid)) else {

@@ -14,6 +14,7 @@ use replication::{Change, NewGroup, Settings, Subject};
 use volume_manager::pool::jobs::{CommandKind, Migrate};
 
 use super::{ReplicaOps, failure};
+use crate::lookup;
 use crate::operations::Operations;
 
 /// The period of a new group, in seconds.
@@ -41,7 +42,10 @@ impl ReplicaOps {
     /// Refuses volumes whose fences would stay behind.
     fn check_in_no_domain(&self, volumes: &[String]) -> Result<(), Failure> {
         for name in volumes {
-            if let Some(domain) = self.domains.of_volume(self.volume(name)?.uuid()) {
+            if let Some(domain) = self
+                .domains
+                .of_volume(lookup::volume(&self.pool, name)?.uuid())
+            {
                 return Err(Failure::refused(format!(
                     "volume {name} belongs to fence domain {}",
                     domain.name
@@ -67,11 +71,11 @@ impl ReplicaOps {
             thin: wanted.thin,
             keep_s: Settings::DEFAULT_KEEP_S,
         };
-        let _pool = self.shared()?;
+        let _pool = self.locks.shared()?;
         let (first, subject) = match (wanted.volumes.first(), wanted.domain) {
             (None, Some(name)) => (
                 name.clone(),
-                Subject::Domain(self.domain(&name)?.domain().uuid),
+                Subject::Domain(self.domains.find(&name)?.domain().uuid),
             ),
             (Some(first), None) => self
                 .check_in_no_domain(&wanted.volumes)
@@ -116,7 +120,7 @@ impl ReplicaOps {
         );
         let rate = read(wanted.rate_bytes_per_second, replica_rate)?;
         let (_pool, group, name) = (
-            self.shared()?,
+            self.locks.shared()?,
             self.group(&wanted.name)?,
             wanted.name.clone(),
         );
@@ -164,7 +168,7 @@ impl ReplicaOps {
         {
             if wanted.mirrors > Some(record.plexes.len().max(record.queued_copies())) {
                 // It is not queued, because the job that runs may be adding this copy.
-                self.snapshots.volumes.submit(
+                self.volumes.submit(
                     &record.name,
                     CommandKind::AddCopy,
                     Migrate::default(),
@@ -211,7 +215,7 @@ impl ReplicaOps {
         force: bool,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        let (_pool, group) = (self.shared()?, name.clone());
+        let (_pool, group) = (self.locks.shared()?, name.clone());
         self.replicate(async move |it| it.remove(&name, force).await)?;
         self.record_of_replica(ReplicaEvent::ReplicaRemoved {
             group,
@@ -231,7 +235,10 @@ impl ReplicaOps {
         site: String,
         operator: &Operator,
     ) -> Result<Volume, Failure> {
-        let (_changing, found) = (self.change_volumes([&*volume])?, self.volume(&volume)?);
+        let (_changing, found) = (
+            self.locks.change_volumes([&*volume])?,
+            lookup::volume(&self.pool, &volume)?,
+        );
         self.sites.site(&site)?;
         if let Some(domain) = self.domains.of_volume(found.uuid()) {
             return Err(Failure::refused(format!(
@@ -257,16 +264,16 @@ impl ReplicaOps {
             site,
             by: operator.clone(),
         });
-        self.snapshots.volumes.described(&found)
+        self.volumes.described(&found)
     }
 
     fn replica_release(&self, volume: String, operator: &Operator) -> Result<Volume, Failure> {
-        let (_changing, name) = (self.change_volumes([&*volume])?, volume.clone());
+        let (_changing, name) = (self.locks.change_volumes([&*volume])?, volume.clone());
         self.replicate(async move |it| it.release(&name).await)?;
         self.record_of_replica(ReplicaEvent::ReplicaReleased {
             volume: volume.clone(),
             by: operator.clone(),
         });
-        self.snapshots.volumes.volume_show(&volume)
+        self.volumes.volume_show(&volume)
     }
 }

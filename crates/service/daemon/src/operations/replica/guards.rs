@@ -6,6 +6,7 @@ use replication::Role;
 use volume_manager::Volume;
 
 use super::ReplicaOps;
+use crate::lookup;
 
 /// Refuses a replica. `instead` says what to do at the other site.
 pub(in crate::operations) fn check_not_replica(
@@ -68,7 +69,7 @@ impl ReplicaOps {
         name: &str,
         force: bool,
     ) -> Result<(), Failure> {
-        let Ok(volume) = self.volume(name) else {
+        let Ok(volume) = lookup::volume(&self.pool, name) else {
             return Ok(());
         };
         let (record, owned) = (volume.record(), name.to_owned());
@@ -114,7 +115,7 @@ impl ReplicaOps {
         groups.retain(|group| own.is_none() || group.own_domain.map(|it| it.uuid) != own);
         for record in volumes
             .iter()
-            .filter_map(|name| Some(self.volume(name).ok()?.record()))
+            .filter_map(|name| Some(lookup::volume(&self.pool, name).ok()?.record()))
             .filter(|it| it.replica.is_none())
         {
             if let Some(group) = groups

@@ -18,29 +18,48 @@ use std::sync::Arc;
 use api::events::Event;
 use api::events::replica::ReplicaEvent;
 use api::failure::{Code, Failure};
+use cluster::active::ActiveServer;
+use credentials::Credentials;
+use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
+use logical_unit::Target;
+use portals::Service;
 use replication::{Group, ReplicaError};
+use volume_manager::Pool;
 
 pub(super) use self::describe::left_out;
 use self::directory::SiteOps;
 pub(super) use self::guards::check_not_replica;
 use self::services::DaemonServices;
-use super::{ActiveServer, Base, DomainOps, SnapshotOps};
+use super::domain::DomainOps;
+use super::snapshot::SnapshotOps;
+use super::volume::VolumeOps;
+use crate::audit::Audit;
+use crate::domains::Domains;
 use crate::explain::explain;
+use crate::locks::ChangeLocks;
+use crate::serving::Serving;
+use crate::threads::Threads;
 
 type Replicator = replication::Replicator<Disk, DaemonServices>;
 
 /// Replica groups, and the sites that they go to.
 pub(crate) struct ReplicaOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    target: Arc<Target<Disk>>,
+    domains: Arc<Domains>,
+    volumes: Arc<VolumeOps>,
     snapshots: Arc<SnapshotOps>,
     fence_domains: Arc<DomainOps>,
+
     pub(super) sites: SiteOps,
     replicator: Arc<Replicator>,
     attempts: sending::Attempts,
 }
-
-derefs_to_base!(ReplicaOps);
 
 fn failure(error: ReplicaError) -> Failure {
     match error {
@@ -58,33 +77,59 @@ fn failure(error: ReplicaError) -> Failure {
     }
 }
 
-impl Base {
-    fn record_of_replica(&self, event: ReplicaEvent) {
-        self.audit.log().record(Event::Replica(event));
-        self.health_may_have_changed();
-    }
-}
-
 impl ReplicaOps {
     pub(super) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        target: &Arc<Target<Disk>>,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
+        credentials: &Arc<Credentials>,
         servers: &Arc<ActiveServer>,
+        volumes: &Arc<VolumeOps>,
         snapshots: &Arc<SnapshotOps>,
         fence_domains: &Arc<DomainOps>,
     ) -> Arc<Self> {
-        let services = DaemonServices::new(base, &snapshots.volumes, fence_domains);
+        let services = DaemonServices::new(
+            pool,
+            audit,
+            timer,
+            serving,
+            service,
+            domains,
+            credentials,
+            servers,
+            volumes,
+            fence_domains,
+        );
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            target: Arc::clone(target),
+            domains: Arc::clone(domains),
+            volumes: Arc::clone(volumes),
             snapshots: Arc::clone(snapshots),
             fence_domains: Arc::clone(fence_domains),
-            sites: SiteOps::new(base, servers),
+            sites: SiteOps::new(pool, threads, locks, timer, servers),
             replicator: Arc::new(Replicator::new(
-                Arc::clone(&base.pool),
+                Arc::clone(pool),
                 reactor::clock(),
                 services,
             )),
             attempts: Default::default(),
         })
+    }
+
+    fn record_of_replica(&self, event: ReplicaEvent) {
+        self.audit.log().record(Event::Replica(event));
+        self.timer.wake(Task::Health);
     }
 
     /// Runs an operation of the replicator.
@@ -93,7 +138,8 @@ impl ReplicaOps {
         work: impl AsyncFnOnce(&Replicator) -> Result<T, ReplicaError> + Send + 'static,
     ) -> Result<T, Failure> {
         let replicator = Arc::clone(&self.replicator);
-        self.run(move || async move { Box::pin(work(&replicator)).await })?
+        self.threads
+            .run(move || async move { Box::pin(work(&replicator)).await })?
             .map_err(failure)
     }
 

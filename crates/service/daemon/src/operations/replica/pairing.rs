@@ -16,6 +16,7 @@ use sites::{Invitation, Invited, Pairing, Site, checked_addresses};
 
 use super::ReplicaOps;
 use super::directory::{Known, no_site};
+use crate::lookup;
 use crate::operations::Operations;
 
 /// For how many seconds an invitation is valid by default.
@@ -75,7 +76,7 @@ impl ReplicaOps {
         listen: Option<&str>,
         terms: Invited,
     ) -> Result<(Recorded, Arc<Known>), Failure> {
-        if self.device_infos()?.is_empty() {
+        if lookup::device_infos(&self.pool, &self.threads)?.is_empty() {
             return Err(Failure::refused("there is no pool yet")
                 .advise("add a device first: ringfence device add NAME PATH"));
         }

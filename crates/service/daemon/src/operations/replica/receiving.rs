@@ -77,7 +77,7 @@ impl Handler for Receiver {
     ) -> Option<Reply> {
         let this = self.0.upgrade()?;
         let (caller, replicator) = (this.caller(fingerprint)?, Arc::clone(&this.replicator));
-        let _pool = match this.shared() {
+        let _pool = match this.locks.shared() {
             Ok(pool) => pool,
             Err(failure) => return Some(Reply::Busy(failure.message)),
         };

@@ -15,8 +15,8 @@ use replication::{Frame, Group, Peer, ReplicaError, Reply, Request, Role};
 use super::describe::time_of;
 use super::sending::Turn;
 use super::{ReplicaOps, failure};
-use crate::operations::grant::right;
-use crate::operations::{Operations, telling};
+use crate::operations::access::right;
+use crate::operations::{Operations, progress};
 
 /// How long a site that starts waits for the other one.
 const ASK_PATIENCE: Duration = Duration::from_secs(10);
@@ -56,7 +56,8 @@ impl ReplicaOps {
             Arc::clone(self),
             self.turn(self.group(name)?),
         );
-        let working = move || drop(report.send(this.shared().and_then(|_pool| work(&this, &turn))));
+        let working =
+            move || drop(report.send(this.locks.shared().and_then(|_pool| work(&this, &turn))));
         std::thread::Builder::new()
             .name("replica".to_owned())
             .spawn(working)
@@ -67,7 +68,7 @@ impl ReplicaOps {
             total.set(total.get().max(left_bytes));
             (total.get() - left_bytes, total.get())
         };
-        telling::wait(&result, sink, (name, "replication"), reached)?
+        progress::wait(&result, sink, (name, "replication"), reached)?
             .ok_or_else(|| Failure::failed("the transfer did not finish"))?
     }
 
@@ -167,7 +168,7 @@ impl ReplicaOps {
             .iter()
             .map(|it| api::pasted::pasted_initiator(it).to_owned())
             .collect();
-        let (_pool, before, owned) = (self.shared()?, self.group(&name)?, name.clone());
+        let (_pool, before, owned) = (self.locks.shared()?, self.group(&name)?, name.clone());
         if !force {
             self.ask_about_conflict(&before);
         }
@@ -226,7 +227,7 @@ impl ReplicaOps {
     }
 
     fn rejoin(&self, name: String, operator: &Operator) -> Result<Rejoined, Failure> {
-        let (_pool, group) = (self.shared()?, self.group(&name)?);
+        let (_pool, group) = (self.locks.shared()?, self.group(&name)?);
         if group.role.has_own_data() {
             // The other site may have rejoined meanwhile, and then no site would serve.
             let (client, owned) = (self.client(&name, &group.site)?, name.clone());

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use api::events::replica::ReplicaEvent;
@@ -248,7 +249,7 @@ impl ReplicaOps {
         self.timer
             .add(Task::Replicas, Next::After(Duration::ZERO), move |_| {
                 // An import reads the documents itself.
-                let Ok(_pool) = this.shared() else {
+                let Ok(_pool) = this.locks.shared() else {
                     return Next::After(LOOK);
                 };
                 if this.sites.failure().is_some() {
@@ -317,7 +318,13 @@ impl ReplicaOps {
                 .name("replica".to_owned())
                 .spawn(move || {
                     // The turn has noted a failure for health and for the event log.
-                    if turn.ops.shared().and_then(|_pool| turn.step()).is_ok() {
+                    if turn
+                        .ops
+                        .locks
+                        .shared()
+                        .and_then(|_pool| turn.step())
+                        .is_ok()
+                    {
                         let ops = Arc::clone(&turn.ops);
                         drop(turn);
                         ops.timer.wake(Task::Replicas);

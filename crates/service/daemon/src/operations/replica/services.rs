@@ -3,37 +3,71 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use api::events::Event;
 use api::events::replica::ReplicaEvent;
 use api::failure::Failure;
 use api::names::Grantee;
+use cluster::active::ActiveServer;
+use credentials::Credentials;
+use daemon_process::timer::{Task, Timer};
+use disks::disk::Disk;
 use fencing::Domain;
 use futures_channel::oneshot;
+use portals::Service;
 use replication::{Group, Happening, Lack, LackLevel, Services, SiteFacts};
 use uuid::Uuid;
-use volume_manager::{Access, CreateVolume, Writes};
+use volume_manager::{Access, CreateVolume, Pool, Writes};
 
-use crate::operations::{Base, DomainOps, VolumeOps};
+use crate::audit::Audit;
+use crate::domains::Domains;
+use crate::operations::domain::DomainOps;
+use crate::operations::volume::VolumeOps;
+use crate::serving::Serving;
 
 #[derive(Clone)]
 pub(super) struct DaemonServices {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    serving: Arc<Serving>,
+    service: Arc<Service<Disk>>,
+    domains: Arc<Domains>,
+    credentials: Arc<Credentials>,
+    servers: Arc<ActiveServer>,
     volumes: Arc<VolumeOps>,
     fence_domains: Arc<DomainOps>,
 }
 
-derefs_to_base!(DaemonServices);
-
 impl DaemonServices {
     pub(super) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<Pool<Disk>>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        serving: &Arc<Serving>,
+        service: &Arc<Service<Disk>>,
+        domains: &Arc<Domains>,
+        credentials: &Arc<Credentials>,
+        servers: &Arc<ActiveServer>,
         volumes: &Arc<VolumeOps>,
         fence_domains: &Arc<DomainOps>,
     ) -> Self {
         Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            serving: Arc::clone(serving),
+            service: Arc::clone(service),
+            domains: Arc::clone(domains),
+            credentials: Arc::clone(credentials),
+            servers: Arc::clone(servers),
             volumes: Arc::clone(volumes),
             fence_domains: Arc::clone(fence_domains),
         }
+    }
+
+    fn record_of_replica(&self, event: ReplicaEvent) {
+        self.audit.log().record(Event::Replica(event));
+        self.timer.wake(Task::Health);
     }
 
     /// The initiators of a group's members and grants that no CHAP account of this site would let in.
@@ -112,7 +146,6 @@ impl Services for DaemonServices {
             .mirrors
             .max(self.pool.servers().default_mirrors(&[]).await);
         if self
-            .volumes
             .servers
             .check_writes(Some(request.writes.into()))
             .is_err()

@@ -13,13 +13,22 @@ use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{Calendar, NewSchedule, Schedule, schedule_period};
 use api::names::{NAME_MAX_BYTES, object_name};
+use daemon_process::timer::{Task, Timer};
+use disks::disk::Disk;
 use jiff::Timestamp;
-use volume_manager::VolumeRecord;
+use tenants::Tenants;
 use volume_manager::config::MAX_DOCUMENT_BYTES;
+use volume_manager::{Pool, VolumeRecord};
 
 use self::rules::{STAMP_BYTES, Schedules, Stored, Subject};
-use super::lock;
-use crate::operations::{Base, Operations, ReplicaOps, SnapshotOps};
+use super::replica::ReplicaOps;
+use super::snapshot::SnapshotOps;
+use super::{Operations, lock};
+use crate::audit::Audit;
+use crate::domains::Domains;
+use crate::locks::ChangeLocks;
+use crate::lookup;
+use crate::threads::Threads;
 
 const MAX_SCHEDULES: usize = 256;
 const MAX_SCHEDULES_OF_TENANT: usize = 32;
@@ -89,22 +98,39 @@ fn count_of_tenants(schedules: &Schedules) -> usize {
 
 /// The schedules of snapshots.
 pub(crate) struct ScheduleOps {
-    base: Arc<Base>,
+    pool: Arc<Pool<Disk>>,
+    threads: Threads,
+    locks: Arc<ChangeLocks>,
+    audit: Arc<Audit>,
+    timer: Timer,
+    domains: Arc<Domains>,
+    tenants: Arc<Tenants>,
     snapshots: Arc<SnapshotOps>,
     replicas: Arc<ReplicaOps>,
+
     scheduler: Scheduler,
 }
 
-derefs_to_base!(ScheduleOps);
-
 impl ScheduleOps {
     pub(in crate::operations) fn new(
-        base: &Arc<Base>,
+        pool: &Arc<Pool<Disk>>,
+        threads: &Threads,
+        locks: &Arc<ChangeLocks>,
+        audit: &Arc<Audit>,
+        timer: &Timer,
+        domains: &Arc<Domains>,
+        tenants: &Arc<Tenants>,
         snapshots: &Arc<SnapshotOps>,
         replicas: &Arc<ReplicaOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            base: Arc::clone(base),
+            pool: Arc::clone(pool),
+            threads: threads.clone(),
+            locks: Arc::clone(locks),
+            audit: Arc::clone(audit),
+            timer: timer.clone(),
+            domains: Arc::clone(domains),
+            tenants: Arc::clone(tenants),
             snapshots: Arc::clone(snapshots),
             replicas: Arc::clone(replicas),
             scheduler: Default::default(),
@@ -113,14 +139,15 @@ impl ScheduleOps {
 
     fn stored_schedules(&self) -> Result<Schedules, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { store::load(&pool).await })?
+        self.threads
+            .run(move || async move { store::load(&pool).await })?
     }
 
     fn edit_schedules<T>(
         &self,
         edit: impl FnOnce(&mut Schedules) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (_pool, _editing) = (self.shared()?, lock(&self.scheduler.editing));
+        let (_pool, _editing) = (self.locks.shared()?, lock(&self.scheduler.editing));
         let mut schedules = self.stored_schedules()?;
         let tenants_before = count_of_tenants(&schedules);
         let result = edit(&mut schedules)?;
@@ -151,7 +178,8 @@ impl ScheduleOps {
             );
         }
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { store::save(&pool, &schedules).await })??;
+        self.threads
+            .run(move || async move { store::save(&pool, &schedules).await })??;
         self.timer.wake(daemon_process::timer::Task::Schedules);
         Ok(result)
     }
@@ -178,8 +206,7 @@ impl ScheduleOps {
     }
 
     fn is_replica(&self, volume: &str) -> bool {
-        self.volume(volume)
-            .is_ok_and(|it| it.record().replica.is_some())
+        lookup::volume(&self.pool, volume).is_ok_and(|it| it.record().replica.is_some())
     }
 
     /// The name of a schedule's domain, while that is at another site.
@@ -205,11 +232,11 @@ impl ScheduleOps {
 
         let mut uuids = volumes
             .iter()
-            .map(|name| Ok(self.volume(name)?.uuid()))
+            .map(|name| Ok(lookup::volume(&self.pool, name)?.uuid()))
             .collect::<Result<Vec<_>, Failure>>()?;
         uuids.sort();
         let of = match &new.domain {
-            Some(name) => Subject::Domain(self.domain(name)?.domain().uuid),
+            Some(name) => Subject::Domain(self.domains.find(name)?.domain().uuid),
             None => Subject::Volumes(uuids),
         };
         Ok((
@@ -277,7 +304,7 @@ impl ScheduleOps {
                 by: operator.clone(),
             },
         ));
-        self.health_may_have_changed();
+        self.timer.wake(Task::Health);
         Ok(())
     }
 

@@ -9,8 +9,10 @@ use api::failure::Failure;
 use daemon_process::timer::{Next, Task};
 use jiff::Timestamp;
 
+use super::ScheduleOps;
 use super::rules::{Stored, expired, free_name};
-use crate::operations::{ScheduleOps, lock};
+use crate::lookup;
+use crate::operations::lock;
 
 /// How often a schedule is checked that is due and cannot run yet.
 const LOOK: Duration = Duration::from_millis(500);
@@ -78,7 +80,7 @@ impl ScheduleOps {
         if !volumes
             .iter()
             .flatten()
-            .all(|volume| self.turns.volumes.is_idle(volume))
+            .all(|volume| self.locks.is_idle(volume))
         {
             return;
         }
@@ -117,7 +119,7 @@ impl ScheduleOps {
                     reason,
                 },
             ));
-            self.health_may_have_changed();
+            self.timer.wake(Task::Health);
         }
     }
 
@@ -141,7 +143,7 @@ impl ScheduleOps {
             return Ok(());
         }
         let has_one = |volume: &String| {
-            self.volume(volume).is_ok_and(|volume| {
+            lookup::volume(&self.pool, volume).is_ok_and(|volume| {
                 let record = volume.record();
                 stored.is_taken(
                     name,
@@ -155,7 +157,9 @@ impl ScheduleOps {
                 self.tenants.check_room()?;
             }
             let exists = |snapshot: &str| {
-                let mut volumes = volumes.iter().filter_map(|volume| self.volume(volume).ok());
+                let mut volumes = volumes
+                    .iter()
+                    .filter_map(|volume| lookup::volume(&self.pool, volume).ok());
                 volumes.any(|volume| volume.record().snapshot(snapshot).is_some())
             };
             self.snapshots.snapshot_create(
@@ -186,7 +190,7 @@ impl ScheduleOps {
     ) -> Result<(), Failure> {
         let mut old = BTreeMap::<String, Vec<String>>::new();
         for volume in volumes {
-            let record = self.volume(volume)?.record();
+            let record = lookup::volume(&self.pool, volume)?.record();
             for snapshot in expired(
                 name,
                 keep,

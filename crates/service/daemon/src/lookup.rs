@@ -1,0 +1,80 @@
+//! Finds volumes, devices and their users for a command. The errors are ready for the operator.
+
+use std::sync::Arc;
+
+use api::failure::Failure;
+use disks::disk::Disk;
+use logical_unit::Target;
+use portals::Service;
+use uuid::Uuid;
+use volume_manager::{Access, DeviceInfo, Pool, Volume};
+
+use crate::explain::explain;
+use crate::threads::Threads;
+
+/// The volume `name`. A store or a slab is refused.
+pub fn volume(pool: &Pool<Disk>, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
+    pool.own_volume(name).map_err(|error| explain(&error))
+}
+
+/// For the commands that only look at a volume's copies and jobs. They work on the store of its snapshots too.
+pub fn volume_or_store(pool: &Pool<Disk>, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
+    pool.volume(name).map_err(|error| explain(&error))
+}
+
+/// The name of a volume, or else its identity.
+pub fn volume_name(pool: &Pool<Disk>, uuid: Uuid) -> String {
+    let mut volumes = pool.volumes().into_iter();
+    volumes
+        .find(|volume| volume.uuid() == uuid)
+        .map_or_else(|| uuid.to_string(), |volume| volume.record().name.clone())
+}
+
+/// All devices of the pool.
+pub fn device_infos(pool: &Arc<Pool<Disk>>, threads: &Threads) -> Result<Vec<DeviceInfo>, Failure> {
+    let pool = Arc::clone(pool);
+    threads.run(move || async move { pool.devices().list().await })
+}
+
+/// The device `name`.
+pub fn device_info(
+    pool: &Arc<Pool<Disk>>,
+    threads: &Threads,
+    name: &str,
+) -> Result<DeviceInfo, Failure> {
+    let pool = Arc::clone(pool);
+    let name = name.to_owned();
+    threads
+        .run(move || async move { pool.devices().get(&name).await })?
+        .map_err(|error| explain(&error))
+}
+
+/// The initiators that are logged in.
+pub fn logged_in(service: &Service<Disk>) -> Vec<String> {
+    let sessions = service.sessions().into_iter();
+    let sessions = sessions.filter(|session| !session.discovery);
+    let mut users: Vec<String> = sessions.map(|session| session.initiator).collect();
+    users.sort();
+    users.dedup();
+    users
+}
+
+/// Whether a session has access to a volume.
+pub fn may_use(
+    target: &Target<Disk>,
+    volume: &Volume<Disk>,
+    session: &portals::SessionInfo,
+) -> bool {
+    !session.discovery
+        && volume.record().tenant() == session.tenant.as_deref()
+        && access_of(target, volume, &session.initiator) != Access::None
+}
+
+/// What an initiator may do with a volume.
+pub fn access_of(target: &Target<Disk>, volume: &Volume<Disk>, initiator: &str) -> Access {
+    let unit = target
+        .logical_unit(volume.lun())
+        .filter(|_| !volume.is_store());
+    let granted = unit.and_then(|unit| unit.granted(initiator));
+    granted.map_or(Access::None, |(access, _)| access)
+}

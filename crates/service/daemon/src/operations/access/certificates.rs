@@ -1,0 +1,68 @@
+//! Which certificates the API refuses.
+
+use std::sync::Arc;
+
+use api::events::{Event, Operator, ServiceEvent};
+use api::failure::Failure;
+use api::model::CertificateInfo;
+
+use super::AccessOps;
+use crate::operations::Operations;
+
+api::handles! { Operations (self, operator, sink):
+    CertificateList {} => Ok(self.certificates.list()),
+    CertificateChange { certificate, refuse } => self.access.certificate_change(&certificate, refuse, operator),
+}
+
+impl AccessOps {
+    /// Refuses, from the next request on, the certificates of a name or the one with a serial number; or accepts them again.
+    pub(in crate::operations) fn certificate_change(
+        &self,
+        certificate: &str,
+        refuse: bool,
+        operator: &Operator,
+    ) -> Result<Vec<CertificateInfo>, Failure> {
+        let _shared = self.locks.shared()?;
+        let (pool, certificates) = (Arc::clone(&self.pool), Arc::clone(&self.certificates));
+        let owned = certificate.to_owned();
+        let changed = self
+            .threads
+            .on_control(move || async move { certificates.change(&pool, owned, refuse).await })?
+            .map_err(|error| {
+                Failure::failed(format!(
+                    "the list of refused certificates was not changed: {error}"
+                ))
+            })?;
+        if changed {
+            let (certificate, by) = (certificate.to_owned(), operator.clone());
+            self.audit.log().record(Event::Service(match refuse {
+                true => ServiceEvent::CertificateRefused { certificate, by },
+                false => ServiceEvent::CertificateAccepted { certificate, by },
+            }));
+        } else if !refuse {
+            return Err(Failure::not_found(format!("{certificate} is not refused"))
+                .advise("'ringfence certificate list' shows the refused certificates"));
+        }
+        Ok(self.certificates.list())
+    }
+
+    /// Takes over what the pool refuses, and warns of the daemon's own certificates and of tokens that expire.
+    pub(crate) fn follow_certificates(&self) -> Result<(), Failure> {
+        self.certificates.warn();
+        for token in self.credentials.tokens.expiring(jiff::Timestamp::now()) {
+            let key = format!("{} {}", token.name, token.was_refused);
+            if crate::operations::lock(&self.token_warnings).is_due(&key, std::time::Instant::now())
+            {
+                self.audit
+                    .log()
+                    .record(Event::Service(ServiceEvent::TokenExpires {
+                        token: token.name,
+                        expires: token.expires,
+                    }));
+            }
+        }
+        let (pool, certificates) = (Arc::clone(&self.pool), Arc::clone(&self.certificates));
+        self.threads
+            .on_control(move || async move { certificates.follow(&pool).await })
+    }
+}

@@ -1,0 +1,132 @@
+//! Restoring a backup onto another number of servers than it was made on.
+
+use std::collections::BTreeSet;
+
+use api::failure::Failure;
+use api::model::Writes;
+use api::protocol::{Backup, QuorumLocation, VolumeCreate};
+use disks::disk::lent;
+use volume_manager::DeviceInfo;
+use volume_manager::config::DeviceRole;
+
+use crate::lookup;
+use crate::operations::backup::BackupOps;
+
+impl BackupOps {
+    /// The backup as this pool can hold it, and a warning for each way in which that differs.
+    pub(super) fn adapt_to_servers(
+        &self,
+        backup: &Backup,
+    ) -> Result<(Backup, Vec<String>), Failure> {
+        let (mut adapted, mut warnings) = (backup.clone(), Vec::new());
+        let devices = lookup::device_infos(&self.pool, &self.threads)?;
+        let is_of_servers = backup.devices.iter().any(|it| lent(&it.path).is_some());
+        if self.links.is_in_pool() {
+            warnings.extend(follow_rules_of_servers(&mut adapted));
+        }
+        let servers = servers_of(devices.iter());
+        if servers > 1 {
+            let lowered = limit_copies(&mut adapted, |volume| match volume.on.as_slice() {
+                [] => servers,
+                on => servers_of(devices.iter().filter(|it| on.contains(&it.name))),
+            });
+            warnings.extend(lowered.map(|which| {
+                format!(
+                    "fewer copies than in the backup, because each needs its own server: {which}"
+                )
+            }));
+            if adapted
+                .all_volumes()
+                .any(|it| it.shape.mirrors.unwrap_or(1) == 1)
+            {
+                warnings.push(
+                    "some volumes are on one server only: run 'ringfence pool protect'".to_owned(),
+                );
+            }
+        } else if is_of_servers
+            && self
+                .check_devices(&adapted)
+                .and_then(|()| self.plan_restore(&adapted))
+                .is_err()
+        {
+            warnings.extend(fit_one_server(&mut adapted, &devices));
+        }
+        Ok((adapted, warnings))
+    }
+}
+
+fn volumes(backup: &mut Backup) -> impl Iterator<Item = &mut VolumeCreate> {
+    let mailboxes = backup
+        .domains
+        .iter_mut()
+        .filter_map(|it| it.mailbox.as_deref_mut());
+    backup.volumes.iter_mut().chain(mailboxes)
+}
+
+/// How many servers hold data on these devices. One that is down counts: its volumes must not silently lose a copy.
+fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
+    let data = devices.filter(|it| it.role == DeviceRole::Data);
+    let servers = data.filter_map(|it| Some(lent(it.path.as_ref())?.machine));
+    servers.collect::<BTreeSet<_>>().len()
+}
+
+/// In a pool of machines the keys follow the votes, and all writes are durable.
+fn follow_rules_of_servers(backup: &mut Backup) -> Option<String> {
+    backup.placement.clear();
+    let mut was_cached = false;
+    for volume in volumes(backup) {
+        volume.keys_on.clear();
+        was_cached |= std::mem::replace(&mut volume.writes, Writes::Durable) == Writes::Cached;
+    }
+    was_cached
+        .then(|| "all volumes get durable writes, as a pool of several servers requires".to_owned())
+}
+
+/// Gives each volume at most as many copies as `most` says. Returns which volumes had more.
+fn limit_copies(backup: &mut Backup, most: impl Fn(&VolumeCreate) -> usize) -> Option<String> {
+    let mut lowered = Vec::new();
+    for volume in volumes(backup) {
+        let most = Some(most(volume).max(1));
+        if volume.shape.mirrors > most {
+            volume.shape.mirrors = most;
+            lowered.push(volume.name.clone());
+        }
+    }
+    match lowered.as_slice() {
+        [] => None,
+        [only] => Some(format!("volume {only}")),
+        [first, others @ ..] => Some(format!("volume {first} and {} more", others.len())),
+    }
+}
+
+/// Leaves out what was on the other machines: the second copies, and the witness as a quorum device.
+fn fit_one_server(backup: &mut Backup, devices: &[DeviceInfo]) -> Vec<String> {
+    let Some(first) = devices.iter().find(|it| it.role == DeviceRole::Data) else {
+        return Vec::new();
+    };
+    let is_there = |name: &String| devices.iter().any(|it| it.name == *name);
+    backup.placement.clear();
+    for volume in volumes(backup) {
+        volume.on.retain(is_there);
+        volume.keys_on.clear();
+    }
+    let lowered = limit_copies(backup, |_| 1).map(|which| {
+        format!(
+            "one copy instead of a copy on each server: {which}. Let the other servers join ('ringfence server invite'), and then run \
+             'ringfence pool protect'"
+        )
+    });
+    let mut warnings = Vec::from_iter(lowered);
+    for domain in &mut backup.domains {
+        if let Some(QuorumLocation::Device(device)) = &mut domain.quorum
+            && !is_there(device)
+        {
+            warnings.push(format!(
+                "the quorum device of fence domain {} is {} instead of {device}; 'ringfence domain quorum' moves it",
+                domain.name, first.name
+            ));
+            device.clone_from(&first.name);
+        }
+    }
+    warnings
+}

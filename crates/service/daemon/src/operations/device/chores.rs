@@ -1,0 +1,169 @@
+//! The chores of the devices: adds and removes the tiebreaker, and keeps the list of devices in step with the pool.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use api::events::Event;
+use api::failure::Failure;
+use daemon_process::timer::report;
+use disks::device_list::{DeviceList, Entry, unwritten};
+use disks::disk::lent;
+use disks::new_file::{self, Space};
+use volume_manager::pool::WITNESS_BYTES;
+use volume_manager::{DeviceInfo, DeviceSource};
+
+use super::DeviceOps;
+use crate::explain::explain;
+use crate::{lookup, tiebreaker};
+
+impl DeviceOps {
+    /// Makes a witness where one is needed, takes away those that are not, and forgets devices that have left the pool.
+    pub(crate) fn witness_and_list(&self) -> Result<(), Failure> {
+        // What is wrong with these does not keep a witness from being made.
+        for kept in [
+            self.remember_target_name(),
+            self.servers.remember_target_ports(),
+            self.servers.follow_paths(),
+            self.servers.record_local_guests(),
+            self.access.follow_certificates(),
+            self.locks.shared().and_then(|_pool| self.tenants.follow()),
+            self.record_devices(),
+            self.servers.share_credentials().map(drop),
+            self.servers.write_notice(),
+        ] {
+            if let Err(failure) = kept {
+                report(&failure);
+            }
+        }
+        self.servers.open_addresses();
+        let pool = Arc::clone(&self.pool);
+        let (needed, done_with, devices) = self.threads.run(move || async move {
+            let needed = pool.devices().witness_needed().await;
+            let done_with = pool.devices().witnesses_to_remove().await;
+            (needed, done_with, pool.devices().states().await)
+        })?;
+        // One that only this machine reaches is of no use to another head.
+        if needed && !self.servers.is_shared() {
+            self.witness_add()?;
+        }
+        // The keys that are on it are moved by the keeper first.
+        for witness in done_with
+            .iter()
+            .filter(|witness| witness.volumes.is_empty())
+        {
+            self.witness_remove(&witness.name, &PathBuf::from(&witness.path))?;
+        }
+        let gone = |entry: &Entry| {
+            !entry.unsettled
+                && devices
+                    .iter()
+                    .all(|state| entry.path != Path::new(&state.path))
+        };
+        if !devices.is_empty() && self.lock_list().entries().iter().any(gone) {
+            self.forget_gone()?;
+        }
+        Ok(())
+    }
+
+    fn witness_add(&self) -> Result<(), Failure> {
+        let mut list = self.lock_list();
+        let pool = Arc::clone(&self.pool);
+        let is_needed = self
+            .threads
+            .run(move || async move { pool.devices().witness_needed().await })?;
+        // Health reports a tiebreaker that is not allowed.
+        if !is_needed || !self.encryption.allows_tiebreaker()? {
+            return Ok(());
+        }
+        let path = tiebreaker::new_path(&self.state);
+        // Sparse: what is put on it gets its space when it is put there.
+        new_file::create(&path, WITNESS_BYTES, Space::Sparse)?;
+        let entry = |unsettled| Entry {
+            path: path.clone(),
+            unsettled,
+            ..Entry::default()
+        };
+        let added = self.opener.open(&entry(true)).and_then(|device| {
+            list.put(entry(true)).map_err(|error| unwritten(&error))?;
+            let source = DeviceSource {
+                path: path.display().to_string(),
+                device: Arc::new(device),
+            };
+            let pool = Arc::clone(&self.pool);
+            let added = self.threads.run(move || async move { pool.devices().witness_add(source).await })?;
+            let info = added.map_err(|error| explain(&error))?;
+            if let Err(error) = list.put(entry(false)) {
+                // The pool has it: its file must stay, and the next start settles it.
+                tracing::warn!(failure = %unwritten(&error), "a new tiebreaker could not be recorded in the device list");
+            }
+            Ok(info)
+        });
+        match added {
+            Ok(info) => {
+                self.audit.log().record(Event::WitnessAdded {
+                    device: info.name,
+                    path: path.display().to_string(),
+                });
+                Ok(())
+            }
+            Err(failure) => {
+                list.remove(&path).map_err(|error| unwritten(&error))?;
+                std::fs::remove_file(&path).map_err(|error| {
+                    Failure::failed(format!("{} was left behind: {error}", path.display()))
+                })?;
+                Err(failure)
+            }
+        }
+    }
+
+    fn witness_remove(&self, name: &str, path: &PathBuf) -> Result<(), Failure> {
+        let mut list = self.lock_list();
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        self.threads
+            .run(move || async move { pool.devices().remove(&owned).await })?
+            .map_err(|error| explain(&error))?;
+        self.audit.log().record(Event::WitnessRemoved {
+            device: name.to_owned(),
+        });
+        // If its file was deleted, the tiebreaker that replaces it has the same path.
+        let others = lookup::device_infos(&self.pool, &self.threads)?;
+        if others.iter().any(|other| Path::new(&other.path) == path) {
+            return Ok(());
+        }
+        list.remove(path).map_err(|error| unwritten(&error))?;
+        let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.machine));
+        let path = own.as_ref().map_or(path, |own| &own.path);
+        // Nothing but a file that this daemon made is ever deleted.
+        if crate::operations::pool::is_witness(&self.state, path)
+            && let Err(error) = std::fs::remove_file(path)
+        {
+            tracing::warn!(path = %path.display(), %error, "an old tiebreaker was left behind");
+        }
+        Ok(())
+    }
+
+    fn forget_gone(&self) -> Result<(), Failure> {
+        let mut list = self.lock_list();
+        let devices = lookup::device_infos(&self.pool, &self.threads)?;
+        forget_gone(&mut list, &devices)
+    }
+}
+
+/// Forgets the paths of devices that the pool has let go of (one that was replaced, for instance): those that are not among
+/// `devices`, which are all that it has.
+pub(super) fn forget_gone(list: &mut DeviceList, devices: &[DeviceInfo]) -> Result<(), Failure> {
+    if devices.is_empty() {
+        return Ok(());
+    }
+    let gone: Vec<PathBuf> = list
+        .entries()
+        .iter()
+        .filter(|entry| !entry.unsettled)
+        .map(|entry| entry.path.clone())
+        .filter(|path| devices.iter().all(|info| path != Path::new(&info.path)))
+        .collect();
+    for path in gone {
+        list.remove(&path).map_err(|error| unwritten(&error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,50 @@
+//! Changes of the list of devices to open at startup, when the pool is shared with other servers.
+
+use std::path::PathBuf;
+
+use api::failure::Failure;
+use disks::device_list::{Entry, unwritten};
+use disks::disk::address;
+
+use super::DeviceOps;
+use crate::{lookup, tiebreaker};
+
+impl DeviceOps {
+    /// Notes for the next start where the devices are that were added while this server was a standby.
+    pub(in crate::operations) fn list_shared_devices(&self) -> Result<(), Failure> {
+        let mut list = self.lock_list();
+        for info in lookup::device_infos(&self.pool, &self.threads)?
+            .into_iter()
+            .filter(|info| info.present)
+        {
+            let path = PathBuf::from(info.path);
+            if list.get(&path).is_none() {
+                list.put(Entry::shared(path))
+                    .map_err(|error| unwritten(&error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The page cache is lost with this server, so the next start opens all disks without it. Returns true if a disk uses it
+    /// now.
+    pub(in crate::operations) fn bypass_the_cache(&self) -> Result<bool, Failure> {
+        let mut list = self.lock_list();
+        // The witness leaves the pool.
+        let witnesses = tiebreaker::files(&self.state);
+        let cached: Vec<Entry> = list
+            .entries()
+            .iter()
+            .filter(|entry| !entry.direct && matches!(address(&entry.path), Ok(None)))
+            .filter(|entry| !witnesses.contains(&entry.path))
+            .cloned()
+            .collect();
+        let needs_restart = !cached.is_empty();
+        for entry in cached {
+            let direct = true;
+            list.put(Entry { direct, ..entry })
+                .map_err(|error| unwritten(&error))?;
+        }
+        Ok(needs_restart)
+    }
+}

@@ -1,0 +1,195 @@
+//! Where the devices are while the daemon runs: recording that for the next start, and looking for those that are not in use.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use api::failure::Failure;
+use cluster::call::Search;
+use disks::device_list::known::{Known, KnownDevice};
+use disks::device_list::{DeviceList, Entry, unwritten};
+use disks::disk::{Address, address, lent};
+use disks::find_disk;
+use disks::opener::Opener;
+use volume_manager::DeviceInfo;
+
+use super::DeviceOps;
+use crate::lookup;
+
+impl DeviceOps {
+    /// Records the identities of the pool and its devices, by which the next start finds its disks.
+    pub(super) fn record_devices(&self) -> Result<(), Failure> {
+        let mut list = self.lock_list();
+        let pool = Arc::clone(&self.pool);
+        let (pool, states) = self
+            .threads
+            .run(move || async move { (pool.uuid().await, pool.devices().states().await) })?;
+        let Some(pool) = pool else {
+            return Ok(());
+        };
+        let mut known = Known::empty(pool);
+        for state in states {
+            let path = PathBuf::from(state.path);
+            let before = list.known().and_then(|known| known.get(state.uuid));
+            let was_left_out = before.is_none_or(|it| it.is_left_out);
+            let (before, listed) = (
+                before.map(|it| it.direct),
+                list.get(&path).map(|it| it.direct),
+            );
+            let is_in_use = state.unusable.is_none();
+            // The path of a device that is not in use may be another disk's now.
+            let direct = if is_in_use {
+                listed.or(before)
+            } else {
+                before.or(listed)
+            };
+            let entry = Entry {
+                path,
+                direct: direct.unwrap_or_default(),
+                ..Entry::default()
+            };
+            let is_left_out =
+                was_left_out && !is_in_use && listed.is_none() && !self.servers.is_shared();
+            known.devices.push(KnownDevice {
+                is_left_out,
+                ..KnownDevice::at(state.uuid, &entry)
+            });
+            // Its entry has gone with that of a missing disk whose name it has.
+            if is_in_use && listed.is_none() && before.is_some() && entry.path.is_absolute() {
+                list.put(entry).map_err(|error| unwritten(&error))?;
+            }
+        }
+        list.know(known).map_err(|error| unwritten(&error))
+    }
+
+    /// Where a local disk is now, of this machine or of another server; `None` for other devices.
+    fn locate(&self, info: &DeviceInfo, recent: bool) -> Option<Result<PathBuf, Failure>> {
+        let pool = Arc::clone(&self.pool);
+        let pool = self
+            .threads
+            .run(move || async move { pool.uuid().await })
+            .ok()??;
+        if let Some(address) = lent(info.path.as_ref()) {
+            let search = Search {
+                among: Some(vec![info.uuid]),
+                except: Vec::new(),
+            };
+            return Some(search.run(&self.links, address).map(PathBuf::from));
+        }
+        find_disk::locate(pool, info.uuid, Path::new(&info.path), recent)
+    }
+
+    /// Whether it may be worth opening a missing device.
+    pub(super) fn is_back(&self, info: &DeviceInfo) -> bool {
+        if !self.is_named(info) {
+            return false;
+        }
+        match self.locate(info, true) {
+            Some(Ok(_)) => true,
+            Some(Err(failure)) => {
+                self.opener.note(Path::new(&info.path), Some(&failure));
+                false
+            }
+            None => Opener::is_there(Path::new(&info.path)),
+        }
+    }
+
+    /// Whether an operator or another head named the device to this daemon. After the import of a copy of the pool, the path
+    /// and the label of any other device lead to the original.
+    fn is_named(&self, info: &DeviceInfo) -> bool {
+        let path = Path::new(&info.path);
+        let list = self.lock_list();
+        // A disk loses its entry when another one gets its name, and is still known by its label.
+        let known = list.known().and_then(|known| known.get(info.uuid));
+        let is_known = known.is_some_and(|known| !known.is_left_out);
+        let is_named = self.servers.is_shared() || is_known || list.get(path).is_some();
+        if !is_named {
+            let failure = Failure::refused(format!(
+                "it was not named in 'pool import', so it is used only after '{}'",
+                advice::command!("device online {} --path PATH", info.name)
+            ));
+            self.opener.note(path, Some(&failure));
+        }
+        is_named
+    }
+
+    /// Where to open a device that is to come online: at the path that was `given`, or else where its label is.
+    pub(super) fn place_of(
+        &self,
+        list: &mut DeviceList,
+        info: &DeviceInfo,
+        given: Option<PathBuf>,
+    ) -> Result<PathBuf, Failure> {
+        let before = PathBuf::from(&info.path);
+        if info.online {
+            return Ok(given.unwrap_or(before));
+        }
+        let path = match given {
+            Some(path) => path,
+            None => self.locate(info, false).unwrap_or(Ok(before.clone()))?,
+        };
+        // The disk may have the old name of one that is still missing. That one is found by its label, without an entry.
+        let node = |path: &Path| {
+            path.canonicalize()
+                .ok()
+                .filter(|_| find_disk::is_block_device(path))
+        };
+        let (Some(found), true) = (node(&path), path != before) else {
+            return Ok(path);
+        };
+        let infos = lookup::device_infos(&self.pool, &self.threads)?;
+        let is_open = |path: &Path| {
+            infos
+                .iter()
+                .any(|it| it.online && Path::new(&it.path) == path)
+        };
+        let stale = list.entries().iter().map(|entry| entry.path.clone());
+        let stale: Vec<PathBuf> = stale
+            .filter(|old| !is_open(old) && node(old).as_ref() == Some(&found))
+            .collect();
+        // An empty list would say that there is no pool.
+        for old in stale.iter().take(list.entries().len().saturating_sub(1)) {
+            list.remove(old).map_err(|error| unwritten(&error))?;
+        }
+        Ok(path)
+    }
+}
+
+impl DeviceOps {
+    /// Where a new device is, as the pool records it. `head` is the server that an operator has named.
+    pub(super) fn place_on(&self, head: Option<&str>, path: PathBuf) -> Result<PathBuf, Failure> {
+        let machine = head.unwrap_or(self.servers.name()).to_owned();
+        if !self.links.is_in_pool() && machine == self.servers.name() {
+            return Ok(path);
+        }
+        let address = match address(&path)? {
+            None => links::Address { machine, path },
+            Some(Address::Lent(address)) if head.is_none_or(|head| head == address.machine) => {
+                address
+            }
+            Some(_) => {
+                return Err(Failure::refused(
+                    "a pool of several servers can have only their files and local disks",
+                ));
+            }
+        };
+        cluster::local_disks::files::server(&self.links, &address.machine)?;
+        Ok(address.into())
+    }
+
+    /// Refuses to empty or remove the file of a witness machine, which would end the failover unnoticed.
+    pub(super) fn check_not_witness(&self, device: &str) -> Result<(), Failure> {
+        let machine = lent(
+            lookup::device_info(&self.pool, &self.threads, device)?
+                .path
+                .as_ref(),
+        )
+        .map(|it| it.machine);
+        match machine.filter(|name| self.links.peer(name).is_ok_and(|peer| peer.is_witness)) {
+            Some(name) => Err(Failure::refused(format!("device {device} is the vote of the witness {name}")).advise(format!(
+                "to replace the witness, let another one join ('ringfence server invite --witness'), then run '{}'",
+                advice::command!("server remove {}", name)
+            ))),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Reverted disks, which went back to an older state: `volume accept-older-data`, and what the daemon does automatically.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::Operator;
+use api::failure::Failure;
+use api::model::{Volume, ZeroAgain};
+use cluster::standby::counters;
+use uuid::Uuid;
+use volume_manager::counter::{Counters, ROLLED_BACK};
+
+use super::DeviceOps;
+use crate::explain::explain;
+use crate::lookup;
+use crate::operations::{Operations, lock};
+
+/// How long a device that could not be brought online is left alone.
+const REST: Duration = Duration::from_secs(60);
+
+/// How long guests wait for the first counters of a single server.
+const START_PATIENCE: Duration = Duration::from_secs(10);
+/// The same with several servers, where they may be waiting for a failover.
+const FAILOVER_PATIENCE: Duration = Duration::from_millis(500);
+
+/// What the chores remember.
+#[derive(Debug, Default)]
+pub(super) struct Rollbacks {
+    /// What the state directory has.
+    saved: Counters,
+    /// When a device could not be brought online.
+    refused: BTreeMap<Uuid, Instant>,
+}
+
+api::handles! { Operations (self, operator, sink):
+    VolumeAcceptRollback { name, believe, zero, without_lost_slabs } => {
+        self.devices.volume_accept_rollback(&name, believe, zero, without_lost_slabs, operator)
+    },
+}
+
+fn zero_again(zero: ZeroAgain) -> volume_manager::pool::ZeroAgain {
+    match zero {
+        ZeroAgain::Unmarked => volume_manager::pool::ZeroAgain::Unmarked,
+        ZeroAgain::All => volume_manager::pool::ZeroAgain::All,
+        ZeroAgain::None => volume_manager::pool::ZeroAgain::Nothing,
+    }
+}
+
+impl DeviceOps {
+    /// Serves the older data of a volume, from the copy on `believe` if that is given. `zero` decides about its new space.
+    pub(super) fn volume_accept_rollback(
+        &self,
+        name: &str,
+        believe: Option<String>,
+        zero: Option<ZeroAgain>,
+        without_lost_slabs: bool,
+        operator: &Operator,
+    ) -> Result<Volume, Failure> {
+        let _changing = self.locks.change_volumes([name])?;
+        let held = self.serving.hold_named(name)?;
+        let _acting = self.audit.acting(name, operator);
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let accepting = move || async move {
+            if without_lost_slabs {
+                pool.thin().give_up_lost_slabs(&owned).await?;
+            }
+            let mut volume = pool.volume(&owned)?;
+            if zero.is_none() && !without_lost_slabs || volume.record().rolled_back.is_some() {
+                volume = pool
+                    .volume_accept_rollback(&owned, believe.as_deref())
+                    .await?;
+            }
+            if let Some(zero) = zero {
+                pool.filling().zero_again(&owned, zero_again(zero)).await?;
+            }
+            Ok(volume)
+        };
+        let accepted = self
+            .threads
+            .run(accepting)?
+            .map_err(|error| explain(&error));
+        // The data may be accepted although the decision about its new space was refused.
+        let served = held.bring_in_line();
+        self.serving.tell(&accepted?, served?);
+        self.volumes.volume_show(name)
+    }
+
+    /// Refuses a device that a recovery has left behind, unless an operator gives its data up with `force`.
+    pub(super) fn check_overwrite(&self, name: &str, force: bool) -> Result<(), Failure> {
+        let _shared = self.locks.shared()?;
+        let failed = lookup::device_info(&self.pool, &self.threads, name)?.failed;
+        if !force && failed.is_some_and(|why| why.contains(volume_manager::pool::LEFT_BEHIND)) {
+            return Err(Failure::refused(format!(
+                "device {name} was left behind when the pool was recovered, and may have newer data than the pool"
+            ))
+            .advise("docs/operators/copied-pools.md says how to rescue that data; to overwrite it, repeat the command with --force"));
+        }
+        Ok(())
+    }
+
+    /// Records new counters before guests write. Otherwise a disk that went back to the last stop would look current after an
+    /// early crash, and overwrite its mirror.
+    pub(crate) fn begin_counters(&self, is_shared: bool) {
+        let (pool, (report, done)) = (Arc::clone(&self.pool), std::sync::mpsc::channel());
+        // It goes on after the wait, because a write that is abandoned would take a slow device out of use.
+        drop(self.threads.background.spawn(move || async move {
+            Box::pin(pool.servers().begin_counters()).await;
+            let _ = report.send(());
+        }));
+        let patience = if is_shared {
+            FAILOVER_PATIENCE
+        } else {
+            START_PATIENCE
+        };
+        if done.recv_timeout(patience).is_err() {
+            tracing::info!("a device is slow, so guests are served before its counter is recorded");
+        }
+        self.save_counters();
+    }
+
+    /// Saves the recorded counters in the state directory, if they have changed.
+    pub(crate) fn save_counters(&self) {
+        let mut rollbacks = lock(&self.rollbacks);
+        counters::save(
+            &self.state,
+            self.pool.servers().counters(),
+            &mut rollbacks.saved,
+        );
+    }
+
+    /// Brings devices online that failed because they went back to an older state, so that their copies are rebuilt. A device in
+    /// whose place another disk was found waits for an operator.
+    pub(in crate::operations) fn rebuild_rolled_back(&self) -> Result<(), Failure> {
+        let pool = Arc::clone(&self.pool);
+        for device in self
+            .threads
+            .run(move || async move { pool.devices().states().await })?
+        {
+            let is_older = device.unusable.is_some_and(|why| why.contains(ROLLED_BACK));
+            let refused = lock(&self.rollbacks).refused.get(&device.uuid).copied();
+            if !is_older || refused.is_some_and(|when| when.elapsed() < REST) {
+                continue;
+            }
+            if let Err(failure) = self.bring_online(&device.name, None, None) {
+                tracing::warn!(device = device.name, %failure, "it cannot be rebuilt yet");
+                lock(&self.rollbacks)
+                    .refused
+                    .insert(device.uuid, Instant::now());
+            }
+        }
+        Ok(())
+    }
+}

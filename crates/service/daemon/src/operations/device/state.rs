@@ -1,0 +1,373 @@
+//! A device as operators see it: one word for its state, why, and what may go wrong with where it is kept.
+
+use std::path::{Path, PathBuf};
+
+use api::model::{Device, DeviceLatency, DeviceStatus};
+use api::size::HumanSize;
+use block::{Below, Condition, Place, Room};
+use disks::device_list::Entry;
+use disks::disk::lent;
+use volume_manager::config::DeviceRole;
+use volume_manager::device::DeviceTrouble;
+use volume_manager::{DeviceClosed, DeviceInfo};
+
+use super::DeviceOps;
+
+/// Why nothing is put on a device that is well.
+const EMPTYING: &str = "jobs are moving all data off it; nothing new is put on it";
+const EMPTIED: &str = "it is empty; nothing new is put on it until 'ringfence device online', or until a command names it";
+
+/// A file system with less than this has no room: what guests write at once takes more.
+const FULL_BYTES: u64 = 64 << 20;
+
+/// Whether writes to a device fail, or are about to, for want of space below.
+pub(in crate::operations) fn is_full(condition: &Condition) -> Option<Room> {
+    let copies = matches!(condition.below, Some(Below::CopyOnWrite { .. }));
+    let full = |room: &Room| {
+        let needs = if copies { u64::MAX } else { room.missing_bytes };
+        room.free_bytes < needs.min(FULL_BYTES)
+    };
+    condition.room.filter(full)
+}
+
+/// Why the path of a device does not lead to it, and what to do; `None` where it does.
+pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<String> {
+    let (name, path) = (&info.name, &info.path);
+    match &condition.place {
+        Place::Here => None,
+        Place::Deleted | Place::Moved(_)
+            if let Some(witness) =
+                lent(Path::new(path)).filter(|it| it.path == Path::new(links::WITNESS_PATH)) =>
+        {
+            Some(format!(
+                "the file of the witness was deleted or moved, and its vote ends with its next start: run '{}', and let it \
+             join again",
+                advice::command!("server remove {}", witness.machine)
+            ))
+        }
+        Place::Deleted | Place::Moved(None) if info.role == DeviceRole::Witness => {
+            // Only a single server replaces its tiebreaker.
+            let advice = match lent(Path::new(path)) {
+                None => {
+                    format!(
+                        "run '{}', and the daemon creates a new one",
+                        advice::command!("device fail {}", name)
+                    )
+                }
+                Some(_) => {
+                    "the pool does not need it once two servers and a witness have a device each"
+                        .to_owned()
+                }
+            };
+            Some(format!(
+                "the file of the tiebreaker is gone, and its vote ends when the daemon stops. It holds no data of volumes: {advice}"
+            ))
+        }
+        Place::Deleted => Some(format!(
+            "its file was deleted, and its data is LOST WHEN THE DAEMON STOPS. Keep the daemon running, and move the data to a new \
+             device: '{}', then '{}'",
+            advice::command!("device add NEW PATH --size {}", exact(info.size_bytes)),
+            advice::command!("device replace {} NEW", name)
+        )),
+        Place::Unreachable(since, why) => Some(format!(
+            "it has been unreachable for {} s ({why}): its I/O waits, and continues when it is back",
+            since.as_secs()
+        )),
+        Place::Moved(Some(now)) => Some(format!(
+            "its file has moved to {now}, and the next start will not find it: move it back with {}",
+            move_back(now, path)
+        )),
+        Place::Moved(None) => Some(format!(
+            "{path} is missing or is now something else, so the next start will not find the device: fix the path, or move its data to a \
+             new device: 'ringfence device add NEW PATH', then '{}'",
+            advice::command!("device replace {} NEW", name)
+        )),
+    }
+}
+
+/// The command that moves a file back to the path in the pool's configuration, and where to run it.
+fn move_back(now: &str, path: &str) -> String {
+    match lent(Path::new(path)) {
+        Some(it) => format!(
+            "'{}' on {}",
+            advice::other_program!("mv {} {}", now, it.path.display()),
+            it.machine
+        ),
+        None => format!("'{}'", advice::other_program!("mv {} {}", now, path)),
+    }
+}
+
+/// A size that is read again as the same number.
+fn exact(size_bytes: u64) -> String {
+    match size_bytes {
+        gib if gib.is_multiple_of(1 << 30) => format!("{}G", gib >> 30),
+        mib => format!("{}M", mib.div_ceil(1 << 20)),
+    }
+}
+
+/// What may cost data or a fence later.
+pub(super) fn warnings(info: &DeviceInfo, condition: &Condition) -> Vec<String> {
+    // Tests name their temporary folder here. Its file system may be in memory, copy-on-write or small.
+    let scratch = std::env::var_os("RINGFENCE_SCRATCH").filter(|folder| !folder.is_empty());
+    if scratch.is_some_and(|folder| Path::new(&info.path).starts_with(folder)) {
+        return Vec::new();
+    }
+    let name = &info.name;
+    let below = condition.below.map(|below| match below {
+        Below::Memory => {
+            "its file is in memory: it is lost with all volumes when the server restarts".to_owned()
+        }
+        Below::CopyOnWrite {
+            file_system: "btrfs",
+        } => format!(
+            "its file is copy-on-write: when btrfs is full, no guest can be fenced or registered. Move the data to a file that is \
+             overwritten in place: '{}' creates one, and '{}' \
+             moves everything",
+            advice::command!("device add NEW PATH --size {}", exact(info.size_bytes)),
+            advice::command!("device replace {} NEW", name)
+        ),
+        Below::CopyOnWrite { file_system } => format!(
+            "{file_system} is copy-on-write: when it is full, no guest can be fenced or registered. Reserve space for the file there"
+        ),
+    });
+    let promised = condition
+        .room
+        .filter(|room| room.missing_bytes > room.free_bytes && info.role == DeviceRole::Data);
+    let promised = promised.map(|room| {
+        format!(
+            "its file may grow by {}, and the file system has {} free: guest writes fail when that is used up",
+            HumanSize(room.missing_bytes),
+            HumanSize(room.free_bytes)
+        )
+    });
+    below.into_iter().chain(promised).collect()
+}
+
+/// The warning about a device that is slow or unreadable.
+pub(in crate::operations) fn trouble(info: &DeviceInfo) -> Option<String> {
+    Some(match info.trouble? {
+        DeviceTrouble::Unreadable => {
+            format!("{}: even the reads of its label fail", Device::UNREADABLE)
+        }
+        DeviceTrouble::Slow { takes, best } => format!(
+            "{}: a small read or write takes {:.1} s or more, and the best time in this pool is {:.1} ms",
+            Device::SLOW,
+            takes.as_secs_f64(),
+            best.as_secs_f64() * 1000.0
+        ),
+    })
+}
+
+/// The state of a device, and why.
+fn state(info: &DeviceInfo, condition: Option<&Condition>) -> (DeviceStatus, Option<String>) {
+    if let Some(reason) = &info.failed {
+        return (DeviceStatus::Failed, Some(reason.clone()));
+    }
+    if !info.present
+        && let Some(address) = lent(Path::new(&info.path))
+    {
+        return (
+            DeviceStatus::Missing,
+            Some(format!("there is no connection to {}", address.machine)),
+        );
+    }
+    if !info.present {
+        return (
+            DeviceStatus::Missing,
+            Some(format!("it is not at {}", info.path)),
+        );
+    }
+    let away = condition.filter(|condition| matches!(condition.place, Place::Unreachable(..)));
+    if let Some(reason) = away.and_then(|condition| path_lost(info, condition)) {
+        return (DeviceStatus::Hung, Some(reason));
+    }
+    if info.abandoned > 0 {
+        let reason = format!("{} operations have not completed", info.abandoned);
+        return (DeviceStatus::Hung, Some(reason));
+    }
+    if !info.online {
+        return (DeviceStatus::Failed, None);
+    }
+    if let Some(condition) = condition {
+        if let Some(reason) = path_lost(info, condition) {
+            let deleted = condition.place == Place::Deleted;
+            return (
+                if deleted {
+                    DeviceStatus::Deleted
+                } else {
+                    DeviceStatus::Moved
+                },
+                Some(reason),
+            );
+        }
+        if let Some(room) = is_full(condition) {
+            return (DeviceStatus::Full, Some(full_reason(room)));
+        }
+    }
+    if !info.config_current {
+        let reason = "its copy of the configuration is behind".to_owned();
+        return (DeviceStatus::Stale, Some(reason));
+    }
+    match info.closed {
+        Some(DeviceClosed::Emptying) => (DeviceStatus::Evacuating, Some(EMPTYING.to_owned())),
+        Some(DeviceClosed::Emptied) => (DeviceStatus::Evacuated, Some(EMPTIED.to_owned())),
+        None => (DeviceStatus::Online, None),
+    }
+}
+
+fn full_reason(room: Room) -> String {
+    format!(
+        "its file system has {} free: guest writes to unallocated blocks fail. Make room there, or move volumes to other devices \
+         ('ringfence volume migrate')",
+        HumanSize(room.free_bytes)
+    )
+}
+
+impl DeviceOps {
+    /// `condition` is that of a device that is in use and answers.
+    pub(in crate::operations) fn describe(
+        &self,
+        entries: &[Entry],
+        info: DeviceInfo,
+        condition: Option<&Condition>,
+    ) -> Device {
+        let keys_of = self
+            .pool
+            .volumes_and_stores()
+            .into_iter()
+            .map(|volume| volume.record())
+            .filter(|record| {
+                record
+                    .keys
+                    .iter()
+                    .any(|replica| replica.extent.device == info.uuid)
+            })
+            .map(|record| record.name.clone())
+            .collect();
+        let entry = entries
+            .iter()
+            .find(|entry| entry.path == Path::new(&info.path));
+        Device {
+            direct: entry.is_some_and(|entry| entry.direct)
+                || lent(Path::new(&info.path)).is_some(),
+            keys_of,
+            ..self.describe_for_health(info, condition)
+        }
+    }
+
+    /// The same without what costs a visit of all volumes.
+    pub(in crate::operations) fn describe_for_health(
+        &self,
+        info: DeviceInfo,
+        condition: Option<&Condition>,
+    ) -> Device {
+        let uuid = info.uuid;
+        let device = self.with_cause(describe_briefly(info, condition));
+        self.encryption
+            .describe(uuid, self.disk_health.describe(uuid, device))
+    }
+
+    /// Gives a missing device the reason why it could not be opened, where there is more to say than that it is not there.
+    fn with_cause(&self, mut device: Device) -> Device {
+        if device.state == DeviceStatus::Missing {
+            device.reason = {
+                let place = match device.head.clone() {
+                    Some(machine) => links::Address {
+                        machine,
+                        path: device.path.clone(),
+                    }
+                    .into(),
+                    None => device.path.clone(),
+                };
+                self.opener.why_not_opened(&place).or(device.reason)
+            };
+        }
+        device
+    }
+}
+
+/// A device without what health does not need: how it was opened, and whose keys it has.
+pub(in crate::operations) fn describe_briefly(
+    info: DeviceInfo,
+    condition: Option<&Condition>,
+) -> Device {
+    let (state, reason) = state(&info, condition);
+    let mut warnings = condition.map_or_else(Vec::new, |condition| warnings(&info, condition));
+    warnings.extend(trouble(&info));
+    let lent = lent(Path::new(&info.path));
+    let shown = |text: String| api::server_path::for_people(&text).into_owned();
+    Device {
+        head: lent.as_ref().map(|it| it.machine.clone()),
+        direct: false,
+        reason: reason.map(shown),
+        warnings: warnings.into_iter().map(shown).collect(),
+        role: info.role.into(),
+        errors: info.errors,
+        name: info.name,
+        path: lent.map_or_else(|| PathBuf::from(info.path), |it| it.path),
+        uuid: info.uuid.to_string(),
+        state,
+        size_bytes: info.size_bytes,
+        used_bytes: info.capacity_bytes.saturating_sub(info.free_bytes),
+        free_bytes: info.free_bytes,
+        volumes: info.volumes,
+        keys_of: Vec::new(),
+        checksum_errors: 0,
+        latency: DeviceLatency::default(),
+        disks: Vec::new(),
+        no_disks: None,
+        symptoms: Vec::new(),
+        encryption: api::model::Encryption::Unknown,
+        locked: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_room(free_bytes: u64, missing_bytes: u64, below: Option<Below>) -> Condition {
+        Condition {
+            room: Some(Room {
+                free_bytes,
+                missing_bytes,
+            }),
+            below,
+            ..Condition::of_size(1 << 30)
+        }
+    }
+
+    #[test]
+    fn a_device_is_full_when_what_it_needs_is_not_there() {
+        let btrfs = Some(Below::CopyOnWrite {
+            file_system: "btrfs",
+        });
+        for (free_mib, missing_mib, below, full) in [
+            (1_000, 900, None, false),
+            (63, 900, None, true),
+            (0, 900, None, true),
+            // All of it has its space.
+            (0, 0, None, false),
+            (2, 1, None, false),
+            // Overwriting needs space, too.
+            (0, 0, btrfs, true),
+            (64, 0, btrfs, false),
+        ] {
+            let condition = with_room(free_mib << 20, missing_mib << 20, below);
+            assert_eq!(is_full(&condition).is_some(), full, "{condition:?}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_moved_back_on_its_own_server() {
+        assert_eq!(move_back("/new", "head://b/old"), "'mv /new /old' on b");
+        assert_eq!(move_back("/new", "/old"), "'mv /new /old'");
+        assert_eq!(move_back("/a $(b)", "/old"), "'mv '/a $(b)' /old'");
+    }
+
+    #[test]
+    fn sizes_in_advice_are_not_too_small() {
+        assert_eq!(exact(100 << 30), "100G");
+        assert_eq!(exact((1 << 30) + 1), "1025M");
+    }
+}

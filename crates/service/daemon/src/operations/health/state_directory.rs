@@ -1,0 +1,49 @@
+//! The problems of the state directory and its files.
+
+use std::path::Path;
+
+use api::health::Level;
+use cluster::standby::counters;
+use disks::device_list::{DeviceList, LIST_NAME, known};
+use host::state_file::room;
+use monitoring::health::Finding;
+
+pub(in crate::operations) fn findings(
+    state: &Path,
+    has_pool: bool,
+) -> impl Iterator<Item = Finding> {
+    let warning = |kind, what| Finding::new(kind, "", Level::Warning, format!("the {what}"));
+    let found = [
+        room::shortage(state).map(|it| warning("state-directory", it.what).advise(room::ADVICE)),
+        event_log::fault(state)
+            .map(|what| warning("event-log", what).advise(event_log::FAULT_ADVICE)),
+        lost_list(state).filter(|_| !has_pool),
+        lost_counters(state),
+    ];
+    found.into_iter().flatten()
+}
+
+fn lost_list(state: &Path) -> Option<Finding> {
+    let lost = DeviceList::lost_pool(state)?;
+    let paths = Vec::from_iter(lost.entries().map(|it| it.path.display().to_string()));
+    let what = format!(
+        "pool {} is not served, because {LIST_NAME} is missing from the state directory",
+        lost.pool
+    );
+    Some(
+        Finding::new("device-list", "", Level::Critical, what).advise(format!(
+            "run '{}'; if the pool has moved to another server, remove {} instead",
+            advice::command!("pool import").with_values(paths),
+            state.join(known::NAME).display()
+        )),
+    )
+}
+
+fn lost_counters(state: &Path) -> Option<Finding> {
+    let path = counters::set_aside(state);
+    let what = "this server's copy of the device counters could not be read, and was rebuilt from the devices; if all disks were \
+                reverted before that, it was not noticed";
+    path.exists().then(|| Finding::new("device-counters", "", Level::Warning, what.to_owned()).advise(format!(
+        "if the disks were restored from snapshots, check the data, keys and grants; then remove {}", path.display()
+    )))
+}

@@ -1,0 +1,115 @@
+//! `ringfence status`.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use api::failure::Failure;
+use api::model::{Portal, Status};
+use cluster::active::ActiveServer;
+use disks::disk::Disk;
+use portals::Service;
+
+use super::Operations;
+use super::access::AccessOps;
+use super::domain::DomainOps;
+use super::health::HealthOps;
+use super::volume::VolumeOps;
+use crate::certificates::Certificates;
+
+api::handles! { Operations (self, operator, sink):
+    Status {} => self.status.status(),
+}
+
+/// Describes the daemon.
+pub(crate) struct StatusOps {
+    /// The state directory.
+    state: PathBuf,
+    target_name: String,
+    service: Arc<Service<Disk>>,
+    certificates: Arc<Certificates>,
+    servers: Arc<ActiveServer>,
+    access: Arc<AccessOps>,
+    volumes: Arc<VolumeOps>,
+    fence_domains: Arc<DomainOps>,
+    health: Arc<HealthOps>,
+
+    /// The name of the I/O engine.
+    io: String,
+    /// How many reactors serve data.
+    reactors: usize,
+    /// The URLs of the web UI, once the listeners are open.
+    web: OnceLock<Vec<String>>,
+}
+
+impl StatusOps {
+    pub(super) fn new(
+        state: &Path,
+        target_name: &str,
+        service: &Arc<Service<Disk>>,
+        certificates: &Arc<Certificates>,
+        servers: &Arc<ActiveServer>,
+        access: &Arc<AccessOps>,
+        volumes: &Arc<VolumeOps>,
+        fence_domains: &Arc<DomainOps>,
+        health: &Arc<HealthOps>,
+        data: &reactor::Runtime,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            state: state.to_owned(),
+            target_name: target_name.to_owned(),
+            service: Arc::clone(service),
+            certificates: Arc::clone(certificates),
+            servers: Arc::clone(servers),
+            access: Arc::clone(access),
+            volumes: Arc::clone(volumes),
+            fence_domains: Arc::clone(fence_domains),
+            health: Arc::clone(health),
+            io: match data.handles()[0].backend() {
+                reactor::BackendKind::IoUring => "io_uring".to_owned(),
+                reactor::BackendKind::Epoll => "epoll".to_owned(),
+            },
+            reactors: data.handles().len(),
+            web: OnceLock::new(),
+        })
+    }
+
+    /// Notes where the web UI is served.
+    pub(crate) fn set_web_urls(&self, urls: Vec<String>) {
+        self.web.get_or_init(|| urls);
+    }
+
+    /// The iSCSI name of the target.
+    pub(crate) fn target_name(&self) -> &str {
+        &self.target_name
+    }
+
+    fn status(&self) -> Result<Status, Failure> {
+        let health = self.health.health()?;
+        Ok(Status {
+            version: api::version::NUMBER.to_owned(),
+            unoptimized: api::version::IS_UNOPTIMIZED,
+            pid: std::process::id(),
+            state: self.state.clone(),
+            target_name: self.target_name.clone(),
+            portals: self
+                .service
+                .portals()
+                .iter()
+                .map(|portal| Portal {
+                    address: portal.address.to_string(),
+                    target_port: portal.target_port,
+                })
+                .collect(),
+            nvme: self.access.nvme_status(),
+            io: self.io.clone(),
+            reactors: self.reactors,
+            domains: self.fence_domains.status_domains(),
+            certificates: self.certificates.list(),
+            writes: self.volumes.status_writes(),
+            health: Some(health),
+            heads: self.servers.server_list()?,
+            machines: self.servers.computer_list()?,
+            web: self.web.get().cloned(),
+        })
+    }
+}

@@ -1,0 +1,583 @@
+//! Volumes as the command line shows them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use api::failure::Failure;
+use api::model::{
+    Job, JobKind, JobStatus, LayoutName, Origin, Plex, PlexStatus, Quorum, Registrants, Rollback,
+    VerifySchedule, Volume, VolumeChecksums, VolumeHealth, VolumeSnapshots, VolumeState,
+};
+use api::size::HumanSize;
+use disks::disk::Disk;
+use monitoring::health::WRITES_REFUSED;
+use portals::SessionInfo;
+use uuid::Uuid;
+use volume_manager::config::{PlexLayout, PlexState, VolumeRecord};
+use volume_manager::page_store::{ReplicaHealth, ReplicaInfo};
+use volume_manager::pool::jobs::PlexInfo;
+use volume_manager::{Awaited, Volume as PoolVolume};
+
+use super::VolumeOps;
+use crate::lookup;
+use crate::threads::Threads;
+
+/// Names of devices by identity; a device without a name is shown by its identity.
+#[derive(Clone, Debug, Default)]
+pub(in crate::operations) struct DeviceNames(pub(in crate::operations) HashMap<Uuid, String>);
+
+impl DeviceNames {
+    /// Reads them on the control reactor, so a fence does not wait for background work.
+    pub(in crate::operations) fn read(
+        pool: &Arc<volume_manager::Pool<Disk>>,
+        threads: &Threads,
+    ) -> Result<Self, Failure> {
+        let pool = Arc::clone(pool);
+        let states = threads.on_control(move || async move { pool.devices().states().await })?;
+        let named = states.into_iter().map(|state| (state.uuid, state.name));
+        Ok(Self(named.collect()))
+    }
+
+    /// The name of one device.
+    pub(in crate::operations) fn name(&self, device: Uuid) -> String {
+        self.0
+            .get(&device)
+            .cloned()
+            .unwrap_or_else(|| device.to_string())
+    }
+
+    /// The names of several, each once, in the order given.
+    pub(in crate::operations) fn names(
+        &self,
+        devices: impl IntoIterator<Item = Uuid>,
+    ) -> Vec<String> {
+        let mut seen: Vec<String> = Vec::new();
+        for device in devices {
+            let name = self.name(device);
+            if !seen.contains(&name) {
+                seen.push(name);
+            }
+        }
+        seen
+    }
+}
+
+/// How the copies of a volume's keys are.
+#[derive(Clone, Debug)]
+struct KeyCopies {
+    /// Those that are current and on a device that is in use.
+    quorum: Quorum,
+    /// What is wrong with the others.
+    behind: Option<String>,
+}
+
+/// What the description of every volume needs.
+pub(in crate::operations) struct View {
+    pub(in crate::operations) devices: DeviceNames,
+    sessions: Vec<SessionInfo>,
+    /// By volume.
+    jobs: BTreeMap<String, Job>,
+    /// By volume.
+    plexes: BTreeMap<String, Vec<PlexInfo>>,
+    /// How the copies of the keys are, by volume; not of those whose keys cannot be read.
+    keys: BTreeMap<String, KeyCopies>,
+    /// Why devices are out of use or cannot be read, by name.
+    away: BTreeMap<String, String>,
+    /// Why a part of a slab cannot be read, by the slab's number.
+    lost_slabs: BTreeMap<u16, String>,
+    /// The period of the pool's schedule of verifications.
+    verify_every_s: Option<u64>,
+}
+
+impl VolumeOps {
+    /// The view for these volumes.
+    pub(in crate::operations) fn view(
+        &self,
+        volumes: &[Arc<PoolVolume<Disk>>],
+    ) -> Result<View, Failure> {
+        let pool = &self.pool;
+        // Nothing here may ask about all volumes: this is done for each that is made or changed.
+        // It does no I/O, and runs on the caller's thread: a list of thousands of volumes holds up no reactor.
+        let (states, unreadable, jobs, plexes, keys) = futures_lite::future::block_on(async {
+            let states = pool.devices().states().await;
+            let away = states.iter().filter(|state| state.unusable.is_some());
+            // Why is told of the device.
+            let away: BTreeMap<Uuid, String> = away
+                .map(|state| (state.uuid, format!("device {} is out of use", state.name)))
+                .collect();
+            let mut keys = BTreeMap::new();
+            for volume in volumes {
+                let record = volume.record();
+                let Ok(region) = volume.private_region() else {
+                    continue;
+                };
+                let copies = region.health().await;
+                let bad: Vec<String> = copies
+                    .iter()
+                    .filter_map(|copy| what_ails(copy, &record, &away))
+                    .collect();
+                let (of, current) = (copies.len(), copies.len() - bad.len());
+                let behind = (!bad.is_empty()).then(|| {
+                    let why = bad.join("; ");
+                    format!("{current} of {of} copies of the keys are good: {why}")
+                });
+                let quorum = Quorum::new(current, of);
+                keys.insert(record.name.clone(), KeyCopies { quorum, behind });
+            }
+            let plexes = pool.jobs().plexes_of(volumes).await;
+            let names = volumes.iter().map(|volume| volume.record().name.clone());
+            let plexes: BTreeMap<String, Vec<PlexInfo>> = names.zip(plexes).collect();
+            let unreadable = pool.devices().unreadable().await;
+            (
+                states,
+                unreadable,
+                pool.jobs().of_volumes(volumes).await,
+                plexes,
+                keys,
+            )
+        });
+        let names = states.iter().map(|state| (state.uuid, state.name.clone()));
+        let devices = DeviceNames(names.collect());
+        // Of a volume's two jobs, the first counts.
+        let jobs = self.jobs.describe_jobs(jobs).into_iter().rev();
+        let unreadable = unreadable
+            .into_iter()
+            .map(|name| (name.clone(), format!("device {name} cannot be read")));
+        let unusable = states
+            .into_iter()
+            .filter_map(|state| Some((state.name, state.unusable?)));
+        let away = unreadable.chain(unusable).collect();
+        Ok(View {
+            verify_every_s: futures_lite::future::block_on(pool.checksums().settings())
+                .verify_every_s,
+            lost_slabs: self.lost_slabs(volumes, &away),
+            devices,
+            sessions: self.service.sessions(),
+            jobs: jobs.map(|job| (job.volume.clone(), job)).collect(),
+            plexes,
+            keys,
+            away,
+        })
+    }
+
+    /// The slabs of these volumes that have no working copy of some data, and why.
+    fn lost_slabs(
+        &self,
+        volumes: &[Arc<PoolVolume<Disk>>],
+        away: &BTreeMap<String, String>,
+    ) -> BTreeMap<u16, String> {
+        let slabs = volumes
+            .iter()
+            .flat_map(|volume| self.pool.thin().slabs_read_by(&volume.record()));
+        let slabs = BTreeMap::from_iter(slabs.map(|slab| (slab.lun(), slab)));
+        let slabs = Vec::from_iter(slabs.into_values());
+        let plexes = futures_lite::future::block_on(self.pool.jobs().plexes_of(&slabs));
+        let lost = slabs.iter().zip(plexes).filter_map(|(slab, plexes)| {
+            let plexes = Vec::from_iter(plexes.into_iter().map(|plex| describe_plex(plex, away)));
+            let why = what_is_lost(slab, &plexes)?;
+            Some((slab.lun(), format!("{}: {why}", slab.record().name)))
+        });
+        lost.collect()
+    }
+
+    /// Why a part of a volume's data cannot be read. A thin volume is judged slab by slab, because each may use other copies.
+    fn loss(&self, volume: &PoolVolume<Disk>, plexes: &[Plex], view: &View) -> Option<String> {
+        let record = volume.record();
+        let slabs = self.pool.thin().slabs_read_by(&record);
+        match record.thin.is_some() && !slabs.is_empty() {
+            true => slabs
+                .iter()
+                .find_map(|slab| view.lost_slabs.get(&slab.lun()).cloned()),
+            false => what_is_lost(volume, plexes),
+        }
+    }
+
+    /// The volume's own schedule, or else the pool's if that covers it.
+    fn schedule_of(
+        &self,
+        volume: &PoolVolume<Disk>,
+        checksums: Option<&VolumeChecksums>,
+        view: &View,
+    ) -> Option<VerifySchedule> {
+        let record = volume.record();
+        let (every_s, last_ms) = match &record.verify {
+            Some(own) => (own.every_s, own.last_ms),
+            None => {
+                let has_work = record.plexes.len() > 1 || checksums.is_some();
+                let is_covered =
+                    has_work && crate::operations::verify::pool_schedule::follows_pool(&record);
+                let every_s = view.verify_every_s.filter(|_| is_covered)?;
+                // The pool verifies the slabs of a thin volume one by one.
+                let slabs = self.pool.thin().slabs_read_by(&record);
+                let oldest = slabs.iter().map(|it| it.record().pool_verify.last_ms).min();
+                (every_s, oldest.unwrap_or(record.pool_verify.last_ms))
+            }
+        };
+        let size_bytes = volume.capacity_bytes();
+        Some(VerifySchedule {
+            every_s,
+            last: last_ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()),
+            checksummed_bytes: checksums
+                .map_or(0, |it| size_bytes.saturating_sub(it.unprotected_bytes)),
+            of_pool: record.verify.is_none(),
+        })
+    }
+
+    pub(in crate::operations) fn describe_volume(
+        &self,
+        volume: &PoolVolume<Disk>,
+        view: &View,
+    ) -> Volume {
+        let record = volume.record();
+        let unit = self
+            .target
+            .logical_unit(volume.lun())
+            .filter(|_| !volume.is_store());
+        let fault = volume.fault();
+        let fault = fault.or_else(|| unit.as_ref().and_then(|unit| unit.failure()));
+        let keys = view.keys.get(&record.name).filter(|_| fault.is_none());
+        let keys_behind = keys.and_then(|keys| keys.behind.clone());
+        let refusing = volume
+            .writes_refused()
+            .map(|reason| format!("{WRITES_REFUSED}: {reason}"));
+        let awaited = volume.awaited();
+        let halted = view.jobs.get(&record.name).and_then(halted_resync);
+        let plexes = view.plexes.get(&record.name).into_iter().flatten();
+        let plexes: Vec<Plex> = plexes
+            .cloned()
+            .map(|plex| describe_plex(plex, &view.away))
+            .collect();
+        let waiting = awaited.map(|awaited| waits(&awaited, &plexes));
+        let settled = || {
+            plexes
+                .iter()
+                .filter(|plex| plex.state != PlexStatus::Filling)
+        };
+        // The first plex that is whole tells the layout; all of them have the same.
+        let main = settled().next().or(plexes.first());
+        let mut status = self.pool.origin_status(volume);
+        let zeroing = status
+            .take_if(|_| record.zeroing().is_some())
+            .map(|status| api::model::Zeroing {
+                done_bytes: status.filled_bytes,
+                total_bytes: status.total_bytes,
+                trouble: status.trouble,
+            });
+        let origin = status.map(|status| Origin {
+            snapshot: status
+                .source
+                .map(|(volume, snapshot)| format!("{volume}@{snapshot}")),
+            view: record.is_view(),
+            trouble: status.trouble,
+        });
+        let is_good = |plex: &&Plex| plex.state != PlexStatus::Detached && plex.reason.is_none();
+        let (good, copies) = (settled().filter(is_good).count(), settled().count());
+        let missing_copies = record.queued_copies().saturating_sub(copies);
+        let copies = copies + missing_copies;
+        let missing = (missing_copies > 0)
+            .then(|| format!("it has yet to get {missing_copies} of its {copies} copies"));
+        // Otherwise the reason would name only the keys, which are the smaller loss.
+        let keys_behind = keys_behind.map(|keys| match good < copies {
+            true => format!("{good} of {copies} copies of the data and {keys}"),
+            false => keys,
+        });
+        let lost = self
+            .loss(volume, &plexes, view)
+            .or_else(|| Some(self.pool.thin().trouble(volume)?.reason))
+            .or_else(|| origin.as_ref()?.trouble.clone())
+            .or_else(|| zeroing.as_ref()?.trouble.clone());
+
+        let domain = self.domains.of_volume(volume.uuid());
+        let sessions = view.sessions.iter();
+        let usage = volume.thin_usage();
+        let mut state = self.pool.integrity().of(volume);
+        let damaged = match &mut state {
+            Some(state) => std::mem::take(&mut state.damaged),
+            None => self.pool.integrity().damage_of(volume),
+        };
+        let checksums = state.map(VolumeChecksums::from);
+        Volume {
+            name: record.name.clone(),
+            lun: record.public_lun(),
+            iops: record.limits.iops.map(Into::into),
+            provider_limits: record
+                .provider_limits()
+                .filter(|it| !it.is_empty())
+                .map(Into::into),
+            rate_bytes_per_second: record.limits.bytes_per_second.map(Into::into),
+            uuid: record.uuid.to_string(),
+            naa: record.designator_text(),
+            serial: record.serial.clone(),
+            state: if fault.is_none() {
+                VolumeState::Online
+            } else {
+                VolumeState::NotServed
+            },
+            health: if fault.is_some() {
+                VolumeHealth::NotServed
+            } else if lost.is_some() {
+                VolumeHealth::Failed
+            } else if good < copies
+                || refusing.is_some()
+                || waiting.is_some()
+                || keys_behind.is_some()
+                || halted.is_some()
+            {
+                VolumeHealth::Degraded
+            } else if settled().any(|plex| plex.stale_bytes > 0) {
+                VolumeHealth::Resync
+            } else {
+                VolumeHealth::Good
+            },
+            reason: fault
+                .or(lost)
+                .or(refusing)
+                .or(waiting)
+                .or(keys_behind)
+                .or(halted)
+                .or(missing),
+            rolled_back: record.rolled_back.is_some(),
+            chunks_lost: record
+                .rolled_back
+                .as_ref()
+                .is_some_and(|it| it.slabs && it.devices.is_empty()),
+            sanitize_percent: unit.as_ref().and_then(|unit| unit.sanitize_percent()),
+            sanitize_failed: unit.as_ref().is_some_and(|unit| unit.has_sanitize_failed()),
+            keys_lost: unit
+                .as_ref()
+                .is_some_and(|unit| unit.has_lost_information()),
+            size_bytes: volume.capacity_bytes(),
+            allocated_bytes: match &usage {
+                Some(usage) => usage.mapped_bytes,
+                None => self.allocation.of(record.uuid),
+            },
+            thin: record.thin.is_some(),
+            chunk_bytes: record.thin.as_ref().map(|thin| thin.chunk_bytes),
+            used_bytes: usage.as_ref().and_then(|it| it.mapped_bytes),
+            shared_bytes: usage
+                .as_ref()
+                .and_then(|it| Some(it.shared_bytes?.min(it.mapped_bytes?))),
+            block_size_bytes: record.block_size.bytes(),
+            layout: main.map_or(LayoutName::Linear, |plex| plex.layout),
+            columns: main.map_or(1, |plex| plex.columns),
+            stripe_unit_bytes: main.and_then(|plex| plex.stripe_unit_bytes),
+            mirrors: copies,
+            missing_copies,
+            persist: record.persist.into(),
+            writes: record.writes.into(),
+            in_use_by: unit.iter().flat_map(|unit| unit.users()).collect(),
+            registrants: unit.map_or(Registrants::Session, |unit| unit.identity().into()),
+            devices: once(settled().flat_map(|plex| plex.devices.clone())),
+            keys_on: view
+                .devices
+                .names(record.keys.iter().map(|replica| replica.extent.device)),
+            keys: keys.map(|keys| keys.quorum),
+            sessions: sessions
+                .filter(|s| lookup::may_use(&self.target, volume, s))
+                .count(),
+            job: view.jobs.get(&record.name).cloned(),
+            mailbox: self.domains.is_mailbox(volume),
+            fenced: domain
+                .as_ref()
+                .map(|domain| domain.state.fenced.keys().cloned().collect())
+                .unwrap_or_default(),
+            domain: domain.map(|domain| domain.name.clone()),
+            plexes,
+            snapshots: self.describe_snapshots(volume),
+            labels: record.labels.clone(),
+            origin,
+            zeroing,
+            zeroed_first: false,
+            replica_of: record.replica.as_ref().map(|it| it.site.clone()),
+            receiving: record.incomplete || volume.is_receiving(),
+            verify: self.schedule_of(volume, checksums.as_ref(), view),
+            checksums,
+            damaged,
+            store_of: self
+                .pool
+                .owner_of(volume)
+                .map(|owner| owner.record().name.clone()),
+            warnings: Vec::new(),
+        }
+    }
+}
+
+/// Why a part of a thick volume or of a slab cannot be read.
+fn what_is_lost(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<String> {
+    let settled = plexes
+        .iter()
+        .filter(|plex| plex.state != PlexStatus::Filling);
+    no_whole_copy(settled).or_else(|| partly_unavailable(volume, plexes))
+}
+
+/// Why a part of the data cannot be read: something is wrong with every copy. The last one stays attached.
+fn no_whole_copy<'a>(mut copies: impl Iterator<Item = &'a Plex> + Clone) -> Option<String> {
+    let last = copies
+        .clone()
+        .find(|plex| plex.state == PlexStatus::Attached)?;
+    let why = last.reason.as_ref()?;
+    let all = copies.all(|plex| plex.reason.is_some());
+    all.then(|| format!("no copy of the data is complete: {why}"))
+}
+
+/// Why a part of the data cannot be read although a copy works: that copy is incomplete, and the one with the rest is not usable.
+fn partly_unavailable(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<String> {
+    let attached = || plexes.iter().filter(|it| it.state != PlexStatus::Detached);
+    let why = attached().find_map(|plex| plex.reason.as_ref())?;
+    let working = attached().filter(|plex| plex.reason.is_none());
+    let bytes = volume
+        .mirror()
+        .bytes_missing_in_all(working.filter_map(|plex| plex.uuid.parse().ok()));
+    (bytes > 0).then(|| {
+        format!(
+            "no working copy has {} of the data: {why}",
+            HumanSize(bytes)
+        )
+    })
+}
+
+/// What writes wait for, and what to do about it.
+fn waits(awaited: &Awaited, plexes: &[Plex]) -> String {
+    let mut copies = plexes.iter();
+    let copy = copies.find(|copy| copy.uuid == awaited.plex.to_string());
+    let devices = copy.map_or_else(
+        || "a device of one of its slabs".to_owned(),
+        |copy| copy.devices.join(" or "),
+    );
+    format!(
+        "writes are waiting for {devices}, which does not answer, because the other copy failed ({}): check the path to it, or mark it as \
+         failed with 'ringfence device fail'",
+        awaited.error
+    )
+}
+
+/// What is wrong with a copy of the keys.
+fn what_ails(
+    copy: &ReplicaInfo,
+    record: &VolumeRecord,
+    away: &BTreeMap<Uuid, String>,
+) -> Option<String> {
+    let mut places = record.keys.iter();
+    let place = places.find(|replica| replica.uuid == copy.uuid);
+    let away = place.and_then(|replica| away.get(&replica.extent.device));
+    match (&copy.health, away) {
+        (_, Some(why)) => Some(why.clone()),
+        (ReplicaHealth::Current, None) => None,
+        (ReplicaHealth::Stale(why), None) => Some(format!("device {}: {why}", copy.device_name)),
+    }
+}
+
+/// Why nobody makes the copies of the data the same, when they are not.
+fn halted_resync(job: &Job) -> Option<String> {
+    match (job.job, job.state) {
+        (JobKind::Resync, JobStatus::Paused) => Some(format!(
+            "the resync is paused; '{}' resumes it",
+            advice::command!("job resume {}", job.volume)
+        )),
+        (JobKind::Resync, JobStatus::Stalled) => Some(format!(
+            "the resync cannot continue: {}",
+            job.reason.as_deref().unwrap_or("the reason is not known")
+        )),
+        _ => None,
+    }
+}
+
+fn once(names: impl Iterator<Item = String>) -> Vec<String> {
+    let mut seen = Vec::new();
+    for name in names {
+        if !seen.contains(&name) {
+            seen.push(name);
+        }
+    }
+    seen
+}
+
+fn describe_plex(plex: PlexInfo, away: &BTreeMap<String, String>) -> Plex {
+    // The last copy stays attached whatever becomes of its devices.
+    let why = || plex.devices.iter().find_map(|device| away.get(device));
+    let (state, reason) = match plex.state {
+        PlexState::Detached { reason } => (PlexStatus::Detached, Some(reason)),
+        PlexState::Attached if plex.fresh => (PlexStatus::Filling, why().cloned()),
+        PlexState::Attached => (PlexStatus::Attached, why().cloned()),
+    };
+    let (layout, stripe_unit_bytes) = match plex.layout {
+        PlexLayout::Linear => (LayoutName::Linear, None),
+        PlexLayout::Striped { stripe_unit_bytes } => (LayoutName::Striped, Some(stripe_unit_bytes)),
+    };
+    let stale_bytes = plex.stale_bytes.min(plex.size_bytes);
+    Plex {
+        plex: plex.position,
+        uuid: plex.uuid.to_string(),
+        state,
+        reason,
+        layout,
+        columns: plex.columns,
+        stripe_unit_bytes,
+        devices: plex.devices,
+        stale_bytes,
+        synced_percent: Job::percent(plex.size_bytes - stale_bytes, plex.size_bytes),
+    }
+}
+
+impl VolumeOps {
+    pub(super) fn describe_snapshots(&self, volume: &PoolVolume<Disk>) -> Option<VolumeSnapshots> {
+        let record = volume.record();
+        if record.snapshots.is_empty() {
+            return None;
+        }
+        let status = self.pool.snapshots().status(volume);
+        let lost = record.snapshots.iter().filter(|it| !it.is_good());
+        // The record of a transfer says how it would be undone.
+        let rollback = record
+            .rollback_source()
+            .filter(|_| !volume.is_receiving())
+            .map(|source| {
+                let loss = source
+                    .state
+                    .loss()
+                    .map(|why| format!("the snapshot is lost, because {why}"));
+                Rollback {
+                    snapshot: source.name.clone(),
+                    done_bytes: status.restored_bytes,
+                    stalled: loss.or(status.stall).or(volume.fault()),
+                }
+            });
+        Some(VolumeSnapshots {
+            count: record.snapshots.len(),
+            lost: lost.map(|it| it.name.clone()).collect(),
+            store_bytes: status.store_bytes,
+            free_bytes: status.free_bytes,
+            reserved_bytes: status.reserved_bytes,
+            trouble: status.trouble,
+            shortage: status.shortage,
+            rollback,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_writes_wait_for_has_the_name_of_its_device() {
+        let plex = |position: u128, device: &str| Plex {
+            plex: 0,
+            uuid: Uuid::from_u128(position).to_string(),
+            state: PlexStatus::Attached,
+            reason: None,
+            layout: LayoutName::Linear,
+            columns: 1,
+            stripe_unit_bytes: None,
+            devices: vec![device.to_owned()],
+            stale_bytes: 0,
+            synced_percent: 100,
+        };
+        let awaited = Awaited {
+            plex: Uuid::from_u128(2),
+            error: "device d1: write failed".to_owned(),
+        };
+        let said = waits(&awaited, &[plex(1, "d1"), plex(2, "d2")]);
+        assert!(said.starts_with("writes are waiting for d2,"), "{said}");
+    }
+}

@@ -1,0 +1,282 @@
+//! Copies, layouts and devices of a volume.
+
+use std::sync::Arc;
+
+use api::events::{Event, Operator};
+use api::failure::Failure;
+use api::model::{Job, Volume};
+use api::names::owned_name;
+use api::protocol::{LayoutName, Shape, Sink};
+use disks::disk::Disk;
+use volume_manager::pool::jobs::{Command, CommandKind, CopyRemoval, JobInfo, Migrate, WhichPlex};
+use volume_manager::pool::{Convert, LayoutRequest};
+use volume_manager::{Pool, PoolError};
+
+use super::VolumeOps;
+use crate::explain::explain;
+use crate::lookup;
+use crate::operations::Operations;
+use crate::operations::checksums::warn_of_no_checksums;
+use crate::operations::jobs::describe;
+
+/// What `shape` says of the layout; `None` when it says nothing.
+pub(super) fn layout_of(shape: &Shape) -> Result<Option<LayoutRequest>, Failure> {
+    let striped = shape.columns.is_some() || shape.stripe_unit_bytes.is_some();
+    match shape.layout {
+        Some(LayoutName::Linear) if striped => Err(Failure::usage(
+            "a linear volume has neither columns nor a stripe unit",
+        )
+        .advise("omit --layout linear, or use --layout striped")),
+        Some(LayoutName::Linear) => Ok(Some(LayoutRequest::Linear)),
+        None if !striped => Ok(None),
+        Some(LayoutName::Striped) | None => Ok(Some(LayoutRequest::Striped {
+            columns: shape.columns,
+            stripe_unit_bytes: shape.stripe_unit_bytes,
+        })),
+    }
+}
+
+/// What a migration converts the volume to, if anything. It `moves` the volume if it names devices.
+fn conversion(
+    thin: Option<bool>,
+    chunk_bytes: Option<u32>,
+    moves: bool,
+    shape: &Shape,
+) -> Result<Option<Convert>, Failure> {
+    match thin {
+        Some(_) if *shape != Shape::default() => Err(Failure::usage(
+            "a conversion keeps the layout and the number of copies",
+        )
+        .advise("change them with a second migration")),
+        Some(false) if moves => Err(Failure::usage(
+            "a volume cannot become thick and move in one job",
+        )
+        .advise("move it first, and make it thick afterwards")),
+        Some(true) => Ok(Some(Convert::Thin { chunk_bytes })),
+        _ if chunk_bytes.is_some() => Err(Failure::usage(
+            "only a volume that becomes thin gets a chunk size",
+        )),
+        other => Ok(other.map(|_| Convert::Thick)),
+    }
+}
+
+api::handles! { Operations (self, operator, sink):
+    VolumeRename { name, new_name } => self.volumes.volume_rename(&name, &new_name, operator),
+    VolumeAddMirror { name, on, rate_bytes_per_second } => {
+        self.volumes.submit(&name, CommandKind::AddCopy, Migrate::onto(&on, rate_bytes_per_second), true, operator)
+    },
+    VolumeRemoveMirror { name, plex, on, with_related } => self.volumes.volume_remove_mirror(&name, plex, on, with_related, operator, sink),
+    VolumeMigrate { name, to, thin, chunk_bytes, keys_to, shape, with_related, rate_bytes_per_second: rate } => {
+        let conversion = conversion(thin, chunk_bytes, !to.is_empty() || !keys_to.is_empty(), &shape)?;
+        let request = Migrate { to, keys_to, layout: layout_of(&shape)?, mirrors: shape.mirrors, with_related, rate };
+        match conversion {
+            Some(conversion) => self.volumes.volume_convert(&name, conversion, request, operator),
+            None => self.volumes.submit(&name, CommandKind::Migrate, request, true, operator),
+        }
+    },
+}
+
+impl VolumeOps {
+    pub(super) fn volume_rename(
+        &self,
+        name: &str,
+        new_name: &str,
+        operator: &Operator,
+    ) -> Result<Volume, Failure> {
+        owned_name(new_name).map_err(Failure::usage)?;
+        let _changing = self.locks.change_volumes([name, new_name])?;
+        let held = self.serving.hold_named(name)?;
+        if self.domains.is_mailbox(held.volume()) {
+            return Err(Failure::wrong_state(format!(
+                "volume {name} is the mailbox of a fence domain and is named after it"
+            )));
+        }
+        let pool = Arc::clone(&self.pool);
+        let (old, new) = (name.to_owned(), new_name.to_owned());
+        self.threads
+            .run(move || async move { pool.volume_rename(&old, &new).await })?
+            .map_err(|error| explain(&error))?;
+        self.endings.renamed(name, new_name);
+        self.audit.log().record(Event::VolumeRenamed {
+            volume: name.to_owned(),
+            name: new_name.to_owned(),
+            by: operator.clone(),
+        });
+        self.volume_show(new_name)
+    }
+
+    /// Begins a migration or a new copy. If the volume has another job and this one `may_wait`, it is queued.
+    pub(in crate::operations) fn submit(
+        &self,
+        name: &str,
+        kind: CommandKind,
+        request: Migrate,
+        may_wait: bool,
+        operator: &Operator,
+    ) -> Result<Vec<Job>, Failure> {
+        let _changing = self.locks.change_volumes([name])?;
+        let _acting = self.audit.acting(name, operator);
+        let confined = kind == CommandKind::AddCopy
+            && request.to.is_empty()
+            && !lookup::volume(&self.pool, name)?
+                .record()
+                .placement
+                .is_empty();
+        let may_mirror = kind != CommandKind::Migrate || request.mirrors > Some(1);
+        let checksums = may_mirror && self.checksums.are_due_with_mirror(name)?;
+        let command = Command {
+            kind,
+            request,
+            checksums,
+            may_wait,
+        };
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let begun = self
+            .threads
+            .run(move || async move { pool.jobs().submit(&owned, command).await })?;
+        if checksums
+            && lookup::volume(&self.pool, name).is_ok_and(|it| it.record().checksums.is_some())
+        {
+            self.checksums.record_switch(name, true, operator);
+        }
+        let no_room = matches!(
+            begun,
+            Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
+        );
+        let skipped = begun.as_ref().ok().and_then(|it| it.why_no_checksums);
+        let mut jobs = self.begun(begun.map(|it| vec![it.job])).map_err(|failure| {
+            if confined && no_room {
+                failure.advise(
+                    "the volume is restricted to the devices that it was created on or moved to; name others with --on",
+                )
+            } else {
+                failure
+            }
+        })?;
+        if let Some(reason) = skipped {
+            warn_of_no_checksums(name, reason, &mut jobs);
+        }
+        Ok(jobs)
+    }
+
+    fn volume_convert(
+        &self,
+        name: &str,
+        kind: Convert,
+        request: Migrate,
+        operator: &Operator,
+    ) -> Result<Vec<Job>, Failure> {
+        let _changing = self.locks.change_volumes([name])?;
+        if self.domains.is_mailbox(&*lookup::volume(&self.pool, name)?) {
+            return Err(Failure::wrong_state(format!(
+                "volume {name} is the mailbox of a fence domain, which must stay thick"
+            )));
+        }
+        self.begin_job(name, operator, move |pool, name| async move {
+            let Migrate {
+                to, keys_to, rate, ..
+            } = request;
+            match kind {
+                Convert::Thin { chunk_bytes } if !to.is_empty() || !keys_to.is_empty() => {
+                    pool.moves()
+                        .move_as_thin(&name, chunk_bytes, to, keys_to, rate)
+                        .await
+                }
+                _ => pool.moves().convert(&name, kind, rate).await,
+            }
+        })
+    }
+
+    /// Gives a volume or a slab a copy on another server. A thin volume's chunks stay in their slabs.
+    pub(super) fn protect(
+        &self,
+        name: &str,
+        on: Vec<String>,
+        rate: Option<u64>,
+        operator: &Operator,
+    ) -> Result<Vec<Job>, Failure> {
+        let request = Migrate {
+            to: on,
+            rate,
+            ..Migrate::default()
+        };
+        self.submit(name, CommandKind::AddPlex, request, false, operator)
+    }
+
+    /// Begins a job of one volume in the operator's name. The caller has taken the volume's turn for changes.
+    fn begin_job<F: Future<Output = Result<JobInfo, PoolError>> + 'static>(
+        &self,
+        name: &str,
+        operator: &Operator,
+        begin: impl FnOnce(Arc<Pool<Disk>>, String) -> F + Send + 'static,
+    ) -> Result<Vec<Job>, Failure> {
+        let _acting = self.audit.acting(name, operator);
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let begun = self.threads.run(move || begin(pool, owned))?;
+        self.begun(begun.map(|job| vec![job]))
+    }
+
+    /// The jobs that have begun, as the command line shows them.
+    pub(in crate::operations) fn begun(
+        &self,
+        begun: Result<Vec<JobInfo>, PoolError>,
+    ) -> Result<Vec<Job>, Failure> {
+        let begun = begun.map_err(|error| explain(&error))?;
+        let jobs = begun.into_iter().map(|info| describe(info, None));
+        Ok(jobs.collect())
+    }
+
+    pub(super) fn volume_remove_mirror(
+        &self,
+        name: &str,
+        plex: Option<usize>,
+        on: Option<String>,
+        with_related: bool,
+        operator: &Operator,
+        sink: &mut dyn Sink,
+    ) -> Result<Volume, Failure> {
+        let which = match (plex, on) {
+            (Some(_), Some(_)) => {
+                return Err(Failure::usage(
+                    "name the copy by its number or by its device",
+                ));
+            }
+            (Some(position), None) => WhichPlex::Position(position),
+            (None, Some(device)) => WhichPlex::On(device),
+            (None, None) => WhichPlex::Any,
+        };
+        let _changing = self.locks.change_volumes([name])?;
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        let _acting = self.audit.acting(name, operator);
+        let (volume, (report, result)) = (
+            lookup::volume_or_store(&self.pool, name)?,
+            std::sync::mpsc::channel(),
+        );
+        drop(self.threads.background.spawn(move || async move {
+            drop(
+                report.send(
+                    pool.jobs()
+                        .remove_mirror_with(&owned, which, with_related)
+                        .await,
+                ),
+            );
+        }));
+        // The removal continues without its client, and still needs its event.
+        let removal = crate::operations::progress::wait_for_job(&result, sink, name, || {
+            self.pool.jobs().verification_of(&volume)
+        })
+        .unwrap_or_else(|_| result.recv().ok())
+        .ok_or_else(|| Failure::failed("the request did not finish"))?;
+        if let CopyRemoval::Done(removed) = removal.map_err(|error| explain(&error))? {
+            for (volume, devices) in removed {
+                let by = operator.clone();
+                self.audit.log().record(Event::MirrorRemoved {
+                    volume,
+                    devices,
+                    by,
+                });
+            }
+        }
+        self.volume_show(name)
+    }
+}

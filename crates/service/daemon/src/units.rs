@@ -1,0 +1,78 @@
+//! Gives each volume of an open pool its logical unit.
+
+use std::sync::Arc;
+
+use api::failure::Failure;
+use disks::disk::Disk;
+use disks::on_reactor::on_reactor;
+use logical_unit::{Target, TargetConfig};
+use monitoring::job_endings::Endings;
+use portals::PortalInfo;
+use volume_manager::Pool;
+
+use crate::audit::Audit;
+use crate::domains::Domains;
+use crate::machine::Machine;
+use crate::runtime;
+use crate::serving::Serving;
+
+/// The logical units of a pool, and what keeps them up to date. No transport knows them yet.
+pub struct Units {
+    pub audit: Arc<Audit>,
+    pub target: Arc<Target<Disk>>,
+    pub endings: Arc<Endings>,
+    pub domains: Arc<Domains>,
+    pub serving: Arc<Serving>,
+}
+
+impl Units {
+    /// Makes one of each volume, with what the domains want of it, and starts the keeper.
+    pub fn serve(
+        machine: &Machine,
+        pool: &Arc<Pool<Disk>>,
+        target_name: &str,
+        portals: &[PortalInfo],
+    ) -> Result<Self, Failure> {
+        let control = machine.control();
+        let audit = Arc::new(Audit::new(machine.log.clone()));
+        let target = Target::new(
+            TargetConfig {
+                name: target_name.to_owned(),
+                ports: portals.iter().map(|portal| portal.target_port).collect(),
+                sanitize_bytes_per_second: machine.args.sanitize_rate,
+            },
+            Arc::new(runtime::Reactors),
+            Arc::clone(&audit) as Arc<_>,
+        );
+        let endings = Arc::new(Endings::default());
+        pool.set_events(crate::audit::keeper::KeeperEvents {
+            audit: Arc::clone(&audit),
+            endings: Arc::clone(&endings),
+        });
+        let domains = Domains::new(
+            control.clone(),
+            Arc::clone(pool),
+            Arc::clone(&target),
+            Arc::clone(&audit),
+            machine.remote.clone(),
+        );
+        let loading = Arc::clone(&domains);
+        on_reactor(control, move || async move { loading.load().await })??;
+        let serving = Serving::new(
+            control.clone(),
+            Arc::clone(pool),
+            Arc::clone(&target),
+            Arc::clone(&domains),
+            Arc::clone(&audit),
+        );
+        serving.serve_all()?;
+        machine.threads.start_keeper(pool);
+        Ok(Self {
+            audit,
+            target,
+            endings,
+            domains,
+            serving,
+        })
+    }
+}
