@@ -65,7 +65,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("portals", "api block buffers host iscsi iscsi_name links logical_unit nvme reactor reservation scsi volume_manager"),
     ("links", "api block buffers host reactor"),
-    ("receipts", "api host"),
+    ("receipts", "api"),
     ("sites", "api host job_engine links replication"),
     ("stonith", "host"),
     ("tenants", "api credentials disks event_log host logical_unit monitoring portals reactor volume_manager"),

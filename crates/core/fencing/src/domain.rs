@@ -79,7 +79,7 @@ impl Secret {
 
     /// 64 hexadecimal digits.
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 }
 
@@ -93,18 +93,9 @@ impl FromStr for Secret {
     type Err = DomainError;
 
     fn from_str(text: &str) -> Result<Self, DomainError> {
-        let mut bytes = [0; 32];
-        let fine = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        for (place, byte) in bytes.iter_mut().enumerate() {
-            // `get` is `None` only if the length is wrong, and then `fine` is false.
-            let digits = text.get(place * 2..place * 2 + 2).unwrap_or_default();
-            *byte = u8::from_str_radix(digits, 16).unwrap_or_default();
-        }
-        if fine {
-            Ok(Self(bytes))
-        } else {
-            Err(DomainError::Secret)
-        }
+        hex::FromHex::from_hex(text)
+            .map(Self)
+            .map_err(|_| DomainError::Secret)
     }
 }
 

@@ -115,33 +115,17 @@ pub fn binary(value: &str) -> Option<Vec<u8>> {
         return None;
     }
     match bytes {
-        [b'0', b'x' | b'X', digits @ ..] if !digits.is_empty() => hex(digits),
+        [b'0', b'x' | b'X', digits @ ..] if !digits.is_empty() => {
+            hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
+        }
         [b'0', b'b' | b'B', digits @ ..] if !digits.is_empty() => BASE64.decode(digits).ok(),
         _ => None,
     }
 }
 
-fn hex(digits: &[u8]) -> Option<Vec<u8>> {
-    let digit = |c: &u8| char::from(*c).to_digit(16).map(|d| d as u8);
-    let (odd, even) = digits.split_at(digits.len() % 2);
-    let mut out = Vec::with_capacity(digits.len().div_ceil(2));
-    for c in odd {
-        out.push(digit(c)?);
-    }
-    for pair in even.chunks_exact(2) {
-        out.push(digit(&pair[0])? << 4 | digit(&pair[1])?);
-    }
-    Some(out)
-}
-
 /// Bytes as a `0x` hexadecimal binary value.
 pub fn to_hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::from("0x"), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("0x{}", hex::encode(bytes))
 }
 
 #[cfg(test)]

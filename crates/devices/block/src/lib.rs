@@ -15,6 +15,7 @@ mod group_flush;
 mod identity;
 pub mod join;
 mod machine;
+mod ranges;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod taken;
@@ -31,5 +32,6 @@ pub use device::{
 pub use group_flush::{GroupFlush, Turn};
 pub use identity::{Changed, ContentCheck};
 pub use machine::{Disconnected, Machine};
+pub use ranges::Ranges;
 pub use taken::Taken;
 pub use unchanged::{Moment, Unchanged, VOUCHED_RANGES_MAX};

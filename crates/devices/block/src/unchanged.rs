@@ -4,10 +4,12 @@
 //! that moment. The writes since the moment are subtracted, and so is each later one. So a statement may be late, repeated or
 //! lost. Forgetting a range is always safe. `docs/decisions/0024-checksums.md` has the reasons.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use parking_lot::Mutex;
+
+use crate::ranges::Ranges;
 
 /// The most ranges of one [`BlockDevice::vouch`](crate::BlockDevice::vouch).
 pub const VOUCHED_RANGES_MAX: usize = 1 << 15;
@@ -25,8 +27,7 @@ pub struct Moment(pub u64);
 pub struct Unchanged(Mutex<State>);
 
 struct State {
-    /// The end of each range, by its start. No two of them touch.
-    ranges: BTreeMap<u64, u64>,
+    ranges: Ranges,
     /// The last writes before `now`, oldest first.
     recent: VecDeque<Range<u64>>,
     now: Moment,
@@ -36,7 +37,7 @@ impl Unchanged {
     /// It knows nothing yet. `first` is random, so that the moments of an earlier opening of the disk do not count.
     pub fn new(first: Moment) -> Self {
         Self(Mutex::new(State {
-            ranges: BTreeMap::new(),
+            ranges: Ranges::default(),
             recent: VecDeque::new(),
             now: first,
         }))
@@ -46,7 +47,7 @@ impl Unchanged {
     pub fn note_write(&self, offset_bytes: u64, length_bytes: u64) {
         let range = offset_bytes..offset_bytes.saturating_add(length_bytes);
         let state = &mut *self.0.lock();
-        remove(&mut state.ranges, &range);
+        state.ranges.remove(&range);
         limit(&mut state.ranges, RANGES);
         if state.recent.len() == RECENT_WRITES {
             state.recent.pop_front();
@@ -60,11 +61,9 @@ impl Unchanged {
         let state = &mut *self.0.lock();
         let writes = state.now.0.wrapping_sub(since.0);
         if !ranges.is_empty() && writes <= state.recent.len() as u64 {
-            for range in ranges {
-                insert(&mut state.ranges, range.clone());
-            }
+            state.ranges.extend(ranges.iter().cloned());
             for range in state.recent.iter().rev().take(writes as usize) {
-                remove(&mut state.ranges, range);
+                state.ranges.remove(range);
             }
             limit(&mut state.ranges, RANGES);
         }
@@ -73,47 +72,18 @@ impl Unchanged {
 
     /// Whether all these bytes are unchanged.
     pub fn contains(&self, offset_bytes: u64, length_bytes: u64) -> bool {
-        let state = self.0.lock();
-        let around = state.ranges.range(..=offset_bytes).next_back();
-        around.is_some_and(|(_, end)| offset_bytes.saturating_add(length_bytes) <= *end)
-    }
-}
-
-fn insert(ranges: &mut BTreeMap<u64, u64>, mut new: Range<u64>) {
-    if new.is_empty() {
-        return;
-    }
-    while let Some((&start, &end)) = ranges.range(..=new.end).next_back()
-        && end >= new.start
-    {
-        ranges.remove(&start);
-        new = start.min(new.start)..end.max(new.end);
-    }
-    ranges.insert(new.start, new.end);
-}
-
-fn remove(ranges: &mut BTreeMap<u64, u64>, gone: &Range<u64>) {
-    while !gone.is_empty()
-        && let Some((&start, &end)) = ranges.range(..gone.end).next_back()
-        && end > gone.start
-    {
-        if end > gone.end {
-            ranges.insert(gone.end, end);
-        }
-        if start < gone.start {
-            ranges.insert(start, gone.start);
-            return;
-        }
-        ranges.remove(&start);
+        let range = offset_bytes..offset_bytes.saturating_add(length_bytes);
+        self.0.lock().ranges.covers(&range)
     }
 }
 
 /// Keeps only the longest ranges if there are more than `most`.
-fn limit(ranges: &mut BTreeMap<u64, u64>, most: usize) {
+fn limit(ranges: &mut Ranges, most: usize) {
     if ranges.len() > most {
-        let mut keys = Vec::from_iter(ranges.iter().map(|(start, end)| (end - start, *start)));
-        let shortest = *keys.select_nth_unstable(ranges.len() - most / 2).1;
-        ranges.retain(|start, end| (*end - *start, *start) >= shortest);
+        let mut all = Vec::from_iter(ranges.iter());
+        let dropped = all.len() - most / 2;
+        all.select_nth_unstable_by_key(dropped, |it| (it.end - it.start, it.start));
+        *ranges = all.drain(dropped..).collect();
     }
 }
 
@@ -166,10 +136,10 @@ mod tests {
 
     #[test]
     fn a_full_memory_keeps_its_longest_ranges() {
-        let mut ranges = BTreeMap::from([(0, 1), (2, 9), (10, 11), (12, 15), (16, 17)]);
+        let mut ranges = Ranges::from_iter([0..1, 2..9, 10..11, 12..15, 16..17]);
         limit(&mut ranges, 5);
         assert_eq!(ranges.len(), 5);
         limit(&mut ranges, 4);
-        assert_eq!(ranges, BTreeMap::from([(2, 9), (12, 15)]));
+        assert_eq!(ranges, Ranges::from_iter([2..9, 12..15]));
     }
 }

@@ -15,8 +15,3 @@ pub fn random_bytes<const COUNT: usize>() -> Result<[u8; COUNT], Failure> {
         ))),
     }
 }
-
-/// Two digits for each byte.
-pub fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::random_bytes::{hexadecimal, random_bytes};
+use crate::random_bytes::random_bytes;
 use crate::state_file::{StateFile, Unusable};
 
 /// The file in the state directory.
@@ -240,7 +240,7 @@ impl Stored {
         role: TokenRole,
         expires: Option<Timestamp>,
     ) -> Result<(Self, Token), Failure> {
-        let token = format!("{PREFIX}{}", hexadecimal(&random_bytes::<SECRET_BYTES>()?));
+        let token = format!("{PREFIX}{}", hex::encode(random_bytes::<SECRET_BYTES>()?));
         let stored = Self {
             name,
             role,
@@ -283,7 +283,7 @@ impl Stored {
 }
 
 fn hash(token: &str) -> String {
-    hexadecimal(&Sha256::digest(token.as_bytes()))
+    hex::encode(Sha256::digest(token.as_bytes()))
 }
 
 #[cfg(test)]

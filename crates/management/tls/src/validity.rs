@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use api::failure::Failure;
-use host::random_bytes::hexadecimal;
 use jiff::Timestamp;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -79,7 +78,7 @@ impl Certificate {
 }
 
 fn serial(bytes: &[u8]) -> String {
-    in_pairs(&hexadecimal(bytes))
+    in_pairs(&hex::encode(bytes))
 }
 
 /// Hexadecimal digits without leading zeroes, in pairs: `0a:1f`.

@@ -1,6 +1,5 @@
 //! The Identity service, and the registration with kubelet.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
@@ -26,15 +25,7 @@ pub fn capabilities(values: &[i64]) -> Capabilities {
 
 /// 32 hexadecimal digits that stand for a text.
 pub fn digest(text: &str) -> String {
-    hexadecimal(&Sha256::digest(text)[..16])
-}
-
-/// Two digits for each byte.
-pub fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut digits, byte| {
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
+    hex::encode(&Sha256::digest(text)[..16])
 }
 
 /// The one segment of topology, which every node is in. The scheduler's capacity tracking works only with one.

@@ -47,7 +47,7 @@ impl Identity {
                 ));
             }
         };
-        let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = hex::encode(bytes);
         let serial = parse_unit_serial_number(serial).map_err(unreadable)?;
         Ok(Identity {
             naa: format!("{prefix}{digits}"),

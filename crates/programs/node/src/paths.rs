@@ -104,11 +104,7 @@ fn is_scsi_path(disk: &Path, naa: &str) -> bool {
         let Some((identifier, next)) = after.split_at_checked(usize::from(*length)) else {
             break;
         };
-        let digits: Vec<String> = identifier
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        if UNIT_IDENTIFIERS.contains(&(kind & 0x3f)) && digits.concat() == naa {
+        if UNIT_IDENTIFIERS.contains(&(kind & 0x3f)) && hex::encode(identifier) == naa {
             return true;
         }
         rest = next;

@@ -1,7 +1,6 @@
 //! Codes that only somebody can make who knows a secret.
 
 use hmac::{Hmac, Mac};
-use host::random_bytes::hexadecimal;
 use sha2::Sha256;
 
 /// HMAC-SHA256 of all parts one after the other, in hexadecimal.
@@ -9,5 +8,5 @@ pub(super) fn code(secret: &str, parts: &[&[u8]]) -> Option<String> {
     // Any length is one of a key.
     let mut mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).ok()?;
     parts.iter().for_each(|part| mac.update(part));
-    Some(hexadecimal(&mac.finalize().into_bytes()))
+    Some(hex::encode(mac.finalize().into_bytes()))
 }

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use api::failure::Failure;
 use api::head_line::{LINE_MAX_BYTES, OPENING, TLS_OPENING};
-use host::random_bytes::{hexadecimal, random_bytes};
+use host::random_bytes::random_bytes;
 use links::Fingerprint;
 use links::pinned::Certificate;
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ pub struct Responder {
 /// # Errors
 /// The kernel gives no random numbers.
 pub fn fresh_secret() -> Result<String, Failure> {
-    Ok(hexadecimal(&random_bytes::<32>()?))
+    Ok(hex::encode(random_bytes::<32>()?))
 }
 
 impl Responder {

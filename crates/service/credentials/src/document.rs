@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::alert::Alert;
 use api::credentials::{ChapAccount, Digests, Webhook};
-use host::random_bytes::hexadecimal;
 use host::token;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -39,7 +38,7 @@ pub struct Document {
 pub fn id_of(content: &impl Serialize) -> String {
     // Strings, numbers and maps with string keys always serialize.
     let bytes = serde_json::to_vec(content).unwrap_or_default();
-    hexadecimal(&Sha256::digest(bytes)[..ID_DIGITS / 2])
+    hex::encode(&Sha256::digest(bytes)[..ID_DIGITS / 2])
 }
 
 /// The id of a token. It depends only on the secret, so editing a file cannot bring a removed token back.

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use host::random_bytes::hexadecimal;
 use host::state_file;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
@@ -32,7 +31,7 @@ pub struct Fingerprint(pub String);
 impl Fingerprint {
     /// That of a certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
-        Self(hexadecimal(&Sha256::digest(certificate)))
+        Self(hex::encode(Sha256::digest(certificate)))
     }
 }
 

@@ -29,6 +29,5 @@ pub fn decode(prefix: &str, text: &str) -> Option<Vec<u8>> {
 
 /// The bytes of a fingerprint or of a secret.
 pub fn from_hexadecimal(text: &str) -> impl Iterator<Item = u8> {
-    let pairs = text.as_bytes().chunks(2);
-    pairs.filter_map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
+    hex::decode(text).into_iter().flatten()
 }

@@ -29,7 +29,7 @@ fn digest(parts: &[&str]) -> String {
     let hash = parts.iter().fold(Sha256::new(), |hash, part| {
         hash.chain_update(part).chain_update([0])
     });
-    host::random_bytes::hexadecimal(&hash.finalize()[..12])
+    hex::encode(&hash.finalize()[..12])
 }
 
 /// The failure for a retry of a request that did not finish, and why it is not repeated.

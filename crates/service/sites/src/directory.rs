@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use api::defaults::DEFAULT_SITE_PORT;
 use api::failure::{Code, Failure};
 use api::names::{host_and_port_or, object_name};
-use host::random_bytes::{hexadecimal, random_bytes};
+use host::random_bytes::random_bytes;
 use jiff::Timestamp;
 use links::{Fingerprint, Identity};
 use serde::{Deserialize, Serialize};
@@ -64,7 +64,7 @@ struct Issued {
 }
 
 fn digest(secret: &str) -> String {
-    hexadecimal(&Sha256::digest(secret))
+    hex::encode(Sha256::digest(secret))
 }
 
 /// The addresses as `HOST:PORT`. Those without a port get `default_port`.
@@ -137,7 +137,7 @@ impl Directory {
     /// # Errors
     /// The kernel gives no random numbers.
     pub fn invite(&mut self, terms: Invited) -> Result<String, Failure> {
-        let secret = hexadecimal(&random_bytes::<16>()?);
+        let secret = hex::encode(random_bytes::<16>()?);
         self.invitations.push(Issued {
             digest: digest(&secret),
             terms,

@@ -4,7 +4,6 @@ use std::fmt;
 use std::str::FromStr;
 
 use api::failure::Failure;
-use host::random_bytes::hexadecimal;
 use links::Fingerprint;
 use links::pasted_code::{self, from_hexadecimal};
 
@@ -46,8 +45,8 @@ fn decode(bytes: &[u8]) -> Option<Invitation> {
     let (fingerprint, rest) = bytes.split_first_chunk::<32>()?;
     let (secret, addresses) = rest.split_first_chunk::<16>()?;
     Some(Invitation {
-        fingerprint: Fingerprint(hexadecimal(fingerprint)),
-        secret: hexadecimal(secret),
+        fingerprint: Fingerprint(hex::encode(fingerprint)),
+        secret: hex::encode(secret),
         addresses: std::str::from_utf8(addresses)
             .ok()?
             .split(',')

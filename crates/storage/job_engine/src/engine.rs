@@ -2,7 +2,6 @@
 
 mod job;
 mod permit;
-mod retry;
 mod run;
 
 use std::sync::Arc;

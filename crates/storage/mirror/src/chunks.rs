@@ -166,6 +166,11 @@ pub fn push_range(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
     }
 }
 
+/// Sorts ranges, joins those that touch, and leaves out the empty ones.
+pub fn merged(ranges: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    block::Ranges::from_iter(ranges).iter().collect()
+}
+
 /// The rest of a range without some sorted parts of it.
 pub fn without(bytes: Range<u64>, parts: Vec<Range<u64>>) -> Vec<Range<u64>> {
     let (mut rest, mut at) = (Vec::new(), bytes.start);

@@ -13,7 +13,7 @@ use bytes::BytesMut;
 use pool_config::{Plex, VolumeRecord};
 use pool_device::error::VolumeError;
 
-use crate::chunks::push_range;
+use crate::chunks::{merged, push_range};
 use crate::layer::{Layer, Writer};
 
 /// The bytes that one checksum covers, and so the unit of damage.
@@ -167,14 +167,9 @@ impl Salvaged {
                 }
             }
         }
-        damaged.sort_by_key(|range| range.start);
-        let mut merged = Vec::new();
-        damaged
-            .into_iter()
-            .for_each(|range| push_range(&mut merged, range));
         Ok(Salvaged {
             data,
-            damaged: merged,
+            damaged: merged(damaged),
             may_return,
         })
     }

@@ -9,8 +9,6 @@
 //!
 //! A chunk that is filled and overwritten during a read may be returned as it was, because the read began before that write.
 
-mod fetched;
-
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -24,7 +22,6 @@ use bytes::{Bytes, BytesMut};
 use futures_lite::future::or;
 use parking_lot::Mutex;
 
-use self::fetched::Fetched;
 use pool_config::{OriginRecord, VolumeRecord};
 use pool_device::error::VolumeError;
 use uuid::Uuid;
@@ -294,7 +291,7 @@ impl<L: Layer> Origin<L> {
                     if let Some(result) = read.result.get() {
                         let data = Some(result.clone().map_err(refused)?);
                         let parts = std::mem::take(parts);
-                        if let Some((bytes, may_return)) = fetched::first_damage(read, &parts) {
+                        if let Some((bytes, may_return)) = first_damage(read, &parts) {
                             return Err(crate::damage::damage_error(
                                 self.context.name(),
                                 bytes,
@@ -540,5 +537,49 @@ impl<L: Layer> Layer for Origin<L> {
 
     fn flush(&self) -> impl Future<Output = Result<(), VolumeError>> {
         self.below.flush()
+    }
+}
+
+/// The first damaged bytes of the source within `parts`. What lies between them is filled, and does not come from the source.
+/// It also returns whether an absent copy may have them.
+fn first_damage(read: &OriginRead, parts: &[Range<u64>]) -> Option<(Range<u64>, bool)> {
+    let start = read.bytes.start;
+    let (ranges, may_return) = read.damaged.get()?;
+    let mut common = ranges.iter().flat_map(|damaged| {
+        parts.iter().map(move |part| {
+            part.start.max(start + damaged.start)..part.end.min(start + damaged.end)
+        })
+    });
+    common
+        .find(|bytes| !bytes.is_empty())
+        .zip(Some(*may_return))
+}
+
+/// The parts of a read that come from the source, and the source's data from the first of them to the last.
+struct Fetched {
+    parts: Vec<Range<u64>>,
+    /// `None` stands for zeroes.
+    data: Option<Bytes>,
+}
+
+impl Fetched {
+    fn covers(&self, buf: &[u8]) -> bool {
+        self.parts
+            .iter()
+            .map(|part| part.end - part.start)
+            .sum::<u64>()
+            == buf.len() as u64
+    }
+
+    fn copy_to(&self, offset_bytes: u64, buf: &mut [u8]) {
+        for part in &self.parts {
+            let within = |start: u64| (part.start - start) as usize..(part.end - start) as usize;
+            match &self.data {
+                Some(data) => {
+                    buf[within(offset_bytes)].copy_from_slice(&data[within(self.parts[0].start)])
+                }
+                None => buf[within(offset_bytes)].fill(0),
+            }
+        }
     }
 }

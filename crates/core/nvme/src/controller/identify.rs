@@ -61,10 +61,7 @@ impl Controller {
 
     fn describe(&self, data: &mut [u8], nqn: &str, has_ana: bool) {
         // It follows from the name, so it is the same on every head.
-        let serial: String = Sha256::digest(nqn)
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let serial = hex::encode(Sha256::digest(nqn));
         put_text(&mut data[4..24], &serial);
         put_text(&mut data[24..64], "ringfence");
         put_text(&mut data[64..72], FIRMWARE);

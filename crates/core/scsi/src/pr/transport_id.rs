@@ -29,9 +29,7 @@ impl TransportId {
         data.extend(self.name.bytes());
         if let Some(isid) = self.isid {
             data.extend(SEPARATOR);
-            for byte in isid {
-                data.extend(format!("{byte:02x}").bytes());
-            }
+            data.extend(hex::encode(isid).bytes());
         }
         data.push(0);
         data.resize(data.len().next_multiple_of(4).max(MIN_BYTES), 0);

@@ -12,7 +12,7 @@ use super::portals::{connect, silent};
 use super::programs::{Program, failed};
 use super::sysfs::{self, attribute, entries, name_of, wait_for, write};
 use crate::grpc::Result;
-use crate::identity::{digest, hexadecimal};
+use crate::identity::digest;
 
 const NAME_FILE: &str = "etc/iscsi/initiatorname.iscsi";
 const SESSIONS: &str = "/sys/class/iscsi_session";
@@ -44,7 +44,7 @@ fn naa_of(folder: &Path) -> Option<String> {
         .map(|designator| designator.parts())
         .find(|(_, kind, _)| [NAA, EUI_64].contains(kind))?;
     let prefix = if kind == EUI_64 { "eui." } else { "" };
-    Some(format!("{prefix}{}", hexadecimal(&bytes)))
+    Some(format!("{prefix}{}", hex::encode(bytes)))
 }
 
 /// The way to a volume through one portal.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use api::failure::{Code, Failure};
-use host::random_bytes::{hexadecimal, random_bytes};
+use host::random_bytes::random_bytes;
 use host::state_file::StateFile;
 use jiff::{SignedDuration, Timestamp};
 use links::Fingerprint;
@@ -85,8 +85,8 @@ fn decode(bytes: &[u8]) -> Option<Invitation> {
     }
     (role <= 1 && (1..=MOST_LINKS).contains(&links.len())).then(|| Invitation {
         is_witness: role == 1,
-        fingerprint: Fingerprint(hexadecimal(fingerprint)),
-        secret: hexadecimal(secret),
+        fingerprint: Fingerprint(hex::encode(fingerprint)),
+        secret: hex::encode(secret),
         links,
     })
 }
@@ -118,7 +118,7 @@ pub struct Replaced {
 }
 
 fn digest(secret: &str) -> String {
-    hexadecimal(&Sha256::digest(secret))
+    hex::encode(Sha256::digest(secret))
 }
 
 /// Those that have not expired.
@@ -143,7 +143,7 @@ pub fn issue(
     let expires = valid.and_then(|valid| now.checked_add(SignedDuration::from_secs(valid)).ok());
     let expires = expires
         .ok_or_else(|| Failure::usage("an invitation can be valid for 1 second to 1 day"))?;
-    let secret = hexadecimal(&random_bytes::<16>()?);
+    let secret = hex::encode(random_bytes::<16>()?);
     let new = Issued {
         digest: digest(&secret),
         expires,
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     fn computer(byte: u8) -> Fingerprint {
-        Fingerprint(hexadecimal(&[byte; 32]))
+        Fingerprint(hex::encode([byte; 32]))
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         let invitation = Invitation {
             is_witness: true,
             fingerprint: computer(0xab),
-            secret: hexadecimal(&[7; 16]),
+            secret: hex::encode([7; 16]),
             links: vec![
                 "10.0.1.1:3264".parse().unwrap(),
                 "[fd00::1]:4000".parse().unwrap(),

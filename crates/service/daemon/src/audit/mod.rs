@@ -13,7 +13,6 @@ use event_log::refusals::Refusals;
 use event_log::repeats::Repeats;
 use event_log::writer::EventLog;
 pub use fencers::Fencers;
-use host::random_bytes::hexadecimal;
 use logical_unit::{EventKind, EventSink};
 use portals::{RefusedLogin, SessionInfo, SessionObserver, Withheld};
 use reservation::{Cause, Fact, Key, Nexus};
@@ -25,7 +24,7 @@ pub fn key_text(key: Key) -> String {
 
 /// An ISID in JSON: `0x` and 12 digits.
 pub fn isid_text(isid: [u8; 6]) -> String {
-    format!("0x{}", hexadecimal(&isid))
+    format!("0x{}", hex::encode(isid))
 }
 
 /// The identifier of an NVMe host in JSON, as `/etc/nvme/hostid` has it.

@@ -140,9 +140,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
 
 /// One chunk of what OVERWRITE writes: the pattern from the beginning of each block.
 fn chunk_of(pattern: &str, block_bytes: u64) -> Option<Bytes> {
-    let digits = pattern.as_bytes().chunks(2);
-    let bytes = digits.map(|two| u8::from_str_radix(std::str::from_utf8(two).ok()?, 16).ok());
-    let bytes: Vec<u8> = bytes.collect::<Option<_>>()?;
+    let bytes = hex::decode(pattern).ok()?;
     // 512 or 4096.
     let block = bytes.iter().copied().cycle().take(block_bytes as usize);
     let block: Vec<u8> = block.collect();

@@ -207,7 +207,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
         writing.show();
         if let Some(table) = &layout.checksums {
-            tracker.unsettle_at_open(&range, true);
+            tracker.mark_unsettled(&range, true);
             if table.remove_pinned_sums(&range)
                 && let Err(error) = boxed(self.write_back(table)).await
             {

@@ -5,8 +5,6 @@
 //! plex to be detached holds the old layout meanwhile. That is no deadlock: it waits for the *publication* of a layout without
 //! the plex, not for the old layout to drain. The write then ends, and the old layout drains.
 
-mod coverage;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
@@ -17,8 +15,9 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use super::Mirror;
 use super::checksums::Table;
-use super::regions::{RegionTracker, Slot};
+use super::regions::{RegionTracker, Regions, Slot};
 use crate::translate::{Area, DeviceRange, Map};
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use pool_config::VolumeRecord;
@@ -433,5 +432,23 @@ impl Drop for Generation {
     fn drop(&mut self) {
         self.all.live.lock().numbers.remove(&self.number);
         self.all.ended.notify(usize::MAX);
+    }
+}
+
+impl<D: BlockDevice> Mirror<D> {
+    /// The number of bytes for which none of these plexes has valid data. It is 0 for a volume without a region log.
+    pub fn bytes_missing_in_all(&self, plexes: impl IntoIterator<Item = Uuid>) -> u64 {
+        let count = self.regions();
+        let mut missing = Regions::new(count, true);
+        for stale in plexes.into_iter().filter_map(|plex| self.missing_in(plex)) {
+            if stale.count() != count {
+                // The volume has just grown. The next call gives the real number.
+                return 0;
+            }
+            let mut valid = Regions::new(count, true);
+            valid.subtract(&stale);
+            missing.subtract(&valid);
+        }
+        self.bytes_in(&missing)
     }
 }

@@ -8,7 +8,6 @@
 mod atomic_io;
 pub mod atomic_write;
 mod awaited;
-mod change;
 pub mod checksums;
 mod control;
 mod durability;

@@ -8,7 +8,7 @@ use block::BlockDevice;
 use uuid::Uuid;
 use volume_manager::config::Basis;
 use volume_manager::volume::SnapshotReadError;
-use volume_manager::volume::chunks::push_range;
+use volume_manager::volume::chunks::merged;
 use volume_manager::volume::damage::Salvaged;
 use volume_manager::{Sampler, Volume};
 
@@ -187,12 +187,7 @@ fn with_damage(
             ..it.end.min(end).next_multiple_of(BLOCK_BYTES)
     });
     changes.extend(blocks.filter(|it| !it.is_empty()));
-    changes.sort_by_key(|it| it.start);
-    let mut merged = Vec::new();
-    for range in changes {
-        push_range(&mut merged, range);
-    }
-    merged
+    merged(changes)
 }
 
 /// Walks through the volumes of a round.

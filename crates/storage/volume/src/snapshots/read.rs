@@ -15,7 +15,7 @@ use super::Snapshots;
 use super::index::{Place, Point, readers};
 use super::sector::NO_SLOT;
 use super::store::Store;
-use crate::chunks::push_range;
+use crate::chunks::{merged, push_range};
 use crate::damage::{NamesDamage, Salvaged};
 use crate::layer::Layer;
 use crate::requests::Refusal;
@@ -468,12 +468,8 @@ impl<L: Layer, D: BlockDevice> Snapshots<L, D> {
                 })
                 .await;
             ranges.extend(saved);
-            ranges.sort_by_key(|range| range.start);
-            let mut merged = Vec::new();
-            for range in ranges.into_iter().filter(|range| range.start < end) {
-                push_range(&mut merged, range.start..range.end.min(end));
-            }
-            Ok((merged, (end < size_bytes).then_some(end)))
+            let ranges = ranges.into_iter().map(|it| it.start..it.end.min(end));
+            Ok((merged(ranges), (end < size_bytes).then_some(end)))
         })
         .await
     }

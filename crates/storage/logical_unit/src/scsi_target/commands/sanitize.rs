@@ -132,9 +132,8 @@ fn overwrite<D: BlockDevice>(
     // 512 or 4096.
     let block_bytes = unit.block_bytes() as u32;
     let parameters = OverwriteParameters::parse(list, block_bytes)?;
-    let digits = parameters.pattern.iter().map(|byte| format!("{byte:02x}"));
     Ok(SanitizeMethod::Overwrite {
-        pattern: digits.collect(),
+        pattern: hex::encode(parameters.pattern),
         passes: parameters.passes,
         invert: parameters.invert,
     })

@@ -20,7 +20,7 @@ use pool_device::error::VolumeError;
 
 use super::format::{BLOCK_BYTES, Sum, leaves_in};
 use super::table::{Store, Table};
-use crate::chunks::push_range;
+use crate::chunks::merged;
 use crate::layer::Layer;
 use crate::mirror::io::whole_blocks;
 use crate::mirror::regions::RegionTracker;
@@ -41,10 +41,7 @@ impl Pins {
         let mut ranges = self.ranges.lock();
         let mut changed = std::mem::take(&mut *ranges);
         change(&mut changed);
-        changed.sort_by_key(|range| range.start);
-        for range in changed {
-            push_range(&mut ranges, range);
-        }
+        *ranges = merged(changed);
         self.has_any.store(!ranges.is_empty(), SeqCst);
     }
 

@@ -6,6 +6,7 @@ use block::{BlockDevice, aligned_buffer};
 use bytes::{Bytes, BytesMut};
 
 use super::copy::BLOCK_BYTES;
+use crate::chunks::push_range;
 use crate::mirror::write::Change;
 use crate::mirror::{Layout, Mirror};
 use crate::translate::Area;
@@ -152,10 +153,7 @@ impl<D: BlockDevice> Mirror<D> {
             if done {
                 found.bad.extend(bad);
             } else {
-                match found.unreadable.last_mut() {
-                    Some(last) if last.end == block.start => last.end = block.end,
-                    _ => found.unreadable.push(block.clone()),
-                }
+                push_range(&mut found.unreadable, block.clone());
             }
             at = block.end;
         }

@@ -40,7 +40,6 @@ mod merge;
 mod missed;
 mod only_plex;
 mod open;
-mod ranges;
 mod read_lists;
 mod settle;
 mod sweep;
@@ -58,12 +57,12 @@ pub use active::EXTENT_BYTES;
 pub(crate) use active::Writing;
 pub(crate) use bitmap::AtomicRegions;
 pub use bitmap::Regions;
+pub use block::Ranges;
 pub use budget::{ACTIVE_BYTES, ActiveBudget};
 pub use log_page::Geometry;
 pub use log_page::MAX_REGIONS;
 pub use members::DetachError;
 pub use open::Devices;
-pub use ranges::Ranges;
 
 use log::Image;
 

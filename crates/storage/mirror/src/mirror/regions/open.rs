@@ -168,7 +168,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             .into_iter()
             .filter(|_| several || has_checksums)
         {
-            tracker.unsettle_at_open(
+            tracker.mark_unsettled(
                 &(bytes.start..bytes.end.min(record.plex_bytes())),
                 is_in_doubt,
             );

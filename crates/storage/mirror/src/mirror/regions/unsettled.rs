@@ -36,8 +36,8 @@ fn touches(set: &Ranges, range: &Range<u64>) -> bool {
 }
 
 impl<D> RegionTracker<D> {
-    /// Marks the chunks of a range as unsettled, before the volume is served. The range must end within the volume.
-    pub(crate) fn unsettle_at_open(&self, bytes: &Range<u64>, is_in_doubt: bool) {
+    /// Marks the chunks of a range as unsettled. The range must end within the volume.
+    pub(crate) fn mark_unsettled(&self, bytes: &Range<u64>, is_in_doubt: bool) {
         let (chunks, mut state) = (whole_chunks(bytes), self.to_settle.lock());
         for region in self.regions_of(&chunks) {
             self.unsettled.set(region);
@@ -54,17 +54,17 @@ impl<D> RegionTracker<D> {
     /// Marks the chunks of a write as unsettled, because it has failed or may fail. The caller has locked its range.
     pub(crate) fn unsettle(&self, bytes: &Range<u64>) {
         self.to_settle.lock().unflushed.insert(whole_chunks(bytes));
-        self.unsettle_at_open(bytes, false);
+        self.mark_unsettled(bytes, false);
     }
 
     /// Takes over what the tracker for another size has not settled.
     pub(super) fn inherit_unsettled(&self, old: &RegionTracker<D>, size_bytes: u64) {
         let (old, whole) = (old.to_settle.lock(), 0..size_bytes);
         for range in old.all.within(&whole).chain(old.unread.within(&whole)) {
-            self.unsettle_at_open(&range, false);
+            self.mark_unsettled(&range, false);
         }
         for range in old.in_doubt.within(&whole) {
-            self.unsettle_at_open(&range, true);
+            self.mark_unsettled(&range, true);
         }
     }
 
@@ -141,9 +141,22 @@ impl<D> RegionTracker<D> {
 impl<D: BlockDevice> Mirror<D> {
     /// Bytes in which unacknowledged writes may have left the plexes different at the last crash.
     pub fn unsettled_bytes(&self) -> u64 {
-        let (tracker, whole) = (self.tracker.load_full(), 0..self.size_bytes());
-        let ranges = tracker.iter().flat_map(|it| it.unsettled_in(&whole));
-        ranges.map(|range| range.end - range.start).sum()
+        let Some(tracker) = self.tracker.load_full() else {
+            return 0;
+        };
+        let whole = 0..self.size_bytes();
+        let state = tracker.to_settle.lock();
+        let mut unread = Ranges::from_iter(state.unread.within(&whole).map(|it| whole_chunks(&it)));
+        let mut bytes = 0;
+        for run in state.all.within(&whole) {
+            unread.remove(&run);
+            bytes += run.end - run.start;
+        }
+        bytes
+            + unread
+                .within(&whole)
+                .map(|it| it.end - it.start)
+                .sum::<u64>()
     }
 
     /// Whether settling has chunks left that it has not tried to read.

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::{Opened, Stage, State, ThinPool, slab_not_served};
 use crate::Volume;
-use crate::chunks::push_range;
+use crate::chunks::merged;
 use crate::thin::family::Family;
 use crate::thin::slab::load::SlabError;
 use crate::thin::slab::slots::{SlabState, SlabUsage};
@@ -464,13 +464,8 @@ impl<D: BlockDevice> ThinPool<D> {
     /// The bytes of a loaded slab that matter: its headers, its tables, and its slots with data. They are sorted.
     pub fn used_ranges(&self, number: u16) -> Option<Vec<Range<u64>>> {
         let slab = self.loaded(number)?;
-        let mut ranges = [slab.data_ranges(), super::damage::tables_of(&slab.geometry)].concat();
-        ranges.sort_by_key(|range| range.start);
-        let mut merged = Vec::new();
-        ranges
-            .into_iter()
-            .for_each(|range| push_range(&mut merged, range));
-        Some(merged)
+        let ranges = [slab.data_ranges(), super::damage::tables_of(&slab.geometry)].concat();
+        Some(merged(ranges))
     }
 
     /// The bytes of the free slots of a loaded slab, sorted.

@@ -15,7 +15,7 @@ use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume::Volume;
 use volume::checksums::{Finding, FindingKind};
-use volume::chunks::{push_range, without};
+use volume::chunks::{merged, without};
 use volume::regions::compare::{Compared, Repair};
 use volume::regions::copy::CHUNK_BYTES;
 use volume::translate::Area;
@@ -102,7 +102,7 @@ impl Pace for AtOnce {
 pub(super) fn recorded_damage(record: &VolumeRecord) -> Vec<Range<u64>> {
     let ranges = record.checksums.iter().flat_map(|it| it.damage());
     let within = |it: Range<u64>| it.start..it.end.min(record.plex_bytes());
-    merged(ranges.map(within).collect())
+    merged(ranges.map(within))
 }
 
 fn is_pinned(record: &VolumeRecord) -> bool {
@@ -111,16 +111,6 @@ fn is_pinned(record: &VolumeRecord) -> bool {
 
 fn is_carried_over(record: &VolumeRecord) -> bool {
     record.checksums.as_ref().is_some_and(|it| it.carried_over)
-}
-
-/// Sorts ranges, and joins those that touch.
-pub(super) fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    ranges.sort_by_key(|range| range.start);
-    let mut merged = Vec::new();
-    ranges
-        .into_iter()
-        .for_each(|range| push_range(&mut merged, range));
-    merged
 }
 
 /// The parts of `ranges` that `others` lack. Both are sorted.

@@ -265,7 +265,7 @@ impl<'a, D: BlockDevice> Integrity<'a, D> {
         if !std::ptr::eq(self.known(part).rechecked.as_ptr(), part) {
             ranges.extend(findings::recorded_damage(&part.record()));
         }
-        findings::merged(ranges)
+        volume::chunks::merged(ranges)
     }
 
     /// What was found since the pool was opened.

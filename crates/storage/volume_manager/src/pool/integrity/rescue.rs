@@ -15,10 +15,11 @@ use pool_device::fresh_uuid::fresh_uuid;
 use pool_model::{DamagedRange, PoolEvent};
 use uuid::Uuid;
 use volume::Volume;
+use volume::chunks::merged;
 use volume::damage::absent_copies;
 use volume::regions::compare::Repair;
 
-use super::findings::{EVENT_RANGES, chunks_of, difference, merged};
+use super::findings::{EVENT_RANGES, chunks_of, difference};
 use super::{copies_error, length_of};
 use crate::pool::PoolError;
 use crate::pool::jobs::{JobError, JobName, devices_by_name};

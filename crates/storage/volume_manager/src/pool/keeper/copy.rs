@@ -22,7 +22,7 @@ use block::BlockDevice;
 use job_engine::{Job, Outcome, Settings, Stall};
 use pool_config::{DeviceRecord, VolumeRecord};
 use volume::Volume;
-use volume::chunks::push_range;
+use volume::chunks::merged;
 use volume::regions::Regions;
 use volume::regions::copy::{SyncError, Synced};
 
@@ -301,16 +301,12 @@ impl<D: BlockDevice> Copier<'_, D> {
     }
 
     /// Notes whether the next pass must wait, and why.
-    fn end(mut self) {
+    fn end(self) {
         let (keeper, now) = (&self.pool.keeper, self.pool.clock.now());
         let record = self.volume.record();
         let (job_paused, resync_paused) = self.pool.jobs().paused(&record);
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
-        self.lost.sort_by_key(|range| range.start);
-        let mut lost = Vec::new();
-        for range in self.lost {
-            push_range(&mut lost, range);
-        }
+        let lost = merged(self.lost);
         let stall = (!lost.is_empty() || self.failure.is_some()).then(|| Stall {
             reason: (self.failure).unwrap_or_else(|| "there is no valid copy of a part".into()),
             ranges: lost.into_iter().map(ByteRange::from).collect(),

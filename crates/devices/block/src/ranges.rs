@@ -1,62 +1,51 @@
 //! A set of bytes, whose memory depends on the number of its runs.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A set of bytes of a volume.
+use rangemap::RangeSet;
+
+/// A set of bytes of a volume or a disk. No two of its runs touch. Unlike a [`RangeSet`], it accepts empty ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
-    /// The end of each run, by its start. No two runs touch.
-    runs: BTreeMap<u64, u64>,
+    runs: RangeSet<u64>,
 }
 
 impl Ranges {
     /// Adds a range, and returns whether any of it was missing.
-    pub fn insert(&mut self, mut range: Range<u64>) -> bool {
-        if range.is_empty() {
-            return false;
+    pub fn insert(&mut self, range: Range<u64>) -> bool {
+        let is_new = !range.is_empty() && !self.covers(&range);
+        if is_new {
+            self.runs.insert(range);
         }
-        while let Some((&start, &end)) = self.runs.range(..=range.end).next_back()
-            && end >= range.start
-        {
-            if start <= range.start && range.end <= end {
-                return false;
-            }
-            self.runs.remove(&start);
-            range = start.min(range.start)..end.max(range.end);
-        }
-        self.runs.insert(range.start, range.end);
-        true
+        is_new
     }
 
     /// Removes a range, and returns whether any of it was there.
     pub fn remove(&mut self, range: &Range<u64>) -> bool {
-        let mut has_changed = false;
-        while let Some((&start, &end)) = self.runs.range(..range.end).next_back()
-            && end > range.start
-            && !range.is_empty()
-        {
-            self.runs.remove(&start);
-            let rests = [(start, range.start), (range.end, end)];
-            self.runs
-                .extend(rests.into_iter().filter(|(start, end)| start < end));
-            has_changed = true;
+        let is_there = !range.is_empty() && self.runs.overlaps(range);
+        if is_there {
+            self.runs.remove(range.clone());
         }
-        has_changed
+        is_there
+    }
+
+    /// Whether one run has all of a range.
+    pub fn covers(&self, range: &Range<u64>) -> bool {
+        let run = self.runs.get(&range.start);
+        run.is_some_and(|run| range.end <= run.end)
     }
 
     /// The parts of the runs that lie in a range, in order.
     pub fn within<'a>(&'a self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<'a> {
         let (from, to) = (range.start, range.end.max(range.start));
-        let before = self.runs.range(..from).next_back();
-        let runs = before.into_iter().chain(self.runs.range(from..to));
-        runs.map(move |(start, end)| from.max(*start)..to.min(*end))
+        let runs = self.runs.overlapping(from..to);
+        runs.map(move |run| from.max(run.start)..to.min(run.end))
             .filter(|run| !run.is_empty())
     }
 
     /// The runs, in order.
     pub fn iter(&self) -> impl Iterator<Item = Range<u64>> + '_ {
-        self.runs.iter().map(|(start, end)| *start..*end)
+        self.runs.iter().cloned()
     }
 
     /// The number of runs.
