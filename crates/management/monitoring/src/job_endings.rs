@@ -75,7 +75,7 @@ impl Endings {
         }
     }
 
-    /// The list is whole after every statement.
+    /// Ignores poisoning, because no change leaves the list half done.
     fn lock(&self) -> MutexGuard<'_, VecDeque<Ended>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

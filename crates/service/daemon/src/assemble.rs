@@ -1,4 +1,4 @@
-//! What serves an open pool, in the order in which it may come to be: nobody is let in before fences and keys are in force.
+//! Builds what serves an open pool. The order matters: no initiator is admitted before the fences and keys are in force.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use disks::on_reactor::on_reactor;
 use portals::{PortalInfo, Service, ServiceConfig, open_files};
 use volume_manager::Pool;
 
-use crate::machine::{Machine, PoolFiles};
 use crate::operations::Operations;
 use crate::target_name;
+use crate::this_server::{PoolFiles, ThisServer};
 use crate::units::Units;
 
 /// All that serves a pool; nobody can reach it yet.
@@ -30,23 +30,23 @@ pub struct Assembled {
     pub listening: Arc<Listening>,
 }
 
-/// Builds it around `pool`, which the head `before` had, with the sockets that this server had as a standby; `orders` end the
-/// daemon.
+/// Builds everything around `pool`. `before` is the server that had it. `inherited` are the sockets that this server had as a
+/// standby. `orders` stop or restart the daemon.
 pub fn all(
-    machine: &Machine,
+    this_server: &ThisServer,
     files: PoolFiles,
     pool: Arc<Pool<Disk>>,
     (before, inherited): (Option<KnownServer>, portals::forwarder::Listeners),
     orders: mpsc::Sender<Order>,
 ) -> Result<Assembled, Failure> {
-    let (args, control) = (machine.args, machine.control());
-    machine.threads.start_heartbeat(&pool);
+    let (args, control) = (this_server.args, this_server.control());
+    this_server.threads.start_heartbeat(&pool);
 
     let (target_name, record) = {
         let (pool, given, log) = (
             Arc::clone(&pool),
             args.target_name.clone(),
-            machine.log.clone(),
+            this_server.log.clone(),
         );
         let is_shared = files.membership.pool.is_some();
         on_reactor(control, move || async move {
@@ -66,24 +66,28 @@ pub fn all(
     };
     let listening = Arc::new(Listening::new(
         control.clone(),
-        machine.data.reactors(),
+        this_server.data.reactors(),
         inherited,
     ));
-    let (portals, ports) = bind_portals(machine, &pool, &listening, &record)?;
+    let (portals, ports) = bind_portals(this_server, &pool, &listening, &record)?;
     let lacks_portals = portals.is_empty()
         && !listen::own_portals(&args.portals, &listen::of_pool(&record.addresses)).is_empty();
     if restart::why().as_deref() == Some(listen::RENAMED_BY_IMPORT) {
         *listening.changing() = record.addresses.iter().map(|it| it.address).collect();
     }
-    let heads_of = Arc::clone(&pool);
+    let features_of = Arc::clone(&pool);
     let nvme = portals::NvmeConfig {
-        portals: listening.bind_own_nvme(&args.nvme, &record.addresses, (&machine.name, &ports))?,
+        portals: listening.bind_own_nvme(
+            &args.nvme,
+            &record.addresses,
+            (&this_server.name, &ports),
+        )?,
         // More queues than reactors would only share them. A host with a few processors still gets a queue for each.
-        queues_max: u16::try_from(machine.data.handles().len())
+        queues_max: u16::try_from(this_server.data.handles().len())
             .unwrap_or(u16::MAX)
             .clamp(8, 64),
         keep_alive_max_ms: args.nvme_keep_alive_max * 1000,
-        is_understood: Box::new(move || heads_of.may_write(volume_manager::Feature::Nvme)),
+        is_understood: Box::new(move || features_of.may_write(volume_manager::Feature::Nvme)),
     };
     listening.close_inherited();
     let addresses = Addresses::new(pool.servers().lease()).map_err(|error| {
@@ -91,12 +95,12 @@ pub fn all(
             "cannot start a thread for the pool addresses: {error}"
         ))
     })?;
-    let units = Units::serve(machine, &pool, &target_name, &portals)?;
+    let units = Units::serve(this_server, &pool, &target_name, &portals)?;
     let service = Service::new(ServiceConfig {
         target: Arc::clone(&units.target),
         portals,
         advertised: args.advertise.clone(),
-        chap: machine.credentials.chap(),
+        chap: this_server.credentials.chap(),
         no_chap_from: args.no_chap_from.clone(),
         ping_interval: (args.nop_interval > 0)
             .then(|| Duration::from_secs(u64::from(args.nop_interval))),
@@ -108,25 +112,25 @@ pub fn all(
         nvme,
     });
 
-    // Fences that were under way go on, and logins that must be refused are, before any portal serves.
+    // Before any portal serves, unfinished fences continue, and the logins of fenced members are refused.
     let (starting, served) = (Arc::clone(&units.domains), Arc::clone(&service));
     on_reactor(control, move || async move {
         starting.start(&served).await;
     })?;
 
     let start = Start {
-        name: machine.name.clone(),
-        initiator: machine.initiator(),
+        name: this_server.name.clone(),
+        initiator: this_server.initiator(),
         membership: files.membership,
         orders,
         before,
-        options: machine.options.clone(),
+        options: this_server.options.clone(),
         record,
         addresses,
         listening: Arc::clone(&listening),
     };
     let operations = Operations::new(
-        machine,
+        this_server,
         pool,
         units,
         service,
@@ -141,7 +145,7 @@ pub fn all(
         .service
         .answer_heads(Arc::clone(&operations.members) as Arc<_>);
     let service = Arc::clone(&operations.service);
-    machine
+    this_server
         .credentials
         .observe_chap(move |chap| service.set_chap(chap));
     operations.servers.read_credentials()?;
@@ -150,7 +154,7 @@ pub fn all(
     operations
         .devices
         .begin_counters(operations.servers.is_shared());
-    // Who is refused is known before anybody may ask.
+    // The revoked certificates must be loaded before the agent port opens.
     operations.access.follow_certificates()?;
     Ok(Assembled {
         operations,
@@ -160,14 +164,14 @@ pub fn all(
 
 /// Binds the portals of the command line, with the target ports that the pool knows them by.
 fn bind_portals(
-    machine: &Machine,
+    this_server: &ThisServer,
     pool: &Arc<Pool<Disk>>,
     listening: &Listening,
     record: &Record,
 ) -> Result<(Vec<PortalInfo>, TargetPorts), Failure> {
-    let (head, of_pool) = (&machine.name, listen::of_pool(&record.addresses));
+    let (head, of_pool) = (&this_server.name, listen::of_pool(&record.addresses));
     let asked = Arc::clone(pool);
-    let (stored, has_pool) = on_reactor(machine.control(), move || async move {
+    let (stored, has_pool) = on_reactor(this_server.control(), move || async move {
         (
             TargetPorts::load(&asked).await,
             asked.uuid().await.is_some(),
@@ -181,16 +185,17 @@ fn bind_portals(
         }
     };
     let mut ports = stored.clone();
-    // A head that has only stood by has last served no pool at all.
+    // A server that has only stood by has last served no pool at all.
     let has_served = || {
         let mut kinds = ["head-serves", "head-joined", "machine-joined"].into_iter();
-        stored == TargetPorts::default() || kinds.any(|it| event_log::has_kind(machine.state, it))
+        stored == TargetPorts::default()
+            || kinds.any(|it| event_log::has_kind(this_server.state, it))
     };
     if has_pool && !ports.knows(head) && has_served() {
         // The portals may have been changed together with the upgrade.
-        ports.learn_positions(head, &event_log::last_portals(machine.state), &of_pool);
+        ports.learn_positions(head, &event_log::last_portals(this_server.state), &of_pool);
     }
-    let own = listen::own_portals(&machine.args.portals, &of_pool);
+    let own = listen::own_portals(&this_server.args.portals, &of_pool);
     let numbered = ports.number(head, &own, &of_pool).into_iter();
     let portals: Vec<PortalInfo> = numbered
         .map(|(address, target_port)| listening.bind(address, target_port))
@@ -202,10 +207,9 @@ fn bind_portals(
     ports.note(head, &bound);
     if ports != stored {
         let (pool, ports) = (Arc::clone(pool), ports.clone());
-        let kept = on_reactor(
-            machine.control(),
-            move || async move { ports.keep(&pool).await },
-        )?;
+        let kept = on_reactor(this_server.control(), move || async move {
+            ports.keep(&pool).await
+        })?;
         if let Err(error) = kept {
             tracing::warn!(error, "the target ports are stored later");
         }

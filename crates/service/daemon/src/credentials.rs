@@ -1,4 +1,4 @@
-//! The commands on alerts, tokens and CHAP accounts. They are the same on the serving head and on a standby.
+//! The commands on alerts, tokens and CHAP accounts. They are the same on the active server and on a standby.
 
 use api::alert::{Alert, Options};
 use api::events::{Event, Operator, ServiceEvent};
@@ -7,7 +7,7 @@ use cluster::active::credentials::older_server;
 use credentials::{Credentials, Sharing};
 use event_log::writer::EventLog;
 
-/// Lets a head handle the commands on alerts, tokens and CHAP accounts, through its method `with_credentials`.
+/// Lets a server handle the commands on alerts, tokens and CHAP accounts, through its method `with_credentials`.
 macro_rules! handles_credentials {
     ($head:ident) => {
         handles_credentials!($head: AlertAdd AlertList AlertTest AlertRemove TokenAdd TokenList TokenRemove ChapAdd ChapList ChapRemove);
@@ -22,27 +22,27 @@ macro_rules! handles_credentials {
 }
 pub(super) use handles_credentials;
 
-/// What a head has in common with other heads.
+/// What a server has in common with other servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Its pool is not shared.
     Alone,
     /// It serves a shared pool.
     Serving {
-        /// Whether every head keeps the templates of alerts.
+        /// Whether every server keeps the templates of alerts.
         knows_templates: bool,
     },
     /// It stands by.
     Standby,
 }
 
-/// Carries the commands out, on the serving head or on a standby.
+/// Carries the commands out, on the active server or on a standby.
 pub struct Commands<'a> {
     /// What they change.
     pub credentials: &'a Credentials,
-    /// Merges this head's copy with the pool.
+    /// Merges this server's copy with the pool.
     pub share: &'a dyn Fn() -> Result<Sharing, Failure>,
-    /// What this head is.
+    /// What this server is.
     pub role: Role,
     /// The event log.
     pub log: &'a EventLog,
@@ -89,7 +89,7 @@ api::handles! { Commands<'_> (self, operator, sink):
     TokenAdd { name, role, lifetime_s } => {
         let end = |seconds| jiff::Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
         let expires = lifetime_s.map(end).transpose().map_err(|_| Failure::usage("a token cannot last that long"))?;
-        // A standby's own token would work on no other head, and its name may be taken.
+        // A standby's own token would work on no other server, and its name may be taken.
         if self.role == Role::Standby && (self.share)()? != Sharing::Stored {
             return Err(older_server());
         }
@@ -145,7 +145,8 @@ api::handles! { Commands<'_> (self, operator, sink):
 }
 
 impl Commands<'_> {
-    /// An older head would drop a template from the pool's credentials. Only the serving head knows the versions of all heads.
+    /// An older server would drop a template from the pool's credentials. Only the active server knows the versions of all
+    /// servers.
     fn check_template(&self, format: Option<api::alert::Format>) -> Result<(), Failure> {
         match self.role {
             _ if format.is_some() => {

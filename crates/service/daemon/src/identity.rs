@@ -1,4 +1,4 @@
-//! Who this daemon is to other machines that reach its devices.
+//! Who this daemon is to other servers that reach its devices.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -7,7 +7,7 @@ use api::failure::Failure;
 use uuid::Uuid;
 use volume_manager::Server;
 
-use super::pool::boot_id;
+use super::open_pool::boot_id;
 
 /// The identity of the daemon that has the lock of the state directory `state`.
 pub fn server(state: &Path) -> Result<Server, Failure> {

@@ -1,22 +1,20 @@
 //! The daemon: brings the pool up, serves its volumes, answers the control socket, and stops in order.
 //!
-//! Its life has three stages, a file each: the [`machine`] comes to its pool, [`assemble`] builds what serves that, and
-//! [`running`] opens it to initiators and operators until an order ends it.
+//! Startup has three stages. [`wait_for_pool`] opens the pool, or stands by for it. [`assemble`] builds what serves it.
+//! [`running`] admits initiators and operators until the daemon is told to stop.
 
 mod assemble;
 mod audit;
-mod bookkeeping;
 mod certificates;
 mod credentials;
 mod domains;
 mod identity;
 mod listeners;
-mod locked;
+mod locked_disks;
 mod locks;
 mod lookup;
-mod machine;
+mod open_pool;
 mod operations;
-mod pool;
 pub mod recovery;
 mod reload;
 mod running;
@@ -24,6 +22,7 @@ mod runtime;
 mod serving;
 mod standby_handler;
 mod target_name;
+mod this_server;
 mod threads;
 mod tiebreaker;
 mod units;
@@ -44,10 +43,10 @@ use disks::explain;
 use event_log::Limits;
 use event_log::writer::EventLog;
 use host::output::Output;
-use machine::Machine;
 use portals::open_files;
 use running::Running;
 use server::control::Server;
+use this_server::ThisServer;
 
 use crate::wait_for_pool::Waited;
 
@@ -90,7 +89,7 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
         restart::end_wait();
     }
     let ended = result?;
-    // Who follows the events hears of the end.
+    // Gives `events --follow` the time to receive the last event.
     ended.server.settle(Duration::from_secs(1));
     match ended.again {
         Some(reason) => restart::start_again(&reason),
@@ -102,7 +101,7 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
 struct Ended {
     /// The control server, which is closed, but may have answers under way.
     server: Server,
-    /// The daemon is to start anew; why.
+    /// Why the daemon has to restart, if it has to.
     again: Option<String>,
 }
 
@@ -116,9 +115,9 @@ fn serve(
 ) -> Result<Ended, Failure> {
     let credentials = Credentials::start(state)?;
     let alert = |failure: &Failure| credentials.alerts.not_started(failure);
-    let (machine, mut files) =
-        Machine::start(state, args, output, log, &credentials).inspect_err(alert)?;
-    let ended = match machine
+    let (this_server, mut files) =
+        ThisServer::start(state, args, output, log, &credentials).inspect_err(alert)?;
+    let ended = match this_server
         .wait_for_pool(&mut files, signals)
         .inspect_err(alert)?
     {
@@ -130,17 +129,23 @@ fn serve(
             is_takeover,
             listeners,
         } => {
-            let assembled =
-                assemble::all(&machine, files, pool, (before, portals), signals.sender());
-            let running = assembled
-                .and_then(|assembled| Running::open(&machine, assembled, listeners, is_takeover));
+            let assembled = assemble::all(
+                &this_server,
+                files,
+                pool,
+                (before, portals),
+                signals.sender(),
+            );
+            let running = assembled.and_then(|assembled| {
+                Running::open(&this_server, assembled, listeners, is_takeover)
+            });
             running.inspect_err(alert)?.until_ordered(signals)?
         }
     };
     if ended.again.is_none() {
-        machine.links.say_goodbye();
+        this_server.links.say_goodbye();
     }
-    machine.stop();
+    this_server.stop();
     Ok(ended)
 }
 

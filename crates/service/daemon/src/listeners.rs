@@ -1,4 +1,4 @@
-//! Where operators reach the daemon: its control socket and HTTP. Both are there while a head stands by, and go on when it
+//! Where operators reach the daemon: its control socket and HTTP. Both are there while a server stands by, and go on when it
 //! serves.
 
 use std::path::Path;
@@ -22,7 +22,7 @@ pub struct Listeners {
     pub http: Option<web::server::Server>,
     /// Why it cannot.
     pub without_http: Option<Failure>,
-    /// Health for other users of this machine.
+    /// Health for other users of this server.
     health: Option<HealthSocket>,
     _presence: Option<std::fs::File>,
     relay: Arc<Relay>,

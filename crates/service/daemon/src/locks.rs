@@ -66,7 +66,7 @@ impl ChangeLocks {
 
 type Lock = Arc<async_lock::Mutex<()>>;
 
-/// Locks by what they stand for.
+/// One lock for each key that is in use.
 #[derive(Debug)]
 pub struct Locks<K>(Mutex<HashMap<K, Lock>>);
 
@@ -77,11 +77,11 @@ impl<K> Default for Locks<K> {
 }
 
 impl<K: Eq + Hash> Locks<K> {
-    /// The lock of `key`. Whoever has it counts as being at work there, whether he holds the lock or not.
+    /// The lock of `key`. The key counts as busy while the result exists, whether it is locked or not.
     pub fn of(&self, key: K) -> Lock {
         let mut locks = self.0.lock();
         if locks.len() == locks.capacity() {
-            // Before it grows, those go that nobody has.
+            // Drops the unused locks before the table grows.
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         }
         Arc::clone(locks.entry(key).or_default())
@@ -92,7 +92,7 @@ impl<K: Eq + Hash> Locks<K> {
         self.of(key).lock_arc_blocking()
     }
 
-    /// Whether nobody is at work there.
+    /// Whether nobody holds the lock of `key`, or waits for it.
     pub fn is_idle(&self, key: &K) -> bool {
         let locks = self.0.lock();
         locks
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn somebody_is_at_work_as_long_as_he_has_the_lock_or_waits_for_it() {
+    fn a_key_is_busy_while_its_lock_is_held_or_awaited() {
         let locks = Locks::default();
         assert!(locks.is_idle(&"v"));
         let taken = locks.take("v");

@@ -17,7 +17,7 @@ use reactor::{Handle, Runtime};
 use uuid::Uuid;
 use volume_manager::{DeviceSource, Recovery, Server};
 
-use super::pool::boot_id;
+use super::open_pool::boot_id;
 use crate::explain::explain;
 
 /// A recovery that has been looked into. It has the devices open, so that nobody else changes them.

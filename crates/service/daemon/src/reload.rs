@@ -27,11 +27,11 @@ pub struct Files<'a> {
     pub api: Option<&'a ApiServer>,
     /// Shows a certificate to browsers and programs.
     pub http: Option<&'a HttpServer>,
-    /// Knows when they end.
+    /// Tracks when the certificates expire.
     pub certificates: &'a Certificates,
     /// Asks other daemons.
     pub remote: Option<&'a RemoteClient>,
-    /// Hears of it.
+    /// Records the outcome.
     pub log: &'a EventLog,
 }
 

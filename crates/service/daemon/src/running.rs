@@ -17,13 +17,13 @@ use volume_manager::Pool;
 
 use super::assemble::Assembled;
 use super::listeners::Listeners;
-use super::machine::Machine;
 use super::operations::Operations;
-use super::{Ended, pool, reload};
+use super::this_server::ThisServer;
+use super::{Ended, open_pool, reload};
 
 /// What has to be ended when the daemon stops.
 pub struct Running<'a> {
-    machine: &'a Machine<'a>,
+    this_server: &'a ThisServer<'a>,
     operations: Arc<Operations>,
     listeners: Listeners,
     api: Option<ApiServer>,
@@ -31,9 +31,10 @@ pub struct Running<'a> {
 }
 
 impl<'a> Running<'a> {
-    /// Lets everybody in, and says so. A head that stood by has its `front` open, and has said that it is ready.
+    /// Admits operators and initiators, and reports that the daemon is ready. A former standby brings its `listeners`, and has
+    /// reported that already.
     pub fn open(
-        machine: &'a Machine,
+        this_server: &'a ThisServer,
         assembled: Assembled,
         listeners: Option<Box<Listeners>>,
         is_takeover: bool,
@@ -56,38 +57,38 @@ impl<'a> Running<'a> {
                 listeners.hand_to(Arc::clone(&operations) as Arc<_>);
                 *listeners
             }
-            None => machine.open_listeners(Arc::clone(&operations) as Arc<_>)?,
+            None => this_server.open_listeners(Arc::clone(&operations) as Arc<_>)?,
         };
         if let Some(failure) = &listeners.without_http {
             operations.health.without_http(failure);
         }
         operations
             .status
-            .set_web_urls(listeners.web_urls(machine.args));
+            .set_web_urls(listeners.web_urls(this_server.args));
         let start_api = |(address, identity)| {
             let handler = Arc::clone(&operations) as Arc<_>;
             let guard = Arc::clone(&operations.certificates) as Arc<_>;
             ApiServer::start(address, identity, handler, guard)
         };
-        let api = machine.args.api.zip(machine.identity.as_ref());
+        let api = this_server.args.api.zip(this_server.identity.as_ref());
         let api = api.map(start_api).transpose()?;
-        let (mark, after_crash) = last_run::Mark::set(machine.state, pool::boot_id()?)
-            .map_err(|error| machine.unmarked(&error))?;
+        let (mark, after_crash) = last_run::Mark::set(this_server.state, open_pool::boot_id()?)
+            .map_err(|error| this_server.unmarked(&error))?;
         if let Some(crash) = after_crash {
             tracing::warn!("started {crash}");
             operations.health.started_after(crash);
         }
         listening.serve(operations.service.clone());
         operations.members.finish_recovery()?;
-        machine.requests.serve(
+        this_server.requests.serve(
             Arc::clone(&operations.members),
             Arc::clone(&operations) as Arc<_>,
         );
-        machine
+        this_server
             .links
             .accept_tunnels(Arc::clone(&operations.servers) as Arc<_>);
         let portals = operations.service.portals();
-        machine.log.record(Event::DaemonStarted {
+        this_server.log.record(Event::DaemonStarted {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
             portals: portals
@@ -97,7 +98,7 @@ impl<'a> Running<'a> {
             after_crash,
         });
         let running = Self {
-            machine,
+            this_server,
             operations,
             listeners,
             api,
@@ -113,7 +114,10 @@ impl<'a> Running<'a> {
 
     /// Prints where it listens.
     fn announce(&self) -> Result<(), Failure> {
-        let (output, target_name) = (self.machine.output, self.operations.status.target_name());
+        let (output, target_name) = (
+            self.this_server.output,
+            self.operations.status.target_name(),
+        );
         for portal in self.operations.service.portals() {
             let object = json!({
                 "portal": portal.address.to_string(),
@@ -140,32 +144,32 @@ impl<'a> Running<'a> {
         for address in self.listeners.http.iter().flat_map(|http| http.addresses()) {
             output.line(&json!({ "http": address }), || format!("http {address}"))?;
         }
-        self.machine.say_ready()
+        self.this_server.say_ready()
     }
 
-    /// Serves until it is told to stop or to start anew, and stops.
+    /// Serves until it is told to stop or to restart, and stops.
     pub fn until_ordered(self, signals: &mut Inbox) -> Result<Ended, Failure> {
         let files = reload::Files {
-            chap: self.machine.args.chap_file.as_deref(),
-            identity: self.machine.identity.as_ref(),
-            credentials: &self.machine.credentials,
+            chap: self.this_server.args.chap_file.as_deref(),
+            identity: self.this_server.identity.as_ref(),
+            credentials: &self.this_server.credentials,
             api: self.api.as_ref(),
             http: self.listeners.http.as_ref(),
             certificates: &self.operations.certificates,
-            remote: self.machine.remote.as_ref(),
-            log: self.machine.log,
+            remote: self.this_server.remote.as_ref(),
+            log: self.this_server.log,
         };
         let (reason, again, heir) = loop {
             match signals.wait() {
                 Order::Stop(signal) => {
-                    let (name, list) = (&self.machine.name, || {
+                    let (name, list) = (&self.this_server.name, || {
                         self.operations.servers.computer_list()
                     });
                     cluster::local_disks::shutdown::wait_for_resync(
                         name,
                         list,
                         signals,
-                        self.machine.log,
+                        self.this_server.log,
                     );
                     break (signal.to_owned(), false, self.operations.servers.heir());
                 }
@@ -183,9 +187,9 @@ impl<'a> Running<'a> {
         })
     }
 
-    /// Leaves the pool to the head with the key `heir`; gives the control socket, which may have answers under way.
+    /// Leaves the pool to the server with the key `heir`; gives the control socket, which may have answers under way.
     fn stop(self, reason: &str, heir: u64) -> Result<Server, Failure> {
-        let (machine, operations) = (self.machine, &self.operations);
+        let (this_server, operations) = (self.this_server, &self.operations);
         tracing::info!(reason, "stopping");
         operations.pool.servers().leave_to(heir);
 
@@ -193,26 +197,29 @@ impl<'a> Running<'a> {
         if let Some(api) = &self.api {
             api.close();
         }
-        // Another head goes on: nobody has to log out first.
+        // Another server goes on: nobody has to log out first.
         let grace = match operations.servers.is_shared() {
             true => Duration::ZERO,
-            false => Duration::from_secs(u64::from(machine.args.shutdown_timeout)),
+            false => Duration::from_secs(u64::from(this_server.args.shutdown_timeout)),
         };
         let service = Arc::clone(&operations.service);
-        on_reactor(machine.control(), move || async move {
+        on_reactor(this_server.control(), move || async move {
             service.shutdown(grace).await
         })?;
         operations.servers.give_up_addresses();
         operations.stop_chores();
-        machine.links.hold_takes();
-        close(&machine.threads.background, Arc::clone(&operations.pool))?;
+        this_server.links.hold_takes();
+        close(
+            &this_server.threads.background,
+            Arc::clone(&operations.pool),
+        )?;
         operations.devices.save_counters();
-        machine.log.record(Event::DaemonStopped {
+        this_server.log.record(Event::DaemonStopped {
             reason: reason.to_owned(),
         });
         self.mark
             .remove()
-            .map_err(|error| machine.unmarked(&error))?;
+            .map_err(|error| this_server.unmarked(&error))?;
         Ok(server)
     }
 }

@@ -1,9 +1,8 @@
-//! From the pool to the logical units, the one way.
+//! The only code that updates the logical units to match the pool.
 //!
-//! Whoever changes a volume commits the change and then has its logical unit brought in line: served, replaced, taken away or
-//! told, so that it is what the pool and the fence domains say now. All that is given is which volume. So it does not matter who
-//! calls or how often, nor whether a change is the caller's own or one that turned out to be durable after its author was told
-//! that it had failed: the chores look for such changes again and again, and there is no event that could be missed.
+//! A command commits its change, and then brings the logical unit *in line*: the unit is added, replaced, removed or updated to
+//! match the pool and the fence domains. The caller names only the volume, so any code may call at any time. The chores do so
+//! every few seconds. That covers a commit which proved durable after it was reported as failed.
 //!
 //! When it returns, nobody who lost access by the change has I/O in flight (promise 1).
 
@@ -48,7 +47,7 @@ pub struct Serving {
     held: Locks<u16>,
 }
 
-/// The right to say through what a volume is served and who may use it. Others wait.
+/// The right to change a volume's logical unit and its access. Other changes wait.
 pub struct Held {
     serving: Arc<Serving>,
     volume: Volume,
@@ -56,7 +55,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// The volume as it was when it was taken; it may have been opened anew since.
+    /// The volume as it was when it was taken; it may have been reopened since.
     pub fn volume(&self) -> &Volume {
         &self.volume
     }
@@ -110,7 +109,7 @@ impl Serving {
         on_reactor(&self.control, move || work(serving))?
     }
 
-    /// Has others wait who change through what `volume` is served, or who may use it.
+    /// Locks `volume` against other changes of its logical unit and of its access.
     pub fn hold(self: &Arc<Self>, volume: Volume) -> Held {
         Held {
             _order: self.held.take(volume.lun()),
@@ -549,7 +548,7 @@ mod tests {
         runtime.shutdown();
     }
 
-    /// Where the pool was meanwhile, somebody may have got his access back.
+    /// An initiator may have got its access back while the pool was served elsewhere.
     #[test]
     fn who_was_fenced_is_forgotten_with_the_pool() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What a head that stands by answers at the control socket.
+//! What a standby answers at the control socket.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ use super::credentials::{Commands, Role};
 use super::operations::stream_events;
 use super::witness_handler::{leave_local_disks, metrics_without_pool, status_without_pool};
 use crate::credentials::handles_credentials;
-use crate::locked::LockedDisks;
+use crate::locked_disks::LockedDisks;
 
-/// Answers for a head that stands by.
+/// Answers for a standby.
 pub struct StandbyHandler {
     /// The state directory.
     pub state: PathBuf,
@@ -46,7 +46,7 @@ pub struct StandbyHandler {
     pub log: EventLog,
     /// Its copy of the tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
-    /// Its links to other machines.
+    /// Its links to other servers.
     pub links: Arc<Links>,
     /// What the checks of the links have found.
     pub probes: Arc<Probes>,
@@ -101,15 +101,15 @@ impl StandbyHandler {
         )
     }
 
-    /// In a pool of machines that no head serves: what this head knows of their votes.
-    fn votes_without_head(&self) -> Option<Votes> {
+    /// In a pool of local disks that no server serves: what this server knows of their votes.
+    fn votes_while_unserved(&self) -> Option<Votes> {
         let view = self.view.lock();
         view.votes.clone().filter(|_| !view.is_served)
     }
 
-    /// What an operator can do if this head reaches no majority of the machines.
+    /// What an operator can do if this server reaches no majority of the servers.
     fn way_back(&self) -> Option<String> {
-        let advice = unserved::advice(&self.links, &self.probes, &self.votes_without_head()?)?;
+        let advice = unserved::advice(&self.links, &self.probes, &self.votes_while_unserved()?)?;
         // Nobody should be told to recover a pool whose disks are only locked.
         Some(match self.locked_disks() {
             Some(_) => "unlock this server's disks; 'ringfence health' names them".to_owned(),
@@ -117,7 +117,7 @@ impl StandbyHandler {
         })
     }
 
-    /// The serving head needs the address too, and may be another one.
+    /// The active server needs the address too, and may be another one.
     fn name_address(&self, command: commands::MachineAddress) -> Result<(), Failure> {
         cluster::local_disks::moved::name_address(
             &self.links,
@@ -160,7 +160,7 @@ impl StandbyHandler {
         Ok(plan)
     }
 
-    /// In a pool of machines it has the serving head's problems too, because it tells whether a machine may be stopped.
+    /// In a pool of local disks it has the active server's problems too, because it tells whether a machine may be stopped.
     fn health_of_pool(&self) -> Health {
         let (own, view) = (self.health(), self.view());
         if !self.links.is_in_pool() {
@@ -208,7 +208,7 @@ impl StandbyHandler {
     fn status(&self) -> Status {
         Status {
             heads: self.servers(),
-            // Only the serving head knows them, and none may serve.
+            // Only the active server knows them, and none may serve.
             machines: self.computers().unwrap_or_default(),
             ..status_without_pool(&self.state, self.health_of_pool())
         }
@@ -222,7 +222,7 @@ impl StandbyHandler {
         metrics_without_pool(facts, self.health(), &self.log, format)
     }
 
-    /// The machines of the pool, as the serving head sees them.
+    /// The machines of the pool, as the active server sees them.
     pub fn computers(&self) -> Result<Vec<Machine>, Failure> {
         self.ask_serving(commands::MachineList {})
     }
@@ -234,7 +234,7 @@ impl StandbyHandler {
         Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
 
-    /// In a pool of machines, the serving head carries out what a standby cannot.
+    /// In a pool of local disks, the active server carries out what a standby cannot.
     fn pass_on(
         &self,
         request: Request,
@@ -356,12 +356,12 @@ impl Handler for StandbyHandler {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Answer, Failure> {
-        if let (Request::MachineList(_), Some(votes)) = (&request, self.votes_without_head()) {
+        if let (Request::MachineList(_), Some(votes)) = (&request, self.votes_while_unserved()) {
             return Ok(unserved::computers(&self.links, &self.probes, &votes).into_answer());
         }
         if let Request::DeviceOnline(online) = &request
             && let Some(path) = &online.path
-            && self.votes_without_head().is_some()
+            && self.votes_while_unserved().is_some()
         {
             let device = self
                 .devices
@@ -387,7 +387,7 @@ api::handles! { StandbyHandler (self, operator, sink):
     MaintenanceBegin { server, accept_pause, timeout_ms } => self.maintenance(server, Action::Begin, accept_pause, timeout_ms, operator),
     MaintenanceCancel { server } => self.maintenance(server, Action::Cancel, Vec::new(), None, operator),
     HeadTakeOver { dead } => {
-        if let Some(votes) = self.votes_without_head() {
+        if let Some(votes) = self.votes_while_unserved() {
             unserved::check_take_over(&self.links, &self.probes, &votes)?;
         }
         self.view.lock().call_dead(&dead)?;

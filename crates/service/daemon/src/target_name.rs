@@ -11,8 +11,8 @@ use volume_manager::Pool;
 const KIND: &str = cluster::target_ports::KIND.kind;
 const NAME: &str = "name";
 
-/// Refuses a given name that ends with a comment, unless the guests know the target by it. A head of a shared pool may be taking
-/// over, and must not fail for this: it ignores the name.
+/// Refuses a given name that ends with a comment, unless the guests know the target by it. A server of a shared pool may be
+/// taking over, and must not fail for this: it ignores the name.
 pub async fn without_comment(
     pool: &Pool<Disk>,
     given: Option<String>,

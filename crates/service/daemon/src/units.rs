@@ -12,9 +12,9 @@ use volume_manager::Pool;
 
 use crate::audit::Audit;
 use crate::domains::Domains;
-use crate::machine::Machine;
 use crate::runtime;
 use crate::serving::Serving;
+use crate::this_server::ThisServer;
 
 /// The logical units of a pool, and what keeps them up to date. No transport knows them yet.
 pub struct Units {
@@ -26,20 +26,20 @@ pub struct Units {
 }
 
 impl Units {
-    /// Makes one of each volume, with what the domains want of it, and starts the keeper.
+    /// Creates the logical units, with the policies of their domains, and starts the keeper.
     pub fn serve(
-        machine: &Machine,
+        this_server: &ThisServer,
         pool: &Arc<Pool<Disk>>,
         target_name: &str,
         portals: &[PortalInfo],
     ) -> Result<Self, Failure> {
-        let control = machine.control();
-        let audit = Arc::new(Audit::new(machine.log.clone()));
+        let control = this_server.control();
+        let audit = Arc::new(Audit::new(this_server.log.clone()));
         let target = Target::new(
             TargetConfig {
                 name: target_name.to_owned(),
                 ports: portals.iter().map(|portal| portal.target_port).collect(),
-                sanitize_bytes_per_second: machine.args.sanitize_rate,
+                sanitize_bytes_per_second: this_server.args.sanitize_rate,
             },
             Arc::new(runtime::Reactors),
             Arc::clone(&audit) as Arc<_>,
@@ -54,7 +54,7 @@ impl Units {
             Arc::clone(pool),
             Arc::clone(&target),
             Arc::clone(&audit),
-            machine.remote.clone(),
+            this_server.remote.clone(),
         );
         let loading = Arc::clone(&domains);
         on_reactor(control, move || async move { loading.load().await })??;
@@ -66,7 +66,7 @@ impl Units {
             Arc::clone(&audit),
         );
         serving.serve_all()?;
-        machine.threads.start_keeper(pool);
+        this_server.threads.start_keeper(pool);
         Ok(Self {
             audit,
             target,

@@ -18,7 +18,7 @@ use super::Ended;
 use super::listeners::Listeners;
 use super::standby_handler::StandbyHandler;
 use super::witness_handler::WitnessHandler;
-use crate::machine::{Machine, PoolFiles};
+use crate::this_server::{PoolFiles, ThisServer};
 use crate::wait_for_unlock::Unlocked;
 
 /// What came of waiting for the pool.
@@ -27,7 +27,7 @@ pub enum Waited {
     Serves {
         /// Open.
         pool: Arc<Pool<Disk>>,
-        /// The head that had it before.
+        /// The server that had it before.
         before: Option<KnownServer>,
         /// The portals that it has listened at as a standby.
         portals: portals::forwarder::Listeners,
@@ -40,8 +40,8 @@ pub enum Waited {
     Ended(Ended),
 }
 
-impl Machine<'_> {
-    /// Opens the pool; one that is shared, when it is this head's turn.
+impl ThisServer<'_> {
+    /// Opens the pool; one that is shared, when it is this server's turn.
     pub fn wait_for_pool(
         &self,
         files: &mut PoolFiles,
@@ -88,7 +88,7 @@ impl Machine<'_> {
                 // The standby has recorded the devices that were added meanwhile.
                 files.devices = DeviceList::load(self.state)?;
                 if before.is_some() {
-                    // Another head has served since this daemon last ended, so a crash then says nothing about the pool now.
+                    // Another server has served since this daemon last ended, so a crash then says nothing about the pool now.
                     last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
                 }
                 Waited::Serves {

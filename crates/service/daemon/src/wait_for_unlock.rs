@@ -22,10 +22,10 @@ use serde_json::json;
 use volume_manager::Pool;
 
 use crate::listeners::Listeners;
-use crate::locked::LockedDisks;
-use crate::machine::Machine;
+use crate::locked_disks::LockedDisks;
+use crate::open_pool;
 use crate::operations::{since_boot, stream_events};
-use crate::pool;
+use crate::this_server::ThisServer;
 use crate::witness_handler::{metrics_without_pool, status_without_pool};
 
 /// Between two looks at what is awaited.
@@ -63,7 +63,7 @@ pub enum Unlocked {
     Ordered(Listeners, Order),
 }
 
-impl Machine<'_> {
+impl ThisServer<'_> {
     /// Opens the pool of a single server. While that fails and disks are locked, the daemon waits and answers operators.
     pub fn open_when_unlocked(
         &self,
@@ -83,7 +83,7 @@ impl Machine<'_> {
         loop {
             let locked = look(list);
             if locked.0.is_empty() || has_run || began.elapsed() >= FOR_ALL {
-                match pool::open_pool(
+                match open_pool::open(
                     list,
                     self.control(),
                     self.log,

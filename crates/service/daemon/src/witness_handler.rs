@@ -23,7 +23,7 @@ use monitoring::health::Facts;
 use monitoring::metrics::Metrics;
 use monitoring::usage::Sample;
 
-use crate::locked::LockedDisks;
+use crate::locked_disks::LockedDisks;
 use crate::operations::stream_events;
 
 /// A takeover needs less time.
@@ -142,7 +142,7 @@ impl Handler for WitnessHandler {
     }
 }
 
-/// Forgets a pool of machines, if that has removed this one.
+/// Forgets a pool of local disks, if that has removed this one.
 pub fn leave_local_disks(state: &Path, links: &Links, probes: &Probes) -> Result<(), Failure> {
     probes.check_all();
     if let Some(me) = links.me().filter(|_| !probes.is_removed()) {
@@ -181,7 +181,7 @@ pub fn status_without_pool(state: &Path, health: Health) -> Status {
     }
 }
 
-/// The metrics of a daemon that does not serve. Those of the pool come from the head that does.
+/// The metrics of a daemon that does not serve. Those of the pool come from the server that does.
 pub fn metrics_without_pool(
     facts: Facts,
     health: Health,

@@ -12,7 +12,6 @@ mod switch;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -60,22 +59,21 @@ pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// The server that has the pool open. A single server is one too.
 pub struct ActiveServer {
     // See `Parts` for these.
-    pub(crate) state: PathBuf,
     target_name: String,
     background: Handle,
-    pub(crate) control: Handle,
+    control: Handle,
     heartbeat: Handle,
-    pub(crate) opener: Arc<Opener>,
-    pub(crate) links: Arc<Links>,
-    pub(crate) probes: Arc<Probes>,
+    opener: Arc<Opener>,
+    links: Arc<Links>,
+    probes: Arc<Probes>,
     credentials: Arc<Credentials>,
-    pub(crate) pool: Arc<Pool<Disk>>,
-    pub(crate) pool_lock: Arc<PoolLock>,
+    pool: Arc<Pool<Disk>>,
+    pool_lock: Arc<PoolLock>,
     target: Arc<Target<Disk>>,
-    pub(crate) service: Arc<Service<Disk>>,
+    service: Arc<Service<Disk>>,
     domains: Arc<dyn FenceDomains>,
-    pub(crate) log: EventLog,
-    pub(crate) timer: Timer,
+    log: EventLog,
+    timer: Timer,
 
     /// This one's name.
     name: String,
@@ -128,7 +126,6 @@ impl ActiveServer {
             listening,
         } = start;
         Ok(Arc::new(Self {
-            state: parts.state,
             target_name: parts.target_name,
             background: parts.background,
             control: parts.control,

@@ -25,6 +25,7 @@ use crate::record::Record;
 use crate::{Membership, Options};
 
 /// The parts of the daemon that failover uses.
+#[derive(Clone)]
 pub struct Parts {
     /// The state directory.
     pub state: PathBuf,

@@ -59,7 +59,7 @@ impl Members {
     pub(super) fn watch_carrier(self: &Arc<Self>) -> Result<(), Failure> {
         let (this, mut outage) = (Arc::clone(self), Outage::default());
         let again = Next::After(CHECK_EVERY);
-        let started = self.active.timer.add(Task::Carrier, again, move |_| {
+        let started = self.timer.add(Task::Carrier, again, move |_| {
             match this.check_carrier(&mut outage) {
                 Ok(true) => return Next::Never,
                 Ok(false) => {}
@@ -80,7 +80,7 @@ impl Members {
     /// One check. True when the pool is being handed over.
     fn check_carrier(&self, outage: &mut Outage) -> Result<bool, Failure> {
         // With local disks, a standby forwards its guests over the links, and needs no portal of this server.
-        let is_forwarded = self.active.links.is_in_pool() && self.active.address_list().is_empty();
+        let is_forwarded = self.links.is_in_pool() && self.active.address_list().is_empty();
         let problems = match self.active.is_shared() && !is_forwarded {
             true => self.active.carrier_problems(),
             false => Vec::new(),
@@ -117,14 +117,7 @@ impl Members {
         outage.unreached_since = None;
         // A server without its lease cannot leave in order. The others take over from it anyway.
         let lasts = outage.since.get_or_insert_with(Instant::now).elapsed();
-        if lasts < HAND_OVER_AFTER
-            || !self
-                .active
-                .pool
-                .servers()
-                .lease()
-                .is_in_force(reactor::now())
-        {
+        if lasts < HAND_OVER_AFTER || !self.pool.servers().lease().is_in_force(reactor::now()) {
             return Ok(false);
         }
         let excused = if lasts < OLD_PROOFS_COUNT {
@@ -159,13 +152,13 @@ impl Members {
             to: to.to_owned(),
             reason,
         };
-        self.active.log.record(Event::Head(event));
+        self.log.record(Event::Head(event));
         self.active.hand_over(to, heir);
     }
 
     /// Listens at those of the addresses `own` that are no portal, and tells the other servers.
     fn listen_elsewhere(&self, outage: &mut Outage, own: Vec<IpAddr>) -> Result<(), Failure> {
-        let portals = self.active.service.portals();
+        let portals = self.service.portals();
         let port = portals
             .first()
             .map_or(DEFAULT_PORT, |portal| portal.address.port());

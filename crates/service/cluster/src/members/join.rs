@@ -42,7 +42,7 @@ pub struct Welcome {
 impl Members {
     /// Joins a pool, and restarts the daemon as a standby or a witness.
     pub fn join(&self, joining: Joining) -> Result<Welcome, Failure> {
-        let _alone = self.active.pool_lock.alone()?;
+        let _alone = self.pool_lock.alone()?;
         let mut welcome = Welcome::default();
         let reason = match joining {
             Joining::SharedDisks { paths, secret_file } => {

@@ -8,21 +8,44 @@ mod requests;
 mod roster;
 mod storage;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use api::events::{Event, HeadEvent};
 use api::failure::Failure;
+use daemon_process::timer::Timer;
+use disks::disk::Disk;
+use disks::opener::Opener;
+use event_log::writer::EventLog;
+use links::Links;
 use parking_lot::Mutex;
+use portals::Service;
+use reactor::Handle;
+use volume_manager::Pool;
 
 pub use self::join::{Joining, Welcome};
 pub use self::requests::Requests;
 pub use self::storage::Storage;
-use crate::active::ActiveServer;
+use crate::active::{ActiveServer, Parts};
+use crate::local_disks::probe::Probes;
 use crate::notice::KnownServer;
+use crate::pool_lock::PoolLock;
 use crate::proof::Sender;
 
 /// Changes who belongs to the pool. It is separate from [`ActiveServer`], because its [`Storage`] uses that.
 pub struct Members {
+    // See `Parts` for these.
+    state: PathBuf,
+    control: Handle,
+    opener: Arc<Opener>,
+    links: Arc<Links>,
+    probes: Arc<Probes>,
+    pool: Arc<Pool<Disk>>,
+    pool_lock: Arc<PoolLock>,
+    service: Arc<Service<Disk>>,
+    log: EventLog,
+    timer: Timer,
+
     active: Arc<ActiveServer>,
     storage: Box<dyn Storage>,
     /// In a pool of local disks, computers are invited, admitted and removed one at a time.
@@ -31,8 +54,18 @@ pub struct Members {
 
 impl Members {
     /// The members of the pool that `active` has open.
-    pub fn new(active: &Arc<ActiveServer>, storage: Box<dyn Storage>) -> Arc<Self> {
+    pub fn new(parts: Parts, active: &Arc<ActiveServer>, storage: Box<dyn Storage>) -> Arc<Self> {
         Arc::new(Self {
+            state: parts.state,
+            control: parts.control,
+            opener: parts.opener,
+            links: parts.links,
+            probes: parts.probes,
+            pool: parts.pool,
+            pool_lock: parts.pool_lock,
+            service: parts.service,
+            log: parts.log,
+            timer: parts.timer,
             active: Arc::clone(active),
             storage,
             turn: Mutex::default(),
@@ -54,7 +87,7 @@ impl Members {
             if let Err(failure) = self.active.follow_paths() {
                 tracing::warn!(%failure, "the portals of the standbys are served later");
             }
-            self.active.log.record(Event::Head(HeadEvent::HeadServes {
+            self.log.record(Event::Head(HeadEvent::HeadServes {
                 head: self.active.name().to_owned(),
                 before: self.active.predecessor(),
             }));

@@ -23,9 +23,8 @@ impl Members {
         operator: &Operator,
     ) -> Result<ServerRecovery, Failure> {
         let _turn = self.turn.lock();
-        if self.active.links.is_in_pool()
+        if self.links.is_in_pool()
             && self
-                .active
                 .pool
                 .volumes()
                 .iter()
@@ -37,11 +36,11 @@ impl Members {
             .advise("remove a lost server or witness with 'ringfence server remove NAME'"));
         }
         let server = Server {
-            state: &self.active.state,
-            links: &self.active.links,
-            probes: &self.active.probes,
-            opener: &self.active.opener,
-            control: &self.active.control,
+            state: &self.state,
+            links: &self.links,
+            probes: &self.probes,
+            opener: &self.opener,
+            control: &self.control,
         };
         let plan = server.decide(request, operator)?;
         if plan.recovered {
@@ -52,7 +51,7 @@ impl Members {
 
     /// Finishes a recovery, if one is under way. Each step can be repeated.
     pub fn finish_recovery(self: &Arc<Self>) -> Result<(), Failure> {
-        if Decision::load(&self.active.state)?.is_none() {
+        if Decision::load(&self.state)?.is_none() {
             return Ok(());
         }
         let (this, thread) = (Arc::clone(self), std::thread::Builder::new());
@@ -67,7 +66,7 @@ impl Members {
     /// Refuses the name of a lost witness whose device is still in the pool. A new witness with that name would get no vote.
     /// It first gives the recovery time for another attempt to remove the device.
     pub(crate) fn check_no_lost_witness(&self, name: &str) -> Result<(), Failure> {
-        if !self.active.links.is_in_pool() || self.active.links.peer(name).is_ok() {
+        if !self.links.is_in_pool() || self.links.peer(name).is_ok() {
             return Ok(());
         }
         let address = links::Address {
@@ -94,7 +93,7 @@ impl Members {
 
     fn insist_on_recovery(&self) {
         let mut pause = FIRST_PAUSE;
-        while !self.active.timer.has_stopped() {
+        while !self.timer.has_stopped() {
             match self.try_to_finish_recovery() {
                 Ok(()) => return,
                 Err(failure) => {
@@ -107,7 +106,7 @@ impl Members {
     }
 
     fn try_to_finish_recovery(&self) -> Result<(), Failure> {
-        let Some(mut decision) = Decision::load(&self.active.state)? else {
+        let Some(mut decision) = Decision::load(&self.state)? else {
             return Ok(());
         };
         if !decision.lost.is_empty() {
@@ -120,7 +119,7 @@ impl Members {
                     tracing::warn!(volume, %failure, "the keys were not recovered");
                 }
             }
-            decision.store(&self.active.state)?;
+            decision.store(&self.state)?;
         }
         let mut removed = Ok(());
         for device in self.active.device_infos()? {
@@ -131,13 +130,13 @@ impl Members {
                 removed = removed.and(self.storage.device_remove(&device.name, &decision.by));
             }
         }
-        removed.and_then(|()| Decision::remove(&self.active.state))
+        removed.and_then(|()| Decision::remove(&self.state))
     }
 
     /// Removes the lost computers from the pool's record of its servers.
     fn forget_lost(&self, decision: &mut Decision) -> Result<(), Failure> {
         let _turn = self.turn.lock();
-        let Some(roster) = self.active.links.roster() else {
+        let Some(roster) = self.links.roster() else {
             return Ok(());
         };
         for server in self.active.known_servers() {
@@ -148,13 +147,11 @@ impl Members {
         self.change_roster(roster)?;
         for computer in std::mem::take(&mut decision.lost) {
             let by = decision.by.clone();
-            self.active
-                .log
-                .record(Event::Head(HeadEvent::MachineRemoved {
-                    machine: computer,
-                    by,
-                }));
+            self.log.record(Event::Head(HeadEvent::MachineRemoved {
+                machine: computer,
+                by,
+            }));
         }
-        decision.store(&self.active.state)
+        decision.store(&self.state)
     }
 }

@@ -20,12 +20,10 @@ const REMEMBERED: usize = 64;
 impl Members {
     /// Removes a server or a witness. A server on shared disks is fenced first, unless the operator knows that it is `dead`.
     pub fn remove(&self, name: &str, dead: bool, by: &Operator) -> Result<Vec<Head>, Failure> {
-        still_serves(&self.active.pool)?;
-        let has_local_disks = self.active.links.is_in_pool();
+        still_serves(&self.pool)?;
+        let has_local_disks = self.links.is_in_pool();
         let _turn = has_local_disks.then(|| self.turn.lock());
-        let peer = has_local_disks
-            .then(|| self.active.links.peer(name))
-            .transpose()?;
+        let peer = has_local_disks.then(|| self.links.peer(name)).transpose()?;
         let server = match peer {
             Some(_) => {
                 self.remove_devices_of(name, by)?;
@@ -48,7 +46,7 @@ impl Members {
                 by,
             },
         };
-        self.active.log.record(Event::Head(event));
+        self.log.record(Event::Head(event));
         self.active.server_list()
     }
 
@@ -59,7 +57,7 @@ impl Members {
                 "the pool is not shared with another server",
             ));
         }
-        match self.active.links.is_in_pool() {
+        match self.links.is_in_pool() {
             true => self.stop_lending(stop_chores),
             false => self.stop_sharing(),
         }

@@ -35,7 +35,7 @@ impl Members {
         };
 
         match request.ask {
-            Ask::Join | Ask::Leave if self.active.links.is_in_pool() => {
+            Ask::Join | Ask::Leave if self.links.is_in_pool() => {
                 return Err(Failure::refused("the pool is made of the local disks of its servers")
                     .advise("a server joins with 'ringfence server invite', and leaves with 'ringfence server remove'"));
             }
@@ -65,7 +65,7 @@ impl Members {
                     record.servers.retain(|other| other.key != server.key)
                 })?;
                 self.active.forget_report(&server.name);
-                self.active.log.record(Event::Head(HeadEvent::HeadLeft {
+                self.log.record(Event::Head(HeadEvent::HeadLeft {
                     head: server.name.clone(),
                 }));
             }
@@ -80,12 +80,12 @@ impl Members {
 
     /// The heartbeats that a request may name; `None` without a pool.
     fn recent_heartbeats(&self) -> Option<Now> {
-        let pool = Arc::clone(&self.active.pool);
+        let pool = Arc::clone(&self.pool);
         let uuid = self
             .active
             .run(move || async move { pool.uuid().await })
             .ok()??;
-        let (opening, counter) = self.active.pool.servers().last_sign();
+        let (opening, counter) = self.pool.servers().last_sign();
         let devices = self.active.device_states().ok()?.len() as u64;
         Some(Now {
             pool: uuid,

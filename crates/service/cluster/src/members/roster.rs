@@ -48,14 +48,9 @@ impl Members {
                     .with(&peer.fingerprint)
                     .is_some_and(|known| *known != peer)
         };
-        if self
-            .active
-            .links
-            .roster()
-            .is_some_and(|roster| is_new(&roster))
-        {
+        if self.links.roster().is_some_and(|roster| is_new(&roster)) {
             let _turn = self.turn.lock();
-            if let Some(mut roster) = self.active.links.roster().filter(is_new) {
+            if let Some(mut roster) = self.links.roster().filter(is_new) {
                 roster.put(peer);
                 self.change_roster(roster)?;
             }
@@ -65,11 +60,11 @@ impl Members {
 
     /// Takes up what the pool knows of its computers, and starts looking after them.
     pub(crate) fn watch_roster(self: &Arc<Self>) -> Result<(), Failure> {
-        if !self.active.links.is_in_pool() {
+        if !self.links.is_in_pool() {
             return Ok(());
         }
         if let Some(roster) = self.active.stored_roster() {
-            self.active.links.adopt(roster)?;
+            self.links.adopt(roster)?;
         }
         let started = self.watch_majority().and_then(|()| self.watch_servers());
         started.map_err(|error| {
@@ -82,10 +77,7 @@ impl Members {
     /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This
     /// has a thread of its own, which waits for nothing but the lease.
     fn watch_majority(&self) -> std::io::Result<()> {
-        let (lease, timer) = (
-            self.active.pool.servers().lease(),
-            self.active.timer.clone(),
-        );
+        let (lease, timer) = (self.pool.servers().lease(), self.timer.clone());
         let watch = move || {
             while !timer.has_stopped() {
                 let loss = lease.next_loss();
@@ -106,7 +98,7 @@ impl Members {
     fn watch_servers(self: &Arc<Self>) -> std::io::Result<()> {
         let (this, mut rests, mut is_recorded) = (Arc::clone(self), BTreeMap::new(), false);
         let mut considered = Instant::now();
-        self.active.timer.add(
+        self.timer.add(
             Task::Servers,
             Next::After(Duration::ZERO),
             move |is_woken| {
@@ -136,20 +128,19 @@ impl Members {
     fn give_way(&self) {
         let mut others = self.active.known_servers();
         others.retain(|server| {
-            self.active
-                .probes
+            self.probes
                 .of(&server.name)
                 .is_some_and(|found| found.unreachable().is_some())
         });
         if others.is_empty() {
             return;
         }
-        let volumes = self.active.pool.volumes();
+        let volumes = self.pool.volumes();
         if !volumes.is_empty()
             && volumes
                 .iter()
                 .all(|volume| volume.fault().is_some() || volume.thin().fault().is_some())
-            && let Some(name) = self.active.probes.server_behind_cut_link()
+            && let Some(name) = self.probes.server_behind_cut_link()
             && let Some(other) = others.iter().find(|server| server.name == name)
         {
             self.active.hand_over(&other.name, other.key);
@@ -158,7 +149,7 @@ impl Members {
 
     /// While the pool needs the feature, older versions refuse it by name.
     pub(super) fn need_local_disks(&self, is_needed: bool) -> Result<(), Failure> {
-        let pool = Arc::clone(&self.active.pool);
+        let pool = Arc::clone(&self.pool);
         let set = self
             .active
             .run(move || async move { pool.set_needed(Feature::Machines, is_needed).await })?;
@@ -168,7 +159,7 @@ impl Members {
     /// Takes back each missing device whose computer answers, and adds the file of each new witness. Returns whether
     /// anything was missing.
     fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Rest>) -> Result<bool, Failure> {
-        let pool = Arc::clone(&self.active.pool);
+        let pool = Arc::clone(&self.pool);
         let devices = self
             .active
             .run(move || async move { pool.devices().list_without_volumes().await })?;
@@ -176,7 +167,6 @@ impl Members {
         let mut is_missing = false;
         let mut locked = BTreeSet::new();
         for peer in self
-            .active
             .links
             .roster()
             .into_iter()
@@ -211,7 +201,7 @@ impl Members {
                 locked.extend(missing.map(|it| it.uuid));
                 continue;
             }
-            if peer.name != self.active.name() && self.active.links.call(&peer).is_err() {
+            if peer.name != self.active.name() && self.links.call(&peer).is_err() {
                 continue;
             }
             // First, or a repair could begin as soon as another disk of that server is back.
@@ -223,7 +213,7 @@ impl Members {
                 };
                 if let Err(failure) = done {
                     tracing::debug!(path = %path.display(), %failure, "the device cannot be used yet");
-                    self.active.opener.note(&path, Some(&failure));
+                    self.opener.note(&path, Some(&failure));
                     let length = rests
                         .get(&path)
                         .map_or(FIRST_REST, |last| LONGEST_REST.min(2 * last.length));
@@ -244,11 +234,11 @@ impl Members {
     fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {
         let _turn = self.turn.lock();
         // It may have been removed meanwhile.
-        self.active.links.peer(&peer.name)?;
-        let device = Arc::new(self.active.opener.open(&Entry::shared(path.to_owned()))?);
+        self.links.peer(&peer.name)?;
+        let device = Arc::new(self.opener.open(&Entry::shared(path.to_owned()))?);
         let list = self.storage.lock_list();
         self.storage.check_encryption_at(path)?;
-        let (pool, path) = (Arc::clone(&self.active.pool), path.display().to_string());
+        let (pool, path) = (Arc::clone(&self.pool), path.display().to_string());
         let source = DeviceSource {
             path: path.clone(),
             device,
@@ -258,7 +248,7 @@ impl Members {
             .run(move || async move { pool.devices().witness_add(source).await })?;
         drop(list);
         let device = added.map_err(|error| explain(&error))?.name;
-        self.active.log.record(Event::WitnessAdded { device, path });
+        self.log.record(Event::WitnessAdded { device, path });
         self.storage.list_shared_devices()?;
         self.active.write_notice()
     }
@@ -270,17 +260,16 @@ impl Members {
         self.active
             .change_record(|record| record.roster = Some(roster.clone()))?;
         let before = self
-            .active
             .links
             .roster()
             .map(|before| before.machines)
             .unwrap_or_default();
-        self.active.links.adopt(roster.clone())?;
-        self.active.timer.wake(Task::Servers);
+        self.links.adopt(roster.clone())?;
+        self.timer.wake(Task::Servers);
         std::thread::scope(|scope| {
             // One that was removed learns of it too. The others get it with the next check of their links.
             for peer in before.iter().filter(|peer| peer.name != self.active.name()) {
-                scope.spawn(|| self.active.links.send_roster(peer, &peer.links, &roster));
+                scope.spawn(|| self.links.send_roster(peer, &peer.links, &roster));
             }
         });
         Ok(roster)

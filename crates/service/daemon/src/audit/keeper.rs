@@ -1,4 +1,4 @@
-//! What the keeper of the pool tells, as events of the log.
+//! Turns what the pool's keeper reports into events.
 
 use std::sync::Arc;
 

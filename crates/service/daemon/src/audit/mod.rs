@@ -1,4 +1,4 @@
-//! From what the target and the sessions tell to the words of the event log.
+//! Turns what the target and the sessions report into events.
 
 mod fencers;
 pub mod keeper;
@@ -505,7 +505,7 @@ mod tests {
         let losers = [nexus("b").initiator.name.to_string()].into();
         let trail = trail(|audit| {
             audit.fencers.note(&losers, &winners);
-            // Who works on the volume at that time has nothing to do with it.
+            // An operator who is changing the volume at that time did not cause this.
             let _acting = audit.acting("v", &Operator::Local { uid: 7, pid: 8 });
             audit.record(event(
                 None,

@@ -1,4 +1,4 @@
-//! What a coordinator wants done, done over target, pool and portals.
+//! Carries out a coordinator's actions on the target, the pool and the portals.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! I/O that does not end when its sender has lost access: a device hangs. Whoever waits for that sees nothing else, so it is
-//! told.
+//! Reports I/O that does not end after its member has lost access, because a device hangs. Without that event, the operator
+//! would see only a fence that waits.
 
 use std::pin::pin;
 use std::time::Duration;

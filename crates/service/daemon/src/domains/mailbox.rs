@@ -1,5 +1,5 @@
-//! The head's side of a domain's mailbox: it reads the members' slots four times a second, takes their claims, and writes what
-//! it has to tell them.
+//! The server's side of a domain's mailbox: it reads the members' slots four times a second, takes their claims, and writes
+//! what it has to tell them.
 
 mod heartbeat;
 mod post;

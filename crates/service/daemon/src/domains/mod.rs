@@ -10,13 +10,11 @@
 pub(crate) mod boots;
 mod carry_out;
 mod draining;
-mod following;
 mod mailbox;
 mod methods;
 pub mod policy;
 mod quorum;
 mod running;
-mod sites;
 mod task;
 mod tell;
 mod volumes;
@@ -213,7 +211,7 @@ impl Domains {
             // It was deleted, or the pool was exported.
             _ => return Ok(()),
         }
-        // Who asked in between asks again.
+        // Requests that arrived meanwhile have to be sent again.
         ended.end();
         self.spawn(running);
         Ok(())
@@ -289,8 +287,8 @@ impl Domains {
         now.grants == wanted.grants && now.windows == wanted.windows
     }
 
-    /// Brings a logical unit in line with its grants, the members of the domains and the grants to them. Returns when nobody who
-    /// lost access by that has I/O in flight. Who is fenced is not touched: that goes round by itself.
+    /// Brings a logical unit in line with its grants, the members of the domains and the grants to them. Returns when nobody
+    /// who lost access by that has I/O in flight. Fenced members are left to the fence.
     pub async fn refresh(&self, volume: &PoolVolume<Disk>) {
         let policy = || UnitPolicy {
             fenced: BTreeSet::new(),
@@ -471,4 +469,49 @@ pub fn document(
         .encode(domain.uuid, &domain.name, domain)
         .map_err(|error| error.to_string())?;
     Ok(DocumentRecord { extents, ..record })
+}
+
+/// A domain arrives from another site, or leaves for it. Its volumes have no logical units meanwhile.
+impl Domains {
+    /// Adds a domain that may have fenced members, and starts it. Its volumes come up with those fences.
+    pub async fn take_in(self: &Arc<Self>, running: Arc<Running>) {
+        let domain = running.domain();
+        self.recall_fencers(&domain);
+        self.table
+            .write()
+            .insert(running.uuid, Arc::clone(&running));
+        self.target.refuse(running.refused());
+        for volume in volumes::volumes(self, &domain) {
+            // The volume is not served, so there is nothing to fence.
+            let _ = self
+                .target
+                .set_policy(volume.uuid(), || self.policy(&volume))
+                .await;
+        }
+        // The members get what is granted to the domain on other volumes.
+        self.follow(&domain, &domain).await;
+        if let Some(service) = self.service.get() {
+            service.cut(running.refused()).await;
+        }
+        self.spawn(running);
+    }
+
+    /// Forgets the fences and the access of a domain that was stopped and removed.
+    pub async fn let_go(&self, domain: &Domain) {
+        let nobody = Domain {
+            volumes: BTreeSet::new(),
+            members: BTreeMap::new(),
+            ..domain.clone()
+        };
+        self.follow(domain, &nobody).await;
+        for volume in volumes::volumes(self, domain) {
+            // The volume is not served, so nobody has to be waited for.
+            let _ = self.target.forget_policy(volume.uuid()).await;
+        }
+        for name in domain.members.keys() {
+            let initiators = policy::full_names(domain, &policy::names_to_fence(domain, name));
+            self.target.restore(&initiators);
+            self.audit.fencers.forget(&initiators);
+        }
+    }
 }

@@ -4,17 +4,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::events::Operator;
 use event_listener::{Event as Wakeup, EventListener};
 use fencing::Domain;
 use fencing::coordinator::{Event, Input, Reply};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 use volume_manager::config::Extent;
 
-use super::following::Following;
 use super::policy;
 use super::tell::Askers;
 
@@ -46,7 +45,7 @@ pub(super) struct Observed {
     pub(super) quorum_lost: Option<String>,
     /// Members whose heartbeat on storage has stopped while others go on.
     pub(super) suspects: BTreeSet<String>,
-    /// Who has lost access, and has I/O in flight that does not end.
+    /// The members that have lost access, and whose I/O in flight hangs.
     pub(super) draining: BTreeSet<String>,
     /// Answers to claims that came through the mailbox, by member.
     pub(super) answers: BTreeMap<String, (Uuid, Reply)>,
@@ -143,7 +142,7 @@ impl Running {
         self.observed.lock().suspects.contains(member)
     }
 
-    /// Who has lost access, and has I/O in flight that does not end.
+    /// The members that have lost access, and whose I/O in flight hangs.
     pub fn draining(&self) -> Vec<String> {
         self.observed.lock().draining.iter().cloned().collect()
     }
@@ -214,7 +213,7 @@ impl Running {
         let asked = (id, member.map(str::to_owned));
         let waiting = self.waiting.lock().remove(&asked).unwrap_or_default();
         for answer in waiting {
-            // Who does not wait any more does not need it.
+            // The sender may have stopped waiting for the reply.
             let _ = answer.send(reply.clone());
         }
     }
@@ -239,5 +238,39 @@ impl Running {
         self.ended.store(true, SeqCst);
         self.waiting.lock().clear();
         self.inbox.lock().clear();
+    }
+}
+
+/// Counts changes of a domain that are durable, and that not all volumes follow yet.
+#[derive(Debug, Default)]
+pub(super) struct Following {
+    count: Mutex<usize>,
+    ended: Condvar,
+}
+
+impl Following {
+    pub(super) fn begin(&self) {
+        *self.count.lock() += 1;
+    }
+
+    pub(super) fn end(&self) {
+        *self.count.lock() -= 1;
+        self.ended.notify_all();
+    }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        *self.count.lock() > 0
+    }
+
+    /// Waits until all volumes follow, `patience` at most; says whether they do. Not to be called on a reactor.
+    pub(super) fn wait(&self, patience: Duration) -> bool {
+        let until = Instant::now() + patience;
+        let mut count = self.count.lock();
+        while *count > 0 {
+            if self.ended.wait_until(&mut count, until).timed_out() {
+                return *count == 0;
+            }
+        }
+        true
     }
 }

@@ -45,7 +45,7 @@ pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
             }
             Some(Item::Stop { force, answer }) => {
                 let stopped = force || (coordinator.is_idle() && !running.following.is_under_way());
-                // Whoever asked may have lost patience: then the domain has stopped all the same.
+                // The caller may have timed out. The domain stops all the same.
                 let _ = answer.send(stopped);
                 if stopped {
                     drop(mailbox);

@@ -3,7 +3,7 @@
 use api::events::{Actor, Attributed, Event, FencingEvent, Operator};
 use fencing::Domain;
 
-/// Who made things happen.
+/// The operators who asked for races and fences.
 #[derive(Debug, Default)]
 pub(super) struct Askers {
     /// By claim.
@@ -28,7 +28,7 @@ pub(super) fn event_of(domain: &Domain, event: FencingEvent, askers: &mut Askers
     Event::Fencing(Attributed { event, by })
 }
 
-/// Who fenced a member in this epoch: the winners of the race that began it, else the operator who asked, as far as he is known.
+/// Who fenced a member in this epoch: the winners of the race that began it, or else the operator, if known.
 pub(super) fn fencer(domain: &Domain, epoch: u64, operator: Option<Operator>) -> Actor {
     let verdict = domain.state.verdict.as_ref();
     let verdict = verdict.filter(|verdict| verdict.epoch == epoch);

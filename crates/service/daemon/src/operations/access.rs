@@ -193,7 +193,7 @@ impl AccessOps {
         });
         adopted?;
         let volume = lookup::volume(&self.pool, name)?;
-        // Who may do everything has lost nothing.
+        // A grant of full access takes nothing away.
         if access != AccessRight::ReadWrite {
             check_no_write_is_left(&volume)?;
         }

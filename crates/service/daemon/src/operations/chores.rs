@@ -150,18 +150,19 @@ impl Chores {
         if let Err(failure) = self.devices.watch_devices() {
             tracing::warn!(%failure, "the devices could not be checked");
         }
-        if let Err(failure) = self.devices.rebuild_rolled_back() {
+        if let Err(failure) = self.devices.rebuild_reverted() {
             tracing::warn!(%failure, "reverted disks could not be rebuilt");
         }
         if has_changed {
             self.timer.wake(Task::Health);
         }
-        self.devices.witness_and_list()
+        self.devices.keep_tiebreaker_and_list()
     }
 
-    /// Has every logical unit be what the pool says. What somebody is changing now is left to him, and looked at the next time.
+    /// Updates the logical units to match the pool. A volume that a command is changing is left for the next run.
     fn follow_the_pool(&self, unfollowed: &mut Unfollowed) {
-        // Whoever brings a pool or lets it go serves it, or does not; the mailbox of a new domain is not served at once.
+        // An import or export updates the logical units itself. The mailbox of a domain that is being created must not be
+        // served yet.
         let (shared, domains) = (self.locks.shared(), self.fence_domains.try_hold_changes());
         if shared.is_ok() && domains.is_some() {
             unfollowed.luns.extend(unfollowed.changed.take());

@@ -28,8 +28,9 @@ use disks::opener::Opener;
 use disks::place;
 use links::Links;
 use tenants::Tenants;
+use volume_manager::config::DocumentRecord;
 use volume_manager::pool::jobs::{JobError, Loss};
-use volume_manager::{DeviceInfo, DeviceSource, Pool, PoolError};
+use volume_manager::{DeviceInfo, DeviceSource, Feature, Pool, PoolError};
 
 use self::chores::forget_gone;
 use self::watch::Told;
@@ -40,7 +41,6 @@ use super::disk_health::DiskHealthOps;
 use super::encryption::EncryptionOps;
 use super::volume::VolumeOps;
 use crate::audit::Audit;
-use crate::bookkeeping::ends_with_pool;
 use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
@@ -145,7 +145,7 @@ pub(crate) struct DeviceOps {
     renamed_from: Mutex<Option<String>>,
     /// What the event log knows of the devices.
     told: Mutex<Told>,
-    rollbacks: Mutex<reverted::Rollbacks>,
+    reverted: Mutex<reverted::RevertedDisks>,
 }
 
 impl DeviceOps {
@@ -192,7 +192,7 @@ impl DeviceOps {
             list,
             renamed_from: Default::default(),
             told: Default::default(),
-            rollbacks: Default::default(),
+            reverted: Default::default(),
         })
     }
 
@@ -389,7 +389,7 @@ impl DeviceOps {
 
     /// Does what the new number of devices asks for at once, so that the command's end is the end of it.
     fn tidy_up(&self) {
-        if let Err(failure) = self.witness_and_list() {
+        if let Err(failure) = self.keep_tiebreaker_and_list() {
             tracing::warn!(%failure, "the tiebreaker could not be updated");
         }
     }
@@ -546,7 +546,7 @@ impl DeviceOps {
         let mut list = self.lock_list();
         let info = lookup::device_info(&self.pool, &self.threads, name)?;
         let before = PathBuf::from(&info.path);
-        // A new path is one of the machine that the device is in.
+        // A new path is one of the server that the device is in.
         let path = match (path, lent(&before)) {
             (Some(path), Some(old)) => Some(self.place_on(Some(&old.machine), path)?),
             (path, _) => path,
@@ -621,7 +621,7 @@ impl DeviceOps {
                 };
                 undone.map_err(|error| unwritten(&error))?;
                 drop(list);
-                // A volume may have been opened anew before it came to that.
+                // A volume may have been reopened before it came to that.
                 if let Err(failure) = self.volumes.serve_what_can_be() {
                     tracing::warn!(device = name, %failure, "not all volumes are served");
                 }
@@ -703,4 +703,16 @@ fn refuse_twice(list: &DeviceList, devices: &[DeviceInfo], path: &Path) -> Resul
         ))
         .advise("'ringfence device list' shows the devices of the pool")),
     }
+}
+
+/// Whether `document` ends with the pool. No command deletes it, so it must not keep the last device from being removed.
+fn ends_with_pool(document: &DocumentRecord) -> bool {
+    let kinds = [
+        cluster::target_ports::KIND.kind,
+        cluster::active::credentials::KIND.kind,
+        monitoring::disk_health::DOCUMENT.kind,
+        receipts::KIND,
+    ];
+    let features = [Feature::PoolCredentials, Feature::RequiredEncryption];
+    kinds.contains(&document.kind.as_str()) || features.iter().any(|it| it.is_needed_by(document))
 }

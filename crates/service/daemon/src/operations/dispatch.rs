@@ -7,6 +7,7 @@ use api::failure::{Code, Failure};
 use api::protocol::{Answer, Call, Handler, Request, Sink, WantedPool};
 
 use super::Operations;
+use crate::credentials::{Commands, Role, handles_credentials};
 
 impl Handler for Operations {
     fn handle(
@@ -62,6 +63,23 @@ impl Handler for Operations {
 }
 
 impl Operations {
+    /// Runs a command on alerts, tokens or CHAP accounts.
+    fn with_credentials<T>(&self, command: impl FnOnce(&Commands<'_>) -> T) -> T {
+        let commands = Commands {
+            credentials: &self.credentials,
+            share: &|| self.servers.share_and_tell(),
+            role: if self.servers.is_shared() {
+                Role::Serving {
+                    knows_templates: self.pool.may_write(volume_manager::Feature::AlertTemplates),
+                }
+            } else {
+                Role::Alone
+            },
+            log: self.audit.log(),
+        };
+        command(&commands)
+    }
+
     /// A standby does not know of the tenants, and so passes on what a local program asks without a token.
     fn check_anonymous(&self, operator: &Operator) -> Result<(), Failure> {
         let is_anonymous = matches!(operator, Operator::Token { token, .. } if token == "none");
@@ -76,3 +94,5 @@ impl Operations {
         }
     }
 }
+
+handles_credentials!(Operations);

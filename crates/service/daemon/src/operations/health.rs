@@ -1,4 +1,4 @@
-//! Whether all is well: what the judge has to know.
+//! Collects the facts from which `monitoring` judges health.
 
 mod load;
 mod metrics;
@@ -244,14 +244,14 @@ impl HealthOps {
         self.watch.inspections.stop();
     }
 
-    /// Tells those who want to be told.
+    /// Passes the current health to the alerts.
     fn watch_health(&self) -> Result<(), Failure> {
         let (health, facts) = self.health_and_facts()?;
         self.alerts.follow_with(&health, &facts.volumes);
         Ok(())
     }
 
-    /// How everything is. It answers also while the pool hangs.
+    /// The current health. It answers even while the pool hangs.
     pub(super) fn health(&self) -> Result<Health, Failure> {
         self.health_and_facts().map(|(health, _)| health)
     }
@@ -351,7 +351,7 @@ impl HealthOps {
         })
     }
 
-    /// Everything that there is, and how that is.
+    /// The facts about all volumes and devices, and the health.
     pub(super) fn look(&self) -> Result<(Facts, Health), Failure> {
         self.volumes.measure_allocation(None);
         let facts = Facts {
@@ -417,14 +417,14 @@ impl HealthOps {
     }
 }
 
-/// The time since the machine was booted, sleep included.
+/// The time since the server was booted, sleep included.
 pub(crate) fn since_boot() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
     // It begins at 0.
     Duration::try_from(time).unwrap_or_default()
 }
 
-/// What there is, where nothing is wrong.
+/// The summary of a healthy pool.
 fn well(facts: &Facts) -> String {
     let count = |number: usize, what: &str| match number {
         1 => format!("1 {what}"),

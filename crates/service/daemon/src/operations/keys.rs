@@ -1,4 +1,4 @@
-//! The private region of a volume, read back.
+//! Shows a volume's keys as its devices have them.
 
 mod recover;
 mod registrants;

@@ -9,7 +9,6 @@ mod access;
 mod backup;
 mod checksums;
 mod chores;
-mod credentials;
 mod device;
 mod disk_health;
 mod dispatch;
@@ -37,9 +36,9 @@ mod wiring;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use ::credentials::Credentials;
 use cluster::active::ActiveServer;
 use cluster::members::Members;
+use credentials::Credentials;
 use daemon_process::timer::Timer;
 use disks::disk::Disk;
 use links::Links;
@@ -112,8 +111,7 @@ pub struct Operations {
     receipts: Receipts,
 }
 
-/// A poisoned lock is taken all the same: what it guards is written in one piece, or (the unit of a volume's lock)
-/// guards only the order of work.
+/// Ignores poisoning: each value behind these locks is written in one piece.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -252,8 +252,8 @@ impl PoolOps {
             let device = patience::until(deadline, || self.opener.open(&entry))?;
             opened.push((entry, Arc::new(device)));
         }
-        // The witness of a pool that was exported here is where it was.
-        let witnesses = tiebreaker::files(&self.state)
+        // The tiebreaker of a pool that was exported here is where it was.
+        let tiebreakers = tiebreaker::files(&self.state)
             .into_iter()
             .filter(|path| !paths.contains(path))
             .filter_map(|path| {
@@ -268,8 +268,8 @@ impl PoolOps {
             .collect::<Vec<_>>();
         // Nothing is served, by anybody, before it is known who is fenced.
         self.domains.forget();
-        let taken = self.take_up(&mut list, &opened, &witnesses);
-        drop((opened, witnesses));
+        let taken = self.take_up(&mut list, &opened, &tiebreakers);
+        drop((opened, tiebreakers));
         drop(list);
         let domains = Arc::clone(&self.domains);
         let loaded = self
@@ -313,19 +313,19 @@ impl PoolOps {
         self.servers.take_addresses()
     }
 
-    /// Opens the pool on `opened`, with `witnesses` where they belong to it, and notes its devices for the next start.
+    /// Opens the pool on `opened`, with `tiebreakers` where they belong to it, and notes its devices for the next start.
     fn take_up(
         &self,
         list: &mut DeviceList,
         opened: &[OpenDevice],
-        witnesses: &[OpenDevice],
+        tiebreakers: &[OpenDevice],
     ) -> Result<(), Failure> {
-        for (entry, _) in opened.iter().chain(witnesses) {
+        for (entry, _) in opened.iter().chain(tiebreakers) {
             list.put(entry.clone())
                 .map_err(|error| disks::device_list::unwritten(&error))?;
         }
-        let mut result = self.open_pool(opened.iter().chain(witnesses));
-        if result.is_err() && !witnesses.is_empty() {
+        let mut result = self.open_pool(opened.iter().chain(tiebreakers));
+        if result.is_err() && !tiebreakers.is_empty() {
             // They may be of another pool, which says nothing about this one.
             result = self.open_pool(opened.iter());
         }
@@ -337,7 +337,7 @@ impl PoolOps {
         .filter(|info| info.present)
         .map(|info| PathBuf::from(info.path))
         .collect();
-        for (Entry { path, .. }, _) in opened.iter().chain(witnesses) {
+        for (Entry { path, .. }, _) in opened.iter().chain(tiebreakers) {
             let noted = if known.contains(path) {
                 list.settle(path)
             } else {
@@ -500,7 +500,7 @@ impl PoolOps {
 /// A device, and how it was opened.
 type OpenDevice = (Entry, Arc<Disk>);
 
-/// Whether `path` is one of the daemon's own witnesses.
-pub(super) fn is_witness(state: &Path, path: &Path) -> bool {
+/// Whether `path` is one of the daemon's own tiebreakers.
+pub(super) fn is_tiebreaker(state: &Path, path: &Path) -> bool {
     tiebreaker::files(state).iter().any(|file| file == path)
 }

@@ -1,4 +1,4 @@
-//! This daemon as a quorum server: registers of other heads' domains, kept as documents of the pool.
+//! This daemon as a quorum server: registers of other servers' domains, kept as documents of the pool.
 
 use std::sync::{Arc, Mutex};
 

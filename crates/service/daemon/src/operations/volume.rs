@@ -571,7 +571,7 @@ impl VolumeOps {
                     .run(move || async move { pool.volume_reopen(&name).await })?;
                 volume = opened.map_err(|error| explain(&error))?;
             }
-            // The pool may have opened it anew by itself, too.
+            // The pool may have reopened it by itself, too.
             if !volume.is_store()
                 && volume.record().replica.is_none()
                 && !self.serving.serves(&volume)
@@ -614,7 +614,7 @@ impl VolumeOps {
             .threads
             .run(move || async move { pool.filling().grow(&owned, size_bytes).await })?
             .map_err(|error| explain(&error))?;
-        // It may have been opened anew meanwhile.
+        // It may have been reopened meanwhile.
         let volume = lookup::volume(&self.pool, name)?;
         if let Err(failure) = self.serving.bring_in_line(&volume) {
             // It is larger all the same. The chores go on with the rest.

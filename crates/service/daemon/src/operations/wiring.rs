@@ -40,13 +40,13 @@ use super::verify::VerifyOps;
 use super::volume::VolumeOps;
 use crate::certificates::Certificates;
 use crate::locks::ChangeLocks;
-use crate::machine::Machine;
+use crate::this_server::ThisServer;
 use crate::units::Units;
 
 impl Operations {
     /// Builds all parts for an open pool. No periodic work runs yet.
     pub(crate) fn new(
-        machine: &Machine,
+        this_server: &ThisServer,
         pool: Arc<Pool<Disk>>,
         units: Units,
         service: Arc<Service<Disk>>,
@@ -54,7 +54,7 @@ impl Operations {
         start: Start,
         list: Mutex<DeviceList>,
     ) -> Result<Arc<Self>, Failure> {
-        let Machine {
+        let ThisServer {
             threads,
             opener,
             links,
@@ -62,7 +62,7 @@ impl Operations {
             credentials,
             data,
             ..
-        } = machine;
+        } = this_server;
         let Units {
             audit,
             target,
@@ -70,11 +70,11 @@ impl Operations {
             domains,
             serving,
         } = units;
-        let (state, is_named) = (machine.state, machine.args.target_name.is_some());
+        let (state, is_named) = (this_server.state, this_server.args.target_name.is_some());
         let (timer, pool_lock) = (Timer::default(), Arc::new(PoolLock::default()));
         let locks = Arc::new(ChangeLocks::new(&pool_lock));
-        let certificates = Arc::new(Certificates::new(machine.log.clone()));
-        if let Some(identity) = &machine.identity {
+        let certificates = Arc::new(Certificates::new(this_server.log.clone()));
+        if let Some(identity) = &this_server.identity {
             certificates.use_own(identity)?;
         }
         let history = Arc::new(History::new(target.watch_units()));
@@ -85,7 +85,7 @@ impl Operations {
             target: Arc::clone(&target),
             service: Arc::clone(&service),
             tokens: Arc::clone(&credentials.tokens),
-            log: machine.log.clone(),
+            log: this_server.log.clone(),
         }));
         tenants.follow()?;
         let for_cluster = Parts {
@@ -96,17 +96,17 @@ impl Operations {
             heartbeat: threads.heartbeat.clone(),
             opener: Arc::clone(opener),
             links: Arc::clone(links),
-            probes: Arc::clone(&machine.probes),
+            probes: Arc::clone(&this_server.probes),
             credentials: Arc::clone(credentials),
             pool: Arc::clone(&pool),
             pool_lock,
             target: Arc::clone(&target),
             service: Arc::clone(&service),
             domains: Arc::clone(&domains) as Arc<_>,
-            log: machine.log.clone(),
+            log: this_server.log.clone(),
             timer: timer.clone(),
         };
-        let servers = ActiveServer::new(for_cluster, start)?;
+        let servers = ActiveServer::new(for_cluster.clone(), start)?;
 
         let checksums = ChecksumOps::new(&pool, threads, &locks, &audit, &timer, &domains);
         let jobs = JobOps::new(&pool, threads, &audit, &endings);
@@ -308,7 +308,7 @@ impl Operations {
             volumes: Arc::clone(&volumes),
             reservations: Arc::clone(&reservations),
         };
-        let members = Members::new(&servers, Box::new(storage));
+        let members = Members::new(for_cluster, &servers, Box::new(storage));
         Ok(Arc::new(Self {
             receipts: Receipts::new(threads.control.clone(), Arc::clone(&pool)),
             pool,

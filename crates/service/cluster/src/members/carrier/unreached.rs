@@ -27,7 +27,7 @@ impl Members {
     /// Whether the reports of a standby may be lost with the guests' network. On shared disks they arrive at the portals.
     pub(super) fn may_miss_reports(&self, has_detours: bool) -> bool {
         if !self.active.is_shared()
-            || self.active.links.is_in_pool()
+            || self.links.is_in_pool()
             || self.active.address_list().is_empty() && self.active.guest_portals().is_empty()
         {
             return false;
@@ -41,7 +41,7 @@ impl Members {
             }
             None => since.elapsed() >= VALID,
         });
-        is_cut_off && (has_detours || !self.active.service.hears_an_initiator())
+        is_cut_off && (has_detours || !self.service.hears_an_initiator())
     }
 
     /// One check. `since` is when all conditions began to hold. True when the pool is being handed over.
@@ -65,17 +65,12 @@ impl Members {
             let Some((place, other)) = failed.find_map(|it| Some((it.place(), it.reaches?))) else {
                 continue;
             };
-            if self.active.service.hears_an_initiator() {
+            if self.service.hears_an_initiator() {
                 return Ok(false);
             }
             *since = Some(begun);
             if begun.elapsed() < HAND_OVER_AFTER
-                || !self
-                    .active
-                    .pool
-                    .servers()
-                    .lease()
-                    .is_in_force(reactor::now())
+                || !self.pool.servers().lease().is_in_force(reactor::now())
             {
                 return Ok(false);
             }

@@ -46,7 +46,7 @@ impl Members {
         }
         let me = self.own_peer()?;
         let (secret, issued) = invitation::issue(
-            &self.active.state,
+            &self.state,
             is_witness,
             encrypted,
             replaces,
@@ -54,12 +54,10 @@ impl Members {
             Timestamp::now(),
         )?;
         let (role, by) = (role(is_witness), by.clone());
-        self.active
-            .log
-            .record(Event::Head(HeadEvent::MachineInvited {
-                role: role.to_string(),
-                by,
-            }));
+        self.log.record(Event::Head(HeadEvent::MachineInvited {
+            role: role.to_string(),
+            by,
+        }));
         let Peer {
             fingerprint, links, ..
         } = me;
@@ -79,7 +77,7 @@ impl Members {
 
     /// Checks that a reinstalled computer may take the place of the computer `name`.
     fn replaceable(&self, name: &str, by_witness: bool) -> Result<Replaced, Failure> {
-        let old = self.active.links.peer(name)?;
+        let old = self.links.peer(name)?;
         if old.is_witness {
             return Err(
                 Failure::refused(format!("{name} is a witness, and has no data to keep")).advise(
@@ -95,7 +93,7 @@ impl Members {
                 "a witness cannot take the place of a server",
             ));
         }
-        if name == self.active.name() || self.active.links.call(&old).is_ok() {
+        if name == self.active.name() || self.links.call(&old).is_ok() {
             return Err(Failure::refused(format!("{name} is running, and is still a member of the pool"))
                 .advise("--replace is for a server that has lost its state directory; for another server, omit it"));
         }
@@ -107,7 +105,7 @@ impl Members {
 
     pub(in crate::members) fn own_peer(&self) -> Result<Peer, Failure> {
         member::describe(
-            &self.active.links,
+            &self.links,
             self.active.name(),
             false,
             &self.active.address_list(),
@@ -116,10 +114,10 @@ impl Members {
 
     /// The roster. A pool on a single server gets one with only this computer, which is not stored yet.
     fn roster_or_first(&self, encrypted: bool) -> Result<Roster, Failure> {
-        if let Some(roster) = self.active.links.roster() {
+        if let Some(roster) = self.links.roster() {
             return Ok(roster);
         }
-        let pool = std::sync::Arc::clone(&self.active.pool);
+        let pool = std::sync::Arc::clone(&self.pool);
         let pool = self
             .active
             .run(move || async move { pool.uuid().await })?
@@ -143,7 +141,7 @@ impl Members {
             Failure::refused(format!("the name of this computer cannot be used: {why}"))
                 .advise("give it one: ringfence serve --server NAME")
         })?;
-        self.active.links.start()?;
+        self.links.start()?;
         // A first join that was interrupted may have left one in the pool.
         let revision = self
             .active
@@ -166,7 +164,7 @@ impl Members {
     ) {
         // Anybody can ask, so nobody waits for the lock without an invitation.
         if let Err(failure) = invitation::check(
-            &self.active.state,
+            &self.state,
             &join.secret,
             &join.peer.fingerprint,
             Timestamp::now(),
@@ -177,9 +175,9 @@ impl Members {
             return reply(Err(failure));
         }
         let _turn = self.turn.lock();
-        let was_single = !self.active.links.is_in_pool();
+        let was_single = !self.links.is_in_pool();
         let joined = self.admit_now(join);
-        let restarts = was_single && self.active.links.is_in_pool();
+        let restarts = was_single && self.links.is_in_pool();
         if restarts {
             // A command that follows the reply must wait for the restart.
             daemon_process::restart::announce(true);
@@ -204,13 +202,8 @@ impl Members {
             encryption,
         }: Join,
     ) -> Result<Joined, Failure> {
-        let issued = invitation::redeem(
-            &self.active.state,
-            &secret,
-            &peer.fingerprint,
-            Timestamp::now(),
-        )?;
-        still_serves(&self.active.pool)?;
+        let issued = invitation::redeem(&self.state, &secret, &peer.fingerprint, Timestamp::now())?;
+        still_serves(&self.pool)?;
         let mut roster = self.roster_or_first(issued.encrypted)?;
         peer.is_witness = issued.is_witness;
         peer.links.truncate(MOST_LINKS);
@@ -270,7 +263,7 @@ impl Members {
         } else {
             self.active.admit(&server)?;
         }
-        if !self.active.links.is_in_pool() {
+        if !self.links.is_in_pool() {
             self.storage.make_durable_for(&peer.name)?;
             // The server's key must be the same after the restart.
             self.active.set_shared_pool(None)?;
@@ -291,7 +284,7 @@ impl Members {
         self.enrol((!peer.is_witness).then_some(&new))?;
         roster.put(peer);
         let roster = self.change_roster(roster)?;
-        self.active.log.record(Event::Head(joined));
+        self.log.record(Event::Head(joined));
         let lent = |path: String| match address(path.as_ref()) {
             Ok(Some(Address::Lent(_))) => PathBuf::from(path),
             _ => links::Address {
@@ -310,7 +303,7 @@ impl Members {
             roster,
             computers: self.active.computer_list()?,
             devices,
-            ballot: self.active.links.term(),
+            ballot: self.links.term(),
         })
     }
 
@@ -320,11 +313,10 @@ impl Members {
         invitation: Invitation,
     ) -> Result<Vec<Machine>, Failure> {
         if self
-            .active
             .links
             .fingerprint()
             .is_ok_and(|own| own == invitation.fingerprint)
-            || self.active.links.is_in_pool()
+            || self.links.is_in_pool()
         {
             return Err(Failure::exists(
                 "this computer has made the invitation, or is in a pool of several servers already",
@@ -339,7 +331,7 @@ impl Members {
         self.active.set_shared_pool(None)?;
 
         member::join(
-            &self.active.links,
+            &self.links,
             invitation,
             self.introduction(),
             &mut self.storage.lock_list(),

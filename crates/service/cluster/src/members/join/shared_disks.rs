@@ -47,7 +47,7 @@ impl Members {
                 secret_file,
                 ..Entry::shared(path)
             };
-            let disk = Arc::new(self.active.opener.open(&entry)?);
+            let disk = Arc::new(self.opener.open(&entry)?);
             members.push((self.identify(&entry, &disk)?, entry, disk));
         }
         let pool = members.first().map(|((pool, _), ..)| *pool);
@@ -179,7 +179,7 @@ impl Members {
             self.active.note_report(from.clone(), counter);
             let server = server.name.clone();
             let joined = Event::Head(HeadEvent::HeadJoined { head: server });
-            self.active.log.record(joined);
+            self.log.record(joined);
             self.active.server_list()
         });
         // Last, because the restart waits only briefly for the reply to be sent.
@@ -202,11 +202,11 @@ impl Members {
                 .map(|()| false)
                 .inspect_err(|_| self.active.withhold_features(None));
         }
-        let pool = Arc::clone(&self.active.pool);
+        let pool = Arc::clone(&self.pool);
         let Some(uuid) = self.active.run(move || async move { pool.uuid().await })? else {
             return Err(Failure::refused("there is no pool here"));
         };
-        let (pool, key) = (Arc::clone(&self.active.pool), self.active.key());
+        let (pool, key) = (Arc::clone(&self.pool), self.active.key());
         self.active
             .run(move || async move { pool.servers().share(key).await })?
             .map_err(|error| {
@@ -215,13 +215,13 @@ impl Members {
                 )
             })?;
         if let Err(failure) = self.active.admit(with) {
-            let pool = Arc::clone(&self.active.pool);
+            let pool = Arc::clone(&self.pool);
             self.active
                 .run(move || async move { pool.servers().share_no_more().await })?;
             self.active.withhold_features(None);
             return Err(failure);
         }
-        self.active.opener.shared_pool().set(true);
+        self.opener.shared_pool().set(true);
         self.active.set_shared_pool(Some(uuid))?;
         self.storage.make_durable_for(&with.name)?;
         self.storage.bypass_the_cache()

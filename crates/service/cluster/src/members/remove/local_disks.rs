@@ -22,7 +22,7 @@ impl Members {
             return Err(Failure::refused(format!("{name} serves the pool"))
                 .advise("switch to another server first: 'ringfence server switch NAME'"));
         }
-        let (pool, owned) = (Arc::clone(&self.active.pool), name.to_owned());
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let released = self
             .active
             .run(move || async move { pool.servers().release(&owned).await })?;
@@ -46,12 +46,8 @@ impl Members {
 
     /// The last step. The computer cannot use its invitation again.
     pub(super) fn remove_from_roster(&self, peer: &Peer) -> Result<(), Failure> {
-        crate::local_disks::invitation::withdraw(
-            &self.active.state,
-            &peer.fingerprint,
-            Timestamp::now(),
-        )?;
-        if let Some(mut roster) = self.active.links.roster() {
+        crate::local_disks::invitation::withdraw(&self.state, &peer.fingerprint, Timestamp::now())?;
+        if let Some(mut roster) = self.links.roster() {
             roster.machines.retain(|other| other.name != peer.name);
             self.change_roster(roster)?;
         }
@@ -60,12 +56,7 @@ impl Members {
 
     /// What to do about a computer that the pool still needs.
     fn way_to_remove(&self, name: &str) -> String {
-        if self
-            .active
-            .probes
-            .of(name)
-            .is_none_or(|found| found.answers())
-        {
+        if self.probes.of(name).is_none_or(|found| found.answers()) {
             return "mirror a volume that is only there ('ringfence pool protect'), and move a quorum device ('ringfence domain quorum')"
                 .to_owned();
         }
@@ -75,7 +66,7 @@ impl Members {
             advice::command!("server invite --replace {}", name),
             advice::command!(
                 "pool recover --lost {}",
-                crate::local_disks::describe::others(&self.active.links).join(",")
+                crate::local_disks::describe::others(&self.links).join(",")
             )
         )
     }
@@ -84,7 +75,6 @@ impl Members {
     pub(super) fn stop_lending(&self, stop_chores: &dyn Fn()) -> Result<(), Failure> {
         let _turn = self.turn.lock();
         let computers = self
-            .active
             .links
             .roster()
             .into_iter()

@@ -62,8 +62,8 @@ impl Members {
             ));
         }
         self.active.change_record(|record| record.servers.clear())?;
-        let pool = Arc::clone(&self.active.pool);
-        self.active.opener.shared_pool().set(false);
+        let pool = Arc::clone(&self.pool);
+        self.opener.shared_pool().set(false);
         self.active
             .run(move || async move { pool.servers().share_no_more().await })?;
         self.active.set_shared_pool(None)
@@ -84,12 +84,12 @@ impl Members {
 
     /// Keeps a server from the devices by its methods, as a takeover would.
     fn fence(&self, server: &KnownServer) -> Result<(), String> {
-        let reserved = self.active.pool.servers().unreserved().is_empty();
+        let reserved = self.pool.servers().unreserved().is_empty();
         let mut fences = Fences::default();
         let is_off = loop {
             let progress = fences.go_on(std::slice::from_ref(server), reserved, &BTreeSet::new());
             for event in fences.events() {
-                self.active.log.record(Event::Head(event));
+                self.log.record(Event::Head(event));
             }
             match progress {
                 Progress::Done { alone } => break alone,
@@ -104,7 +104,7 @@ impl Members {
         if server.features.is_empty() {
             return Err("its version would take the pool over again if it came back".to_owned());
         }
-        let pool = Arc::clone(&self.active.pool);
+        let pool = Arc::clone(&self.pool);
         let lost = self
             .active
             .run(move || async move { pool.servers().not_taken_any_more().await });

@@ -26,8 +26,7 @@ struct Serving {
 impl Serving {
     /// The first join has stored the roster, and only the next start shares the pool.
     fn is_restarting(&self) -> bool {
-        let active = &self.members.active;
-        active.links.is_in_pool() && !active.is_shared()
+        self.members.links.is_in_pool() && !self.members.active.is_shared()
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the head writes into a mailbox: pure.
+//! What the server writes into a mailbox: pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use crate::explain::explain;
 use crate::lookup;
 
 impl AccessOps {
-    /// Refuses while a head of the pool does not know NVMe.
+    /// Refuses while a server of the pool does not know NVMe.
     pub(in crate::operations) fn require_nvme(&self) -> Result<(), Failure> {
         self.pool
             .require(Feature::Nvme, "NVMe")
@@ -31,7 +31,7 @@ impl AccessOps {
     }
 
     /// Finds the ways around a fence: a member that is known under one protocol only, on a volume that admits any name of the
-    /// other. It also finds a head that keeps NVMe hosts from connecting.
+    /// other. It also finds a server that keeps NVMe hosts from connecting.
     pub(in crate::operations) fn nvme_findings(&self, domains: &[Domain]) -> Vec<Finding> {
         if self.service.nvme_portals().is_empty() {
             return Vec::new();

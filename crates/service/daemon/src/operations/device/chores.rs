@@ -17,9 +17,9 @@ use crate::explain::explain;
 use crate::{lookup, tiebreaker};
 
 impl DeviceOps {
-    /// Makes a witness where one is needed, takes away those that are not, and forgets devices that have left the pool.
-    pub(crate) fn witness_and_list(&self) -> Result<(), Failure> {
-        // What is wrong with these does not keep a witness from being made.
+    /// Adds a tiebreaker if one is needed, removes those that are not, and forgets devices that have left the pool.
+    pub(crate) fn keep_tiebreaker_and_list(&self) -> Result<(), Failure> {
+        // A failure of one of these must not keep the tiebreaker from being added.
         for kept in [
             self.remember_target_name(),
             self.servers.remember_target_ports(),
@@ -42,16 +42,16 @@ impl DeviceOps {
             let done_with = pool.devices().witnesses_to_remove().await;
             (needed, done_with, pool.devices().states().await)
         })?;
-        // One that only this machine reaches is of no use to another head.
+        // The other servers could not reach a file of this one.
         if needed && !self.servers.is_shared() {
-            self.witness_add()?;
+            self.tiebreaker_add()?;
         }
         // The keys that are on it are moved by the keeper first.
-        for witness in done_with
+        for unneeded in done_with
             .iter()
-            .filter(|witness| witness.volumes.is_empty())
+            .filter(|unneeded| unneeded.volumes.is_empty())
         {
-            self.witness_remove(&witness.name, &PathBuf::from(&witness.path))?;
+            self.tiebreaker_remove(&unneeded.name, &PathBuf::from(&unneeded.path))?;
         }
         let gone = |entry: &Entry| {
             !entry.unsettled
@@ -65,7 +65,7 @@ impl DeviceOps {
         Ok(())
     }
 
-    fn witness_add(&self) -> Result<(), Failure> {
+    fn tiebreaker_add(&self) -> Result<(), Failure> {
         let mut list = self.lock_list();
         let pool = Arc::clone(&self.pool);
         let is_needed = self
@@ -116,7 +116,7 @@ impl DeviceOps {
         }
     }
 
-    fn witness_remove(&self, name: &str, path: &PathBuf) -> Result<(), Failure> {
+    fn tiebreaker_remove(&self, name: &str, path: &PathBuf) -> Result<(), Failure> {
         let mut list = self.lock_list();
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
@@ -134,7 +134,7 @@ impl DeviceOps {
         let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.machine));
         let path = own.as_ref().map_or(path, |own| &own.path);
         // Nothing but a file that this daemon made is ever deleted.
-        if crate::operations::pool::is_witness(&self.state, path)
+        if crate::operations::pool::is_tiebreaker(&self.state, path)
             && let Err(error) = std::fs::remove_file(path)
         {
             tracing::warn!(path = %path.display(), %error, "an old tiebreaker was left behind");

@@ -30,13 +30,13 @@ impl DeviceOps {
     /// now.
     pub(in crate::operations) fn bypass_the_cache(&self) -> Result<bool, Failure> {
         let mut list = self.lock_list();
-        // The witness leaves the pool.
-        let witnesses = tiebreaker::files(&self.state);
+        // The tiebreaker leaves the pool.
+        let tiebreakers = tiebreaker::files(&self.state);
         let cached: Vec<Entry> = list
             .entries()
             .iter()
             .filter(|entry| !entry.direct && matches!(address(&entry.path), Ok(None)))
-            .filter(|entry| !witnesses.contains(&entry.path))
+            .filter(|entry| !tiebreakers.contains(&entry.path))
             .cloned()
             .collect();
         let needs_restart = !cached.is_empty();

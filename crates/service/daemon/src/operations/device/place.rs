@@ -61,7 +61,7 @@ impl DeviceOps {
         list.know(known).map_err(|error| unwritten(&error))
     }
 
-    /// Where a local disk is now, of this machine or of another server; `None` for other devices.
+    /// Where a local disk is now, of this server or of another server; `None` for other devices.
     fn locate(&self, info: &DeviceInfo, recent: bool) -> Option<Result<PathBuf, Failure>> {
         let pool = Arc::clone(&self.pool);
         let pool = self
@@ -93,7 +93,7 @@ impl DeviceOps {
         }
     }
 
-    /// Whether an operator or another head named the device to this daemon. After the import of a copy of the pool, the path
+    /// Whether an operator or another server named the device to this daemon. After the import of a copy of the pool, the path
     /// and the label of any other device lead to the original.
     fn is_named(&self, info: &DeviceInfo) -> bool {
         let path = Path::new(&info.path);
@@ -176,7 +176,7 @@ impl DeviceOps {
         Ok(address.into())
     }
 
-    /// Refuses to empty or remove the file of a witness machine, which would end the failover unnoticed.
+    /// Refuses to empty or remove the file of a witness, which would end the failover unnoticed.
     pub(super) fn check_not_witness(&self, device: &str) -> Result<(), Failure> {
         let machine = lent(
             lookup::device_info(&self.pool, &self.threads, device)?

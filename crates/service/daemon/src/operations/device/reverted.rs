@@ -26,7 +26,7 @@ const FAILOVER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// What the chores remember.
 #[derive(Debug, Default)]
-pub(super) struct Rollbacks {
+pub(super) struct RevertedDisks {
     /// What the state directory has.
     saved: Counters,
     /// When a device could not be brought online.
@@ -121,7 +121,7 @@ impl DeviceOps {
 
     /// Saves the recorded counters in the state directory, if they have changed.
     pub(crate) fn save_counters(&self) {
-        let mut rollbacks = lock(&self.rollbacks);
+        let mut rollbacks = lock(&self.reverted);
         counters::save(
             &self.state,
             self.pool.servers().counters(),
@@ -131,20 +131,20 @@ impl DeviceOps {
 
     /// Brings devices online that failed because they went back to an older state, so that their copies are rebuilt. A device in
     /// whose place another disk was found waits for an operator.
-    pub(in crate::operations) fn rebuild_rolled_back(&self) -> Result<(), Failure> {
+    pub(in crate::operations) fn rebuild_reverted(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         for device in self
             .threads
             .run(move || async move { pool.devices().states().await })?
         {
             let is_older = device.unusable.is_some_and(|why| why.contains(ROLLED_BACK));
-            let refused = lock(&self.rollbacks).refused.get(&device.uuid).copied();
+            let refused = lock(&self.reverted).refused.get(&device.uuid).copied();
             if !is_older || refused.is_some_and(|when| when.elapsed() < REST) {
                 continue;
             }
             if let Err(failure) = self.bring_online(&device.name, None, None) {
                 tracing::warn!(device = device.name, %failure, "it cannot be rebuilt yet");
-                lock(&self.rollbacks)
+                lock(&self.reverted)
                     .refused
                     .insert(device.uuid, Instant::now());
             }

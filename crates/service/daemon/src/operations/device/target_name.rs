@@ -1,4 +1,5 @@
-//! A pool that comes while the daemon runs learns the target's name, or tells another one.
+//! Stores the target name in a pool that is created or imported while the daemon runs, or reports that the pool has another
+//! name.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What nobody is told when it happens to a device: its file is deleted, its file system fills, it grows, it comes back.
+//! Detects the changes of a device that nothing announces: its file is deleted, its file system fills, it grows, or it returns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -141,7 +141,7 @@ impl DeviceOps {
                     }
                 }
                 let rests = known.refused.is_some_and(|when| when.elapsed() < REST);
-                // Those of other machines are looked for more often, by a thread of their own.
+                // Those of other servers are looked for more often, by a thread of their own.
                 if !info.present && info.failed.is_none() && !rests && !self.links.is_in_pool() {
                     back.push(info.clone());
                 }

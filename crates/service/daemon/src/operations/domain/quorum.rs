@@ -1,8 +1,8 @@
 //! Another quorum device for a domain.
 //!
-//! What a quorum device remembers binds nobody once nobody is fenced for it and nothing is under way: then the domain rests, one
-//! commit of its document names the new one, whose register is empty, and the domain is taken up as after a restart. A register
-//! at a quorum server is another matter: other heads may have somebody fenced for it.
+//! What a quorum device remembers binds nobody once nobody is fenced for it and nothing is under way: then the domain rests,
+//! one commit of its document names the new one, whose register is empty, and the domain is taken up as after a restart. A
+//! register at a quorum server is another matter: other servers may have somebody fenced for it.
 
 use std::sync::Arc;
 

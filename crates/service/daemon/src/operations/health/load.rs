@@ -1,4 +1,4 @@
-//! Who loads the storage.
+//! The I/O of volumes, initiators and devices: now, and in the last 24 hours.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Who is one registrant of a volume: kept with its keys, and changed with them.
+//! Whether a volume's registrants are sessions or initiators. The setting is stored and changed with its keys.
 
 use std::sync::Arc;
 

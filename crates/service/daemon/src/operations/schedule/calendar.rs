@@ -68,7 +68,7 @@ fn zone_named(name: &str) -> Result<TimeZone, jiff::Error> {
     }
 }
 
-/// Why this head cannot follow the calendar. Another head has accepted it.
+/// Why this server cannot follow the calendar. Another server has accepted it.
 pub(super) fn trouble(calendar: &Calendar) -> Option<String> {
     let name = &calendar.time_zone;
     zone_named(name).is_err().then(|| {

@@ -1,4 +1,4 @@
-//! Schedules of snapshots. The pool stores them, so they move with it to the head that serves.
+//! Schedules of snapshots. The pool stores them, so they move with it to the server that serves.
 
 mod calendar;
 mod rules;

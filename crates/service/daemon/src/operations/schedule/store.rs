@@ -1,7 +1,7 @@
 //! The two documents of the pool that hold the schedules.
 //!
-//! An older head rewrites the first document after each snapshot, without the fields that it does not know. So the calendars
-//! are in a second one, which it leaves alone. It runs such a schedule by its period alone, until a newer head serves.
+//! An older server rewrites the first document after each snapshot, without the fields that it does not know. So the calendars
+//! are in a second one, which it leaves alone. It runs such a schedule by its period alone, until a newer server serves.
 
 use std::num::NonZeroU32;
 
@@ -28,7 +28,7 @@ const CALENDARS: Document<Vec<Entry>> = (
     "calendars",
 );
 
-/// The calendar of a schedule. It no longer applies if an older head has replaced the schedule or changed its period.
+/// The calendar of a schedule. It no longer applies if an older server has replaced the schedule or changed its period.
 #[derive(Clone, Serialize, Deserialize)]
 struct Entry {
     schedule: String,

@@ -253,7 +253,7 @@ impl VolumeOps {
                 .iter()
                 .filter(|plex| plex.state != PlexStatus::Filling)
         };
-        // The first plex that is whole tells the layout; all of them have the same.
+        // The first copy that is whole tells the layout; all of them have the same.
         let main = settled().next().or(plexes.first());
         let mut status = self.pool.origin_status(volume);
         let zeroing = status

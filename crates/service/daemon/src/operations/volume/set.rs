@@ -183,7 +183,7 @@ impl VolumeOps {
         self.threads
             .run(move || async move { pool.volume_set_as(&owned, settings, by_tenant).await })?
             .map_err(|error| explain(&error))?;
-        // It may have been opened anew meanwhile.
+        // It may have been reopened meanwhile.
         let volume = lookup::volume(&self.pool, name)?;
         let after = volume.record();
         let followed = self.serving.bring_in_line(&volume);

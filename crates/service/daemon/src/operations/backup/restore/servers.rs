@@ -70,7 +70,7 @@ fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
     servers.collect::<BTreeSet<_>>().len()
 }
 
-/// In a pool of machines the keys follow the votes, and all writes are durable.
+/// In a pool of local disks the keys follow the votes, and all writes are durable.
 fn follow_rules_of_servers(backup: &mut Backup) -> Option<String> {
     backup.placement.clear();
     let mut was_cached = false;
@@ -99,7 +99,7 @@ fn limit_copies(backup: &mut Backup, most: impl Fn(&VolumeCreate) -> usize) -> O
     }
 }
 
-/// Leaves out what was on the other machines: the second copies, and the witness as a quorum device.
+/// Leaves out what was on the other servers: the second copies, and the witness as a quorum device.
 fn fit_one_server(backup: &mut Backup, devices: &[DeviceInfo]) -> Vec<String> {
     let Some(first) = devices.iter().find(|it| it.role == DeviceRole::Data) else {
         return Vec::new();

@@ -20,7 +20,7 @@ use uuid::Uuid;
 use volume_manager::standby::identify;
 use volume_manager::{DeviceSource, Pool, PoolError, Server};
 
-use crate::locked::LockedDisks;
+use crate::locked_disks::LockedDisks;
 
 /// How long a start waits for the labels before it opens the pool.
 const LABEL_PATIENCE: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ struct Opened {
 /// Opens the devices of `list` and the pool on them, on the reactor `control`. A device that is in use by others
 /// stops the start; one that is missing does not, and is recorded unless it is `locked`. The pool decides what can be served
 /// without it.
-pub fn open_pool(
+pub fn open(
     list: &mut DeviceList,
     control: &Handle,
     log: &EventLog,

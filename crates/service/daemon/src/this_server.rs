@@ -31,7 +31,7 @@ use super::listeners::Listeners;
 use super::threads::Threads;
 
 /// What is the same whether the daemon stands by or serves.
-pub struct Machine<'a> {
+pub struct ThisServer<'a> {
     /// The state directory.
     pub state: &'a Path,
     /// The command line.
@@ -42,23 +42,23 @@ pub struct Machine<'a> {
     pub log: &'a EventLog,
     /// Its certificate, if it has one.
     pub identity: Option<Identity>,
-    /// Asks other daemons with that.
+    /// The client that calls other daemons with that certificate.
     pub remote: Option<RemoteClient>,
-    /// Who the marks on the devices say that it is.
+    /// Its identity in the marks on the devices.
     pub server: Server,
     /// Opens devices.
     pub opener: Arc<Opener>,
-    /// Its links to the other machines of a pool that is made of local disks.
+    /// Its links to the other servers of a pool that is made of local disks.
     pub links: Arc<Links>,
-    /// Answers those machines.
+    /// Answers those servers.
     pub requests: Arc<Requests>,
     /// Checks the links.
     pub probes: Arc<Probes>,
-    /// Its name among heads.
+    /// Its name among servers.
     pub name: String,
-    /// The options that heads compare.
+    /// The options that servers compare.
     pub options: cluster::Options,
-    /// Who is told of problems.
+    /// Delivers the alerts.
     pub alerts: Arc<Alerts>,
     /// Its tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
@@ -70,7 +70,7 @@ pub struct Machine<'a> {
     pub data: reactor::Runtime,
 }
 
-/// What the state directory says of the pool; whoever serves it changes them.
+/// The files of the state directory that describe the pool.
 pub struct PoolFiles {
     /// Which devices to open.
     pub devices: DeviceList,
@@ -78,8 +78,8 @@ pub struct PoolFiles {
     pub membership: Membership,
 }
 
-impl<'a> Machine<'a> {
-    /// Starts the reactors and reads the files: what is wrong with them is said before anything is served.
+impl<'a> ThisServer<'a> {
+    /// Starts the reactors and reads the state files. An invalid file fails the start before anything is served.
     pub fn start(
         state: &'a Path,
         args: &'a ServeArgs,
@@ -132,7 +132,7 @@ impl<'a> Machine<'a> {
                 "--server {wanted} is ignored: this server has joined its pool as {name}; to rename it, remove it and let it join again"
             );
         }
-        let machine = Self {
+        let this_server = Self {
             state,
             args,
             output,
@@ -163,7 +163,7 @@ impl<'a> Machine<'a> {
             data,
         };
         Ok((
-            machine,
+            this_server,
             PoolFiles {
                 devices,
                 membership,
@@ -176,7 +176,7 @@ impl<'a> Machine<'a> {
         &self.threads.control
     }
 
-    /// Who it is to iSCSI targets.
+    /// Its identity as an iSCSI initiator.
     pub fn initiator(&self) -> cluster::proof::Initiator {
         cluster::proof::Initiator {
             name: self.opener.initiator_name().to_owned(),
