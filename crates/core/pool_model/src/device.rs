@@ -2,6 +2,20 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Why a device has failed. This decides how it may come back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureCause {
+    /// It went back to an older state. The daemon brings it online, and rebuilds its copies.
+    Reverted,
+    /// It was missing when the pool was recovered, and may have newer data. Bringing it online needs `--force`.
+    LeftBehind,
+    /// An error or an operator has failed it. It waits for an operator.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
 /// The role of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -19,7 +19,7 @@ mod store_kind;
 
 pub use config_space::ConfigSpace;
 pub use damage::{ChecksumCounters, ChecksumState, DamagedRange};
-pub use device::{DeviceErrors, DeviceRole};
+pub use device::{DeviceErrors, DeviceRole, FailureCause};
 pub use events::PoolEvent;
 pub use human_size::HumanSize;
 pub use job::{ByteRange, JobName, Mismatch};

@@ -21,18 +21,29 @@ pub trait ContentCheck: fmt::Debug + Send + Sync + 'static {
 
 /// A device came back as another disk, as an older disk, or with settings that cannot be used. It holds the reason, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Changed(pub String);
+pub enum Changed {
+    /// It is the same disk in an older state.
+    Reverted(String),
+    /// It has changed in another way.
+    Other(String),
+}
 
 impl Changed {
     /// Whether this is why an operation failed.
     pub fn is_cause_of(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(|inner| inner.is::<Changed>())
+        Self::of(error).is_some()
+    }
+
+    /// The change that has made an operation fail.
+    pub fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
     }
 }
 
 impl fmt::Display for Changed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        let (Self::Reverted(reason) | Self::Other(reason)) = self;
+        f.write_str(reason)
     }
 }
 

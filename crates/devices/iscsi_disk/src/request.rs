@@ -164,7 +164,7 @@ impl Queue {
     /// The commands that are there and all later ones fail with `changed`.
     pub(crate) fn fail(&self, changed: &Changed) {
         self.inner.lock().changed = Some(changed.clone());
-        self.close(&changed.0);
+        self.close(&changed.to_string());
         let waiting = std::mem::take(&mut self.inner.lock().new);
         for request in waiting {
             request.finish(Err(changed.clone().into()));

@@ -164,7 +164,7 @@ impl Task {
         let before = self.facts.load();
         let size_bytes = self.size_bytes.load(SeqCst);
         match before.as_ref().and_then(|b| stranger(b, size_bytes, now)) {
-            Some(why) => Err(Changed(why)),
+            Some(why) => Err(Changed::Other(why)),
             None => Ok(()),
         }
     }

@@ -234,11 +234,11 @@ impl RbdDisk {
         let (size_bytes, has_lock) = facts.await?;
         if size_bytes < known_bytes {
             let why = format!("the image was shrunk from {known_bytes} to {size_bytes} bytes");
-            return Ok(Err(Changed(why)));
+            return Ok(Err(Changed::Other(why)));
         }
         if !has_lock {
             let why = "the feature exclusive-lock of the image was disabled, so other clients can write to it";
-            return Ok(Err(Changed(why.to_owned())));
+            return Ok(Err(Changed::Other(why.to_owned())));
         }
         let Some(check) = self.content_check.lock().clone() else {
             return Ok(Ok(()));

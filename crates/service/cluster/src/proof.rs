@@ -286,6 +286,7 @@ mod tests {
             name: format!("san{}", uuid.as_u128()),
             path: String::new(),
             unusable: None,
+            failure_cause: None,
         };
         Serving {
             devices: DEVICES.map(state).to_vec(),

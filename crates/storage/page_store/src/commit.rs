@@ -5,13 +5,10 @@ use bytes::Bytes;
 use super::header::{Content, PageEntry, RECORD_BYTES};
 use super::replica::{PageWrite, ReplicaState, STRAGGLER_PATIENCE};
 use super::verdict::majority;
-use super::{Identity, PageChange, PageStore, ReplicaHealth, StoreError, to_pages};
+use super::{Identity, PageChange, PageStore, ReplicaHealth, StoreError, Unsettled, to_pages};
 use block::BlockDevice;
 use block::join::{boxed, join_with_patience};
 use pool_device::error::VolumeError;
-
-/// The reason that a store is unsettled after the future of a commit was dropped.
-pub(super) const ABANDONED: &str = "a commit was abandoned";
 
 /// What is written to each replica.
 enum Step<'a> {
@@ -169,7 +166,7 @@ impl<D: BlockDevice> PageStore<D> {
             });
         }
         // This stays set if the commit's future is dropped. Every normal exit of the commit overwrites it.
-        self.unsettled = Some(ABANDONED.into());
+        self.unsettled = Some(Unsettled::Abandoned);
         if !self.claimed {
             self.claim().await?;
         }
@@ -264,7 +261,7 @@ impl<D: BlockDevice> PageStore<D> {
             Err(StoreError::NotCommitted { tried: false, .. }) if added == 0 => written,
             Err(error) => {
                 let detail = error.to_string();
-                self.unsettled = Some(detail.clone());
+                self.unsettled = Some(Unsettled::Failed(detail.clone()));
                 Err(StoreError::Unsettled { detail })
             }
         }

@@ -262,11 +262,22 @@ pub struct PageStore<D> {
     /// This opening has claimed `content.epoch` or will with its next commit.
     claimed: bool,
     /// Why nothing can be committed until the store has been opened again.
-    unsettled: Option<String>,
+    unsettled: Option<Unsettled>,
     /// See [`PageStore::supersede`]. The current content is still known.
     superseded: bool,
     /// How long to wait for a majority that hangs. It is always set while the store is being opened.
     limit: Option<Duration>,
+}
+
+/// Why the outcome of the last commit is not known.
+#[derive(Debug, thiserror::Error)]
+enum Unsettled {
+    /// Its future was dropped.
+    #[error("a commit was abandoned")]
+    Abandoned,
+    /// Too few replicas confirmed it.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// A change of one page.
@@ -374,7 +385,7 @@ impl<D: BlockDevice> PageStore<D> {
     fn check_settled(&self) -> Result<(), StoreError> {
         if let Some(detail) = &self.unsettled {
             return Err(StoreError::Unsettled {
-                detail: detail.clone(),
+                detail: detail.to_string(),
             });
         }
         if self.superseded {

@@ -135,7 +135,7 @@ impl<D: BlockDevice> PageStore<D> {
         self.establish().await?;
         self.prepare(&changes, capacity).await?;
         let added = self.add_prepared(replica, record, changes).await;
-        if added.is_err() && self.unsettled.as_deref() == Some(super::commit::ABANDONED) {
+        if added.is_err() && matches!(self.unsettled, Some(super::Unsettled::Abandoned)) {
             self.unsettled = None;
         }
         added

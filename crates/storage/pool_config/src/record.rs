@@ -1,8 +1,8 @@
 //! The records of a pool's configuration, as data.
 
 use iscsi_name::Grantee;
-use pool_model::JobName;
 pub use pool_model::{DeviceRole, Persist, Writes};
+use pool_model::{FailureCause, JobName};
 pub(crate) mod checksums;
 pub(crate) mod hidden;
 pub(crate) mod moves;
@@ -112,6 +112,9 @@ pub struct DeviceRecord {
     /// Why it is failed, by an error or by an operator. Nothing on it is used until it is brought online.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
+    /// The cause of `failed`. Versions up to 0.2.0 leave it out, so read it with [`DeviceRecord::failure_cause`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_for: Option<FailureCause>,
     /// Nothing new is placed on it. It is being emptied, or was emptied and has not been put back into use.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closed: bool,
@@ -126,7 +129,32 @@ pub struct DeviceRecord {
     pub released: bool,
 }
 
+/// Reads the cause from a failure reason that a version up to 0.2.0 has stored.
+fn cause_in_old_record(reason: &str) -> FailureCause {
+    if reason.contains("left behind when the pool was recovered") {
+        FailureCause::LeftBehind
+    } else if reason.contains("it went back to an older state") {
+        FailureCause::Reverted
+    } else {
+        FailureCause::Other
+    }
+}
+
 impl DeviceRecord {
+    /// The cause of its failure, or `None` if it has not failed.
+    pub fn failure_cause(&self) -> Option<FailureCause> {
+        let reason = self.failed.as_deref()?;
+        Some(
+            self.failed_for
+                .unwrap_or_else(|| cause_in_old_record(reason)),
+        )
+    }
+
+    /// Marks it as failed.
+    pub fn fail(&mut self, cause: FailureCause, reason: &str) {
+        (self.failed_for, self.failed) = (Some(cause), Some(reason.to_owned()));
+    }
+
     /// Length in bytes of the area for the configuration, which a device keeps when it grows.
     pub fn config_length_bytes(&self) -> u64 {
         self.data_offset_bytes.saturating_sub(CONFIG_OFFSET_BYTES)
@@ -581,6 +609,7 @@ mod tests {
             data_length_bytes: areas.data_length_bytes,
             role: DeviceRole::Data,
             failed: None,
+            failed_for: None,
             closed: false,
             replaced_by: None,
             released: false,
@@ -589,5 +618,31 @@ mod tests {
         assert_eq!(record.config_length_bytes(), areas.config_length_bytes);
         record.size_bytes = 1 << 40;
         assert_eq!(record.config_length_bytes(), areas.config_length_bytes);
+    }
+
+    #[test]
+    fn the_reason_of_a_failure_decides_only_in_a_record_without_a_cause() {
+        use FailureCause::{LeftBehind, Other, Reverted};
+        let reverted = "it went back to an older state, such as a snapshot";
+        for (reason, stored, cause) in [
+            (Some(reverted), None, Some(Reverted)),
+            (
+                Some("left behind when the pool was recovered"),
+                None,
+                Some(LeftBehind),
+            ),
+            (Some("an operator said so"), None, Some(Other)),
+            (Some(reverted), Some("other"), Some(Other)),
+            (Some(reverted), Some("of-a-later-version"), Some(Other)),
+            (Some("other words"), Some("reverted"), Some(Reverted)),
+            (None, None, None),
+        ] {
+            let record = serde_json::json!({
+                "uuid": Uuid::nil(), "name": "d", "path": "/d", "size_bytes": 0, "data_offset_bytes": 0, "data_length_bytes": 0,
+                "failed": reason, "failed_for": stored,
+            });
+            let record: DeviceRecord = serde_json::from_value(record).unwrap();
+            assert_eq!(record.failure_cause(), cause, "{record:?}");
+        }
     }
 }

@@ -38,7 +38,7 @@ pub const VERSION: u32 = 1;
 pub const COUNTER_OFFSET_BYTES: u64 = 512 << 10;
 /// Length of both slots in bytes.
 pub const COUNTER_BYTES: usize = 2 * SLOT_BYTES;
-/// The start of the failure reason of a device whose counter went backwards.
+/// The start of the failure reason of a device whose counter went backwards. Versions up to 0.2.0 look for these words.
 pub const ROLLED_BACK: &str = "it went back to an older state";
 /// The start of the failure reason of a device whose history differs from the pool's.
 pub const DIVERGED: &str = "it is from a copy of the pool that was served separately";

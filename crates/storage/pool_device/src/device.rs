@@ -50,6 +50,7 @@ pub use identity::{diverged, rolled_back};
 use in_use::InUse;
 pub use in_use::in_background;
 pub use labels::{erase_label, read_label, repair_label, write_label};
+pub use pool_model::FailureCause;
 pub use probes::DeviceTrouble;
 use probes::Probes;
 pub use repairs::Metadata;
@@ -83,7 +84,7 @@ struct Opened<D> {
     /// Only one of the callers that wait for a flush has an operation on `inner`. The others can stop waiting without
     /// abandoning an operation, which would delay repairs.
     flushes: GroupFlush,
-    failed: OnceLock<String>,
+    failed: OnceLock<(FailureCause, String)>,
     is_disconnected: AtomicBool,
     activity: Activity,
     probes: Mutex<Probes>,
@@ -103,8 +104,8 @@ impl<D> Opened<D> {
     }
 
     /// Fails the incarnation. The first reason is kept.
-    fn fail(&self, reason: String) {
-        self.failed.get_or_init(|| reason);
+    fn fail(&self, cause: FailureCause, reason: String) {
+        self.failed.get_or_init(|| (cause, reason));
     }
 }
 
@@ -189,10 +190,15 @@ impl<D: BlockDevice> Device<D> {
     pub fn health(&self) -> DeviceHealth {
         match self.opened.load().failed.get() {
             None => DeviceHealth::Online,
-            Some(reason) => DeviceHealth::Failed {
+            Some((_, reason)) => DeviceHealth::Failed {
                 reason: reason.clone(),
             },
         }
+    }
+
+    /// The cause of its failure, or `None` while it is online.
+    pub fn failure_cause(&self) -> Option<FailureCause> {
+        self.opened.load().failed.get().map(|(cause, _)| *cause)
     }
 
     /// Whether operations are tried at all.
@@ -247,7 +253,12 @@ impl<D: BlockDevice> Device<D> {
     /// Takes the device out of use. Later operations fail at once, with `reason` unless it had already failed. Operations in
     /// flight continue.
     pub fn fail(&self, reason: impl Into<String>) {
-        self.opened.load().fail(reason.into());
+        self.fail_for(FailureCause::Other, reason);
+    }
+
+    /// As [`Device::fail`], with a cause that decides how the device may come back.
+    pub fn fail_for(&self, cause: FailureCause, reason: impl Into<String>) {
+        self.opened.load().fail(cause, reason.into());
         self.failing.notify(usize::MAX);
     }
 
@@ -392,7 +403,7 @@ impl<D: BlockDevice> Device<D> {
         let opened = self.opened.load_full();
         match opened.failed.get() {
             None => {}
-            Some(reason) => {
+            Some((_, reason)) => {
                 let source = io::Error::other(Outage(format!("the device has failed: {reason}")));
                 return Err(self.error(operation, source));
             }

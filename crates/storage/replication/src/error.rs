@@ -1,12 +1,36 @@
 //! Why an operation on a group has failed.
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use volume_manager::pool::SnapshotError;
 use volume_manager::volume::SnapshotReadError;
 use volume_manager::{PoolError, PrivateRegionError, VolumeError};
 
-/// Each version begins its refusal with these words if it does not have the group.
+/// A site of 0.2.0 begins its refusal with these words if it does not have the group, and looks for them in ours.
 pub(crate) const NO_GROUP: &str = "it has no replica of group";
+
+/// Why the receiving site has refused a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// It does not have the group.
+    NoGroup,
+    /// Its pool is too full for the point.
+    NoRoom,
+    /// The sender only shows the reason.
+    #[serde(other)]
+    Other,
+}
+
+impl Cause {
+    /// Reads the cause from the refusal of a site of 0.2.0, which sends only a sentence.
+    pub(crate) fn of_old_site(refusal: &str) -> Self {
+        match refusal.starts_with(NO_GROUP) {
+            true => Self::NoGroup,
+            false => Self::Other,
+        }
+    }
+}
 
 /// An error of replication.
 #[derive(Debug, Error)]
@@ -32,8 +56,11 @@ pub enum ReplicaError {
     #[error("{0}")]
     Unreachable(String),
     /// The other site has refused a request, with this reason.
-    #[error("the other site says: {0}")]
-    Remote(String),
+    #[error("the other site says: {1}")]
+    Remote(Cause, String),
+    /// This site refuses a request for a cause that the other site acts on.
+    #[error("{1}")]
+    RefusedFor(Cause, String),
     /// A command has stopped the round.
     #[error("another command or a cancelled job has interrupted the transfer")]
     Interrupted,
@@ -79,7 +106,7 @@ impl ReplicaError {
 
     /// Whether the other site does not have the group.
     pub fn is_of_lost_group(&self) -> bool {
-        matches!(self, Self::Remote(why) if why.starts_with(NO_GROUP))
+        matches!(self, Self::Remote(Cause::NoGroup, _))
     }
 
     /// The message with its advice.

@@ -41,7 +41,7 @@ pub mod wire;
 
 pub use change::Change;
 pub use domain::{LocalDomain, Mailbox, SharedDomain};
-pub use error::ReplicaError;
+pub use error::{Cause, ReplicaError};
 pub use group::{GROUP_KIND, Group, Point, Role, Settings};
 pub use manage::{NewGroup, Subject};
 pub use manifest::{MAX_VOLUMES, SiteFacts};

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use volume_manager::config::Basis;
 
+use crate::error::Cause;
 use crate::group::{GroupId, Settings, Standing};
 use crate::keys::Keys;
 use crate::manifest::{BLOCK_BYTES, Manifest};
@@ -19,9 +20,6 @@ pub(crate) const BATCH_ZEROES_BYTES: u64 = 1 << 30;
 pub(crate) const BATCH_FRAMES: usize = 1024;
 /// The most data whose hashes one request asks for.
 pub(crate) const HASHED_BYTES: u64 = 64 << 20;
-
-/// The refusal of [`Ask::Room`] begins with these words.
-pub(crate) const NO_ROOM: &str = "the receiving pool is too full for the point";
 
 /// A place in the data of a round. Volumes are numbered as in its manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -40,6 +38,9 @@ pub struct Request {
     /// The receiver is to call the sender, and to add a lack to its standing if that fails. An older version ignores this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tests_way_back: bool,
+    /// The sender knows [`Reply::RefusedFor`]. A site of 0.2.0 does not, and ignores this.
+    #[serde(default)]
+    pub(crate) reads_causes: bool,
 }
 
 /// What is asked for. A `round` is the identity that the last `Begin` has returned.
@@ -114,8 +115,10 @@ pub enum Reply {
     Hashes(Vec<Option<[u8; 32]>>),
     /// The request may succeed in a moment.
     Busy(String),
-    /// Why the request has failed.
+    /// Why the request has failed, from or to a site of 0.2.0.
     Refused(String),
+    /// Why the request has failed.
+    RefusedFor(Cause, String),
 }
 
 /// Something that a site lacks for a takeover.

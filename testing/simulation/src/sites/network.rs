@@ -43,7 +43,7 @@ impl Peer for Way {
             let answering = async {
                 match site.replicator.answer(&caller, request, frames).await {
                     Reply::Busy(why) => Err(Refusal(Reply::Busy(why))),
-                    Reply::Refused(why) => Err(Refusal(Reply::Refused(why))),
+                    refusal @ Reply::RefusedFor(..) => Err(Refusal(refusal)),
                     reply => Ok(reply),
                 }
             };

@@ -199,7 +199,7 @@ impl Session<'_> {
         let length_bytes = check.length_bytes() as u64;
         if length_bytes > facts.size_bytes {
             let why = "it is too small to hold its label".to_owned();
-            return Err(End::Changed(Changed(why)));
+            return Err(End::Changed(Changed::Other(why)));
         }
         let start = examine::read_start(self, facts, length_bytes).await;
         let start = start.map_err(End::of_command)?;

@@ -27,7 +27,7 @@ impl ContentCheck for HasLabel {
         self.0.fetch_add(1, SeqCst);
         match start == pattern(LABEL, 8192) {
             true => Ok(()),
-            false => Err(Changed("the label is gone".into())),
+            false => Err(Changed::Other("the label is gone".into())),
         }
     }
 }

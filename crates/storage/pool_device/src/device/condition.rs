@@ -30,7 +30,7 @@ impl<D: BlockDevice> Device<D> {
                 "it has shrunk from {known_bytes} to {} bytes",
                 now.size_bytes
             );
-            return Err(failure(Changed(why).into()));
+            return Err(failure(Changed::Other(why).into()));
         }
         Ok(now)
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use block::BlockDevice;
 use figures::Kind;
 
-use super::{Device, Opened};
+use super::{Device, FailureCause, Opened};
 use crate::error::VolumeError;
 
 /// How often a long first flush logs its progress.
@@ -82,7 +82,7 @@ impl<D: BlockDevice> Device<D> {
         let result = flushing.await;
         result.map_err(|source| {
             self.note(&self.errors.flushes, format!("flush: {source}"));
-            opened.fail(format!("a flush failed: {source}"));
+            opened.fail(FailureCause::Other, format!("a flush failed: {source}"));
             self.failing.notify(usize::MAX);
             self.error("flush", source)
         })

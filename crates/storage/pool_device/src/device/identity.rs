@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use futures_lite::future::zip;
 use uuid::Uuid;
 
-use super::{Device, Opened};
+use super::{Device, FailureCause, Opened};
 use crate::bad_sectors::{may_be_bad_sector, read_around};
 use crate::counter::{
     self, COUNTER_BYTES, COUNTER_OFFSET_BYTES, DIVERGED, ROLLED_BACK, Recorded, Slots,
@@ -39,7 +39,11 @@ impl Expected {
         if self.has_left.load(Ordering::SeqCst) {
             return Ok(());
         }
-        let other = |what: String| Err(Changed(format!("another disk is in its place: {what}")));
+        let other = |what: String| {
+            Err(Changed::Other(format!(
+                "another disk is in its place: {what}"
+            )))
+        };
         match label::verdict(labels) {
             Ok(label) if label.pool != self.pool => {
                 other(format!("it has the label of pool {}", label.pool))
@@ -54,10 +58,10 @@ impl Expected {
             Err(error) => other(error.to_string()),
         }?;
         if self.history.get().is_some_and(|own| own.is_foreign(slots)) {
-            return Err(Changed(diverged()));
+            return Err(Changed::Other(diverged()));
         }
         match slots.value() {
-            value if value < floor => Err(Changed(rolled_back(value, floor))),
+            value if value < floor => Err(Changed::Reverted(rolled_back(value, floor))),
             _ => Ok(()),
         }
     }
@@ -200,8 +204,12 @@ impl<D: BlockDevice> Device<D> {
     pub(super) fn fail_if_gone(&self, opened: &Opened<D>, error: &io::Error) {
         if Disconnected::is_cause_of(error) {
             self.disconnect(opened, error.to_string());
-        } else if Changed::is_cause_of(error) {
-            opened.fail(error.to_string());
+        } else if let Some(changed) = Changed::of(error) {
+            let cause = match changed {
+                Changed::Reverted(_) => FailureCause::Reverted,
+                Changed::Other(_) => FailureCause::Other,
+            };
+            opened.fail(cause, error.to_string());
             self.failing.notify(usize::MAX);
         }
     }

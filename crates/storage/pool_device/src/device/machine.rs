@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use block::{BlockDevice, Machine, Moment};
 
-use super::{Device, Opened};
+use super::{Device, FailureCause, Opened};
 use crate::lease::Lease;
 
 impl<D: BlockDevice> Device<D> {
@@ -65,7 +65,7 @@ impl<D: BlockDevice> Device<D> {
         if opened.failed.get().is_none() {
             opened.is_disconnected.store(true, Ordering::SeqCst);
         }
-        opened.fail(reason);
+        opened.fail(FailureCause::Other, reason);
         self.failing.notify(usize::MAX);
     }
 }

@@ -6,7 +6,7 @@ mod volumes;
 
 use block::BlockDevice;
 
-use crate::error::{NO_GROUP, ReplicaError, Result};
+use crate::error::{Cause, NO_GROUP, ReplicaError, Result};
 use crate::group::{Group, GroupId, Role, Settings, Standing};
 use crate::manifest::{Manifest, is_plain_name};
 use crate::protocol::{Ask, Frame, Lack, LackLevel, Reply, Request};
@@ -36,6 +36,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             group: id,
             standing,
             ask,
+            reads_causes,
             ..
         } = request;
         let name = id.name.clone();
@@ -70,7 +71,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         }
         result.unwrap_or_else(|error| match error {
             ReplicaError::Busy(why) => Reply::Busy(why),
-            error => Reply::Refused(error.in_full()),
+            error if !reads_causes => Reply::Refused(error.in_full()),
+            ReplicaError::RefusedFor(cause, why) => Reply::RefusedFor(cause, why),
+            error => Reply::RefusedFor(Cause::Other, error.in_full()),
         })
     }
 
@@ -289,10 +292,10 @@ fn json_bytes(value: &impl serde::Serialize) -> usize {
 }
 
 fn unknown(GroupId { name, .. }: &GroupId) -> ReplicaError {
-    ReplicaError::refused(
-        format!("{NO_GROUP} {name}"),
+    ReplicaError::RefusedFor(
+        Cause::NoGroup,
         format!(
-            "to create it there again, run '{}' at the site that serves it",
+            "{NO_GROUP} {name}; to create it there again, run '{}' at the site that serves it",
             advice::command!("replica sync {}", name)
         ),
     )

@@ -26,13 +26,13 @@ use volume_manager::volume::layer::Admission;
 use volume_manager::{PoolError, Sampler, Volume, VolumeError, VolumeRecord, Writer};
 
 use super::{Caller, json_bytes};
-use crate::error::{ReplicaError, Result};
+use crate::error::{Cause, ReplicaError, Result};
 use crate::hashes::hash;
 use crate::history::HELD_POINTS;
 use crate::keys::Keys;
 use crate::manifest::{BLOCK_BYTES, Manifest, VolumeManifest};
 use crate::protocol::{
-    Cursor, FRAME_BYTES, Frame, HASHED_BYTES, Lost, NO_ROOM, Plan, Reply, Sampled, are_within,
+    Cursor, FRAME_BYTES, Frame, HASHED_BYTES, Lost, Plan, Reply, Sampled, are_within,
 };
 use crate::replicator::{Locked, Replicator, Round, Slot, snapshot_of};
 use crate::services::Services;
@@ -295,9 +295,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ) => {
                 drop(shared);
                 self.end_refused(slot, id).await?;
-                Err(ReplicaError::refused(
-                    format!("{NO_ROOM} ({error})"),
-                    FULL_ADVICE,
+                Err(ReplicaError::RefusedFor(
+                    Cause::NoRoom,
+                    format!(
+                        "the receiving pool is too full for the point ({error}); {FULL_ADVICE}"
+                    ),
                 ))
             }
             Err(error) => Err(error.into()),

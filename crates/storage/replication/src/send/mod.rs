@@ -12,11 +12,11 @@ use uuid::Uuid;
 
 use self::transfer::Transfer;
 use crate::domain::{Mailbox, SharedDomain};
-use crate::error::{ReplicaError, Result};
+use crate::error::{Cause, ReplicaError, Result};
 use crate::group::{Group, Point, Role};
 use crate::keys::Keys;
 use crate::manifest::{Manifest, VolumeManifest};
-use crate::protocol::{Ask, Frame, Lack, NO_ROOM, Reply, Request, shown};
+use crate::protocol::{Ask, Frame, Lack, Reply, Request, shown};
 use crate::replicator::{Replicator, Slot, Volumes};
 use crate::services::{Peer, Services};
 
@@ -302,6 +302,7 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
                 standing: self.replicator.standing(group),
                 ask,
                 tests_way_back: false,
+                reads_causes: true,
             },
             frames,
         );
@@ -323,7 +324,8 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
         }
         match reply {
             Reply::Busy(why) => Err(ReplicaError::Busy(shown(&why))),
-            Reply::Refused(why) => Err(ReplicaError::Remote(shown(&why))),
+            Reply::Refused(why) => Err(ReplicaError::Remote(Cause::of_old_site(&why), shown(&why))),
+            Reply::RefusedFor(cause, why) => Err(ReplicaError::Remote(cause, shown(&why))),
             reply => Ok(reply),
         }
     }
@@ -400,6 +402,7 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
             && self.meet(&group, Ask::Handover { point }).await?.role == Role::Offering
         {
             return Err(ReplicaError::Remote(
+                Cause::Other,
                 "it does not take the group over".into(),
             ));
         }
@@ -468,7 +471,7 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
         .await
         {
             if error.is_of_bad_snapshot()
-                || matches!(&error, ReplicaError::Remote(why) if why.starts_with(NO_ROOM))
+                || matches!(&error, ReplicaError::Remote(Cause::NoRoom, _))
             {
                 // A guest may have overwritten the damaged block, or discarded data, by the time of the next point.
                 let mut locked = this.lock(self.slot, self.name).await?;

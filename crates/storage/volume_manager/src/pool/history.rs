@@ -24,7 +24,7 @@ use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_config::{ConfigStore, ConfigVersion};
 use pool_device::counter::{Counters, DIVERGED, Histories, Slots, histories};
-use pool_device::device::{Device, diverged, rolled_back};
+use pool_device::device::{Device, FailureCause, diverged, rolled_back};
 use pool_device::error::VolumeError;
 
 /// What an opening found in the counters.
@@ -287,7 +287,7 @@ impl<D: BlockDevice> Pool<D> {
                 // Bringing it online erases its configuration.
                 let why = rolled_back(older[&label.device], self.recorded.of(label.device));
                 reject(offers, label.device, &why);
-                device.fail(why);
+                device.fail_for(FailureCause::Reverted, why);
                 found.foreign.insert(label.device);
             }
         }

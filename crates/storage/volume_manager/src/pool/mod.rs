@@ -96,8 +96,7 @@ pub use placement::{DisksBelow, SharedDisk};
 pub use quorum::{QUORUM_LIMIT, QUORUM_MAX_BYTES, QuorumError};
 pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion};
 pub use recover_pool::{
-    LEFT_BEHIND, Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume, Surviving,
-    SurvivingVolume, Survivor,
+    Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume, Surviving, SurvivingVolume, Survivor,
 };
 #[cfg(any(test, feature = "simulation"))]
 pub use region_logs::SmallLogs;

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::placement::PlexSize;
 use super::{DeviceClosed, VolumeIdentity};
 use pool_config::{Access, BlockSize, DeviceRole, Persist, Writes};
-use pool_device::device::{DeviceErrors, DeviceTrouble};
+use pool_device::device::{DeviceErrors, DeviceTrouble, FailureCause};
 
 /// A block device offered to the pool.
 pub struct DeviceSource<D> {
@@ -43,6 +43,8 @@ pub struct DeviceInfo {
     pub config_current: bool,
     /// Why it is failed, by an error or by an operator.
     pub failed: Option<String>,
+    /// The cause, if it has failed.
+    pub failure_cause: Option<FailureCause>,
     /// It is in use.
     pub online: bool,
     /// Its errors since the pool was opened.

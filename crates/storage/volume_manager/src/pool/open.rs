@@ -199,8 +199,8 @@ impl<D: BlockDevice> Pool<D> {
                 continue;
             };
 
-            if let Some(reason) = &record.failed {
-                device.fail(reason.clone());
+            if let (Some(cause), Some(reason)) = (record.failure_cause(), &record.failed) {
+                device.fail_for(cause, reason.clone());
             }
             handles.insert(label.device, device);
         }

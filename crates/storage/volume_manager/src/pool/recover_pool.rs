@@ -36,15 +36,15 @@ use pool_config::{
     Change, Config, ConfigCopies, ConfigError, ConfigStore, ConfigVersion, DeviceRecord, VolumeKey,
     VolumeRecord,
 };
-use pool_device::device::Device;
+use pool_device::device::{Device, FailureCause};
 use volume::regions::RegionTracker;
 use volume::regions::complete::Complete;
 
 pub(super) use plan::{doubtful, trust_only};
 pub use server::{Surviving, SurvivingVolume, Survivor};
 
-/// The failure reason of a device that was missing at the recovery. Pools store this text, so it must not change.
-pub const LEFT_BEHIND: &str = "left behind when the pool was recovered";
+/// The failure reason of a device that was missing at the recovery. Versions up to 0.2.0 look for these words.
+const LEFT_BEHIND: &str = "left behind when the pool was recovered";
 
 /// What a recovery would keep and leave out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -248,6 +248,7 @@ fn devices_after(
         .chain(back.map(|record| (record, None)))
         .map(|(record, failed)| {
             Change::Device(DeviceRecord {
+                failed_for: failed.is_some().then_some(FailureCause::LeftBehind),
                 failed,
                 ..record.clone()
             })

@@ -446,6 +446,7 @@ mod tests {
             data_length_bytes: 64 * MIB,
             role: DeviceRole::Data,
             failed: None,
+            failed_for: None,
             closed: false,
             replaced_by: None,
             released: false,

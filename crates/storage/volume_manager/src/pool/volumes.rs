@@ -59,7 +59,7 @@ impl VolumeSettings {
 }
 
 impl<D: BlockDevice> Pool<D> {
-    /// Refuses a size that some server could not serve. The Proxmox plugin recognizes "multiple of 4096", and rounds up.
+    /// Refuses a size that some server could not serve. The Proxmox plugin of 0.2.0 recognizes "multiple of 4096", and rounds up.
     pub(super) fn check_padding(&self, capacity_bytes: u64) -> Result<(), PoolError> {
         match padding_of(capacity_bytes) {
             0 => Ok(()),

@@ -9,7 +9,8 @@ use api::failure::Failure;
 use api::model::{Volume, ZeroAgain};
 use cluster::standby::counters;
 use uuid::Uuid;
-use volume_manager::counter::{Counters, ROLLED_BACK};
+use volume_manager::counter::Counters;
+use volume_manager::device::FailureCause;
 
 use super::DeviceOps;
 use crate::explain::explain;
@@ -89,8 +90,8 @@ impl DeviceOps {
     /// Refuses a device that a recovery has left behind, unless an operator gives its data up with `force`.
     pub(super) fn check_overwrite(&self, name: &str, force: bool) -> Result<(), Failure> {
         let _shared = self.locks.shared()?;
-        let failed = lookup::device_info(&self.pool, &self.threads, name)?.failed;
-        if !force && failed.is_some_and(|why| why.contains(volume_manager::pool::LEFT_BEHIND)) {
+        let cause = lookup::device_info(&self.pool, &self.threads, name)?.failure_cause;
+        if !force && cause == Some(FailureCause::LeftBehind) {
             return Err(Failure::refused(format!(
                 "device {name} was left behind when the pool was recovered, and may have newer data than the pool"
             ))
@@ -137,7 +138,7 @@ impl DeviceOps {
             .threads
             .run(move || async move { pool.devices().states().await })?
         {
-            let is_older = device.unusable.is_some_and(|why| why.contains(ROLLED_BACK));
+            let is_older = device.failure_cause == Some(FailureCause::Reverted);
             let refused = lock(&self.reverted).refused.get(&device.uuid).copied();
             if !is_older || refused.is_some_and(|when| when.elapsed() < REST) {
                 continue;

@@ -69,7 +69,9 @@ fn failure(error: ReplicaError) -> Failure {
         ReplicaError::Busy(_) | ReplicaError::Interrupted => {
             Failure::refused(error.to_string()).with_code(Code::TryAgain)
         }
-        ReplicaError::Remote(_) => Failure::refused(error.to_string()),
+        ReplicaError::Remote(..) | ReplicaError::RefusedFor(..) => {
+            Failure::refused(error.to_string())
+        }
         ReplicaError::Pool(error) => explain(&error),
         ReplicaError::Invalid(_) | ReplicaError::Unreachable(_) | ReplicaError::Service(_) => {
             Failure::failed(error.to_string())

@@ -14,6 +14,7 @@ use block::BlockDevice;
 use page_store::verdict::{majority, would_open};
 use page_store::{ReplicaHealth, ReplicaInfo};
 use pool_config::{Change, Plex, VolumeRecord};
+use pool_device::device::FailureCause;
 use volume::Volume;
 
 /// How long the command waits for a commit in progress, which may be hanging on this very device.
@@ -121,7 +122,11 @@ impl<D: BlockDevice> Devices<'_, D> {
             let device = name.into();
             return Err(JobError::WouldLose { device, losses }.into());
         }
-        let down = self.pool.upkeep().device_down(device, REASON).await;
+        let down = self
+            .pool
+            .upkeep()
+            .device_down(device, FailureCause::Other, REASON)
+            .await;
         down.map_err(|error| not_recorded(name, &error))?;
         self.detach_all(device, name, &[]).await
     }
@@ -160,7 +165,11 @@ impl<D: BlockDevice> Devices<'_, D> {
             detached?;
             return Ok(losses);
         }
-        let down = self.pool.upkeep().device_down(device, &reason).await;
+        let down = self
+            .pool
+            .upkeep()
+            .device_down(device, FailureCause::Other, &reason)
+            .await;
         down.map_err(|error| not_recorded(name, &error))?;
         self.detach_all(device, name, &kept).await?;
         Ok(losses)
@@ -213,7 +222,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         let mut inner = self.pool.settled().await?;
         let record = inner.config()?.devices.get(&device).cloned();
         let mut record = record.ok_or(PoolError::NoDevice)?;
-        record.failed = Some(reason.to_owned());
+        record.fail(FailureCause::Other, reason);
         let name = record.name.clone();
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);

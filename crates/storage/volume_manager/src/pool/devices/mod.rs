@@ -135,6 +135,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                 data_length_bytes: areas.data_length_bytes,
                 role,
                 failed: None,
+                failed_for: None,
                 closed: false,
                 replaced_by: None,
                 released: false,
@@ -577,6 +578,9 @@ fn info_without_volumes<D: BlockDevice>(inner: &Inner<D>, uuid: Uuid) -> Option<
             Some(DeviceHealth::Failed { reason }) => Some(reason),
             _ => record.failed.clone(),
         },
+        failure_cause: device
+            .and_then(|device| device.failure_cause())
+            .or(record.failure_cause()),
         online: record.failed.is_none() && device.is_some_and(|device| device.is_online()),
         errors: device.map(|device| device.errors()).unwrap_or_default(),
         abandoned: device.map_or(0, |device| device.abandoned()),

@@ -454,6 +454,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
         let changed = DeviceRecord {
             path: source.path.clone(),
             failed: None,
+            failed_for: None,
             closed: record.closed
                 && (has_returned || !emptied_by(inner.config()?, uuid).is_empty()),
             ..record

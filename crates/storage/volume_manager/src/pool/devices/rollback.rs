@@ -34,7 +34,7 @@ use page_store::verdict::majority;
 use pool_config::{
     Change, Config, ConfigError, ConfigStore, KeysReplica, Plex, RolledBack, VolumeRecord,
 };
-use pool_device::device::{Device, rolled_back};
+use pool_device::device::{Device, FailureCause, rolled_back};
 use private_region::PrivateRegion;
 use volume::Volume;
 use volume::regions::complete::Complete;
@@ -121,10 +121,13 @@ impl<D: BlockDevice> Devices<'_, D> {
                         .map_err(|error| error.to_string()),
                 };
                 if let Err(error) = renewed {
-                    device.fail(format!(
-                        "{}; {error}",
-                        rolled_back(value, self.pool.recorded.of(*uuid))
-                    ));
+                    device.fail_for(
+                        FailureCause::Reverted,
+                        format!(
+                            "{}; {error}",
+                            rolled_back(value, self.pool.recorded.of(*uuid))
+                        ),
+                    );
                 }
             }
             device.expect_history(&self.pool.recorded);

@@ -6,7 +6,7 @@ use crate::pool::Inner;
 use crate::pool::parts::Devices;
 use block::BlockDevice;
 use pool_config::{Config, DeviceRole};
-use pool_device::device::{Device, DeviceHealth, DeviceTrouble};
+use pool_device::device::{Device, DeviceHealth, DeviceTrouble, FailureCause};
 
 /// The state of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub struct DeviceState {
     pub path: String,
     /// Why it is unusable; `None` when it is usable.
     pub unusable: Option<String>,
+    /// The cause, if it has failed.
+    pub failure_cause: Option<FailureCause>,
 }
 
 /// What is wrong with a device that is in use. A tiebreaker or witness may be far away, so only data devices count as slow.
@@ -68,6 +70,9 @@ impl<D: BlockDevice> Devices<'_, D> {
                     name: name.clone(),
                     path: record.path.clone(),
                     unusable,
+                    failure_cause: device
+                        .and_then(|device| device.failure_cause())
+                        .or(record.failure_cause()),
                 }
             })
             .collect();

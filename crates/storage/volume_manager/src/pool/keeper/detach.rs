@@ -23,6 +23,7 @@ use crate::pool::lock::PoolGuard;
 use crate::pool::parts::Upkeep;
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, VolumeRecord};
+use pool_device::device::FailureCause;
 use pool_device::lease::{MAJORITY_AGAIN, MAJORITY_PATIENCE};
 use volume::Volume;
 use volume::regions::DetachError;
@@ -84,10 +85,14 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             })
         });
         if let Some(device) = device {
+            let cause = self
+                .pool
+                .handle_of(device)
+                .and_then(|it| it.failure_cause());
             let trouble = &mut self.pool.keeper.device(device).trouble;
             match hung {
                 true => trouble.begins_to_hang(now),
-                false => trouble.note_error(&reason),
+                false => trouble.note_error(cause.unwrap_or_default(), &reason),
             }
         }
         let whole = matches!(
@@ -377,6 +382,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
     pub(in crate::pool) async fn device_down(
         self,
         device: Uuid,
+        cause: FailureCause,
         reason: &str,
     ) -> Result<(), PoolError> {
         let mut inner = self.out_of_use(device, reason).await;
@@ -390,7 +396,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         if record.failed.is_some() {
             return Ok(());
         }
-        record.failed = Some(reason.to_owned());
+        record.fail(cause, reason);
         let name = record.name.clone();
         inner.commit(vec![Change::Device(record)]).await?;
         drop(inner);

@@ -10,7 +10,7 @@ use super::PoolEvent;
 use super::state::Backoff;
 use crate::pool::parts::Upkeep;
 use block::BlockDevice;
-use pool_device::device::{Device, DeviceHealth};
+use pool_device::device::{Device, DeviceHealth, FailureCause};
 
 /// How long a device that hung may take to return its label.
 const PROBE: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(super) struct DeviceTrouble {
     /// When it is probed again.
     back: Backoff,
     /// The first error, if writes to it have failed.
-    suspect: Option<String>,
+    suspect: Option<(FailureCause, String)>,
     /// The event for its failure was recorded.
     is_failure_reported: bool,
 }
@@ -42,8 +42,9 @@ impl DeviceTrouble {
     }
 
     /// Notes a failed write.
-    pub(super) fn note_error(&mut self, reason: &str) {
-        self.suspect.get_or_insert_with(|| reason.to_owned());
+    pub(super) fn note_error(&mut self, cause: FailureCause, reason: &str) {
+        self.suspect
+            .get_or_insert_with(|| (cause, reason.to_owned()));
     }
 
     /// Whether [`Upkeep::look_after`] has work. `has_new_failure` is true if the device has failed and its record does not say
@@ -91,15 +92,15 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         }
 
         let broken = match device.health() {
-            DeviceHealth::Failed { reason } => Some(reason),
+            DeviceHealth::Failed { reason } => device.failure_cause().map(|cause| (cause, reason)),
             DeviceHealth::Online => suspect,
         };
-        if let Some(reason) = broken {
+        if let Some((cause, reason)) = broken {
             let needing = self.needing(uuid);
             if needing.is_empty() {
-                if let Err(error) = self.device_down(uuid, &reason).await {
+                if let Err(error) = self.device_down(uuid, cause, &reason).await {
                     self.note_config_failed(&error);
-                    self.trouble_of(uuid).suspect = Some(reason);
+                    self.trouble_of(uuid).suspect = Some((cause, reason));
                     self.pool.clock.sleep(Duration::from_secs(1)).await;
                     return;
                 }
@@ -143,7 +144,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
         let hangs = self.trouble_of(uuid).hangs.len();
         if answers && hangs >= HANGS && self.pool.devices().can_do_without(uuid).await {
             let reason = format!("it has held up the I/O of guests {hangs} times within an hour");
-            if let Err(error) = self.device_down(uuid, &reason).await {
+            if let Err(error) = self.device_down(uuid, FailureCause::Other, &reason).await {
                 self.note_config_failed(&error);
             }
             self.trouble_of(uuid).hung_since = None;

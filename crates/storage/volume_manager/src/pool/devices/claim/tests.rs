@@ -25,6 +25,7 @@ fn config() -> Config {
         data_length_bytes: areas.data_length_bytes,
         role: DeviceRole::Data,
         failed: None,
+        failed_for: None,
         closed: false,
         replaced_by: None,
         released: false,

@@ -10,6 +10,7 @@ use super::*;
 use crate::pool::Recovery;
 use block::simulation::{Image, Stop};
 use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, DIVERGED, MAX_SPANS, ROLLED_BACK};
+use pool_device::device::FailureCause;
 use pool_device::mark::Server;
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -379,6 +380,8 @@ fn a_recovered_snapshot_does_not_outvote_the_current_devices() {
             next.clock().sleep(RECORDED).await;
             let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
             assert!(failed.contains(ROLLED_BACK), "{failed}");
+            let cause = pool.devices().get("d0").await.unwrap().failure_cause;
+            assert_eq!(cause, Some(FailureCause::Reverted));
             pool.devices().online("d0", source(&next, 0)).await.unwrap();
             assert_eq!(rollbacks(&events), ["d0"]);
             is_current(&next, &pool, &site.client).await;

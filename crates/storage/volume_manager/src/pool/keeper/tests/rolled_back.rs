@@ -9,6 +9,7 @@ use crate::pool::Feature;
 use block::simulation::{Image, Stop};
 use pool_config::{Change, VolumeRecord};
 use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, ROLLED_BACK};
+use pool_device::device::FailureCause;
 use pool_device::mark::Server;
 
 /// Longer than it takes to record a counter everywhere.
@@ -209,6 +210,8 @@ fn a_mirror_that_goes_back_while_it_is_served_is_rebuilt() {
                 world.clock().sleep(RECORDED).await;
                 let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
                 assert!(failed.contains(ROLLED_BACK), "{failed}");
+                let cause = pool.devices().get("d0").await.unwrap().failure_cause;
+                assert_eq!(cause, Some(FailureCause::Reverted));
                 pool.devices()
                     .online("d0", source(&world, 0))
                     .await
