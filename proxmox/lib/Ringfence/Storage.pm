@@ -175,10 +175,11 @@ sub round_up ( $bytes, $unit ) {
 # Calls $send with a size and the options of a request. QEMU moves a running guest's disk only to one of exactly the same size.
 sub with_size ( $self, $bytes, $send ) {
     my ( $exact, $blocks ) = map { round_up( $bytes, $_ ) } $SECTOR, $BLOCK;
-    my $answer = $exact != $blocks && $send->( $exact, accept => [$NEEDS_BLOCKS] );
+    my $answer = $exact != $blocks && $send->( $exact, accept => [ 'invalid', 'head-too-old', $NEEDS_BLOCKS ] );
     return $answer if $answer;
+    $answer = $send->($blocks);
     warn "the daemon takes only multiples of $BLOCK bytes for this disk, so it gets $blocks bytes\n" if $exact != $blocks;
-    return $send->($blocks);
+    return $answer;
 }
 
 # The arguments for a new volume, with the storage's settings. An older daemon refuses the argument `thin`, even if it is false.

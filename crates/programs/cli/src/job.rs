@@ -356,12 +356,8 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
         JobOutcome::Done => None,
         JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
             kind if kind == api::model::JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
-            _ if end.reason.as_ref().is_some_and(|it| it.starts_with("the pool is full")) => format!(
-                "the job continues automatically when there is room. To cancel it: {}",
-                advice::command!("job cancel {}", volume)
-            ),
             _ => format!(
-                "the job continues automatically once that is fixed ('ringfence device online NAME' brings a device back). To cancel it: {}",
+                "the job continues automatically once that is fixed (if a device is out of use: 'ringfence device online NAME'). To cancel it: {}",
                 advice::command!("job cancel {}", volume)
             ),
         })),

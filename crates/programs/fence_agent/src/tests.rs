@@ -82,6 +82,8 @@ impl Head for Fake {
                     maintenance: None,
                     features: Vec::new(),
                     problems: Vec::new(),
+                    cause: None,
+                    unusable_devices: Vec::new(),
                 };
                 Ok(Answer::Heads(self.pool.iter().map(head).collect()))
             }

@@ -114,14 +114,23 @@ fn unsupported(problem: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, problem.into())
 }
 
-/// An error of a file that an image names.
-fn in_linked_file(path: &std::path::Path, error: &io::Error) -> io::Error {
-    const NAMED: &str = "its linked file ";
-    let text = error.to_string();
-    // In a chain, only the file that has the fault is named.
-    match text.starts_with(NAMED) {
-        true => io::Error::new(error.kind(), text),
-        false => io::Error::new(error.kind(), format!("{NAMED}{path:?}: {text}")),
+/// The error of a file that an image names.
+#[derive(Debug)]
+struct InLinkedFile(std::path::PathBuf, io::Error);
+
+impl std::fmt::Display for InLinkedFile {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "its linked file {:?}: {}", self.0, self.1)
+    }
+}
+
+impl std::error::Error for InLinkedFile {}
+
+/// In a chain of images, only the file that has the fault is named.
+fn in_linked_file(path: &std::path::Path, error: io::Error) -> io::Error {
+    match error.get_ref().is_some_and(|it| it.is::<InLinkedFile>()) {
+        true => error,
+        false => io::Error::new(error.kind(), InLinkedFile(path.to_owned(), error)),
     }
 }
 

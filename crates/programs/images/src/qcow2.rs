@@ -130,7 +130,7 @@ impl Layer {
             )));
         }
         let path = own.parent().unwrap_or(own).join(name);
-        let linked = |error: io::Error| in_linked_file(&path, &error);
+        let linked = |error: io::Error| in_linked_file(&path, error);
         let check_base = |base: Option<&Layer>| match options.ignore_checksums {
             true => Ok(()),
             false => self.check_base(base),

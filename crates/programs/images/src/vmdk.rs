@@ -34,7 +34,7 @@ pub fn open(file: File, path: &Path, may_open_linked: bool) -> io::Result<Box<dy
         }
         // This refuses a pipe, and the disk of a running guest.
         let linked = path.parent().unwrap_or(path).join(name.trim());
-        raw::open(&linked).map_err(|error| in_linked_file(&linked, &error))?;
+        raw::open(&linked).map_err(|error| in_linked_file(&linked, error))?;
     }
     if !may_open_linked {
         return Err(unsupported("a VMDK image is read only with --linked-files"));

@@ -17,7 +17,7 @@ use cli::Cli;
 const PREFIX: &str = "RINGFENCE_";
 
 /// Variables that are no option of `serve`: those of the unit, of clients, of a restart, and of the test suite.
-const OTHERS: [&str; 17] = [
+const OTHERS: [&str; 18] = [
     "OPTIONS",
     "STATE",
     "HOST",
@@ -26,6 +26,7 @@ const OTHERS: [&str; 17] = [
     "TENANT",
     "NODE_OPTIONS",
     "STARTED_AGAIN",
+    "STARTED_AFTER_IMPORT",
     "SEED",
     "LONG",
     "STEPS",

@@ -20,9 +20,6 @@ use reactor::{Handle, Reactors, TcpListener};
 
 use crate::target_ports::{Numbered, TargetPorts};
 
-/// Why a daemon restarts after an import.
-pub const RENAMED_BY_IMPORT: &str = "it takes the target name of the imported pool";
-
 /// Binds portals, which listen at once and serve when there is a service.
 pub struct Listening {
     control: Handle,

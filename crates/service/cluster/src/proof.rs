@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api::head_line::VALID;
+use api::model::HeadCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use volume_manager::Feature;
@@ -175,6 +176,10 @@ pub struct Verdict {
     pub automatic: bool,
     /// What is wrong with it. What hinders a takeover comes first.
     pub problems: Vec<String>,
+    /// The worst of the problems, if programs act on it.
+    pub cause: Option<HeadCause>,
+    /// The devices that it would not use, by name.
+    pub unusable_devices: Vec<String>,
 }
 
 /// Judges what a standby said `age` ago. `forecast` is for the devices that it has `reached`.
@@ -215,7 +220,7 @@ pub fn judge(
     blockers.extend(lock_outs(&serving.options, &says.options, target_name));
 
     let automatic = blockers.is_empty();
-    let mut problems = blockers;
+    let (mut problems, mut unusable_devices) = (blockers, Vec::new());
     let proof = says.proof.clone().unwrap_or_default();
     for device in serving
         .devices
@@ -230,6 +235,7 @@ pub fn judge(
             why => why.map(String::as_str),
         };
         problems.push(unseen(&device.name, why));
+        unusable_devices.push(device.name.clone());
     }
     problems.extend(proof.notes);
     problems.extend(differences(&serving.options, &says.options));
@@ -246,6 +252,8 @@ pub fn judge(
     Verdict {
         automatic,
         problems,
+        cause: (!forecast.opens).then_some(HeadCause::NoMajority),
+        unusable_devices,
     }
 }
 
@@ -253,8 +261,7 @@ pub fn judge(
 pub fn loss(subject: &str, forecast: &Forecast) -> Option<String> {
     if !forecast.opens {
         return Some(format!(
-            "{subject} lacks a majority of the devices, and {}",
-            api::model::Head::CANNOT_OPEN
+            "{subject} lacks a majority of the devices, and could not open the pool"
         ));
     }
     let describe = |(volume, lack): &(String, Lack)| match lack {

@@ -123,6 +123,8 @@ impl View {
             server.seen_ms = server.seen_ms.map(|ms| ms + age.as_millis() as u64); // of a run
             server.automatic = false;
             server.problems.clear();
+            server.unusable_devices.clear();
+            server.cause = None;
         }
         servers.push(Head {
             head: self.name.clone(),
@@ -135,6 +137,8 @@ impl View {
             addresses: addresses::of_this_computer(&[]),
             features: own_features(),
             problems: self.own_problems(),
+            cause: None,
+            unusable_devices: Vec::new(),
             maintenance: None,
         });
         servers.sort_by(|a, b| a.head.cmp(&b.head));

@@ -72,7 +72,7 @@ pub fn all(
     let (portals, ports) = bind_portals(this_server, &pool, &listening, &record)?;
     let lacks_portals = portals.is_empty()
         && !listen::own_portals(&args.portals, &listen::of_pool(&record.addresses)).is_empty();
-    if restart::why().as_deref() == Some(listen::RENAMED_BY_IMPORT) {
+    if restart::follows_import() {
         *listening.changing() = record.addresses.iter().map(|it| it.address).collect();
     }
     let features_of = Arc::clone(&pool);

@@ -15,6 +15,20 @@ pub fn why() -> Option<String> {
     std::env::var(WHY).ok()
 }
 
+/// The variable that is set after the restart that ends the import of a pool.
+const AFTER_IMPORT: &str = "RINGFENCE_STARTED_AFTER_IMPORT";
+static ENDS_IMPORT: AtomicBool = AtomicBool::new(false);
+
+/// The next restart ends the import of a pool.
+pub fn note_import() {
+    ENDS_IMPORT.store(true, Ordering::SeqCst);
+}
+
+/// Whether this process was restarted after [`note_import`].
+pub fn follows_import() -> bool {
+    std::env::var_os(AFTER_IMPORT).is_some()
+}
+
 /// What makes commands wait for a restart of this daemon.
 static MARK: OnceLock<RestartMark> = OnceLock::new();
 
@@ -77,9 +91,14 @@ pub fn start_again(reason: &str) -> ! {
         announce(false);
     }
     tracing::warn!(reason, "restarting");
-    let inherited = std::env::vars_os().filter(|(name, _)| name != WHY);
+    let inherited = std::env::vars_os().filter(|(name, _)| name != WHY && name != AFTER_IMPORT);
     let environment = inherited
         .chain([(WHY.into(), reason.into())])
+        .chain(
+            ENDS_IMPORT
+                .load(Ordering::SeqCst)
+                .then(|| (AFTER_IMPORT.into(), "1".into())),
+        )
         .map(|(name, value)| [name, value].join(OsStr::new("=")));
     let error = reactor::replace_process(
         program(),

@@ -89,7 +89,7 @@ impl Machine<'_> {
     fn look(&self, name: &str, links: &[(PathBuf, PathBuf)]) -> Option<AvailableDisk> {
         let size_bytes = self.size_bytes(name)?;
         let node = self.node(name);
-        let content = content(&node, size_bytes).ok()?;
+        let (content, of_pool) = content(&node, size_bytes).ok()?;
         // A locked container may hold a device of this pool.
         if self.container(&node).is_some() {
             return None;
@@ -102,6 +102,7 @@ impl Machine<'_> {
             model: self.model(name),
             serial: self.serial(name),
             content,
+            of_pool,
         })
     }
 
@@ -126,11 +127,11 @@ impl Machine<'_> {
     }
 }
 
-/// What is on a disk that nobody uses; `None` when nothing is.
+/// What is on a disk that nobody uses; `None` when nothing is. Also whether that is a device of a pool.
 ///
 /// # Errors
 /// Somebody uses it, or it cannot be read.
-fn content(node: &Path, size_bytes: u64) -> io::Result<Option<String>> {
+fn content(node: &Path, size_bytes: u64) -> io::Result<(Option<String>, bool)> {
     // The kernel's exclusive claim (open(2)), let go of at once: whoever wants the disk now is not kept from it.
     drop(
         OpenOptions::new()
@@ -146,7 +147,9 @@ fn content(node: &Path, size_bytes: u64) -> io::Result<Option<String>> {
     let head = read(&disk, 0, length_bytes)?;
     let tail = read(&disk, size_bytes - length_bytes, length_bytes)?;
     let area = head.get(..LABEL_AREA_BYTES as usize).unwrap_or_default();
-    Ok(match label::verdict(area) {
+    let verdict = label::verdict(area);
+    let of_pool = !matches!(verdict, Err(LabelError::Empty | LabelError::Foreign));
+    let content = match verdict {
         Ok(label) => Some(format!(
             "device {} of the ringfence pool {}",
             label.name, label.pool
@@ -157,7 +160,8 @@ fn content(node: &Path, size_bytes: u64) -> io::Result<Option<String>> {
             tail: &tail,
         }),
         Err(_) => Some("a damaged device of a ringfence pool".to_owned()),
-    })
+    };
+    Ok((content, of_pool))
 }
 
 fn flags(flags: OFlags) -> i32 {
@@ -225,6 +229,7 @@ mod tests {
             model: None,
             serial: None,
             content: None,
+            of_pool: false,
         };
         let fast = AvailableDisk {
             model: Some("Fast 1".to_owned()),

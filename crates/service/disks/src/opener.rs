@@ -101,13 +101,13 @@ impl Opener {
 
     /// Why a path could not be opened at the last attempt, and what to do. `None` if it could, or if it is a file that is not
     /// there.
-    pub fn why_not_opened(&self, path: &Path) -> Option<String> {
+    pub fn why_not_opened(&self, path: &Path) -> Option<(FailureKind, String)> {
         let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, failure) = failures.iter().find(|(failed, _)| failed == path)?;
         match &failure.advice {
-            Some(advice) => Some(format!("{failure}; {advice}")),
+            Some(advice) => Some((failure.kind, format!("{failure}; {advice}"))),
             None if failure.kind == FailureKind::NotFound => None,
-            None => Some(failure.to_string()),
+            None => Some((failure.kind, failure.to_string())),
         }
     }
 

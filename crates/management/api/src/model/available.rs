@@ -20,4 +20,7 @@ pub struct AvailableDisk {
     pub serial: Option<String>,
     /// A description of what is on the disk. Null if it is empty.
     pub content: Option<String>,
+    /// Whether it has the label of a ringfence pool, intact or damaged. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub of_pool: bool,
 }

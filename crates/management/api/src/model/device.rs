@@ -57,6 +57,9 @@ pub struct Device {
     /// Conditions that may later cause data loss or a failed fence, and what to do about them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// What is wrong with it, for programs. Omitted if no cause applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<DeviceCause>,
     /// What the device stores.
     pub role: DeviceRole,
     /// Usable size.
@@ -96,12 +99,22 @@ pub struct Device {
     pub symptoms: Vec<Symptom>,
 }
 
-impl Device {
-    /// How the warning about a slow device begins.
-    pub const SLOW: &str = "it is slow";
-    /// How the warning about a device whose reads all fail begins.
-    pub const UNREADABLE: &str = "it cannot be read";
+/// What is wrong with a device, beyond its state. A later version may add causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeviceCause {
+    /// It is much slower than the others. The last of its `warnings` has the times.
+    Slow,
+    /// All its reads fail. The last of its `warnings` says so.
+    Unreadable,
+    /// It is missing because its server cannot be reached.
+    Disconnected,
+    /// No other cause applies.
+    #[serde(other)]
+    Other,
+}
 
+impl Device {
     /// Whether the device is healthy, even if it accepts no new data.
     pub fn is_well(&self) -> bool {
         use DeviceStatus::{Evacuated, Evacuating, Online};

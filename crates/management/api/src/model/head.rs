@@ -50,16 +50,28 @@ pub struct Head {
     /// Its problems: what prevents it from taking over, and how it differs from the active server.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// The worst of `problems`, for programs. Omitted if no cause applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<HeadCause>,
+    /// The devices that a standby cannot use, by name. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unusable_devices: Vec<String>,
     /// How far its maintenance has come. It is missing if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance: Option<MaintenanceState>,
 }
 
-impl Head {
-    /// Part of the problem of a server that is not in the network of a pool address. Released versions use the same words.
-    pub const NO_INTERFACE: &str = "no interface in the network";
-    /// Part of the problem of a standby that cannot become active. The web UI looks for these words too.
-    pub const CANNOT_OPEN: &str = "could not open the pool";
+/// What keeps a server from serving guests. A later version may add causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum HeadCause {
+    /// It is active, and has no interface in the network of a pool address.
+    NoInterface,
+    /// It is a standby, and reaches too few devices to open the pool.
+    NoMajority,
+    /// No other cause applies.
+    #[serde(other)]
+    Other,
 }
 
 words! {

@@ -55,6 +55,9 @@ pub struct Machine {
     pub survives_loss: bool,
     /// What its failure would stop. Null if nothing.
     pub at_risk: Option<String>,
+    /// The cause of `at_risk`, for programs. Omitted if nothing is at risk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub risk_cause: Option<RiskCause>,
     /// Whether another server is copying data that only this one has. A shutdown waits for that.
     pub resync_source: bool,
     /// How far its maintenance has come. It is missing if there is none.
@@ -62,11 +65,23 @@ pub struct Machine {
     pub maintenance: Option<super::MaintenanceState>,
 }
 
-impl Machine {
-    /// How `at_risk` ends if too few votes would remain. Released versions and the web UI use the same words.
-    pub const NO_MAJORITY: &str = "no majority";
-    /// How `at_risk` ends if no standby is ready. Released versions use the same words.
-    pub const NO_STANDBY: &str = "would take over";
+/// Why the failure of a server or a witness would stop guests. A later version may add causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum RiskCause {
+    /// The pool has no other server.
+    OnlyServer,
+    /// Too few votes would remain.
+    NoMajority,
+    /// A volume would lose its only current copy, or the majority of its keys.
+    OnlyCopy,
+    /// No other server would take over.
+    NoStandby,
+    /// The volumes would be served, but some guests are logged in only at this server's own address.
+    GuestsAtOwnAddress,
+    /// No other cause applies.
+    #[serde(other)]
+    Other,
 }
 
 /// An address at which a server or a witness listens for the others.

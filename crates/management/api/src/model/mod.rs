@@ -40,7 +40,7 @@ pub use checksums::{
     ChecksumsDefault, PoolChecksums, VERIFY_WITH_POOL, VolumeChecksums, damage_advice,
 };
 pub use connection::{Connection, IscsiConnection, NvmeConnection, ServerPath};
-pub use device::{Device, DeviceRole, DeviceStatus};
+pub use device::{Device, DeviceCause, DeviceRole, DeviceStatus};
 pub use disk::{DeviceLatency, OperationLatency, PhysicalDisk, Smart, Symptom};
 pub use domain::{
     Domain, DomainMember, DomainQuorum, DomainState, DomainVerdict, DomainVolume, Fence,
@@ -48,7 +48,7 @@ pub use domain::{
 };
 pub use encryption::Encryption;
 pub use grant::{Alias, Grant, GrantInForce, Grants, KeyLeft};
-pub use head::{Head, HeadState, Maintenance, MaintenanceState};
+pub use head::{Head, HeadCause, HeadState, Maintenance, MaintenanceState};
 use jiff::Timestamp;
 pub use job::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress};
 pub use keys::{
@@ -56,7 +56,9 @@ pub use keys::{
     ReservationType, registration_key,
 };
 pub use load::{DeviceLoad, History, HistoryPoint, InitiatorLoad, Load, Rate, VolumeLoad, Work};
-pub use machine::{Invitation, Link, Machine, MachineRole, Reachability, ServerRecovery};
+pub use machine::{
+    Invitation, Link, Machine, MachineRole, Reachability, RiskCause, ServerRecovery,
+};
 pub use overview::{Fencing, FencingInitiator, Impact, Overview, Summary, VolumeSummary};
 pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
 pub use pool_model::check;

@@ -33,6 +33,9 @@ pub struct Volume {
     /// It is `rolled_back` because a slab with its chunks was given up, or was accepted with older data. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub chunks_lost: bool,
+    /// Guests can read it, but their writes are refused for `reason`. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub writes_refused: bool,
     /// Its keys were recovered, and initiators get an error until they register again. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keys_lost: bool,

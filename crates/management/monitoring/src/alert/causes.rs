@@ -206,7 +206,7 @@ mod tests {
         let mut sent = Vec::new();
         for (second, problems) in looks {
             let problems = problems.concat();
-            let known = crate::health::causes(&problems, &[], &volumes);
+            let known = crate::health::causes(&problems, &[], &[], &volumes);
             let health = Health::with_causes(problems, &known, "");
             alert.follow(&causes.group(&health, &volumes, at(*second)), at(*second));
             sent.extend(alert.queue.drain(..).map(|message| match message {

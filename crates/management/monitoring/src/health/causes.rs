@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::health::Problem;
 use api::health::incident::{Causes, is_device_fault, is_volume_effect, kind_and_object};
-use api::model::{Machine, Volume};
+use api::model::{Head, Machine, Volume};
 use jiff::SignedDuration;
 
 /// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
@@ -38,13 +38,12 @@ impl Failure<'_> {
         self.devices.contains(&device)
     }
 
-    /// Whether `text` names the failed machine or one of the devices.
-    fn is_named_in(&self, text: &str) -> bool {
-        let mut words = text.split(|it: char| it.is_whitespace() || ",;:()".contains(it));
-        words.any(|word| self.takes(word) || self.machine == Some(word))
-    }
-
-    fn explains(&self, problem: &Problem, volumes: &BTreeMap<&str, &Volume>) -> bool {
+    fn explains(
+        &self,
+        problem: &Problem,
+        heads: &[Head],
+        volumes: &BTreeMap<&str, &Volume>,
+    ) -> bool {
         let (kind, object) = kind_and_object(&problem.id);
         let is_new = self.problem.since.duration_since(problem.since) <= NOTICED_EARLIER;
         match kind {
@@ -55,7 +54,9 @@ impl Failure<'_> {
             }),
             "head-silent" | "head-fenced" => self.machine == Some(object),
             "head-standby" => {
-                self.machine == Some(object) || is_new && self.is_named_in(&problem.what)
+                let standby = heads.iter().filter(|head| head.head == object);
+                let mut unusable = standby.flat_map(|head| &head.unusable_devices);
+                self.machine == Some(object) || is_new && unusable.any(|device| self.takes(device))
             }
             _ => is_new && POOL_EFFECTS.contains(&kind),
         }
@@ -63,7 +64,12 @@ impl Failure<'_> {
 }
 
 /// The causes of `problems`. `volumes` must include those that have a problem.
-pub fn causes(problems: &[Problem], machines: &[Machine], volumes: &[Volume]) -> Causes {
+pub fn causes(
+    problems: &[Problem],
+    heads: &[Head],
+    machines: &[Machine],
+    volumes: &[Volume],
+) -> Causes {
     let mut failures = Vec::new();
     for problem in problems {
         if let ("machine", name) = kind_and_object(&problem.id) {
@@ -89,7 +95,9 @@ pub fn causes(problems: &[Problem], machines: &[Machine], volumes: &[Volume]) ->
     }
     let volumes = volumes.iter().map(|it| (it.name.as_str(), it)).collect();
     let cause_of = |problem: &Problem| {
-        let possible = failures.iter().filter(|it| it.explains(problem, &volumes));
+        let possible = failures
+            .iter()
+            .filter(|it| it.explains(problem, heads, &volumes));
         // Of two failures, the later one made it worse.
         let cause = possible.max_by_key(|it| it.problem.since)?;
         Some((problem.id.clone(), cause.problem.id.clone()))
@@ -131,7 +139,15 @@ mod tests {
             "links": [], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
         }));
         let volumes: Vec<Volume> = (0..1000).map(volume).collect();
-        let causes = causes(&problems, &[machine.unwrap()], &volumes);
+        let standby = serde_json::from_value(json!({
+            "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "unusable_devices": ["b1"],
+        }));
+        let causes = causes(
+            &problems,
+            &[standby.unwrap()],
+            &[machine.unwrap()],
+            &volumes,
+        );
         let count = problems.len();
         let health = Health::with_causes(problems, &causes, "");
         let covered = health.incidents.iter().map(|it| 1 + it.consequences.len());
@@ -160,10 +176,7 @@ mod tests {
             problem("device-failed:b1", Warning, 100),
             problem("machine-loss:a", Warning, 101),
             problem("repair-no-device", Warning, 700),
-            Problem {
-                what: "head b stands by, and cannot use b1: it has failed".into(),
-                ..problem("head-standby:b", Warning, 102)
-            },
+            problem("head-standby:b", Warning, 102),
         ];
         let (all, line) = incidents([degraded(), others].concat());
         assert_eq!(

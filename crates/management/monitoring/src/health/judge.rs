@@ -43,9 +43,6 @@ const FENCE: Duration = Duration::from_secs(30);
 /// What mends itself as a rule has so long.
 const PASSING: Duration = Duration::from_secs(60);
 
-/// How [`Volume::reason`] begins while the volume takes no writes.
-pub const WRITES_REFUSED: &str = "writes are refused";
-
 /// What there is to judge.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
@@ -281,7 +278,7 @@ fn claim_deleted(volume: &Volume) -> Option<Finding> {
 fn writes_refused(volume: &Volume) -> Option<Finding> {
     let reason = volume.reason.as_deref()?;
     let name = &volume.name;
-    reason.starts_with(WRITES_REFUSED).then(|| {
+    volume.writes_refused.then(|| {
         let what = format!("guests cannot write to volume {name} ({reason})");
         Finding::new("writes-refused", name, Level::Critical, what)
             .advise("bring the missing devices back ('ringfence device list')")

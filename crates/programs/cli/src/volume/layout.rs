@@ -13,9 +13,6 @@ use super::super::job::{self, StartArgs};
 use crate::head::has_local_disks;
 use crate::new_volume::{ShapeArgs, chunk_size};
 
-/// Part of the refusal of a second copy in one server, which has no code of its own.
-const NO_FREE_SERVER: &str = "requires a server of its own";
-
 /// The options of `volume migrate` that a conversion does not take.
 const NOT_WITH_CONVERSION: [&str; 6] = [
     "with_related",
@@ -127,20 +124,11 @@ pub struct MigrateArgs {
 
 pub(super) fn add_mirror(context: &Context, args: AddMirrorArgs) -> Result<(), Failure> {
     let request = commands::VolumeAddMirror {
-        name: args.name.clone(),
+        name: args.name,
         on: args.on,
         rate_bytes_per_second: args.start.rate,
     };
-    let jobs =
-        context
-            .ask(request)
-            .map_err(|failure| match failure.message.contains(NO_FREE_SERVER) {
-                true => failure.advise(format!(
-                    "to move a copy to another disk, name a device for each copy in: {}",
-                    advice::command!("volume migrate {} --to DEV,DEV", args.name)
-                )),
-                false => failure,
-            })?;
+    let jobs = context.ask(request)?;
     job::started(context, &jobs, args.start.detach)
 }
 

@@ -96,7 +96,7 @@ impl Controller {
         };
         match delete(snapshots.last().map(|it| it.uuid.clone())) {
             // An older daemon lacks that condition, so only the driver's own snapshots go with the claim there.
-            Err(status) if status.message().contains("does not know '") => {
+            Err(status) if super::pool::is_of_older_daemon(&status) => {
                 for snapshot in snapshots.iter().filter(|it| it.name.starts_with(FOR_CLONE)) {
                     self.remove_snapshot(snapshot)?;
                 }

@@ -1,7 +1,9 @@
 //! Requests to the daemon. Every request names its pool. Otherwise a daemon whose pool is exported would report each volume as
 //! gone, and Kubernetes would take a detach for done.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use api::commands::PoolShow;
@@ -45,9 +47,18 @@ pub(super) fn uuid(text: &str) -> std::result::Result<Uuid, String> {
         .map_err(|_| "give the UUID that 'ringfence pool show' shows".to_owned())
 }
 
+/// Whether the daemon has refused a request because its version does not know a part of it.
+pub(super) fn is_of_older_daemon(status: &Status) -> bool {
+    let failure = status.source().and_then(|it| it.downcast_ref::<Failure>());
+    failure
+        .and_then(client::older_daemon::unknown_word)
+        .is_some()
+}
+
 impl Controller {
     /// Words a failure for somebody who knows the driver's Secrets, and not the command line.
     fn refusal(&self, mut failure: Failure) -> Status {
+        let source = Arc::new(failure.clone());
         failure.advice = match failure.code {
             Code::PoolAbsent => Some(
                 "import the pool with 'ringfence pool import'; if another pool has replaced it for good, put the new UUID into the \
@@ -61,7 +72,9 @@ impl Controller {
         if let Some(name) = self.prefix.strip_suffix('/') {
             failure.message = format!("pool {name}: {}", failure.message);
         }
-        status_of(failure)
+        let mut status = status_of(failure);
+        status.set_source(source);
+        status
     }
 
     pub(super) fn client(&self, host: &str) -> Result<HttpClient> {

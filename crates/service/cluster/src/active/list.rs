@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::Failure;
-use api::model::{ChapSource, Head, HeadState, Machine, SessionAuth};
+use api::model::{ChapSource, Head, HeadCause, HeadState, Machine, RiskCause, SessionAuth};
 use disks::disk::lent;
 use fencing::Method;
 use monitoring::health::Sharing;
@@ -206,6 +206,8 @@ impl ActiveServer {
                 addresses: server.addresses,
                 features: server.features,
                 problems: verdict.problems,
+                cause: verdict.cause,
+                unusable_devices: verdict.unusable_devices,
             });
         }
         let tried = heard.values().filter(|heard| heard.at.elapsed() < SILENT);
@@ -213,6 +215,13 @@ impl ActiveServer {
             Some(heard.says.tried_seconds? * 1000 + heard.at.elapsed().as_millis() as u64) // of a run
         });
         let serving = self.pool.servers().lease().is_in_force(reactor::now());
+        let problems = match serving {
+            true => self.without_address(),
+            false => vec![CUT_OFF.to_owned()],
+        };
+        let lacks_network = serving
+            && !problems.is_empty()
+            && crate::addresses::lacks_network(&self.address_list());
         servers.push(Head {
             methods: by_disks.public_methods(&me),
             maintenance: self.maintenance_of(&me.name),
@@ -227,10 +236,9 @@ impl ActiveServer {
             automatic: servers.iter().any(|server| server.automatic),
             addresses: me.addresses,
             features: me.features,
-            problems: match serving {
-                true => self.without_address(),
-                false => vec![CUT_OFF.to_owned()],
-            },
+            problems,
+            cause: lacks_network.then_some(HeadCause::NoInterface),
+            unusable_devices: Vec::new(),
         });
         servers.sort_by(|a, b| a.head.cmp(&b.head));
         Ok(servers)
@@ -253,6 +261,8 @@ impl ActiveServer {
         for computer in all.iter_mut().filter(|it| it.survives_loss) {
             computer.at_risk = self.risk_to_local_guests(&computer.name);
             computer.survives_loss = computer.at_risk.is_none();
+            computer.risk_cause =
+                (!computer.survives_loss).then_some(RiskCause::GuestsAtOwnAddress);
         }
         for computer in &mut all {
             computer.maintenance = self.maintenance_of(&computer.name);

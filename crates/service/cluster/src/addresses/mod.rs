@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 pub use probe::user_of;
 pub use reach::Reach;
 pub use readiness::{
-    configured_here, connected, connected_elsewhere, link_problems, portal_problems,
+    configured_here, connected, connected_elsewhere, lacks_network, link_problems, portal_problems,
     standby_problems,
 };
 pub use special::special;

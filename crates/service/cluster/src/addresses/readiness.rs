@@ -15,6 +15,15 @@ pub fn link_problems(addresses: &[PoolAddress]) -> Vec<String> {
     with_interfaces(addresses, link_problem)
 }
 
+/// Whether one of these addresses names no interface, and this computer has none in its network.
+pub fn lacks_network(addresses: &[PoolAddress]) -> bool {
+    let mut unnamed = addresses.iter().filter(|it| it.interface.is_none());
+    !addresses.is_empty()
+        && Here::look().is_ok_and(|here| {
+            unnamed.any(|it| super::find_interface(it, &here.interfaces).is_err())
+        })
+}
+
 /// Why other computers reach none of these portals of this server. It is empty if one has a carrier, or all are on loopback.
 pub fn portal_problems(portals: &[SocketAddr]) -> Vec<String> {
     let public = portals.iter().filter(|it| !it.ip().is_loopback());
@@ -138,8 +147,7 @@ fn link_problem(address: &PoolAddress, interfaces: &[Interface]) -> Option<Strin
             "it has no interface {name} for the pool address {ip}"
         )),
         (Err(_), None) => Some(format!(
-            "it has {} of the pool address {ip}",
-            api::model::Head::NO_INTERFACE
+            "it has no interface in the network of the pool address {ip}"
         )),
     }
 }

@@ -1,6 +1,6 @@
 //! The computers as an operator sees them.
 
-use api::model::{Link, Machine, MachineRole, Reachability};
+use api::model::{Link, Machine, MachineRole, Reachability, RiskCause};
 use links::{Links, Peer, Roster};
 use volume_manager::pool::MachineState;
 
@@ -28,15 +28,23 @@ pub fn computers(
         let (is_serving, found) = (peer.name == serving, probes.of(&peer.name));
         let state = states.iter().find(|state| state.name == peer.name);
         let reason = found.as_ref().and_then(|found| found.unreachable());
-        let at_risk = match state.map(|state| &state.without_it) {
-            _ if roster.machines.len() == 1 => Some("the pool has no other server".to_owned()),
-            Some(forecast) if !forecast.opens => {
-                Some(format!("the others would have {}", Machine::NO_MAJORITY))
+        let risk = |cause, words: &str| Some((cause, words.to_owned()));
+        let (risk_cause, at_risk) = match state.map(|state| &state.without_it) {
+            _ if roster.machines.len() == 1 => {
+                risk(RiskCause::OnlyServer, "the pool has no other server")
             }
-            Some(forecast) if forecast.unserved > 0 => loss("the pool", forecast),
-            _ => (is_serving && !has_standby)
-                .then(|| format!("no other server {}", Machine::NO_STANDBY)),
-        };
+            Some(forecast) if !forecast.opens => {
+                risk(RiskCause::NoMajority, "the others would have no majority")
+            }
+            Some(forecast) if forecast.unserved > 0 => {
+                loss("the pool", forecast).map(|words| (RiskCause::OnlyCopy, words))
+            }
+            _ if is_serving && !has_standby => {
+                risk(RiskCause::NoStandby, "no other server would take over")
+            }
+            _ => None,
+        }
+        .unzip();
         let link = |address: &std::net::SocketAddr| Link {
             address: *address,
             state: match reason {
@@ -57,6 +65,7 @@ pub fn computers(
             encrypted: roster.encrypted,
             survives_loss: at_risk.is_none(),
             at_risk,
+            risk_cause,
             maintenance: None,
             resync_source: state.is_some_and(|state| state.is_resync_source),
         }

@@ -36,6 +36,7 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> 
             encrypted: roster.encrypted,
             survives_loss: false,
             at_risk: Some("no server is active".to_owned()),
+            risk_cause: Some(api::model::RiskCause::Other),
             resync_source: false,
             maintenance: None,
         }

@@ -275,7 +275,8 @@ impl HealthOps {
         };
         findings.extend(self.access.stuck_io(now).iter().map(guests::stuck));
         let problems = lock(&self.watch.memory).note(findings, now);
-        let causes = monitoring::health::causes(&problems, &facts.machines, &facts.volumes);
+        let causes =
+            monitoring::health::causes(&problems, &facts.heads, &facts.machines, &facts.volumes);
         Ok((Health::with_causes(problems, &causes, &well), facts))
     }
 

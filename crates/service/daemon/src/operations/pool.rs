@@ -12,7 +12,6 @@ use api::events::{Event, Operator};
 use api::failure::{Failure, FailureKind};
 use api::model::{Device, Pool, PoolState, Quorum, Volume, VolumeHealth};
 use cluster::active::ActiveServer;
-use cluster::listen::RENAMED_BY_IMPORT;
 use daemon_process::patience;
 use daemon_process::timer::Timer;
 use disks::device_list::{DeviceList, Entry};
@@ -307,7 +306,9 @@ impl PoolOps {
             .threads
             .run(move || async move { crate::target_name::remembered(&pool).await })?;
         if !self.is_named && name.is_some_and(|name| name != self.target_name) {
-            self.servers.start_again(RENAMED_BY_IMPORT);
+            daemon_process::restart::note_import();
+            self.servers
+                .start_again("it takes the target name of the imported pool");
             return Ok(());
         }
         self.servers.take_addresses()

@@ -253,10 +253,7 @@ pub(super) fn failure(name: &str, mut failure: Failure) -> Failure {
     }
     let prefix = format!("{name}/");
     failure.message = failure.message.replace(&prefix, "");
-    failure.advice = failure
-        .advice
-        .filter(|advice| failure.code == Code::NotPermitted || !advice.contains("device"))
-        .map(|advice| advice.replace(&prefix, ""));
+    failure.advice = failure.advice.map(|advice| advice.replace(&prefix, ""));
     failure.would_lose.clear();
     failure
 }

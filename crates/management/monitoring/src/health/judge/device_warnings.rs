@@ -1,7 +1,7 @@
 //! The warnings about a device that is in use.
 
 use api::health::Level;
-use api::model::{Device, DeviceStatus};
+use api::model::{Device, DeviceCause, DeviceStatus};
 
 use super::Finding;
 
@@ -17,21 +17,23 @@ pub(super) fn findings(device: &Device) -> Vec<Finding> {
             format!("device {name}: {warning}"),
         )
     };
-    let (mut found, mut risks) = (Vec::new(), Vec::new());
-    for warning in &device.warnings {
-        if warning.starts_with(Device::SLOW) {
+    let (mut found, mut risks) = (Vec::new(), device.warnings.as_slice());
+    match (device.cause, risks.split_last()) {
+        (Some(DeviceCause::Slow), Some((warning, others))) => {
+            risks = others;
             found.push(one("device-slow", warning).advise(format!(
                 "guests' writes wait for it: check the disk and its path; '{}' continues without it",
                 advice::command!("device fail {}", name)
             )));
-        } else if warning.starts_with(Device::UNREADABLE) {
+        }
+        (Some(DeviceCause::Unreadable), Some((warning, others))) => {
+            risks = others;
             found.push(one("device-unreadable", warning).advise(format!(
                 "check the disk and its path; if it is permanently lost: 'ringfence device add NEW PATH', '{}'",
                 advice::command!("device replace {} NEW", name)
             )));
-        } else {
-            risks.push(warning.as_str());
         }
+        _ => {}
     }
     found.extend((!risks.is_empty()).then(|| one("device-risk", &risks.join("; "))));
     // A device that is out of use has its own problem, and what is known about its disks is old.

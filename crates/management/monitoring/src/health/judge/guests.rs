@@ -6,11 +6,6 @@ use jiff::Timestamp;
 
 use super::{Finding, Level};
 
-/// How [`Machine::at_risk`](api::model::Machine::at_risk) ends if the volumes would be served, but these guests would not find
-/// them.
-pub const AT_OWN_ADDRESS: &str =
-    "would have no disks (logged in only at that server's own address)";
-
 /// A command of this age is stuck. Guests begin their error recovery at 30 s, and health is judged every 5 s.
 pub const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// QEMU 11 moves a key within this time during a live migration.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::head_line::VALID;
-use api::model::{Head, HeadState};
+use api::model::{Head, HeadCause, HeadState};
 
 use super::{Finding, Level};
 
@@ -71,7 +71,7 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
         );
         found.extend(match head.state {
             HeadState::Active if problems.is_empty() => None,
-            HeadState::Active if problems.contains(Head::NO_INTERFACE) => Some(
+            HeadState::Active if head.cause == Some(HeadCause::NoInterface) => Some(
                 one("head", Level::Critical, format!("server {name} is active, and {problems}")).advise(
                     "check its interfaces; if the guests' network has changed, add an address there ('ringfence pool address \
                      add'), and remove the old one ('ringfence pool address remove')",

@@ -1,9 +1,8 @@
 //! What is wrong with the machines of a pool that is made of local disks.
 
 use api::health::Level;
-use api::model::{Machine, MachineRole, Reachability};
+use api::model::{Machine, MachineRole, Reachability, RiskCause};
 
-use super::guests::AT_OWN_ADDRESS;
 use super::{Facts, Finding};
 
 pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
@@ -65,22 +64,22 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
         }
         // Guests at the server's own address have a finding of their own.
         let at_risk = machine.at_risk.as_ref();
-        if let Some(at_risk) = at_risk.filter(|it| is_spread && !it.ends_with(AT_OWN_ADDRESS)) {
+        if let Some(at_risk) = at_risk
+            .filter(|_| is_spread && machine.risk_cause != Some(RiskCause::GuestsAtOwnAddress))
+        {
             let finding = one("machine-loss", format!("if {name} failed now, {at_risk}"));
-            let advice = match machine.resync_source {
-                true => {
+            let advice = match machine.risk_cause {
+                _ if machine.resync_source => {
                     "wait for the resync ('ringfence job list'), and do not stop this server until then"
                 }
-                false if machines.iter().any(|other| other.reason.is_some()) => {
+                _ if machines.iter().any(|other| other.reason.is_some()) => {
                     "bring the unreachable server or witness back"
                 }
-                false if at_risk.ends_with(Machine::NO_MAJORITY) => {
+                Some(RiskCause::NoMajority) => {
                     "check the devices that vote ('ringfence server list', 'ringfence device list')"
                 }
-                false if at_risk.ends_with(Machine::NO_STANDBY) => {
-                    "'ringfence server list' shows why"
-                }
-                false => {
+                Some(RiskCause::NoStandby) => "'ringfence server list' shows why",
+                _ => {
                     "check the devices; if a volume is on one server only, 'ringfence pool protect' mirrors it"
                 }
             };

@@ -2,14 +2,11 @@
 
 use std::path::Path;
 
-use api::model::{Device, DeviceRole};
+use api::model::{Device, DeviceCause, DeviceRole};
 
 pub(super) fn advice(device: &Device) -> String {
     let is_witness = device.role == DeviceRole::Witness && device.path == Path::new("/witness");
-    let is_cut_off = device
-        .reason
-        .as_deref()
-        .is_some_and(|it| it.contains("no connection to") || it.contains("MTU"));
+    let is_cut_off = device.cause == Some(DeviceCause::Disconnected);
     let repair = match &device.head {
         Some(server) if is_witness || is_cut_off => {
             format!("check {server} and the MTU of its links, and the device")

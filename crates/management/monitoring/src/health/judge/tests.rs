@@ -338,19 +338,16 @@ fn a_stalled_migration_of_a_good_volume_is_a_problem() {
 
 #[test]
 fn the_advice_for_a_missing_device_fits_its_place() {
-    for (role, path, reason, expected) in [
-        (
-            "witness",
-            "/witness",
-            "there is no connection to c",
-            (true, false),
-        ),
-        ("data", "/d1", "there is no connection to c", (true, true)),
-        ("data", "/d1", "no such file", (false, true)),
+    let cut_off = Some(api::model::DeviceCause::Disconnected);
+    for (role, path, cause, expected) in [
+        ("witness", "/witness", cut_off, (true, false)),
+        ("data", "/d1", cut_off, (true, true)),
+        ("data", "/d1", None, (false, true)),
     ] {
         let advice = super::missing::advice(&Device {
             head: Some("c".to_owned()),
-            ..device(json!({ "role": role, "path": path, "reason": reason }))
+            cause,
+            ..device(json!({ "role": role, "path": path }))
         });
         assert_eq!(
             (advice.contains("MTU"), advice.contains("device replace")),

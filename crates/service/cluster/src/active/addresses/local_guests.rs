@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::failure::Failure;
 use api::health::Level;
 use jiff::{SignedDuration, Timestamp};
-use monitoring::health::{Finding, guests::AT_OWN_ADDRESS};
+use monitoring::health::Finding;
 use portals::SessionInfo;
 use reservation::{Nexus, State};
 use volume_manager::Access;
@@ -14,6 +14,8 @@ use volume_manager::Access;
 use crate::active::ActiveServer;
 use crate::active::SILENT;
 use crate::record::LocalGuest;
+
+const AT_OWN_ADDRESS: &str = "would have no disks (logged in only at that server's own address)";
 
 /// How many guests a message names, and how many the pool stores for the next server.
 const NAMED_MAX: usize = 5;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use api::model::Machine;
 use volume_manager::pool::Lack;
 
 use crate::active::ActiveServer;
@@ -139,8 +138,7 @@ impl ActiveServer {
             );
         }
         plan.obstacles.push(format!(
-            "without {server}, no other server {}{reasons}",
-            Machine::NO_STANDBY
+            "without {server}, no other server would take over{reasons}"
         ));
         Ok(())
     }

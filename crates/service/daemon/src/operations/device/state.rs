@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use api::model::{Device, DeviceLatency, DeviceStatus};
+use api::failure::FailureKind;
+use api::model::{Device, DeviceCause, DeviceLatency, DeviceStatus};
 use api::size::HumanSize;
 use block::{Below, Condition, Place, Room};
 use disks::device_list::Entry;
@@ -147,11 +148,10 @@ pub(super) fn warnings(info: &DeviceInfo, condition: &Condition) -> Vec<String> 
 pub(in crate::operations) fn trouble(info: &DeviceInfo) -> Option<String> {
     Some(match info.trouble? {
         DeviceTrouble::Unreadable => {
-            format!("{}: even the reads of its label fail", Device::UNREADABLE)
+            "it cannot be read: even the reads of its label fail".to_owned()
         }
         DeviceTrouble::Slow { takes, best } => format!(
-            "{}: a small read or write takes {:.1} s or more, and the best time in this pool is {:.1} ms",
-            Device::SLOW,
+            "it is slow: a small read or write takes {:.1} s or more, and the best time in this pool is {:.1} ms",
             takes.as_secs_f64(),
             best.as_secs_f64() * 1000.0
         ),
@@ -270,17 +270,18 @@ impl DeviceOps {
     /// Gives a missing device the reason why it could not be opened, where there is more to say than that it is not there.
     fn with_cause(&self, mut device: Device) -> Device {
         if device.state == DeviceStatus::Missing {
-            device.reason = {
-                let place = match device.head.clone() {
-                    Some(machine) => links::Address {
-                        machine,
-                        path: device.path.clone(),
-                    }
-                    .into(),
-                    None => device.path.clone(),
-                };
-                self.opener.why_not_opened(&place).or(device.reason)
+            let place = match device.head.clone() {
+                Some(machine) => links::Address {
+                    machine,
+                    path: device.path.clone(),
+                }
+                .into(),
+                None => device.path.clone(),
             };
+            if let Some((kind, reason)) = self.opener.why_not_opened(&place) {
+                device.reason = Some(reason);
+                device.cause = device.cause.filter(|_| kind == FailureKind::Unreachable);
+            }
         }
         device
     }
@@ -301,6 +302,12 @@ pub(in crate::operations) fn describe_briefly(
         direct: false,
         reason: reason.map(shown),
         warnings: warnings.into_iter().map(shown).collect(),
+        cause: match info.trouble {
+            Some(DeviceTrouble::Slow { .. }) => Some(DeviceCause::Slow),
+            Some(DeviceTrouble::Unreadable) => Some(DeviceCause::Unreadable),
+            None => (state == DeviceStatus::Missing && lent.is_some())
+                .then_some(DeviceCause::Disconnected),
+        },
         role: info.role.into(),
         errors: info.errors,
         name: info.name,

@@ -326,16 +326,25 @@ impl DomainOps {
         };
         let _changing = self.locks.change_volumes([&*name])?;
         let pool = Arc::clone(&self.pool);
-        self.threads.run(move || async move { pool.volume_create(request).await })?
+        self.threads
+            .run(move || async move { pool.volume_create(request).await })?
             .map_err(|error| {
-                let failure = explain(&error);
-                Failure::new(
-                    failure.kind,
-                    format!("the mailbox cannot be made: {}", failure.message),
-                ).with_code(failure.code)
-                .advise(format!(
-                    "choose its devices with --mailbox-on; if a volume {name} is left over from an earlier domain, you can delete it"
-                ))
+                let Failure {
+                    kind,
+                    code,
+                    message,
+                    ..
+                } = explain(&error);
+                let failure = Failure::new(kind, format!("the mailbox cannot be made: {message}"))
+                    .with_code(code);
+                match (code, api::names::tenant::of(&name)) {
+                    (api::failure::Code::Exists, _) => failure.advise(format!(
+                        "if a volume {name} is left over from an earlier domain, you can delete it"
+                    )),
+                    (_, None) => failure.advise("choose its devices with --mailbox-on"),
+                    // A tenant cannot choose devices.
+                    (_, Some(_)) => failure,
+                }
             })
     }
 

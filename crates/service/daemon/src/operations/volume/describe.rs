@@ -10,7 +10,6 @@ use api::model::{
 };
 use api::size::HumanSize;
 use disks::disk::Disk;
-use monitoring::health::WRITES_REFUSED;
 use portals::SessionInfo;
 use uuid::Uuid;
 use volume_manager::config::{PlexLayout, PlexState, VolumeRecord};
@@ -239,7 +238,7 @@ impl VolumeOps {
         let keys_behind = keys.and_then(|keys| keys.behind.clone());
         let refusing = volume
             .writes_refused()
-            .map(|reason| format!("{WRITES_REFUSED}: {reason}"));
+            .map(|reason| format!("writes are refused: {reason}"));
         let awaited = volume.awaited();
         let halted = view.jobs.get(&record.name).and_then(halted_resync);
         let plexes = view.plexes.get(&record.name).into_iter().flatten();
@@ -329,6 +328,7 @@ impl VolumeOps {
             } else {
                 VolumeHealth::Good
             },
+            writes_refused: refusing.is_some() && fault.is_none() && lost.is_none(),
             reason: fault
                 .or(lost)
                 .or(refusing)

@@ -143,12 +143,19 @@ impl VolumeOps {
             begun,
             Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
         );
+        let lacks_server =
+            kind == CommandKind::AddCopy && matches!(begun, Err(PoolError::Machines { .. }));
         let skipped = begun.as_ref().ok().and_then(|it| it.why_no_checksums);
         let mut jobs = self.begun(begun.map(|it| vec![it.job])).map_err(|failure| {
             if confined && no_room {
                 failure.advise(
                     "the volume is restricted to the devices that it was created on or moved to; name others with --on",
                 )
+            } else if lacks_server {
+                failure.advise(format!(
+                    "to move a copy to another disk, name a device for each copy in: {}",
+                    advice::command!("volume migrate {} --to DEV,DEV", name)
+                ))
             } else {
                 failure
             }

@@ -50,7 +50,7 @@ function wouldCopiesHelp(name) {
   const machines = state.summary?.machines ?? [];
   return machines.every((it) => it.state !== "unreachable")
     && machines.filter((it) => it.role === "server" && it.devices.length > 0).length > 1
-    && !machines.find((it) => it.name === name)?.at_risk?.includes("no majority");
+    && machines.find((it) => it.name === name)?.risk_cause !== "no-majority";
 }
 
 /**

@@ -215,7 +215,7 @@ export const exportPool = () => ({
 
 /** @type {() => Promise<Action>} */
 export async function importPool() {
-  const disks = (await call("GET /disks", {})).filter((disk) => disk.content?.includes("ringfence"));
+  const disks = (await call("GET /disks", {})).filter((disk) => disk.of_pool);
   return {
     title: "Import a pool",
     says: ["This server serves a pool from disks that another server has used. That server must no longer use them."],

@@ -83,7 +83,7 @@ export const leave = () => ({
 });
 
 /** @param {Api["Head"]} head */
-export const canSwitchTo = ({ state, problems }) => state === "standby" && !problems.some((it) => it.includes("could not open the pool"));
+export const canSwitchTo = ({ state, cause }) => state === "standby" && cause !== "no-majority";
 
 /** @type {(head: string) => Action} */
 export const switchTo = (head) => ({

@@ -61,9 +61,9 @@ function ifHeadFailed(head, all) {
 }
 
 /** @type {(machine: Api["Machine"]) => Verdict | undefined} */
-function ifMachineFailed({ state: reached, survives_loss, serving, at_risk, devices }) {
+function ifMachineFailed({ state: reached, survives_loss, serving, at_risk, risk_cause, devices }) {
   if (reached === "unreachable") return undefined;
-  const brief = at_risk?.includes("would have no disks") ? "Guests lose their disks" : "Its loss stops volumes";
+  const brief = risk_cause === "guests-at-own-address" ? "Guests lose their disks" : "Its loss stops volumes";
   if (!survives_loss) return harmful(brief, sentence(at_risk ?? "volumes would stop"));
   const own = serving ? takenOver("Another server") : harmless("No volume would stop.");
   // Its devices fail with it.
