@@ -35,7 +35,9 @@ pub enum AddressError {
     )]
     Form,
     /// A secret in an address would be shown to everybody.
-    #[error("the address must not contain a secret: put the secret in a separate file")]
+    #[error(
+        "the address must not contain a secret: put the secret in a separate file, and write a colon in the user as %3A"
+    )]
     Secret,
     /// The host is missing, or an IPv6 address without brackets.
     #[error("'{0}' is not a valid host; write an IPv6 address in brackets, like [2001:db8::1]")]
@@ -78,19 +80,8 @@ impl FromStr for Address {
             Some((user, place)) => (Some(user), place),
             None => (None, authority),
         };
-        let (user, target) = (user.map(with_colons), with_colons(target));
-        let (user, target) = (user.as_deref(), target.as_str());
-        // The form that other initiators take: USER%SECRET@HOST, or USER:SECRET@HOST.
-        // An iSCSI name has colons of its own, and many arrays use the initiator's name as the user.
-        let has_secret = |user: &str| {
-            user.contains('%') || (user.contains(':') && iscsi_name::normal(user).is_err())
-        };
-        if user.is_some_and(has_secret) {
-            return Err(AddressError::Secret);
-        }
-        if user.is_some_and(str::is_empty) {
-            return Err(AddressError::Form);
-        }
+        let user = user.map(chap_user).transpose()?;
+        let target = &*with_colons(target);
         let (host, port) = host_and_port(place)?;
         let number = lun.parse().ok().and_then(Lun::new);
         iscsi_name::normal(target).map_err(|error| AddressError::Target {
@@ -98,7 +89,7 @@ impl FromStr for Address {
             error,
         })?;
         Ok(Address {
-            user: user.map(str::to_owned),
+            user,
             host,
             port,
             target: target.to_owned(),
@@ -107,13 +98,25 @@ impl FromStr for Address {
     }
 }
 
-/// An iSCSI name whose colons are written as `%3A`, as tools that build URLs write them. Any other text is returned as it is,
-/// because a `%` in a user may begin a secret.
+/// Refuses the forms that other initiators take: `USER%SECRET` and `USER:SECRET`.
+fn chap_user(text: &str) -> Result<String, AddressError> {
+    match with_colons(text) {
+        user if user.is_empty() => Err(AddressError::Form),
+        user if user.contains('%') || has_stray_colon(text) => Err(AddressError::Secret),
+        user => Ok(user),
+    }
+}
+
+/// An iSCSI name has colons of its own, and many arrays use the initiator's name as the user.
+fn has_stray_colon(user: &str) -> bool {
+    user.contains(':') && iscsi_name::normal(user).is_err()
+}
+
+/// Decodes a name in which all colons are written as `%3A`, as tools that build URLs write them.
 fn with_colons(text: &str) -> String {
-    let decoded = text.replace("%3A", ":").replace("%3a", ":");
-    match !text.contains(':') && iscsi_name::normal(&decoded).is_ok() {
-        true => decoded,
-        false => text.to_owned(),
+    match text.contains(':') {
+        true => text.to_owned(),
+        false => text.replace("%3A", ":").replace("%3a", ":"),
     }
 }
 
@@ -151,8 +154,10 @@ pub(crate) fn host_and_port(place: &str) -> Result<(String, u16), AddressError> 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(SCHEME)?;
-        if let Some(user) = &self.user {
-            write!(f, "{user}@")?;
+        match &self.user {
+            Some(user) if has_stray_colon(user) => write!(f, "{}@", user.replace(':', "%3A"))?,
+            Some(user) => write!(f, "{user}@")?,
+            None => {}
         }
         match self.host.contains(':') {
             true => write!(f, "[{}]", self.host)?,
@@ -204,6 +209,14 @@ mod tests {
     }
 
     #[test]
+    fn a_colon_in_a_user_stays_encoded() {
+        let text = "iscsi://site%3Aa@san1/iqn.2001-05.com.example:disk/0";
+        let address: Address = text.parse().unwrap();
+        assert_eq!(address.user.as_deref(), Some("site:a"));
+        assert_eq!(address.to_string(), text);
+    }
+
+    #[test]
     fn what_is_wrong_is_said() {
         let target = "iqn.2001-05.com.example:disk";
         for (text, error) in [
@@ -227,7 +240,7 @@ mod tests {
                 AddressError::Secret,
             ),
             (
-                format!("iscsi://me%3Asecret@san1/{target}/0"),
+                format!("iscsi://me%3Ayou%secret@san1/{target}/0"),
                 AddressError::Secret,
             ),
             (

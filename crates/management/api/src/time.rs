@@ -40,15 +40,23 @@ pub fn parse_since(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timest
     if let Ok(civil) = bare.parse::<DateTime>() {
         return zone.to_timestamp(civil).map_err(too_far);
     }
-    if bare.contains(':')
-        && let Some(time) = parse_time_of_day(bare)
-    {
-        let today = zone.to_datetime(now).date();
-        return zone.to_timestamp(today.to_datetime(time)).map_err(too_far);
+    if let Some(civil) = recent_time(&bare.to_lowercase(), zone.to_datetime(now)) {
+        return zone.to_timestamp(civil).map_err(too_far);
     }
     let ago = parse_duration(text.strip_suffix(" ago").unwrap_or(text));
     let ago = ago.map_err(|_| TimeError::Malformed(text.to_owned()))?;
     now.checked_sub(ago).map_err(too_far)
+}
+
+/// Parses `14:30`, `today`, `yesterday` or `yesterday 2pm`. A day alone means its start, as for journalctl.
+fn recent_time(text: &str, now: DateTime) -> Option<DateTime> {
+    let (day, time) = match text.split_once(' ').unwrap_or((text, "00:00")) {
+        ("today", time) => (now.date(), time),
+        ("yesterday", time) => (now.date().yesterday().ok()?, time),
+        _ if text.contains(':') => (now.date(), text),
+        _ => return None,
+    };
+    Some(day.to_datetime(parse_time_of_day(time)?))
 }
 
 /// Parses `02:00`, `2:00:30`, `2am` or `2:30 pm`.
@@ -283,9 +291,24 @@ mod tests {
     }
 
     #[test]
+    fn today_and_yesterday_are_local_days() {
+        let (now, zone) = (
+            at("2026-11-23T23:30:00Z"),
+            TimeZone::fixed(jiff::tz::offset(2)),
+        );
+        for (text, wanted) in [
+            ("today", "2026-11-23T22:00:00Z"),
+            ("Yesterday", "2026-11-22T22:00:00Z"),
+            ("yesterday 2pm", "2026-11-23T12:00:00Z"),
+        ] {
+            assert_eq!(parse_since(text, now, &zone).unwrap(), at(wanted), "{text}");
+        }
+    }
+
+    #[test]
     fn what_is_no_time_is_refused() {
         let now = at("2026-11-23T14:30:00Z");
-        for text in ["", "10", "m", "yesterday", "-5m", "5m3", "5é", "2026-13-01"] {
+        for text in ["", "10", "m", "tomorrow", "-5m", "5m3", "5é", "2026-13-01"] {
             assert!(
                 matches!(
                     parse_since(text, now, &TimeZone::UTC),

@@ -31,8 +31,8 @@ pub struct EventsArgs {
     /// Keep printing new events until Ctrl-C
     #[arg(long, short)]
     pub follow: bool,
-    /// Show only events since this time: a local date or time (2026-11-23, '2026-11-23 14:30', 14:30), RFC 3339, or how long ago
-    /// (90s, 10m, 2h30m, 7d)
+    /// Show only events since this time: a local date or time (2026-11-23, '2026-11-23 14:30', 14:30, yesterday), RFC 3339, or
+    /// how long ago (90s, 10m, 2h30m, 7d)
     #[arg(long, value_name = "TIME", value_parser = since)]
     pub since: Option<Timestamp>,
     /// Show only the last N past events that match the other options

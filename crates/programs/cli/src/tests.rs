@@ -276,7 +276,7 @@ fn nonsense_is_refused_with_exit_code_2() {
         "fence d",
         "fence d m --wait soon",
         "grant v domain: rw",
-        "events --since yesterday",
+        "events --since tomorrow",
         "keys",
         "keys remove v",
         "keys remove v vm1",
