@@ -234,7 +234,7 @@ mod tests {
                 .any(|kind| op.starts_with(kind))
         });
         others.sort();
-        assert_eq!(of_snapshots.len(), 15);
+        assert_eq!(of_snapshots.len(), 16);
         assert_eq!(
             others,
             [

@@ -33,6 +33,8 @@ pub enum DeviceCommand {
     Available(AvailableArgs),
     /// Show a device, the health of its disks, and the volumes that use it
     Show(NameArgs),
+    /// Rename a device that is online. Guests notice nothing
+    Rename(RenameArgs),
     /// Remove an unused device from the pool
     Remove(NameArgs),
     /// Move everything on a device to the other devices while volumes are in use. The device stays in the pool
@@ -50,6 +52,17 @@ pub enum DeviceCommand {
 Run it when you have removed the cause of the errors, such as a bad cable. 'ringfence health' warns again when there are \
 new checksum errors, or when a disk's numbers grow. A disk that expects to fail, or is too hot, keeps its warning.")]
     ClearErrors(NameArgs),
+}
+
+/// `device rename`.
+#[derive(Debug, Args)]
+pub struct RenameArgs {
+    /// The device
+    #[arg(value_parser = object_name)]
+    pub name: String,
+    /// Its new name
+    #[arg(value_parser = object_name)]
+    pub new_name: String,
 }
 
 /// `device list`.
@@ -269,6 +282,11 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
                 }
             })
         }
+        DeviceCommand::Rename(RenameArgs { name, new_name }) => {
+            let text = format!("device {name} renamed to {new_name}");
+            let device = context.ask(commands::DeviceRename { name, new_name })?;
+            context.output.show(&device, |_| text)
+        }
         DeviceCommand::ClearErrors(NameArgs { name }) => {
             let device = context.ask(commands::DeviceClearErrors { name })?;
             context.output.show(&device, |device| {
@@ -451,12 +469,19 @@ fn list(devices: &[Device]) -> String {
         return "no devices; add one with: ringfence device add NAME PATH --size SIZE".to_owned();
     }
     let rows = devices.iter().map(|device| {
+        // These files are sparse, and hold no data.
+        let [size, used, free] = match (device.role, &device.head) {
+            (DeviceRole::Data, _) => [device.size_bytes, device.used_bytes, device.free_bytes]
+                .map(|bytes| HumanSize(bytes).to_string()),
+            (DeviceRole::Witness, Some(_)) => ["witness", "-", "-"].map(str::to_owned),
+            (DeviceRole::Witness, None) => ["tiebreaker", "-", "-"].map(str::to_owned),
+        };
         vec![
             device.name.clone(),
             state(device),
-            HumanSize(device.size_bytes).to_string(),
-            HumanSize(device.used_bytes).to_string(),
-            HumanSize(device.free_bytes).to_string(),
+            size,
+            used,
+            free,
             device.errors.total().to_string(),
             device.checksum_errors.to_string(),
             device.volumes.len().to_string(),

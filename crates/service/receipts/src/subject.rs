@@ -116,6 +116,11 @@ impl Conflicts {
                 &[SNAPSHOT],
                 new.volumes.iter().min().or(new.domain.as_ref()),
             ),
+            Request::SnapshotRename(it) => (
+                &it.new_name,
+                &[SNAPSHOT],
+                it.volumes.iter().min().or(it.domain.as_ref()),
+            ),
             Request::SnapshotDelete(old) => (
                 &old.name,
                 &[SNAPSHOT],
@@ -123,11 +128,15 @@ impl Conflicts {
             ),
             _ => return None,
         };
-        let topics: Vec<String> = kinds
+        let mut topics: Vec<String> = kinds
             .iter()
             .map(|kind| crate::digest(&[kind, name]))
             .collect();
+        if let Request::SnapshotRename(it) = request {
+            topics.push(crate::digest(&[SNAPSHOT, &it.name]));
+        }
         let owned: Vec<&str> = match request {
+            Request::SnapshotRename(it) => names(&it.volumes, &it.domain),
             Request::SnapshotCreate(new) => names(&new.volumes, &new.domain),
             Request::SnapshotDelete(old) => names(&old.volumes, &old.domain),
             _ => vec![name],

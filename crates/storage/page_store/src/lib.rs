@@ -348,7 +348,7 @@ impl<D: BlockDevice> PageStore<D> {
                     Some(state) => ReplicaInfo {
                         uuid: *uuid,
                         device: Some(state.replica.device.uuid()),
-                        device_name: state.replica.device.name().to_owned(),
+                        device_name: state.replica.device.name(),
                         health: state.health.clone(),
                         sequence: state.sequence,
                     },

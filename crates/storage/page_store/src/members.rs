@@ -128,7 +128,7 @@ impl<D: BlockDevice> PageStore<D> {
         }
         if replica.device.abandoned() > 0 {
             return Err(StoreError::NotRepairable {
-                device: replica.device.name().to_owned(),
+                device: replica.device.name(),
                 why: "abandoned operations on it have not ended".into(),
             });
         }
@@ -234,7 +234,7 @@ impl<D: BlockDevice> PageStore<D> {
             }
             if !state.is_quiet() {
                 return Err(StoreError::NotRepairable {
-                    device: replica.device.name().to_owned(),
+                    device: replica.device.name(),
                     why: "abandoned operations on it have not ended".into(),
                 });
             }

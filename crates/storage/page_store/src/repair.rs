@@ -97,7 +97,7 @@ impl<D: BlockDevice> PageStore<D> {
             return Ok(());
         };
         Err(StoreError::NotRepairable {
-            device: state.replica.device.name().to_owned(),
+            device: state.replica.device.name(),
             why: why.into(),
         })
     }
@@ -111,7 +111,7 @@ impl<D: BlockDevice> PageStore<D> {
         let copy = device.in_time(limit, "read", reading).await?;
         let refused = |why: String| {
             Err(StoreError::NotRepairable {
-                device: device.name().to_owned(),
+                device: device.name(),
                 why,
             })
         };

@@ -71,7 +71,7 @@ impl<D: BlockDevice> PageStore<D> {
             let state = &self.replicas[index];
             findings.extend(problems.into_iter().map(|problem| Finding {
                 replica: state.uuid(),
-                device_name: state.replica.device.name().to_owned(),
+                device_name: state.replica.device.name(),
                 problem,
                 repaired,
             }));

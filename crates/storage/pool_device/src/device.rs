@@ -49,7 +49,7 @@ use identity::Expected;
 pub use identity::{diverged, rolled_back};
 use in_use::InUse;
 pub use in_use::in_background;
-pub use labels::{erase_label, read_label, repair_label, write_label};
+pub use labels::{erase_label, read_label, repair_label, update_label, write_label};
 pub use pool_model::FailureCause;
 pub use probes::DeviceTrouble;
 use probes::Probes;
@@ -58,8 +58,10 @@ pub use repairs::Metadata;
 /// A device of a pool. The object stays valid when the device fails and returns.
 pub struct Device<D> {
     uuid: Uuid,
-    name: String,
+    name: ArcSwap<String>,
     path: ArcSwap<String>,
+    /// Held from reading the label until it is written again.
+    label_lock: async_lock::Mutex<()>,
     clock: Clock,
     opened: ArcSwap<Opened<D>>,
     /// Earlier incarnations that may still have operations in flight.
@@ -145,8 +147,9 @@ impl<D: BlockDevice> Device<D> {
     pub fn new(uuid: Uuid, name: String, path: String, inner: Arc<D>, clock: Clock) -> Self {
         Device {
             uuid,
-            name,
+            name: ArcSwap::from_pointee(name),
             path: ArcSwap::from_pointee(path),
+            label_lock: async_lock::Mutex::default(),
             clock,
             opened: ArcSwap::from_pointee(Opened::new(1, inner)),
             retired: Mutex::default(),
@@ -167,8 +170,13 @@ impl<D: BlockDevice> Device<D> {
     }
 
     /// The operator's name for it.
-    pub fn name(&self) -> &str {
-        &self.name
+    pub fn name(&self) -> String {
+        String::clone(&self.name.load())
+    }
+
+    /// Gives it the name that the pool's configuration has for it.
+    pub fn set_name(&self, name: &str) {
+        self.name.store(Arc::new(name.to_owned()));
     }
 
     /// Where it was opened last.
@@ -364,7 +372,7 @@ impl<D: BlockDevice> Device<D> {
         operation: impl Future<Output = T>,
     ) -> Result<T, VolumeError> {
         let result = self.within(limit, operation).await;
-        result.ok_or_else(|| VolumeError::hang(self.name.clone(), name, limit))
+        result.ok_or_else(|| VolumeError::hang(self.name(), name, limit))
     }
 
     /// Runs `operation`, but stops waiting for it when the device is failed ([`Device::fail`]).
@@ -562,7 +570,7 @@ impl<D: BlockDevice> Device<D> {
 
     fn error(&self, operation: &'static str, source: io::Error) -> VolumeError {
         VolumeError::Device {
-            device: self.name.clone(),
+            device: self.name(),
             operation,
             source,
         }

@@ -91,7 +91,7 @@ async fn look<D: BlockDevice>(
     let mut versions: Vec<Version> = Vec::new();
     let mut reports = Vec::new();
     for (replica, read) in replicas.iter().zip(&headers.reads) {
-        let name = replica.device.name().to_owned();
+        let name = replica.device.name();
         let (problem, sequence) = match read {
             HeaderRead::Valid(header) => (None, Some(header.content.sequence)),
             HeaderRead::Bad(error) => (Some(error.to_string()), None),

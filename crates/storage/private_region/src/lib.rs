@@ -400,7 +400,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
                     HeaderRead::Unreadable(error) => (format!("unreadable: {error}"), None),
                 };
                 ReplicaStatus {
-                    device: replica.device.name().to_owned(),
+                    device: replica.device.name(),
                     state,
                     sequence,
                 }

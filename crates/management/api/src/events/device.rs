@@ -84,6 +84,16 @@ pub enum DeviceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// A device was renamed.
+    #[display("device {device} renamed to {new_name} by {by}")]
+    DeviceRenamed {
+        /// The name before.
+        device: String,
+        /// The name now.
+        new_name: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A device has grown, and all of it is used.
     #[display("device {device} has grown to {}: {} more for volumes", HumanSize(*size_bytes), HumanSize(*gained_bytes))]
     DeviceGrown {

@@ -29,6 +29,8 @@ impl Event {
                 other,
                 Self::SanitizeCancelled { .. }
                     | Self::RecordDiscarded { .. }
+                    | Self::Device(DeviceEvent::DeviceRenamed { .. })
+                    | Self::Schedule(ScheduleEvent::SnapshotRenamed { .. })
                     | Self::Service(
                         ServiceEvent::TokenExpires { .. } | ServiceEvent::DirtyLimitSet { .. }
                     )
@@ -58,6 +60,8 @@ impl Event {
                         | super::HeadEvent::MaintenanceEnded { .. }
                 ) | Self::SanitizeCancelled { .. }
                     | Self::RecordDiscarded { .. }
+                    | Self::Device(DeviceEvent::DeviceRenamed { .. })
+                    | Self::Schedule(ScheduleEvent::SnapshotRenamed { .. })
                     | Self::Space(_)
                     | Self::Checksums(_)
                     | Self::Encryption(_)

@@ -29,6 +29,18 @@ pub enum ScheduleEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// A snapshot was renamed.
+    #[display("snapshot {volume}@{snapshot} renamed to {new_name} by {by}")]
+    SnapshotRenamed {
+        /// The volume.
+        volume: String,
+        /// The name before.
+        snapshot: String,
+        /// The name now.
+        new_name: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A snapshot was held, so that nobody can delete it.
     #[display("snapshot {volume}@{snapshot} held by {by}")]
     SnapshotHeld {

@@ -16,7 +16,7 @@ const KINDS: &str = "boot-unknown chap-added chap-removed cleared domain-created
     reservation-information-lost reservation-moved reserved reset revoke-failed rollback-ended rollback-started \
     sanitize-cancelled sanitize-ended \
     sanitize-started schedule-missed schedule-removed schedule-set scsi2-released scsi2-reserved session-dropped session-ended \
-    session-started snapshot-created snapshot-deleted snapshot-held snapshot-lost snapshot-released \
+    session-started snapshot-created snapshot-deleted snapshot-held snapshot-lost snapshot-released snapshot-renamed \
     tenant-changed tenant-created token-added token-removed \
     unregistered volume-checksums-set volume-created \
     volume-deleted volume-grown volume-labels-changed volume-limits-changed volume-not-served \

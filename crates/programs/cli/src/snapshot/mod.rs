@@ -1,18 +1,19 @@
 //! `ringfence snapshot ...`.
 
 mod backup;
+mod delete;
 pub(crate) mod name;
 mod receive;
 mod schedule;
 pub(crate) mod send;
 pub(crate) mod text;
 
-use api::names::owned_name;
 use std::time::Duration;
 
 use api::commands;
 use api::failure::Failure;
 use api::model::{JobStatus, Progress, SnapshotChanges, SpaceLevel};
+use api::names::{object_name, owned_name};
 use clap::{Args, Subcommand};
 use pool_model::DamagedRange;
 use serde_json::json;
@@ -28,7 +29,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// The commands on snapshots.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A snapshot is named VOLUME@NAME. 'create', 'delete' and 'rollback' also take several volumes, as in \
+    after_help = "A snapshot is named VOLUME@NAME. 'create', 'delete', 'rename' and 'rollback' also take several volumes, as in \
 db,log@monday, or all volumes of a fence domain, as in domain:web@monday."
 )]
 pub enum SnapshotCommand {
@@ -38,8 +39,10 @@ pub enum SnapshotCommand {
     List(ListArgs),
     /// Show a snapshot
     Show(ShowArgs),
-    /// Delete a snapshot
-    Delete(DeleteArgs),
+    /// Delete snapshots
+    Delete(delete::DeleteArgs),
+    /// Rename a snapshot
+    Rename(RenameArgs),
     /// Give volumes the data of a snapshot again. Their keys, grants and newer snapshots stay
     Rollback(RollbackArgs),
     /// List the ranges that were written between two snapshots
@@ -92,16 +95,19 @@ pub struct ShowArgs {
     pub snapshot: One,
 }
 
-/// `snapshot delete`.
+/// `snapshot rename`.
 #[derive(Debug, Args)]
-pub struct DeleteArgs {
+#[command(after_help = "Examples:
+  ringfence snapshot rename db@monday before-upgrade
+
+A schedule no longer deletes a snapshot that you have renamed. Do not rename the snapshots of Proxmox or Kubernetes, which find \
+them by name.")]
+pub struct RenameArgs {
     /// VOLUME@NAME, VOLUME,VOLUME@NAME or domain:DOMAIN@NAME
     #[arg(value_name = "SNAPSHOT", value_parser = name::group)]
     pub snapshots: Group,
-    /// Delete it even if a rollback to it has not ended. The volume is left with a mixture of old and new data.
-    /// Likewise if a clone is being filled from it: the unfilled part of the clone is zeroed, and its own snapshots are lost
-    #[arg(long)]
-    pub force: bool,
+    /// The new name, alone or after the same volumes
+    pub new_name: String,
 }
 
 /// `snapshot rollback`.
@@ -186,40 +192,8 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
             &context.ask(commands::SnapshotShow { volume, name })?,
             text::describe,
         ),
-        SnapshotCommand::Delete(DeleteArgs {
-            snapshots:
-                Group {
-                    volumes,
-                    domain,
-                    name,
-                },
-            force,
-        }) => {
-            let clones = if force {
-                unfilled_clones(context, &name)?
-            } else {
-                Vec::new()
-            };
-            context.ask(commands::SnapshotDelete {
-                name: name.clone(),
-                volumes,
-                domain,
-                force,
-            })?;
-            let clones = Vec::from_iter(
-                clones
-                    .into_iter()
-                    .filter(|clone| is_gone(context, &clone.source)),
-            );
-            clones.iter().for_each(UnfilledClone::warn);
-            let mut deleted = json!({ "deleted": name });
-            if !clones.is_empty() {
-                deleted["broken_clones"] = clones.iter().map(|clone| clone.name.as_str()).collect();
-            }
-            context
-                .output
-                .show(&deleted, |_| format!("snapshot {name} deleted"))
-        }
+        SnapshotCommand::Delete(args) => delete::run(context, args),
+        SnapshotCommand::Rename(args) => rename(context, args),
         SnapshotCommand::Rollback(args) => roll_back(context, args),
         SnapshotCommand::Changes(ChangesArgs { snapshot, since }) => {
             let since = since
@@ -239,59 +213,25 @@ pub fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
     }
 }
 
-/// A clone that loses data if its snapshot is deleted by force.
-struct UnfilledClone {
-    name: String,
-    source: String,
-    left_bytes: u64,
-    /// How many snapshots of its own it has.
-    snapshots: usize,
-}
-
-impl UnfilledClone {
-    fn warn(&self) {
-        let (name, source, left) = (
-            &self.name,
-            &self.source,
-            api::size::HumanSize(self.left_bytes),
-        );
-        eprintln!(
-            "warning: up to {left} of clone {name} were not filled from {source} yet, and are zeroed"
-        );
-        if self.snapshots > 0 {
-            eprintln!("warning: the snapshots of clone {name} are lost");
-        }
-    }
-}
-
-/// The clones that are being filled from a snapshot with this name.
-fn unfilled_clones(context: &Context, name: &str) -> Result<Vec<UnfilledClone>, Failure> {
-    let volumes = context.ask(commands::VolumeList::default())?;
-    let clones = volumes.into_iter().filter_map(|volume| {
-        let snapshot = volume
-            .origin?
-            .snapshot
-            .filter(|it| it.ends_with(&format!("@{name}")))?;
-        let job = volume
-            .job
-            .filter(|job| job.job == api::model::JobKind::Clone);
-        Some(UnfilledClone {
-            name: volume.name,
-            source: snapshot,
-            left_bytes: job.map_or(volume.size_bytes, |job| {
-                job.total_bytes.saturating_sub(job.done_bytes)
-            }),
-            snapshots: volume.snapshots.map_or(0, |all| all.count),
-        })
-    });
-    Ok(clones.collect())
-}
-
-fn is_gone(context: &Context, snapshot: &str) -> bool {
-    name::one(snapshot).is_ok_and(|One { volume, name }| {
-        context
-            .ask(commands::SnapshotShow { volume, name })
-            .is_err()
+fn rename(context: &Context, args: RenameArgs) -> Result<(), Failure> {
+    let Group {
+        volumes,
+        domain,
+        name,
+    } = args.snapshots;
+    let new_name = match name::group(&args.new_name) {
+        Ok(new) if new.volumes == volumes && new.domain == domain => new.name,
+        Ok(_) => return Err(Failure::usage("a snapshot cannot move to another volume")),
+        Err(_) => object_name(args.new_name.trim_start_matches('@')).map_err(Failure::usage)?,
+    };
+    let renamed = context.ask(commands::SnapshotRename {
+        name: name.clone(),
+        new_name,
+        volumes,
+        domain,
+    })?;
+    context.output.show(&renamed, |renamed| {
+        format!("snapshot {name} renamed to {}", text::group(renamed))
     })
 }
 

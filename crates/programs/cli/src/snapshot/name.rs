@@ -1,7 +1,8 @@
 //! How snapshots are named on the command line: `VOLUME@NAME`, `VOLUME,VOLUME@NAME` or `domain:DOMAIN@NAME`.
 
-use api::names::owned_name;
-use api::names::{Grantee, object_name};
+use std::fmt;
+
+use api::names::{Grantee, object_name, owned_name};
 
 /// The snapshots with one name, of one volume or several.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,6 +13,15 @@ pub struct Group {
     pub domain: Option<String>,
     /// The name of the snapshots.
     pub name: String,
+}
+
+impl fmt::Display for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.domain {
+            Some(domain) => write!(f, "{}@{}", Grantee::Domain(domain), self.name),
+            None => write!(f, "{}@{}", self.volumes.join(","), self.name),
+        }
+    }
 }
 
 /// Some volumes, or a fence domain.

@@ -48,6 +48,7 @@ mod pool_check;
 mod quorum;
 mod registrants;
 mod released;
+mod renaming;
 mod repair;
 mod replicas;
 mod restore;

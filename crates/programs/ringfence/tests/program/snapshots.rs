@@ -301,7 +301,11 @@ fn in_a_full_pool_a_waiting_write_is_fenced_and_the_next_one_loses_the_snapshot(
     let warning = String::from_utf8(daemon.run(&["snapshot", "hold", "db@old"]).stderr).unwrap();
     assert!(warning.contains("db@old is lost"), "{warning}");
     daemon.json(&["snapshot", "release", "db@old"]);
-    daemon.json(&["snapshot", "delete", "db@old"]);
+    assert_eq!(
+        daemon.json(&["snapshot", "delete", "--lost"]),
+        json!({"deleted": "old", "snapshot": "db@old"})
+    );
+    daemon.json(&["snapshot", "show", "db@new"]);
     wait_until("health is clear", || problems(&daemon).is_empty());
 }
 

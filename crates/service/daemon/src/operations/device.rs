@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use api::events::device::DeviceEvent;
 use api::events::{Event, Operator};
 use api::failure::{DeviceLoss, Failure, FailureKind};
 use api::model::{Device, Encryption, Job};
@@ -111,6 +112,7 @@ api::handles! { Operations (self, operator, sink):
     },
     DeviceEvacuate { name, rate_bytes_per_second } => self.devices.device_evacuate(&name, rate_bytes_per_second, operator),
     DeviceReplace { old, new, rate_bytes_per_second } => self.devices.device_replace(&old, &new, rate_bytes_per_second, operator),
+    DeviceRename { name, new_name } => self.devices.device_rename(&name, &new_name, operator),
     DeviceImpact { name } => self.devices.device_impact(&name),
     DeviceFail { name, force } => self.devices.device_fail(&name, force, operator),
     DeviceOnline { name, path, secret_file, force } => self.devices.device_online(&name, path, secret_file, force, operator),
@@ -392,6 +394,31 @@ impl DeviceOps {
         if let Err(failure) = self.keep_tiebreaker_and_list() {
             tracing::warn!(%failure, "the tiebreaker could not be updated");
         }
+    }
+
+    fn device_rename(
+        &self,
+        name: &str,
+        new_name: &str,
+        operator: &Operator,
+    ) -> Result<Device, Failure> {
+        object_name(new_name).map_err(Failure::usage)?;
+        let _shared = self.locks.shared()?;
+        // Adding, removing and bringing back a device rely on its name while they hold this lock.
+        let list = self.lock_list();
+        let (pool, old, new) = (Arc::clone(&self.pool), name.to_owned(), new_name.to_owned());
+        self.threads
+            .run(move || async move { pool.devices().rename(&old, &new).await })?
+            .map_err(|error| explain(&error))?;
+        let renamed = DeviceEvent::DeviceRenamed {
+            device: name.to_owned(),
+            new_name: new_name.to_owned(),
+            by: operator.clone(),
+        };
+        self.audit.log().record(Event::Device(renamed));
+        drop(list);
+        self.tenants.follow()?;
+        self.device_show(new_name)
     }
 
     pub(super) fn device_remove(&self, name: &str, operator: &Operator) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ mod transfer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use api::events::schedule::ScheduleEvent;
 use api::events::{Attributed, Event, Operator};
 use api::failure::{Code, Failure};
 use api::model::{ChangedRange, Snapshot, SnapshotChanges, SnapshotState};
@@ -49,14 +50,14 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotShow { volume, name } => self.snapshots.snapshot_show(&volume, &name),
     SnapshotDelete { name, volumes, domain, force } => {
-        let is_domain = domain.is_some();
-        let mut volumes = self.snapshots.chosen(volumes, domain)?;
-        let has_it = |volume: &String| self.pool.snapshots().get(volume, &name).is_ok();
-        if is_domain && volumes.iter().any(has_it) {
-            volumes.retain(has_it);
-        }
+        let volumes = self.snapshots.chosen_with(&name, volumes, domain)?;
         self.replicas.check_not_last_point(&volumes, &name)?;
         self.snapshots.snapshot_delete(volumes, name, force, operator)
+    },
+    SnapshotRename { name, new_name, volumes, domain } => {
+        let volumes = self.snapshots.chosen_with(&name, volumes, domain)?;
+        self.replicas.check_not_point(&volumes, &name)?;
+        self.snapshots.snapshot_rename(&volumes, &name, &new_name, operator)
     },
     SnapshotRollback { name, volumes, domain, no_undo, accept_damage, dry_run } => {
         let volumes = self.snapshots.chosen(volumes, domain)?;
@@ -163,6 +164,22 @@ impl SnapshotOps {
         Ok(volumes)
     }
 
+    /// As [`Self::chosen`], but a fence domain stands for those of its volumes that have `snapshot`.
+    fn chosen_with(
+        &self,
+        snapshot: &str,
+        volumes: Vec<String>,
+        domain: Option<String>,
+    ) -> Result<Vec<String>, Failure> {
+        let is_domain = domain.is_some();
+        let mut volumes = self.chosen(volumes, domain)?;
+        let has_it = |volume: &String| self.pool.snapshots().get(volume, snapshot).is_ok();
+        if is_domain && volumes.iter().any(has_it) {
+            volumes.retain(has_it);
+        }
+        Ok(volumes)
+    }
+
     fn named_snapshots(&self, volumes: &[String], name: &str) -> Result<Vec<Snapshot>, Failure> {
         let volumes = volumes
             .iter()
@@ -243,6 +260,47 @@ impl SnapshotOps {
         }
         self.timer.wake(Task::Health);
         Ok(())
+    }
+
+    fn snapshot_rename(
+        &self,
+        volumes: &[String],
+        name: &str,
+        new_name: &str,
+        operator: &Operator,
+    ) -> Result<Vec<Snapshot>, Failure> {
+        object_name(new_name).map_err(Failure::usage)?;
+        let _changing = self
+            .locks
+            .change_volumes(volumes.iter().map(String::as_str))?;
+        for volume in volumes {
+            let found = self.pool.snapshots().get(volume, name);
+            // The next increment finds the file of its base by this name.
+            if found.is_ok_and(|(_, it)| it.last_sent) {
+                let release = advice::command!("snapshot release {}@{}", volume, name);
+                return Err(Failure::wrong_state(format!(
+                    "the next increment of a backup builds on snapshot {volume}@{name}"
+                ))
+                .advise(format!(
+                    "rename it after the next backup, or end that chain with: {release}"
+                )));
+            }
+        }
+        let (pool, names) = (Arc::clone(&self.pool), volumes.to_vec());
+        let (old, new) = (name.to_owned(), new_name.to_owned());
+        self.threads
+            .run(move || async move { pool.snapshots().rename(&names, &old, &new).await })?
+            .map_err(|error| explain(&error))?;
+        for volume in volumes {
+            let renamed = ScheduleEvent::SnapshotRenamed {
+                volume: volume.clone(),
+                snapshot: name.to_owned(),
+                new_name: new_name.to_owned(),
+                by: operator.clone(),
+            };
+            self.audit.log().record(Event::Schedule(renamed));
+        }
+        self.named_snapshots(volumes, new_name)
     }
 
     fn check_rollback(

@@ -218,6 +218,9 @@ impl View<'_> {
             R::SnapshotCreate(commands::SnapshotCreate {
                 volumes, domain, ..
             })
+            | R::SnapshotRename(commands::SnapshotRename {
+                volumes, domain, ..
+            })
             | R::SnapshotKeep(commands::SnapshotKeep {
                 volumes, domain, ..
             })

@@ -291,7 +291,7 @@ impl<D: BlockDevice> Layout<D> {
 
     /// Call this after an operation on these devices was abandoned. It counts a hang for each device on which it is still
     /// running, and returns their names.
-    pub(super) fn count_hangs(&self, devices: impl Iterator<Item = usize>) -> Vec<&str> {
+    pub(super) fn count_hangs(&self, devices: impl Iterator<Item = usize>) -> Vec<String> {
         let mut names = Vec::new();
         for member in devices.filter_map(|index| self.devices.get(index)?.as_ref()) {
             if member.device.abandoned() > 0 {

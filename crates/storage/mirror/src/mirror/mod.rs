@@ -247,8 +247,7 @@ impl<D: BlockDevice> Mirror<D> {
         let Ok(layout) = self.layout() else {
             return Vec::new();
         };
-        let hung = layout.count_hangs(0..layout.map.data_devices().len());
-        hung.into_iter().map(str::to_owned).collect()
+        layout.count_hangs(0..layout.map.data_devices().len())
     }
 }
 

@@ -62,11 +62,12 @@ async fn read_copies<D: BlockDevice>(device: &Device<D>) -> Vec<Result<Label, La
     copies
 }
 
-/// Writes a damaged copy again, if the other one is this device's label. Nothing else may write the label meanwhile.
+/// Writes a damaged copy again, if the other one is this device's label.
 ///
 /// # Errors
 /// [`VolumeError::Device`].
 pub async fn repair_label<D: BlockDevice>(device: &Device<D>) -> Result<(), VolumeError> {
+    let _writing = device.label_lock.lock().await;
     let copies = read_copies(device).await;
     let (copy, error, label) = match &copies[..] {
         [Err(error), Ok(label)] => (0, error, label),
@@ -81,6 +82,25 @@ pub async fn repair_label<D: BlockDevice>(device: &Device<D>) -> Result<(), Volu
     };
     write_copy(device, COPY_OFFSETS_BYTES[copy], label).await?;
     device.note_repair(Metadata::Label, format!("copy {copy} {problem}"));
+    Ok(())
+}
+
+/// Reads the label, and writes it again if `edit` changes it.
+///
+/// # Errors
+/// [`LabelError`]. The device has the old label or the new one.
+pub async fn update_label<D: BlockDevice>(
+    device: &Device<D>,
+    edit: impl FnOnce(&mut Label),
+) -> Result<(), LabelError> {
+    let _writing = device.label_lock.lock().await;
+    let before = read_label(device).await?;
+    let mut label = before.clone();
+    edit(&mut label);
+    if label != before {
+        label.sequence += 1;
+        write_label(device, &label).await?;
+    }
     Ok(())
 }
 
@@ -121,6 +141,8 @@ async fn write_copy<D: BlockDevice>(
 /// # Errors
 /// [`VolumeError::Device`].
 pub async fn erase_label<D: BlockDevice>(device: &Device<D>) -> Result<(), VolumeError> {
+    let _writing = device.label_lock.lock().await;
+
     for offset in COPY_OFFSETS_BYTES {
         device
             .write(offset, aligned_buffer(IO_ALIGNMENT_BYTES).freeze())

@@ -45,7 +45,12 @@ impl<D: BlockDevice> Device<D> {
 
     /// Notes that `what` had `problem`, and was written again.
     pub fn note_repair(&self, what: Metadata, problem: String) {
-        tracing::warn!(device = self.name, ?what, problem, "metadata was repaired");
+        tracing::warn!(
+            device = self.name(),
+            ?what,
+            problem,
+            "metadata was repaired"
+        );
         let mut repairs = self.repairs.lock();
         if repairs.len() < MOST_WAITING {
             repairs.push((what, problem));

@@ -202,6 +202,7 @@ impl<D: BlockDevice> Pool<D> {
             if let (Some(cause), Some(reason)) = (record.failure_cause(), &record.failed) {
                 device.fail_for(cause, reason.clone());
             }
+            device.set_name(&record.name);
             handles.insert(label.device, device);
         }
         for (device, standing) in standings {

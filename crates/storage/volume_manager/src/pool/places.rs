@@ -184,7 +184,7 @@ impl<D: BlockDevice> Devices<'_, D> {
                         failing.insert(place.device);
                         tracing::debug!(device = device.name(), %error, "no space taken");
                         if error.is_full() {
-                            without_room.insert(device.name().to_owned());
+                            without_room.insert(device.name());
                         }
                         continue;
                     }

@@ -99,7 +99,7 @@ impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
             formatted
                 .map(drop)
                 .map_err(|error| PoolError::QuorumRegion {
-                    device: device.name().to_owned(),
+                    device: device.name(),
                     problem: error.to_string(),
                 })
         }) {

@@ -44,6 +44,14 @@ pub(super) fn follow_replacement(config: &Config, changes: &[Change]) -> Vec<Cha
     })
 }
 
+/// Gives a device its new name in the lists of its tenants.
+pub(super) fn follow_renaming(config: &Config, old: &str, new: &str) -> Vec<Change> {
+    edit_devices(config, old, |on| {
+        on.retain(|it| it != old && it != new);
+        on.push(new.to_owned());
+    })
+}
+
 /// Takes a device that leaves the pool from its tenants. A tenant's last one stays, because an empty list allows every device.
 pub(super) fn follow_removal(config: &Config, name: &str) -> Vec<Change> {
     edit_devices(config, name, |on| {

@@ -112,6 +112,19 @@ commands! { $
     } -> model::Device,
     route: POST "/devices/{name}/fail", role: Operate, runs_on: Serving;
 
+    /// Renames a device that is online.
+    DeviceRename {
+        /// Its name.
+        name: String,
+        /// Its new name.
+        new_name: String,
+    } -> model::Device,
+    route: POST "/devices/{name}/rename", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            4
+        }
+    };
+
     /// Resets the checksum errors of a device, and accepts the present defects and wear of its disks.
     DeviceClearErrors {
         /// Its name.

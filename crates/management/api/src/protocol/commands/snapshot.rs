@@ -65,6 +65,25 @@ commands! { $
     } -> (),
     route: POST "/snapshots/{name}/delete", role: Volumes, runs_on: Serving;
 
+    /// Renames a snapshot of each volume. A schedule deletes only snapshots that have its names.
+    SnapshotRename {
+        /// The name of the snapshots.
+        name: String,
+        /// Their new name.
+        new_name: String,
+        /// The volumes. Leave it out if `domain` is given.
+        #[serde(default)]
+        volumes: Vec<String>,
+        /// A fence domain, for those of its volumes that have the snapshot.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        domain: Option<String>,
+    } -> Vec<model::Snapshot>,
+    route: POST "/snapshots/{name}/rename", role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            4
+        }
+    };
+
     /// Begins to roll each volume back to its snapshot. The reply lists the new snapshots that undo this. Thin volumes are
     /// done at once. The rollback of a thick volume continues in the background, and the volume shows it under `snapshots`.
     SnapshotRollback {

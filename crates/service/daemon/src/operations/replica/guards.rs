@@ -34,6 +34,31 @@ pub(in crate::operations) fn check_not_replica(
 }
 
 impl ReplicaOps {
+    /// Refuses the snapshots of recovery points, which their groups find by name.
+    pub(in crate::operations) fn check_not_point(
+        &self,
+        volumes: &[String],
+        snapshot: &str,
+    ) -> Result<(), Failure> {
+        let groups = self.replicator.groups();
+        for volume in volumes {
+            let record = lookup::volume(&self.pool, volume)?.record();
+            let is_replicated = record.replica.is_some() || self.group_with(&record).is_some();
+            let mut points = groups.iter().flat_map(|it| &it.points);
+            // A point that is being made is not in its group yet.
+            if is_replicated
+                && (snapshot.starts_with("replica-") || points.any(|it| it.name == snapshot))
+            {
+                let clone = advice::command!("volume create NAME --from {}@{}", volume, snapshot);
+                return Err(Failure::wrong_state(format!(
+                    "snapshot {volume}@{snapshot} is a recovery point, and keeps its name"
+                ))
+                .advise(format!("to keep its data, clone it: {clone}")));
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses the snapshots that a promotion would serve.
     pub(in crate::operations) fn check_not_last_point(
         &self,

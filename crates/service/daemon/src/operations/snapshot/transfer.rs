@@ -41,12 +41,7 @@ api::handles! { Operations (self, operator, sink):
     TransferFinish { volume, id, snapshot } => self.snapshots.transfer_finish(volume, uuid(&id)?, snapshot, operator),
     TransferAbort { volume, id } => self.snapshots.transfer_abort(&volume, uuid(&id)?),
     SnapshotKeep { name, volumes, domain, held, last_sent, base } => {
-        let is_domain = domain.is_some();
-        let mut volumes = self.snapshots.chosen(volumes, domain)?;
-        let has_it = |volume: &String| self.pool.snapshots().get(volume, &name).is_ok();
-        if is_domain && volumes.iter().any(has_it) {
-            volumes.retain(has_it);
-        }
+        let volumes = self.snapshots.chosen_with(&name, volumes, domain)?;
         self.snapshots.snapshot_keep(&volumes, &name, KeepSnapshot { held, last_sent, base }, operator)
     },
 }

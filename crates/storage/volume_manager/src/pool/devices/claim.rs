@@ -147,5 +147,21 @@ pub(in crate::pool) async fn in_time<D: BlockDevice, T>(
     device.in_time(PATIENCE, operation, work).await?
 }
 
+/// Changes the label of a device that is in the pool.
+pub(super) async fn relabel<D: BlockDevice>(
+    device: &Device<D>,
+    edit: impl FnOnce(&mut Label),
+) -> Result<(), PoolError> {
+    let updating = pool_device::device::update_label(device, edit);
+    let updated = device.in_time(PATIENCE, "write", updating).await?;
+    updated.map_err(|error| match error {
+        LabelError::Device(error) => error.into(),
+        source => PoolError::Label {
+            path: device.path(),
+            source,
+        },
+    })
+}
+
 #[cfg(test)]
 mod tests;

@@ -3,12 +3,11 @@
 //! The new end is written to the label first, and then to the configuration. After a crash in between, the label allows more
 //! than is used, and the next check extends the device.
 
-use super::claim::{PATIENCE, in_time};
+use super::claim::relabel;
 use crate::pool::PoolError;
 use crate::pool::parts::Devices;
 use block::BlockDevice;
 use pool_config::{Change, DeviceRole};
-use pool_device::label::{Label, LabelError};
 
 /// Data extents are multiples of this.
 const UNIT_BYTES: u64 = crate::allocator::DATA_UNIT_BYTES;
@@ -32,31 +31,13 @@ impl<D: BlockDevice> Devices<'_, D> {
             device.ok_or(PoolError::NoDevice)?
         };
         device.extend(size_bytes);
-        let found = device.in_time(PATIENCE, "read", pool_device::device::read_label(&device));
-        let label = found.await?.map_err(|error| match error {
-            LabelError::Device(error) => error.into(),
-            source => PoolError::Label {
-                path: device.path(),
-                source,
-            },
-        })?;
-        if label.areas.data_length_bytes < usable {
-            let mut areas = label.areas;
-            areas.data_length_bytes = usable;
-            // `write_label` numbers the second copy one higher.
-            let label = Label {
-                sequence: label.sequence + 1,
-                size_bytes,
-                areas,
-                ..label
-            };
-            in_time(
-                &device,
-                "write",
-                pool_device::device::write_label(&device, &label),
-            )
-            .await?;
-        }
+        relabel(&device, |label| {
+            if label.areas.data_length_bytes < usable {
+                label.areas.data_length_bytes = usable;
+                label.size_bytes = size_bytes;
+            }
+        })
+        .await?;
         let mut inner = self.pool.settled().await?;
         let record = inner.config()?.devices.get(&before.uuid).cloned();
         let mut record = record.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })?;

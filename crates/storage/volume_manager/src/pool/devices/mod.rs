@@ -5,6 +5,7 @@ mod closed;
 mod extend;
 mod fail;
 mod online;
+mod rename;
 mod rollback;
 mod signature;
 mod states;

@@ -296,7 +296,7 @@ impl<'a, D: BlockDevice> Devices<'a, D> {
             let drained = clock.at_most(REST_PATIENCE, self.pool.drain_deleted(volume));
             drained.await.ok_or_else(|| JobError::NotAtRest {
                 volume: volume.record().name.clone(),
-                device: device.name().to_owned(),
+                device: device.name(),
             })?;
         }
         let _inner = self.pool.inner.lock().await;

@@ -157,7 +157,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         let restarting = device.restart_counter(&self.pool.recorded);
         device.in_time(PATIENCE, "write", restarting).await??;
         self.pool.keeper.record_event(PoolEvent::DeviceRolledBack {
-            device: device.name().to_owned(),
+            device: device.name(),
             counter: value,
             recorded: self.pool.recorded.of(device.uuid()),
             diverged,
@@ -175,7 +175,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         offered: &Replica<D>,
         value: u64,
     ) -> Result<(), PoolError> {
-        let (uuid, name) = (offered.uuid, offered.device.name());
+        let (uuid, name) = (offered.uuid, &*offered.device.name());
         let no_quorum = || {
             PoolError::from(JobError::RolledBackWithoutQuorum {
                 device: name.into(),

@@ -45,7 +45,7 @@ impl<D: BlockDevice> Devices<'_, D> {
     pub async fn unreadable(self) -> Vec<String> {
         let published = self.pool.inner.published();
         let unreadable = published.devices.values().filter(|it| it.is_unreadable());
-        unreadable.map(|it| it.name().to_owned()).collect()
+        unreadable.map(|it| it.name()).collect()
     }
 
     /// The states of all devices, sorted by name.

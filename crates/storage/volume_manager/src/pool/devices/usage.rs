@@ -27,7 +27,7 @@ impl<D: BlockDevice> Devices<'_, D> {
         let inner = self.pool.inner.lock().await;
         let devices = inner.devices.values().map(|device| DeviceUsage {
             uuid: device.uuid(),
-            name: device.name().to_owned(),
+            name: device.name(),
             figures: device.figures(),
             in_flight: device.in_flight(),
             checksum_errors: device.checksum_errors(),

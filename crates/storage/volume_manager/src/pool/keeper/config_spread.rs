@@ -51,7 +51,7 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
                     self.pool
                         .keeper
                         .record_event(PoolEvent::ConfigReplicaRepaired {
-                            device: device.name().to_owned(),
+                            device: device.name(),
                         });
                 }
                 Err(error) => {

@@ -213,7 +213,7 @@ impl Life {
             mark.pool == pool && mark.opening > self.opening.load(Ordering::SeqCst)
         });
         if is_later {
-            *self.overtaken.lock() = Some(device.name().to_owned());
+            *self.overtaken.lock() = Some(device.name());
         }
         is_later
     }

@@ -111,7 +111,7 @@ impl<D: BlockDevice> ConfigCopies<'_, D> {
                     Metadata::Keys(volume) => ("keys", self.pool.volume_with(volume)),
                 };
                 self.pool.keeper.record_event(PoolEvent::MetadataRepaired {
-                    device: device.name().to_owned(),
+                    device: device.name(),
                     what: what.into(),
                     volume: volume.map(|it| it.record().name.clone()),
                     problem,

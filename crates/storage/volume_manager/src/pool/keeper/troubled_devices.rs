@@ -108,7 +108,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
                 // The failure is not committed. The next start may use the device again, because no other has the data.
                 self.trouble_of(uuid).is_failure_reported = true;
                 self.pool.keeper.record_event(PoolEvent::DeviceFailed {
-                    device: device.name().to_owned(),
+                    device: device.name(),
                     reason: format!("{reason}; the only copy of {}", needing.join(", ")),
                 });
             }
@@ -126,7 +126,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             if !std::mem::replace(&mut known.is_hang_reported, true) {
                 drop(known);
                 self.pool.keeper.record_event(PoolEvent::DeviceHung {
-                    device: device.name().to_owned(),
+                    device: device.name(),
                     reason: "operations on it do not end".into(),
                 });
             }
@@ -158,7 +158,7 @@ impl<'a, D: BlockDevice> Upkeep<'a, D> {
             drop(known);
             self.pool.filling().retry_stalled();
             self.pool.keeper.record_event(PoolEvent::DeviceBack {
-                device: device.name().to_owned(),
+                device: device.name(),
             });
         } else {
             known.back.failed(now);

@@ -112,7 +112,7 @@ impl<D: BlockDevice> Maps<'_, D> {
             {
                 self.pool.keeper.record_event(PoolEvent::MapRepaired {
                     volume: store.record().name.clone(),
-                    device: device.name().to_owned(),
+                    device: device.name(),
                 });
             }
         }

@@ -116,6 +116,39 @@ impl<D: BlockDevice> Snapshots<'_, D> {
         }
     }
 
+    /// Renames the snapshot `old` of each volume, with one commit.
+    ///
+    /// # Errors
+    /// [`PoolError`]. No snapshot is renamed then.
+    pub async fn rename(self, volumes: &[String], old: &str, new: &str) -> Result<(), PoolError> {
+        crate::pool::check_name("snapshot", new)?;
+        let change = self.change_snapshots(volumes).await?;
+        let mut inner = self.pool.settled().await?;
+        let edits = change.volumes.iter().map(|volume| {
+            let is_receiving = volume.is_receiving();
+            self.pool.edit(&inner, volume, |record| {
+                let (uuid, volume) = (named(record, old)?.uuid, record.name.clone());
+                // The image ends as a snapshot, whose name must stay free.
+                if is_receiving {
+                    return Err(SnapshotError::Receiving { volume }.into());
+                }
+                if record.snapshot(new).is_some() {
+                    return Err(SnapshotError::NameTaken {
+                        volume,
+                        name: new.into(),
+                    }
+                    .into());
+                }
+                for snapshot in record.snapshots.iter_mut().filter(|it| it.uuid == uuid) {
+                    new.clone_into(&mut snapshot.name);
+                }
+                Ok(())
+            })
+        });
+        let edits = edits.collect::<Result<_, _>>()?;
+        self.pool.commit(&mut inner, edits, Vec::new()).await
+    }
+
     /// Deletes the snapshot `name` of each volume, with one commit. The keeper frees their data afterwards, and deletes a store
     /// with its last snapshot. The source of a rollback is deleted only by `force`. That ends the rollback, with the data as it
     /// is. So is the source of a clone, whose unfilled part is zeroed then, and whose own snapshots are lost.

@@ -103,7 +103,7 @@ impl<D: BlockDevice> ThinVolumes<'_, D> {
             for device in devices.into_iter().filter_map(|it| self.pool.handle_of(it)) {
                 self.pool.keeper.record_event(PoolEvent::SlabRepaired {
                     slab: StoreKind::slab_name(number),
-                    device: device.name().to_owned(),
+                    device: device.name(),
                 });
             }
         }

@@ -286,7 +286,7 @@ impl<'a, D: BlockDevice> Servers<'a, D> {
             let still = self.devices_not_taken().await;
             lost.retain(|(uuid, _)| still.iter().any(|(other, _)| other == uuid));
         }
-        let names = lost.iter().map(|(_, device)| device.name().to_owned());
+        let names = lost.iter().map(|(_, device)| device.name());
         names.collect()
     }
 

@@ -171,6 +171,16 @@ export const online = (name) => ({
 });
 
 /** @type {(name: string) => Action} */
+export const rename = (name) => ({
+  title: `Rename ${name}`,
+  says: ["Guests notice nothing. Its metrics continue under the new name."],
+  fields: text("name", "New name", { value: name }),
+  submit: "Rename",
+  commands: (form) => [["device", "rename", name, form.text("name")]],
+  run: async (form) => go("devices", (await call("POST /devices/{name}/rename", { name, new_name: form.text("name") })).name),
+});
+
+/** @type {(name: string) => Action} */
 export const clearErrors = (name) => ({
   title: `Clear the errors of ${name}`,
   says: [

@@ -64,6 +64,36 @@ export const remove = ({ volume, name, uuid, time, used_by = [], clones = [] }) 
   },
 });
 
+/** @type {(lost: Api["Snapshot"][]) => Action} */
+export const removeLost = (lost) => ({
+  title: "Delete the lost snapshots",
+  role: "volumes",
+  says: [`These can no longer be read: ${list(lost.map((it) => `${it.volume}@${it.name}`))}.`],
+  submit: "Delete",
+  danger: true,
+  commands: () => [["snapshot", "delete", ...lost.map((it) => `${it.volume}@${it.name}`)]],
+  run: async () => {
+    for (const { volume, name, uuid } of lost) {
+      await isStill(volume, name, uuid);
+      await call("POST /snapshots/{name}/delete", { name, volumes: [volume], force: false });
+    }
+  },
+});
+
+/** @type {(snapshot: Api["Snapshot"]) => Action} */
+export const rename = ({ volume, name, uuid }) => ({
+  title: `Rename ${volume}@${name}`,
+  role: "volumes",
+  says: ["A schedule no longer deletes a snapshot that you have renamed. Proxmox and Kubernetes find their snapshots by name."],
+  fields: text("name", "New name", { value: name }),
+  submit: "Rename",
+  commands: (form) => [["snapshot", "rename", `${volume}@${name}`, form.text("name")]],
+  run: async (form) => {
+    await isStill(volume, name, uuid);
+    await call("POST /snapshots/{name}/rename", { name, volumes: [volume], new_name: form.text("name") });
+  },
+});
+
 /** @type {(snapshot: Api["Snapshot"], held: boolean) => Action} */
 export const hold = ({ volume, name, uuid }, held) => ({
   title: `${held ? "Hold" : "Release"} ${volume}@${name}`,

@@ -131,6 +131,7 @@ export function deviceView({ devices }, name) {
       device.state !== "online" && button("Bring online", () => actions.online(name)),
       device.role === "data" && [button("Replace", () => actions.replace(name)), button("Evacuate", () => actions.evacuate(name))],
       device.symptoms?.some((it) => /checksum|sectors|worn/.test(it.kind)) && button("Clear errors", () => actions.clearErrors(name)),
+      device.role === "data" && !isOut(device) && button("Rename", () => actions.rename(name)),
       !isOut(device) && button("Mark as failed", () => actions.fail(name), "risky"),
       button("Remove", () => actions.remove(name), "risky")),
     problemsOf(/^(device|disk)-/, name),

@@ -1,6 +1,6 @@
 // Snapshots and their schedules.
 
-import { changeSchedule, clone, hold, remove, rollBack, schedule, take, unschedule } from "../actions/snapshots.js";
+import { changeSchedule, clone, hold, remove, removeLost, rename, rollBack, schedule, take, unschedule } from "../actions/snapshots.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, duration, list, moment, sentence, size } from "../format.js";
@@ -28,9 +28,11 @@ export const snapshotTable = (volume) => loaded(use("GET /snapshots", { volume }
   ],
   actions: (it) => [
     it.state === "good" && [button("Clone", () => clone(it)), button("Roll back", () => rollBack(it), "risky")],
-    !it.held && button("Hold", () => hold(it, true)),
+    it.state !== "lost" && !it.last_sent && button("Rename", () => rename(it)),
+    it.state !== "lost" && !it.held && button("Hold", () => hold(it, true)),
     (it.held || it.last_sent) && button("Release", () => hold(it, false)),
     !it.held && button("Delete", () => remove(it), "risky"),
+    it.state === "lost" && !it.held && button("Delete all lost", () => removeLost(rows.filter((one) => one.state === "lost" && !one.held)), "risky"),
   ],
 }));
 

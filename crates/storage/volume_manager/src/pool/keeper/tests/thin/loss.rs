@@ -488,12 +488,12 @@ fn a_thin_volume_is_reopened_with_the_last_copy_of_its_mirrored_slab() {
         assert!(!is_own(&devices[0]));
         let [last, first] = [0, 1].map(|at| published.devices[&devices[at]].clone());
         pool.repairs().suspend(0).await.unwrap();
-        pool.devices().fail(first.name()).await.unwrap();
+        pool.devices().fail(&first.name()).await.unwrap();
         v.write(0, chunk_of(2)).await.unwrap();
         last.fail("it has lost power");
         let disk = last.name()[1..].parse().unwrap();
         pool.devices()
-            .online(last.name(), source(&world, disk))
+            .online(&last.name(), source(&world, disk))
             .await
             .unwrap();
         assert!(
