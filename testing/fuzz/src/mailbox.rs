@@ -2,7 +2,9 @@
 //! is what is read, and what is believed is the same after another round.
 
 use crate::damage::damage;
-use fencing::mailbox::{DIRECTORY, Directory, HEAD, HeadArea, MemberSlot, Place, slot_place};
+use fencing::mailbox::{
+    DIRECTORY, Directory, MemberSlot, Place, SERVER_AREA, ServerArea, slot_place,
+};
 use uuid::Uuid;
 
 const DOMAIN: Uuid = Uuid::from_u128(1);
@@ -11,7 +13,7 @@ const HEADER_BYTES: usize = 64;
 pub fn run(data: &[u8]) {
     let half = data.len() / 2;
     let copies = [&data[..half], &data[half..]];
-    let _ = HeadArea::decode(copies, None);
+    let _ = ServerArea::decode(copies, None);
     let _ = Directory::decode(copies, Some(DOMAIN));
     let _ = MemberSlot::decode(copies, 1, DOMAIN);
     // The payload as it is, in a sound envelope.
@@ -27,13 +29,13 @@ pub fn run(data: &[u8]) {
             assert_eq!(again, read);
         }
     }
-    let bytes = enveloped(HEAD, data, 4);
-    if let Ok(read) = HeadArea::decode([&bytes, &[]], None) {
+    let bytes = enveloped(SERVER_AREA, data, 4);
+    if let Ok(read) = ServerArea::decode([&bytes, &[]], None) {
         let again = read
             .payload
             .encode(DOMAIN, 4)
             .expect("what was believed fits");
-        let again = HeadArea::decode([&again.bytes, &[]], None).expect("what was believed");
+        let again = ServerArea::decode([&again.bytes, &[]], None).expect("what was believed");
         assert_eq!(again, read);
     }
     let bytes = enveloped(DIRECTORY, data, 4);

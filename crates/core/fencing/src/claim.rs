@@ -1,4 +1,4 @@
-//! What a member says when it no longer sees the others, and what it is told.
+//! A member's claim in a race, and the answer to it.
 
 use std::collections::BTreeSet;
 
@@ -6,29 +6,29 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use uuid::Uuid;
 
-/// A member's claim that its group should go on.
+/// A member's claim that its group should continue, and that all other members should be fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Claim {
-    /// Chosen by the claimer at random. The same claim asked again is the same claim.
+    /// A random ID that the member chooses. A retry uses the same ID.
     pub id: Uuid,
-    /// Who claims.
+    /// The member that claims.
     pub member: String,
-    /// Who goes on, the claimer included (it is added where it is missing).
+    /// The members that are to continue. The claimer is added if it is missing.
     pub group: BTreeSet<String>,
-    /// The epoch that the claimer knows. A claim belongs to its epoch: when that is over, so is the claim.
+    /// The last epoch that the claimer knows. The claim expires when that epoch ends.
     pub epoch: u64,
 }
 
-/// What became of a claim.
+/// The outcome of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClaimVerdict {
-    /// The claimer goes on, and everybody who does not is fenced, with proof.
+    /// The claimer continues. All losers are fenced, and their fences are proven.
     Won,
-    /// The claimer does not go on: it is fenced, or no group had more than half of all votes.
+    /// The claimer must stop. It is fenced, or no group had more than half of all votes.
     Lost,
-    /// The claim is of an epoch that is over and the claimer has access: look again, and claim again if need be.
+    /// The claim's epoch has ended, and the claimer still has access. It claims again if members are still missing.
     Stale,
 }
 
@@ -36,27 +36,27 @@ pub enum ClaimVerdict {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClaimAnswer {
-    /// What became of it.
+    /// The outcome.
     pub verdict: ClaimVerdict,
-    /// The epoch that it is about: the current one.
+    /// The current epoch.
     pub epoch: u64,
-    /// Who goes on: of the race in which the epoch began, else everybody who has access. Empty when nobody won the race.
+    /// The winners of the race that began this epoch, which may be nobody. If no race began it, all members with access.
     pub winners: BTreeSet<String>,
-    /// Who was fenced for it; where no race began the epoch, everybody who is fenced.
+    /// The losers of that race. If no race began the epoch, all fenced members.
     pub fenced: BTreeSet<String>,
 }
 
-/// Why a claim is none.
+/// Why a claim is invalid.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ClaimRefusal {
-    /// It is of, or names, somebody who is no member.
+    /// The claimer, or a name in its group, is not a member.
     #[error("{member} is not a member of {domain}; it has: {members}")]
     NoSuchMember {
         /// The domain.
         domain: String,
-        /// Who was named.
+        /// The unknown name.
         member: String,
-        /// Who there is.
+        /// The domain's members.
         members: String,
     },
     /// It names a member that is fenced.
@@ -67,17 +67,17 @@ pub enum ClaimRefusal {
         "{0} has no key registered on any volume of the domain, so it cannot vote or claim: register a key first"
     )]
     NotRegistered(String),
-    /// The claimer knows an epoch that has not been.
+    /// The claim is for a future epoch.
     #[error(
         "the claim is for epoch {claimed}, but the domain is in epoch {current}: check that this is the right domain"
     )]
     EpochAhead {
-        /// What the claim says.
+        /// The claim's epoch.
         claimed: u64,
-        /// What is.
+        /// The domain's epoch.
         current: u64,
     },
-    /// The claimer has claimed again and again with different groups in the same race.
+    /// The member has replaced this claim by too many later ones in the same race.
     #[error("a later claim by the same member replaced this one")]
     Replaced,
 }

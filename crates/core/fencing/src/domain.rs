@@ -1,4 +1,4 @@
-//! A domain: the virtual machines (members) and volumes that are fenced together, all or nothing.
+//! A fence domain: the volumes that are fenced together, and the guests that use them.
 
 mod check;
 
@@ -13,13 +13,13 @@ use uuid::Uuid;
 use crate::method::Method;
 pub use check::DomainError;
 
-/// Most members of a domain: the mailbox has as many slots.
+/// The maximum number of members, which is the number of slots in the mailbox.
 pub const MAX_MEMBERS: usize = 64;
 
-/// Most votes of a member, and of a quorum device.
+/// The maximum votes of a member or of a quorum device.
 pub const MAX_VOTES: u32 = 1_000_000;
 
-/// Most volumes of a domain.
+/// The maximum number of volumes in a domain.
 pub const MAX_VOLUMES: usize = 4096;
 
 /// How long claims are collected after the first, unless the operator says otherwise, in milliseconds.
@@ -55,7 +55,7 @@ pub struct Domain {
     pub attempt_timeout_ms: u32,
     /// How often a method is tried before the next one is: 1 to 10.
     pub attempts: u8,
-    /// What the members' nodes prove to each other that they are of this domain with; only members can read it, in the mailbox.
+    /// The key with which nodes authenticate their heartbeats. Only members can read it, in the mailbox.
     pub secret: Secret,
     /// What was decided, and who is fenced.
     pub state: DomainState,
@@ -67,7 +67,7 @@ pub struct Domain {
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// From 32 bytes that whoever creates the domain has drawn.
+    /// Wraps 32 random bytes.
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -113,7 +113,7 @@ impl From<Secret> for String {
     }
 }
 
-/// A virtual machine.
+/// A guest in a domain.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
@@ -155,8 +155,8 @@ pub enum QuorumPlace {
     Server {
         /// `HOST:PORT`.
         address: String,
-        /// Under which name the server keeps the register: two heads that serve one cluster give the same. `None` for
-        /// the domain's identity.
+        /// The name of the register on the quorum server. Two pools that serve one cluster use the same name. The default is the
+        /// domain's UUID.
         name: Option<String>,
     },
 }
@@ -174,7 +174,7 @@ pub enum Prefer {
     Holder,
 }
 
-/// What must never be forgotten. Only grows: the epoch by one with each verdict, explicit fence or unfence.
+/// The domain's decisions. Each verdict, requested fence and unfence begins a new epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DomainState {
@@ -192,17 +192,17 @@ pub struct DomainState {
 pub struct Verdict {
     /// The epoch that began with it.
     pub epoch: u64,
-    /// Who goes on; empty when no group had more than half of all votes.
+    /// The members that continue. Empty if no group had more than half of all votes.
     pub winners: BTreeSet<String>,
-    /// Who was fenced for it; empty when there is no winner.
+    /// The losers. Empty if there is no winner.
     pub fenced: BTreeSet<String>,
     /// Votes of the winners, the quorum device's included where it voted for them.
     pub votes: u64,
-    /// Votes that there were.
+    /// The total number of votes.
     pub votes_total: u64,
     /// The quorum device voted for the winners.
     pub quorum_voted: bool,
-    /// The claims that it answers, by claimer: the same claim asked again is answered the same.
+    /// The claims that the verdict answers, by member. A repeated claim gets the same answer.
     pub claims: BTreeMap<String, BTreeSet<Uuid>>,
 }
 
@@ -212,15 +212,15 @@ pub struct Verdict {
 pub struct FencedMember {
     /// The epoch in which it was fenced.
     pub epoch: u64,
-    /// Why.
+    /// The reason for the fence.
     pub cause: FenceCause,
     /// Who inherits the reservations that it held: initiator names, in order of preference.
     pub heirs: Vec<String>,
     /// The methods of this fence, in order: those of the member, or those that the request named. Never empty.
     pub methods: Vec<Method>,
-    /// Which method is proven to have worked; `None` while the fence is still being carried out, which a restart goes on with.
+    /// The method that has succeeded. While this is `None`, the fence is unfinished, and a restart resumes it.
     pub proven: Option<Method>,
-    /// What the member's node wrote as its incarnation when it was fenced; a node that comes back as the same one stays fenced.
+    /// The boot of the guest that was fenced. That boot stays fenced.
     pub incarnation: Option<Uuid>,
 }
 
@@ -283,7 +283,7 @@ impl Domain {
         members.filter(|(name, _)| !self.is_fenced(name))
     }
 
-    /// Whether the fence of some member has not been proven yet: nobody is told meanwhile that it won.
+    /// Whether any fence is unproven. No member is told that it has won until all are proven.
     pub fn has_unproven_fence(&self) -> bool {
         let mut fenced = self.state.fenced.values();
         fenced.any(|fenced| fenced.proven.is_none())

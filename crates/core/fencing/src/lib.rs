@@ -1,19 +1,17 @@
-//! Fence domains: which part of a split cluster goes on, and how the other part loses its access.
+//! Fence domains: which part of a split cluster continues, and how the other part loses its access.
 //!
-//! - [`domain`]: what a domain is: members, votes, quorum device, and the state that must never be forgotten;
-//!   and the checks of what an operator says about it.
-//! - [`method`]: the ways to fence a member, as an operator names them.
-//! - [`claim`]: what a member says when it no longer sees the others, and what it is told.
-//! - [`votes`]: who votes for whom, and which group has more than half.
-//! - [`quorum`]: what the quorum device remembers.
-//! - [`coordinator`]: the state machine of one domain, from a claim to the answer.
-//! - [`incarnation`](mod@incarnation): what a boot of a member is called.
-//! - [`mailbox`]: the volume through which members and head talk, as bytes.
-//! - [`node`]: what runs in a member: heartbeats, groups, views and claims.
-//! - [`slots`]: sets of members by slot.
+//! Start with [`coordinator`], the server's side, and [`node`], the member's side. They use these modules:
 //!
-//! Decisions are pure: no sockets, files or clocks, so that a simulator can drive them. Whoever carries them out is the
-//! `ringfence` crate.
+//! - [`domain`]: the stored settings and decisions of a domain, and their validation.
+//! - [`claim`]: a member's claim in a race, and the answer.
+//! - [`votes`]: the count that decides a race.
+//! - [`quorum`]: the rules of the quorum device.
+//! - [`method`]: the ways to fence a member.
+//! - [`mailbox`]: the format of the volume through which the members and the server communicate.
+//! - [`incarnation`](mod@incarnation): the ID of one boot of a member.
+//! - [`slots`]: sets of members.
+//!
+//! This crate uses no sockets, files or clocks, so a simulation can drive it. The crates `daemon` and `node` do the I/O.
 #![forbid(unsafe_code)]
 
 pub mod claim;

@@ -28,15 +28,15 @@ pub enum Method {
     },
 }
 
-/// Why a text is no method.
+/// Why a method cannot be parsed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MethodError {
-    /// It is none of them.
+    /// The name is unknown.
     #[error(
         "{0:?} is not a fencing method; the methods are reservation, reserve-release, fabric and stonith:AGENT[?KEY=VALUE&...]"
     )]
     Unknown(String),
-    /// The agent's name cannot be one.
+    /// The agent's name is invalid.
     #[error(
         "{0:?} cannot be the name of a fence agent: give a plain file name such as fence_virsh, an absolute path, or qmp"
     )]
@@ -111,7 +111,7 @@ impl FromStr for Method {
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
             let value = decode(value).ok_or_else(wrong)?;
-            // The agents read a line an option.
+            // An agent reads one option from each line.
             if !fine
                 || value.contains(['\n', '\r', '\0'])
                 || options.insert(key.to_owned(), value).is_some()
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_method_is_refused() {
+    fn invalid_methods_are_refused() {
         for text in [
             "",
             "Reservation",

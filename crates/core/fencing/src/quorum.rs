@@ -1,14 +1,15 @@
-//! What a quorum device remembers of a domain: to which group it gave its votes, and who relies on that.
+//! The quorum device's register: which group got its votes, and which domains still rely on that grant.
 //!
-//! The same rules hold for a region on a device of the pool and for a quorum server that several heads ask. A change is durable
-//! before it is answered, and a grant is never taken back.
+//! The rules are the same for a device of the pool and for a quorum server that several pools share. A change is durable before
+//! it is answered, and a grant is never taken back.
 //!
-//! - An epoch's votes go to one group: who asks again for the same group is granted again, any other is refused.
-//! - Epochs only grow: who asks for an old one is refused, and told the last.
-//! - As long as a verdict stands, which is until the head that was granted says that nobody is fenced for it any more, other
-//!   heads are given the votes only for groups within the winners: two heads that serve one cluster cannot both have a winner,
-//!   whatever epochs they count. The head itself may ask for any group: it knows whom it has fenced, and a grant that it never
-//!   used because it crashed must not bind it for ever.
+//! - The votes of an epoch go to one group. A repeated request for that group is granted, and any other is refused.
+//! - A request for an old epoch is refused, and the answer has the latest one.
+//! - A grant *stands* until the domain that got it reports that all its fences have ended. Meanwhile, other domains get the
+//!   votes only for a subset of the winners. So two pools that serve one cluster cannot choose rival winners, whatever their
+//!   epochs.
+//! - A domain is not bound by its own grant. It knows which members it has fenced, and its server may have crashed before it
+//!   used the grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,7 @@ use crate::domain::Verdict;
 /// How long the quorum device is waited for, in milliseconds; then it has no votes in this race.
 pub const QUORUM_LIMIT_MS: u64 = 3_000;
 
-/// To whom the votes went last.
+/// The quorum device's stored state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuorumRegister {
@@ -28,13 +29,13 @@ pub struct QuorumRegister {
     pub epoch: u64,
     /// The group that it went to.
     pub group: BTreeSet<String>,
-    /// For which heads somebody may be fenced for it: identity of the domain there, and the epoch of its last grant.
+    /// The domains that may still have fenced members, each with the epoch of its last grant.
     pub standing: BTreeMap<Uuid, u64>,
-    /// The last verdict that was told: for people, and for whoever has to rebuild a configuration.
+    /// The last reported verdict, for an operator who has to rebuild a configuration.
     pub verdict: Option<Verdict>,
 }
 
-/// A head asks for the votes of an epoch.
+/// A server asks for the votes of an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuorumAsk {
@@ -52,26 +53,26 @@ pub struct QuorumAsk {
 pub enum QuorumAnswer {
     /// The group has the votes of this epoch.
     Granted,
-    /// It does not: what was granted before stands in the way.
+    /// An earlier grant conflicts with the request.
     Refused(QuorumRegister),
 }
 
-/// What may be asked of a quorum device.
+/// A request to a quorum device.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QuorumRequest {
-    /// For the votes of an epoch.
+    /// Grant the votes of an epoch.
     Ask(QuorumAsk),
-    /// What it remembers.
+    /// Return the register.
     Read,
-    /// To let go of what the head `by` was granted up to `epoch`.
+    /// Release the grants of the domain `by`, up to `epoch`.
     Close {
-        /// Identity of the domain there.
+        /// The domain's UUID.
         by: Uuid,
         /// The epoch of its last grant for which somebody was fenced.
         epoch: u64,
     },
-    /// To keep a verdict.
+    /// Store a verdict.
     Tell(Verdict),
 }
 
@@ -79,15 +80,14 @@ pub enum QuorumRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QuorumReply {
-    /// To [`QuorumRequest::Ask`].
+    /// The answer to [`QuorumRequest::Ask`].
     Answer(QuorumAnswer),
-    /// To all others: what it remembers now.
+    /// The register after any other request.
     Register(QuorumRegister),
 }
 
 impl QuorumRegister {
-    /// Carries a request out: the answer, and what is to be durable before it is given (the same as now where nothing
-    /// changes).
+    /// Returns the answer to a request, and the register that must be durable before the answer is sent.
     pub fn apply(&self, request: &QuorumRequest) -> (QuorumReply, Self) {
         let next = match request {
             QuorumRequest::Ask(ask) => {
@@ -101,8 +101,7 @@ impl QuorumRegister {
         (QuorumReply::Register(next.clone()), next)
     }
 
-    /// Asks for votes: the answer, and what is to be durable before it is given (the same as now where nothing changes).
-    /// An empty group is refused.
+    /// Returns the answer to a request for votes, and the register that must be durable first. An empty group is refused.
     pub fn grant(&self, ask: &QuorumAsk) -> (QuorumAnswer, Self) {
         if !self.would_grant(ask) {
             return (QuorumAnswer::Refused(self.clone()), self.clone());
@@ -117,20 +116,20 @@ impl QuorumRegister {
     /// Whether the votes would be given.
     pub fn would_grant(&self, ask: &QuorumAsk) -> bool {
         let again = ask.epoch == self.epoch && ask.group == self.group;
-        let rivals = self.standing.keys().any(|head| *head != ask.by);
+        let rivals = self.standing.keys().any(|domain| *domain != ask.by);
         let new = ask.epoch > self.epoch && (!rivals || ask.group.is_subset(&self.group));
         !ask.group.is_empty() && (again || new)
     }
 
-    /// With the head `by`, nobody is fenced any more for its grants up to that of `epoch`.
+    /// Releases the grants of the domain `by` up to `epoch`, because their fences have ended.
     pub fn close(&self, by: Uuid, epoch: u64) -> Self {
         let mut next = self.clone();
         next.standing
-            .retain(|head, granted| *head != by || *granted > epoch);
+            .retain(|domain, granted| *domain != by || *granted > epoch);
         next
     }
 
-    /// Keeps a verdict; one that is older than what is known changes nothing.
+    /// Stores a verdict, unless a newer one is stored.
     pub fn tell(&self, verdict: &Verdict) -> Self {
         let mut next = self.clone();
         let known = self.verdict.as_ref().map_or(0, |known| known.epoch);
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules() {
+    fn votes_are_granted_only_if_no_earlier_grant_conflicts() {
         let start = QuorumRegister::default();
         let (answer, one) = start.grant(&ask(HERE, 1, "ab"));
         assert_eq!(answer, QuorumAnswer::Granted);
@@ -174,7 +173,7 @@ mod tests {
             (THERE, 2, "b", true),   // within the winners
             (THERE, 2, "bc", false), // a loser is in it
             (THERE, 9, "c", false),
-            (HERE, 2, "c", true), // the head itself knows whom it has fenced
+            (HERE, 2, "c", true), // the domain itself knows whom it has fenced
             (HERE, 2, "", false),
         ];
         for (by, epoch, who, granted) in table {
@@ -190,9 +189,9 @@ mod tests {
     }
 
     proptest! {
-        /// Two heads that ask in any order, with a memory of every grant as oracle.
+        /// Two domains ask in a random order. The oracle remembers every grant.
         #[test]
-        fn an_epoch_has_one_group_and_a_verdict_that_stands_no_rival_elsewhere(
+        fn an_epoch_has_one_winner_and_a_standing_grant_excludes_rivals(
             asks in prop::collection::vec((any::<bool>(), 0u64..6, "[abc]{0,3}", any::<bool>()), 0..40),
         ) {
             let mut register = QuorumRegister::default();
@@ -211,7 +210,7 @@ mod tests {
                 let (answer, next) = register.grant(&QuorumAsk { by, epoch, group: members.clone() });
                 let last = granted.last().cloned();
                 let same = last.as_ref().is_some_and(|last| (last.1, &last.2) == (epoch, &members));
-                let rivals = open.keys().any(|head| *head != by);
+                let rivals = open.keys().any(|domain| *domain != by);
                 let within = last.as_ref().is_none_or(|last| members.is_subset(&last.2));
                 let newer = last.as_ref().is_none_or(|last| last.1 < epoch) && epoch > 0;
                 let expected = !members.is_empty() && (same || newer && (!rivals || within));

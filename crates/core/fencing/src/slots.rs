@@ -37,7 +37,7 @@ impl SlotSet {
         self.0
     }
 
-    /// Whether it has this slot; `false` for a number that is no slot.
+    /// Whether the set has this slot. False for a number that is too large.
     pub fn contains(self, slot: u16) -> bool {
         usize::from(slot) < MAX_MEMBERS && self.0 & (1 << slot) != 0
     }
@@ -82,17 +82,17 @@ impl SlotSet {
         (0..MAX_MEMBERS as u16).filter(move |slot| self.contains(*slot))
     }
 
-    /// What is in both.
+    /// The intersection.
     pub fn and(self, other: Self) -> Self {
         SlotSet(self.0 & other.0)
     }
 
-    /// What is in either.
+    /// The union.
     pub fn or(self, other: Self) -> Self {
         SlotSet(self.0 | other.0)
     }
 
-    /// What is in this one only.
+    /// The slots of this set that are not in `other`.
     pub fn minus(self, other: Self) -> Self {
         SlotSet(self.0 & !other.0)
     }
@@ -161,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(a in prop::collection::btree_set(0u16..64, 0..20), b in prop::collection::btree_set(0u16..64, 0..20)) {
+        fn slot_sets_behave_like_ordinary_sets(a in prop::collection::btree_set(0u16..64, 0..20), b in prop::collection::btree_set(0u16..64, 0..20)) {
             let x: SlotSet = a.iter().copied().collect();
             let y: SlotSet = b.iter().copied().collect();
             let set = |set: SlotSet| set.iter().collect::<BTreeSet<_>>();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_set_is_refused() {
+    fn an_invalid_list_of_slots_is_refused() {
         for text in ["[64]", "[1,1]", "[-1]", "{}", "[65535]"] {
             assert!(serde_json::from_str::<SlotSet>(text).is_err(), "{text}");
         }

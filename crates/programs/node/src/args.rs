@@ -106,7 +106,7 @@ pub struct NodeArgs {
     pub sysrq_trigger: PathBuf,
 }
 
-/// Questions to a node that runs.
+/// The subcommands of `ringfence node`.
 #[derive(Debug, Clone, Copy, Subcommand)]
 pub enum NodeCommand {
     /// Show the members that the node sees, its group, its view and the last verdict

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use fencing::SlotSet;
 use fencing::mailbox::{
-    CopyWrite, DIRECTORY, Directory, HEAD, HeadArea, MemberSlot, Place, Read, ReadError,
+    CopyWrite, DIRECTORY, Directory, MemberSlot, Place, Read, ReadError, SERVER_AREA, ServerArea,
     UNIT_BYTES, slot_place,
 };
 use fencing::node::MailboxRead;
@@ -27,7 +27,7 @@ pub enum DiskError {
     /// The disk fails.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// It says nothing sound.
+    /// The contents are invalid.
     #[error("{0}")]
     Content(#[from] ReadError),
 }
@@ -64,7 +64,7 @@ impl Disk {
     /// Opens the disk.
     ///
     /// # Errors
-    /// Of open(2); `EINVAL` where there is no direct I/O.
+    /// Those of open(2); `EINVAL` where there is no direct I/O.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = rustix::fs::OFlags::DIRECT.bits();
         let file = OpenOptions::new()
@@ -82,16 +82,16 @@ impl Disk {
     ///
     /// # Errors
     /// As for [`Disk::open`].
-    pub fn again(&self) -> io::Result<Self> {
+    pub fn reopen(&self) -> io::Result<Self> {
         Self::open(&self.path)
     }
 
-    /// Reads the head area.
+    /// Reads the server's area.
     ///
     /// # Errors
     /// [`DiskError`].
-    pub fn head(&self, domain: Option<Uuid>) -> Result<Read<HeadArea>, DiskError> {
-        self.decode(HEAD, |copies| HeadArea::decode(copies, domain))
+    pub fn server_area(&self, domain: Option<Uuid>) -> Result<Read<ServerArea>, DiskError> {
+        self.decode(SERVER_AREA, |copies| ServerArea::decode(copies, domain))
     }
 
     /// Reads the directory.
@@ -111,7 +111,7 @@ impl Disk {
         self.decode(place, |copies| MemberSlot::decode(copies, slot, domain))
     }
 
-    /// Reads the head area and slots; slots that say nothing sound are left out.
+    /// Reads the server's area and some slots. Invalid slots are left out.
     ///
     /// # Errors
     /// [`DiskError`].
@@ -124,23 +124,25 @@ impl Disk {
                 Err(error) => return Err(error),
             }
         }
-        // The head last: what it says is newer than what slots say.
-        let head = self.head(Some(domain))?.payload;
-        Ok(MailboxRead { head, slots: read })
+        // The server's area is read last, so that it is at least as new as the slots.
+        let server = self.server_area(Some(domain))?.payload;
+        Ok(MailboxRead {
+            server,
+            slots: read,
+        })
     }
 
     /// Writes a copy.
     ///
     /// # Errors
-    /// Of pwrite(2).
+    /// Those of pwrite(2).
     pub fn write(&self, write: &CopyWrite) -> io::Result<()> {
         let mut buffer = Aligned::new(write.bytes.len());
         buffer.slice_mut().copy_from_slice(&write.bytes);
         self.file.write_all_at(buffer.slice(), write.offset_bytes)
     }
 
-    /// A copy that is torn was being written while it was read; then the other one is sound, unless that was written
-    /// meanwhile, too: once more.
+    /// Reads again if both copies are torn, because two writes can overlap one read.
     fn decode<T>(
         &self,
         place: Place,
@@ -183,7 +185,7 @@ mod tests {
         let disk = Disk::open(file.path()).unwrap();
         let domain = Uuid::from_u128(3);
         assert!(matches!(
-            disk.head(None),
+            disk.server_area(None),
             Err(DiskError::Content(ReadError::Empty))
         ));
         // Longer than a unit.
@@ -199,7 +201,7 @@ mod tests {
             disk.write(&directory.encode(domain, sequence).unwrap())
                 .unwrap();
         }
-        let read = disk.again().unwrap().directory(domain).unwrap();
+        let read = disk.reopen().unwrap().directory(domain).unwrap();
         assert_eq!((read.sequence, read.payload), (3, directory));
     }
 }

@@ -17,31 +17,31 @@ pub enum NodeError {
     Disk {
         /// The disk.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         error: io::Error,
     },
-    /// The disk is no mailbox.
+    /// The disk is not a mailbox.
     #[error("{path} is not the mailbox of a domain: {error}")]
     Mailbox {
         /// The disk.
         path: PathBuf,
-        /// What is there.
+        /// What is wrong with its contents.
         error: ReadError,
     },
-    /// Nothing tells which member it is.
+    /// The guest has no name that identifies its member.
     #[error("{0}")]
     Member(String),
-    /// The mailbox has no such member; it may get it.
+    /// The mailbox does not list this member yet.
     #[error("{0}")]
     NoMember(String),
-    /// A file or socket that is needed.
+    /// A file or socket cannot be used.
     #[error("{what} {path}: {error}")]
     File {
-        /// What it is for.
+        /// Its purpose.
         what: &'static str,
-        /// Where.
+        /// Its path.
         path: String,
-        /// What the system says.
+        /// The system's error.
         error: io::Error,
     },
     /// No node answers.
@@ -51,15 +51,14 @@ pub enum NodeError {
     NoNode {
         /// Its socket.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         error: io::Error,
     },
 }
 
 impl NodeError {
-    /// Whether it may be otherwise soon: the head writes a new domain's mailbox, and a new member into it, within its next
-    /// look.
-    pub fn may_pass(&self) -> bool {
+    /// Whether waiting may help. The server needs a moment to write a new domain or a new member to the mailbox.
+    pub fn is_temporary(&self) -> bool {
         match self {
             NodeError::NoMember(_) => true,
             NodeError::Mailbox { error, .. } => {

@@ -1,4 +1,4 @@
-//! The operator's commands.
+//! Running the operator's hooks.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,13 +13,13 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::log;
 
-/// How often a command that runs is looked at.
-const LOOK: Duration = Duration::from_millis(20);
-/// How long a command that was killed is waited for: one that hangs in the kernel does not end.
+/// How often a running hook is checked.
+const POLL: Duration = Duration::from_millis(20);
+/// How long to wait for a killed hook. One that hangs in the kernel never ends.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// What every command begins with. The node has real-time priority, and is the last to go when memory ends; what it starts must
-/// not have that from it: a hook that is busy would starve the machine, and the node with it.
+/// The prefix of every hook. It drops the node's real-time priority and its protection from the OOM killer. Otherwise a busy
+/// hook would starve the guest, including the node.
 const ORDINARY: &str =
     "echo 0 >/proc/self/oom_score_adj; chrt -o -p 0 $$; ionice -c 2 -n 4 -p $$\n";
 
@@ -34,7 +34,7 @@ pub struct HookRun {
     pub environment: Vec<(&'static str, String)>,
     /// The member has lost or is fenced.
     pub is_loss: bool,
-    /// Where `b` is written when the command did not succeed, for a reboot at once.
+    /// The file that reboots the guest at once, if the hook fails.
     pub reboot: Option<PathBuf>,
 }
 
@@ -47,8 +47,8 @@ enum End {
     Overtaken,
 }
 
-/// Runs hooks one after another, each for `limit` at most, until there are no more. That of a loss does not wait for what
-/// was to be done before it: the hook that runs is killed, and those that wait are left out.
+/// Runs hooks one at a time, each for at most `limit`. The hook of a loss waits for no earlier hook: the running one is killed,
+/// and the queued ones are skipped.
 pub fn work(hooks: &Receiver<HookRun>, limit: Duration) {
     let mut worker = Worker {
         hooks,
@@ -61,7 +61,7 @@ pub fn work(hooks: &Receiver<HookRun>, limit: Duration) {
         };
         let fault = match worker.run(text, &hook) {
             Ok(End::Exit(status)) if status.success() => {
-                log::line(6, &format!("on-{} has ended", hook.name));
+                log::info(&format!("on-{} has ended", hook.name));
                 continue;
             }
             Ok(End::Exit(status)) => format!("has failed: {status}"),
@@ -69,20 +69,20 @@ pub fn work(hooks: &Receiver<HookRun>, limit: Duration) {
             Ok(End::Overtaken) => "was killed because this member has lost".to_owned(),
             Err(error) => format!("cannot be run: {error}"),
         };
-        log::line(3, &format!("on-{} {fault}", hook.name));
+        log::error(&format!("on-{} {fault}", hook.name));
         if let Some(trigger) = &hook.reboot {
             reboot(trigger);
         }
     }
 }
 
-/// Has the kernel reboot at once. If that does not reset the machine, the watchdog does.
+/// Reboots the guest at once. If that fails, the watchdog resets it.
 pub fn reboot(trigger: &std::path::Path) {
     if let Err(error) = std::fs::write(trigger, "b") {
-        log::line(
-            3,
-            &format!("cannot reboot through {}: {error}", trigger.display()),
-        );
+        log::error(&format!(
+            "cannot reboot through {}: {error}",
+            trigger.display()
+        ));
     }
 }
 
@@ -113,7 +113,7 @@ impl Worker<'_> {
         let text = format!("{ORDINARY}{text}");
         command.args(["-c", &text]).stdin(Stdio::null());
         command.envs(hook.environment.iter().map(|(name, value)| (*name, value)));
-        // A group of its own, so that all of it can be killed.
+        // The hook gets its own process group, so that its children can be killed too.
         let mut child = command.process_group(0).spawn()?;
         let end = self.wait(&mut child, hook.is_loss)?;
         if !matches!(end, End::Exit(_)) {
@@ -128,7 +128,7 @@ impl Worker<'_> {
             if let Some(status) = child.try_wait()? {
                 return Ok(End::Exit(status));
             }
-            match self.hooks.recv_timeout(LOOK) {
+            match self.hooks.recv_timeout(POLL) {
                 Ok(later) => {
                     let overtakes = later.is_loss && !is_loss;
                     self.queue(later);
@@ -137,7 +137,7 @@ impl Worker<'_> {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => thread::sleep(LOOK),
+                Err(RecvTimeoutError::Disconnected) => thread::sleep(POLL),
             }
             if Instant::now() >= until {
                 return Ok(End::TooLong);
@@ -149,14 +149,14 @@ impl Worker<'_> {
 /// Kills a command and all that it has started.
 fn kill(mut child: Child) {
     if let Err(error) = kill_process_group(Pid::from_child(&child), Signal::KILL) {
-        log::line(4, &format!("a hook cannot be killed: {error}"));
+        log::warning(&format!("a hook cannot be killed: {error}"));
     }
     let until = Instant::now() + GRACE;
     while Instant::now() < until {
         if !matches!(child.try_wait(), Ok(None)) {
             return;
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL);
     }
     // It hangs in the kernel. Nobody waits for it but this thread.
     thread::spawn(move || child.wait());
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn they_run_in_order_and_one_that_hangs_is_killed_with_all_it_has_started() {
+    fn hooks_run_in_order_and_a_hung_one_is_killed_with_its_children() {
         let folder = tempfile::tempdir().unwrap();
         let (said, trigger) = (folder.path().join("said"), folder.path().join("trigger"));
         let path = said.display();
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs chrt, ionice and the right to set oom_score_adj to 0"]
-    fn they_have_nothing_of_the_nodes_priority() {
+    fn hooks_do_not_inherit_the_nodes_priority() {
         tools::isolated::run(&[], || {
             let folder = tempfile::tempdir().unwrap();
             let said = folder.path().join("said");
@@ -224,8 +224,7 @@ mod tests {
                 "(cat /proc/self/oom_score_adj; chrt -p $$; ionice -p $$) > {}",
                 said.display()
             );
-            // More than an ordinary process has, and what everybody may give itself. The policy is that of the thread that starts
-            // them.
+            // Any user may raise this value. Hooks inherit the scheduling policy from the thread that starts them.
             std::fs::write("/proc/self/oom_score_adj", "100").unwrap();
             let thread = rustix::thread::gettid().as_raw_nonzero().to_string();
             let set = |program: &str, options: &[&str]| {
@@ -244,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_lost_is_rebooted_unless_its_hook_has_succeeded() {
+    fn a_loser_is_rebooted_unless_its_hook_succeeds() {
         let folder = tempfile::tempdir().unwrap();
         let cases = [
             ("exit 0", false),
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_waits_for_nothing_that_came_before_it() {
+    fn the_hook_of_a_loss_waits_for_no_earlier_hook() {
         let folder = tempfile::tempdir().unwrap();
         let said = folder.path().join("said");
         let say = format!("echo $RINGFENCE_HOOK >> {}", said.display());
@@ -276,7 +275,7 @@ mod tests {
             .send(hook("won", format!("{say}; sleep 1000"), None))
             .unwrap();
         while std::fs::read(&said).unwrap_or_default().is_empty() {
-            thread::sleep(LOOK);
+            thread::sleep(POLL);
         }
         for name in ["won", "lost", "fenced", "won"] {
             sender.send(hook(name, say.clone(), None)).unwrap();

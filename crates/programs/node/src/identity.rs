@@ -1,11 +1,11 @@
-//! Who this member is, in this boot.
+//! This guest's member, incarnation and key.
 
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
-use fencing::mailbox::{Directory, HeadArea};
+use fencing::mailbox::{Directory, ServerArea};
 use uuid::Uuid;
 
 use crate::error::NodeError;
@@ -14,20 +14,24 @@ const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 const HOST_NQN_FILE: &str = "/etc/nvme/hostnqn";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The slot of the member that this machine is: as named, else by the name of its iSCSI initiator or by its host NQN.
+/// This guest's slot. It is found by the given name, or else by the iSCSI initiator name or the host NQN.
 ///
 /// # Errors
-/// [`NodeError::NoMember`], or [`NodeError::Member`] when nothing tells who it is.
-pub fn slot(named: Option<&str>, head: &HeadArea, directory: &Directory) -> Result<u16, NodeError> {
+/// [`NodeError::NoMember`], or [`NodeError::Member`] if the guest has none of these names.
+pub fn slot(
+    named: Option<&str>,
+    server: &ServerArea,
+    directory: &Directory,
+) -> Result<u16, NodeError> {
     let names = || {
-        let names = head.members.values().map(|member| member.name.as_str());
+        let names = server.members.values().map(|member| member.name.as_str());
         names.collect::<Vec<_>>().join(", ")
     };
     if let Some(name) = named {
-        return head.slot_of(name).ok_or_else(|| {
+        return server.slot_of(name).ok_or_else(|| {
             NodeError::NoMember(format!(
                 "{} has no member {name}; it has: {}",
-                head.name,
+                server.name,
                 names()
             ))
         });
@@ -43,19 +47,19 @@ pub fn slot(named: Option<&str>, head: &HeadArea, directory: &Directory) -> Resu
         let initiator = own.join(",");
         NodeError::NoMember(format!(
             "the initiator {initiator} is not a member of {}: add it with `{}`, or give --member, one of {}",
-            head.name,
-            advice::command!("domain member add {} NAME --initiator {}", head.name, initiator),
+            server.name,
+            advice::command!("domain member add {} NAME --initiator {}", server.name, initiator),
             names()
         ))
     })
 }
 
-/// The name of this machine's iSCSI initiator, where it has one.
+/// The name of this guest's iSCSI initiator, where it has one.
 fn own_initiator_name() -> Option<String> {
     initiator_name(Path::new(INITIATOR_NAME_FILE))
 }
 
-/// The names that this machine has: that of its iSCSI initiator, and its host NQN.
+/// The names that this guest has: that of its iSCSI initiator, and its host NQN.
 pub fn own_names() -> Vec<String> {
     own_initiator_name()
         .into_iter()
@@ -63,7 +67,7 @@ pub fn own_names() -> Vec<String> {
         .collect()
 }
 
-/// The NQN of this machine as an NVMe host, where it has one.
+/// The NQN of this guest as an NVMe host, where it has one.
 fn own_host_nqn() -> Option<String> {
     let text = fs::read_to_string(HOST_NQN_FILE).ok()?;
     text.lines()
@@ -80,18 +84,18 @@ fn initiator_name(file: &Path) -> Option<String> {
     names.next().map(|name| name.trim().to_owned())
 }
 
-/// One for each boot of this machine and member.
+/// The member's incarnation in this boot.
 ///
 /// # Errors
-/// When the kernel does not tell its boot id.
+/// The boot ID cannot be read.
 pub fn incarnation(domain: Uuid, member: &str) -> Result<Uuid, NodeError> {
     Ok(fencing::incarnation(domain, boot_id()?, member))
 }
 
-/// What the kernel calls this boot.
+/// The kernel's boot ID.
 ///
 /// # Errors
-/// When it does not tell.
+/// It cannot be read.
 pub fn boot_id() -> Result<Uuid, NodeError> {
     let fault = |error| NodeError::File {
         what: "the kernel's boot id",
@@ -103,7 +107,7 @@ pub fn boot_id() -> Result<Uuid, NodeError> {
     boot.map_err(|error| fault(io::Error::other(error)))
 }
 
-/// The key of this boot: kept in a directory that does not survive one, made when it is not there yet. Never 0.
+/// This boot's key, which is never 0. It is created on first use, in a directory that a reboot clears.
 ///
 /// # Errors
 /// When the file cannot be read or written.
@@ -158,7 +162,7 @@ pub fn random() -> Result<u64, NodeError> {
 /// Makes a directory, unless it is there.
 ///
 /// # Errors
-/// Of mkdir(2).
+/// Those of mkdir(2).
 pub fn make_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -171,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_boot_has_one_key_and_another_boot_another() {
+    fn the_key_changes_only_with_a_reboot() {
         let run = tempfile::tempdir().unwrap();
         let domain = Uuid::from_u128(5);
         let first = key(&run.path().join("ringfence"), domain, "vm1").unwrap();

@@ -4,20 +4,20 @@ use std::os::unix::net::UnixStream;
 
 use fencing::node::MailboxRead;
 
-/// What comes into the loop.
+/// A message to the main loop.
 #[derive(Debug)]
 pub enum Input {
-    /// From the network.
+    /// A datagram has arrived.
     Datagram(Vec<u8>),
     /// The mailbox was read, or could not be.
     Mailbox(u64, Result<MailboxRead, String>),
     /// The slot was written, or could not be.
     Written(Result<(), String>),
-    /// Keys are registered, or not all of them.
+    /// The registration has ended. False if it failed on a volume.
     Registered(bool),
-    /// Keys are given up.
+    /// The keys were unregistered.
     Unregistered,
-    /// Somebody asks.
+    /// `ringfence node status` has connected.
     Question(UnixStream),
     /// The node is to end.
     Stop,

@@ -1,11 +1,11 @@
-//! `ringfence node`: what runs in a member of a fence domain. It drives the core in [`fencing::node`] with time, UDP
-//! datagrams and the mailbox disk, and carries out what the core asks for.
+//! `ringfence node`, which runs in each member of a fence domain. It drives [`fencing::node`] with the time, UDP datagrams and
+//! the mailbox disk, and carries out its actions.
 //!
-//! **Threads.** One loop owns the core; nothing in it waits for anything but its queue. Whatever may hang has a thread of
-//! its own that answers into the queue: reads of the mailbox, writes of the slot, registrations, hooks. So a disk that
-//! hangs does not stop heartbeats, and a hook that hangs stops nothing until it is killed.
+//! One loop owns the state machine, and waits only for its queue. Everything that can hang has its own thread, which sends its
+//! result to that queue: reads of the mailbox, writes of the slot, registrations and hooks. So a hung disk or hook does not stop
+//! the heartbeats.
 //!
-//! **When it dies**, its peers race for it and its watchdog is no longer petted: that is what is wanted.
+//! If the process dies, its peers race to fence the member, and its watchdog resets the guest.
 
 pub mod args;
 mod disk;
@@ -32,7 +32,7 @@ pub use identity::{boot_id, own_names};
 pub use run::run;
 pub use status::{StatusReport, print_status};
 
-/// Runs what the arguments say: the node, until it is told to stop, or a question to one that runs.
+/// Runs the node until it is stopped, or runs a subcommand.
 ///
 /// # Errors
 /// [`NodeError`].

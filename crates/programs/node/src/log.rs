@@ -1,11 +1,31 @@
-//! What the node tells on standard error, for the journal, and the service manager.
+//! Messages for the journal and for systemd.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Writes a line with a priority that the journal understands: 3 error, 4 warning, 5 notice, 6 information.
-pub fn line(priority: u8, text: &str) {
+/// Logs with the priority `LOG_ERR`.
+pub fn error(text: &str) {
+    line(3, text);
+}
+
+/// Logs with the priority `LOG_WARNING`.
+pub fn warning(text: &str) {
+    line(4, text);
+}
+
+/// Logs with the priority `LOG_NOTICE`.
+pub fn notice(text: &str) {
+    line(5, text);
+}
+
+/// Logs with the priority `LOG_INFO`.
+pub fn info(text: &str) {
+    line(6, text);
+}
+
+/// Writes to standard error. The journal reads the priority from a prefix (sd-daemon(3)).
+fn line(priority: u8, text: &str) {
     if std::env::var_os("JOURNAL_STREAM").is_some() {
         eprintln!("<{priority}>{text}");
     } else {
@@ -13,7 +33,7 @@ pub fn line(priority: u8, text: &str) {
     }
 }
 
-/// Sends a state to the service manager (sd_notify(3)), if one is listening. Failing that is no reason not to run.
+/// Sends a state to systemd (sd_notify(3)), if it is listening. A failure is ignored.
 pub fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
@@ -25,9 +45,8 @@ pub fn notify(state: &str) {
     let sent = address
         .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = sent {
-        line(
-            4,
-            &format!("cannot send {state:?} to the service manager: {error}"),
-        );
+        warning(&format!(
+            "cannot send {state:?} to the service manager: {error}"
+        ));
     }
 }

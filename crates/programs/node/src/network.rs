@@ -15,7 +15,7 @@ use crate::input::Input;
 #[derive(Debug)]
 pub struct Network {
     sockets: Vec<UdpSocket>,
-    /// Where members hear, as the operator says.
+    /// The addresses from `--peer`, by member.
     peers: BTreeMap<String, Vec<SocketAddr>>,
 }
 
@@ -50,26 +50,26 @@ impl Network {
         })
     }
 
-    /// Where this node hears.
+    /// The addresses at which this node receives heartbeats.
     ///
     /// # Errors
-    /// Of getsockname(2).
+    /// Those of getsockname(2).
     pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         self.sockets.iter().map(UdpSocket::local_addr).collect()
     }
 
-    /// Has what comes put into the queue, each socket by a thread of its own.
+    /// Starts a thread for each socket, which puts its datagrams into the queue.
     ///
     /// # Errors
-    /// Of dup(2).
-    pub fn hear(&self, queue: &Sender<Input>) -> io::Result<()> {
+    /// Those of dup(2).
+    pub fn listen(&self, queue: &Sender<Input>) -> io::Result<()> {
         for socket in &self.sockets {
             let socket = socket.try_clone()?;
             let queue = queue.clone();
             thread::spawn(move || {
                 let mut buffer = [0; MAX_HEARTBEAT_BYTES + 1];
                 loop {
-                    // An error is of what was sent earlier (ICMP), and says nothing of what comes.
+                    // An error here is an ICMP report about an earlier send. The socket still works.
                     let Ok(length) = socket.recv(&mut buffer) else {
                         thread::sleep(std::time::Duration::from_millis(1));
                         continue;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// ASSOCIATION and DESIGNATOR TYPE of a logical unit's EUI-64 and of its NAA identifier (SPC-4 7.8.6.1).
 const UNIT_IDENTIFIERS: [u8; 2] = [0x02, 0x03];
 
-/// Where the kernel tells about disks.
+/// The directories in which the kernel describes disks.
 #[derive(Debug, Clone)]
 pub struct Paths {
     /// `/dev/disk/by-id`, for disks whose identifier is not in sysfs.
@@ -24,7 +24,7 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Those of the kernel, with disks by identity in `by_id`.
+    /// The standard directories, and `by_id`.
     pub fn new(by_id: PathBuf) -> Self {
         Self {
             by_id,

@@ -1,8 +1,7 @@
-//! Registering a key through the kernel (`IOC_PR_REGISTER`, `linux/pr.h`): the kernel knows how for SCSI disks, NVMe
-//! namespaces and multipath devices (there on all paths), so that no program has to be there for it. The kernel sets
-//! APTPL: the key outlives a loss of power of the head.
+//! Registering a key with the kernel's `IOC_PR_REGISTER` (`linux/pr.h`). It works for SCSI disks, NVMe namespaces and multipath
+//! devices, so the guest needs no other program. The kernel sets APTPL, so the key survives a power loss of the server.
 //!
-//! The only `unsafe` of this crate: an ioctl cannot be told to the compiler otherwise.
+//! This ioctl is the crate's only `unsafe` code.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -49,7 +48,7 @@ unsafe impl Ioctl for Registration {
 /// Registers `key` on a disk, whatever was registered before; 0 ends the registration.
 ///
 /// # Errors
-/// Of open(2) and the ioctl; `PermissionDenied` for a reservation conflict: this member is fenced.
+/// Those of open(2) and the ioctl; `PermissionDenied` for a reservation conflict: this member is fenced.
 pub fn register(disk: &Path, key: u64) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(disk)?;
     // With an old key, Linux sends NVMe's Replace, which is the one that ignores what was registered before.

@@ -4,47 +4,47 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use fencing::mailbox::HeadArea;
+use fencing::mailbox::ServerArea;
 use uuid::Uuid;
 
 use crate::disk::{Disk, DiskError};
 use crate::error::NodeError;
 use crate::{identity, log};
 
-/// How often the mailbox is looked at while this member is not in it.
-const LOOK: Duration = Duration::from_millis(500);
+/// How often the mailbox is read while it does not list this member.
+const POLL: Duration = Duration::from_millis(500);
 
 /// Where a member belongs.
 #[derive(Debug)]
 pub struct Place {
     /// The domain.
     pub domain: Uuid,
-    /// What the head said when the member was found.
-    pub head: HeadArea,
+    /// The server's area at the time when the member was found.
+    pub server: ServerArea,
     /// The member's slot.
     pub slot: u16,
 }
 
-/// Finds this member in the mailbox, which is at `path`; waits for as long as it is not there yet, and says so.
+/// Waits until the mailbox at `path` lists this member, and logs why it waits.
 ///
 /// # Errors
-/// [`NodeError`]: what waiting does not mend.
+/// A [`NodeError`] that waiting cannot fix.
 pub fn find(disk: &Disk, path: &Path, member: Option<&str>) -> Result<Place, NodeError> {
     let mut told = String::new();
     loop {
         let error = match look(disk, path, member) {
-            Err(error) if error.may_pass() => error,
-            // Who waits already has been able to read: the disk comes back.
+            Err(error) if error.is_temporary() => error,
+            // The disk was readable earlier, so it is expected to return.
             Err(error @ NodeError::Disk { .. }) if !told.is_empty() => error,
             other => return other,
         };
         let text = format!("waits: {error}");
         if text != told {
-            log::line(4, &text);
+            log::warning(&text);
             log::notify(&format!("STATUS={text}"));
             told = text;
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL);
     }
 }
 
@@ -59,22 +59,26 @@ fn look(disk: &Disk, path: &Path, member: Option<&str>) -> Result<Place, NodeErr
             error,
         },
     };
-    let head = disk.head(None).map_err(content_error)?;
-    let (domain, head) = (head.domain, head.payload);
+    let server = disk.server_area(None).map_err(content_error)?;
+    let (domain, server) = (server.domain, server.payload);
     let directory = disk.directory(domain).map_err(content_error)?.payload;
-    let slot = identity::slot(member, &head, &directory)?;
-    Ok(Place { domain, head, slot })
+    let slot = identity::slot(member, &server, &directory)?;
+    Ok(Place {
+        domain,
+        server,
+        slot,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use fencing::Secret;
-    use fencing::mailbox::{Directory, HeadMember, MAILBOX_BYTES};
+    use fencing::mailbox::{Directory, MAILBOX_BYTES, MemberEntry};
     use std::collections::BTreeMap;
 
     #[test]
-    fn a_member_that_is_not_there_yet_is_waited_for() {
+    fn the_node_waits_until_the_mailbox_lists_its_member() {
         let file = tools::direct_io::temporary_file().unwrap();
         file.as_file().set_len(MAILBOX_BYTES).unwrap();
         let disk = Disk::open(file.path()).unwrap();
@@ -86,7 +90,7 @@ mod tests {
                 let (fenced, unproven) = (None, false);
                 (
                     *slot,
-                    HeadMember {
+                    MemberEntry {
                         name,
                         votes,
                         registered,
@@ -96,7 +100,7 @@ mod tests {
                     },
                 )
             };
-            let head = HeadArea {
+            let server = ServerArea {
                 name: "d".into(),
                 incarnation: Uuid::from_u128(1),
                 beat: 1,
@@ -111,15 +115,16 @@ mod tests {
             let directory = Directory { members, volumes };
             disk.write(&directory.encode(domain, sequence).unwrap())
                 .unwrap();
-            disk.write(&head.encode(domain, sequence).unwrap()).unwrap();
+            disk.write(&server.encode(domain, sequence).unwrap())
+                .unwrap();
         };
-        let again = disk.again().unwrap();
+        let again = disk.reopen().unwrap();
         let (sender, found) = std::sync::mpsc::channel();
         let path = file.path().to_owned();
         thread::spawn(move || {
             let _ = sender.send(find(&again, &path, Some("b")));
         });
-        let nothing = |why| assert!(found.recv_timeout(2 * LOOK).is_err(), "{why}");
+        let nothing = |why| assert!(found.recv_timeout(2 * POLL).is_err(), "{why}");
         nothing("an empty mailbox");
         write(&[], 1);
         nothing("no members");
@@ -128,7 +133,7 @@ mod tests {
         write(&[(0, "a"), (1, "b")], 3);
         let place = found.recv().unwrap().unwrap();
         assert_eq!((place.domain, place.slot), (domain, 1));
-        // What is no mailbox at all does not become one.
+        // The node does not wait for a disk that is not a mailbox.
         disk.write(&fencing::mailbox::CopyWrite {
             offset_bytes: 0,
             bytes: vec![7; 128 << 10],

@@ -18,7 +18,7 @@ pub fn raise() {
         let text = format!(
             "the node has no real-time priority, so high load can delay its heartbeats: {why}"
         );
-        log::line(4, &text);
+        log::warning(&text);
     }
 }
 

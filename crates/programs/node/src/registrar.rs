@@ -15,17 +15,17 @@ use crate::input::Input;
 use crate::log;
 use crate::paths::Paths;
 
-/// How often paths that had no key are looked at again.
-const LOOK: Duration = Duration::from_secs(5);
-/// How long other paths are waited for when one has its key. One that has just died may take minutes to say so.
+/// How often paths without a key are retried.
+const POLL: Duration = Duration::from_secs(5);
+/// How long to wait for the other paths once one has the key. A path that has just died may take minutes to fail.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// What the registrar is asked to do.
 #[derive(Debug, Clone, Copy)]
 pub enum Task {
-    /// Register; with `all` also where it was done before.
+    /// Register the key.
     Register {
-        /// Also where it was done before.
+        /// Register on all volumes, and not only on new ones.
         all: bool,
     },
     /// This member is fenced: its keys are gone, and no path gets one before the next [`Task::Register`].
@@ -37,7 +37,7 @@ pub enum Task {
 /// Registers a key on a path ([`register`](crate::persistent_reservation::register)).
 pub type Register = Arc<dyn Fn(&Path, u64) -> io::Result<()> + Send + Sync>;
 
-/// What it needs.
+/// The state of the thread that registers keys.
 pub struct Registrar {
     /// The mailbox, for its directory.
     pub disk: Disk,
@@ -49,7 +49,7 @@ pub struct Registrar {
     pub key: Option<u64>,
     /// How a key is registered.
     pub register: Register,
-    /// Volumes that have it, by NAA identifier, and the paths that do.
+    /// The paths that have the key, by their volume's NAA identifier.
     pub done: BTreeMap<String, BTreeSet<PathBuf>>,
     /// Paths on which a registration has not ended.
     pub hanging: Arc<Mutex<BTreeSet<PathBuf>>>,
@@ -59,7 +59,7 @@ impl Registrar {
     /// Works until there are no more tasks.
     pub fn work(mut self, tasks: &Receiver<Task>, answers: &Sender<Input>) {
         loop {
-            let answer = match tasks.recv_timeout(LOOK) {
+            let answer = match tasks.recv_timeout(POLL) {
                 Ok(Task::Register { all }) => Input::Registered(self.register(all)),
                 Ok(Task::Unregister) => {
                     self.unregister();
@@ -70,7 +70,7 @@ impl Registrar {
                     continue;
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    self.take_up_paths();
+                    self.register_new_paths();
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -88,10 +88,7 @@ impl Registrar {
         let directory = match self.disk.directory(self.domain) {
             Ok(directory) => directory.payload,
             Err(error) => {
-                log::line(
-                    4,
-                    &format!("the mailbox's directory cannot be read: {error}"),
-                );
+                log::warning(&format!("the mailbox's directory cannot be read: {error}"));
                 return false;
             }
         };
@@ -105,19 +102,15 @@ impl Registrar {
             }
             let Some(paths) = self.paths.of(naa) else {
                 // A member need not have every volume.
-                log::line(
-                    5,
-                    &format!(
-                        "volume {naa} is not attached to this guest, so no key is registered on it"
-                    ),
-                );
+                log::notice(&format!(
+                    "volume {naa} is not attached to this guest, so no key is registered on it"
+                ));
                 continue;
             };
             if paths.is_empty() {
-                log::line(
-                    3,
-                    &format!("cannot register a key on {naa}: none of its paths works"),
-                );
+                log::error(&format!(
+                    "cannot register a key on {naa}: none of its paths works"
+                ));
             }
             let registered = self.on_each(&paths, key, true);
             if registered.is_empty() {
@@ -129,8 +122,8 @@ impl Registrar {
         fine && (!self.done.is_empty() || directory.volumes.is_empty())
     }
 
-    /// Gives the key to paths that have come back, or are new, of volumes that have it.
-    fn take_up_paths(&mut self) {
+    /// Registers the key on new and recovered paths of the volumes that already have it.
+    fn register_new_paths(&mut self) {
         let Some(key) = self.key else {
             return;
         };
@@ -141,7 +134,7 @@ impl Registrar {
                 .unwrap_or_default()
                 .into_iter()
                 .collect();
-            // One that has gone may come back as another nexus, without a key.
+            // A path that has gone may return as another nexus, without a key.
             known.retain(|path| working.contains(path));
             let new: Vec<PathBuf> = working.difference(&known).cloned().collect();
             known.extend(self.on_each(&new, key, false));
@@ -149,8 +142,8 @@ impl Registrar {
         }
     }
 
-    /// Registers `key` on all paths at once; those that have it. With `patient` it waits for the first one however long that
-    /// takes.
+    /// Registers `key` on all paths at once, and returns those that succeeded. With `patient`, the wait for the first has no
+    /// limit.
     fn on_each(&self, paths: &[PathBuf], key: u64, patient: bool) -> BTreeSet<PathBuf> {
         let (sender, results) = mpsc::channel();
         for path in paths.iter().cloned() {
@@ -162,7 +155,7 @@ impl Registrar {
             thread::spawn(move || {
                 let result = register(&path, key);
                 hanging(&paths).remove(&path);
-                // Nobody waits for it any more: it is tried again.
+                // If the wait has ended, the path is retried later.
                 let _ = sender.send((path, result));
             });
         }
@@ -183,14 +176,14 @@ impl Registrar {
             match result {
                 Ok(()) => {
                     if key != 0 {
-                        log::line(6, &format!("key {key:#018x} is registered on {shown}"));
+                        log::info(&format!("key {key:#018x} is registered on {shown}"));
                     }
                     registered.insert(path);
                 }
                 Err(error) if key == 0 => {
-                    log::line(4, &format!("cannot remove the key from {shown}: {error}"));
+                    log::warning(&format!("cannot remove the key from {shown}: {error}"));
                 }
-                Err(error) => log::line(3, &format!("cannot register a key on {shown}: {error}")),
+                Err(error) => log::error(&format!("cannot register a key on {shown}: {error}")),
             }
         }
     }
@@ -204,7 +197,7 @@ impl Registrar {
 }
 
 fn hanging(paths: &Mutex<BTreeSet<PathBuf>>) -> MutexGuard<'_, BTreeSet<PathBuf>> {
-    // An insertion or removal leaves it whole.
+    // A panic cannot leave the set half changed.
     paths.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -219,20 +212,20 @@ mod tests {
     const NAA: &str = "3000000000000001";
     const KEY: u64 = 7;
 
-    /// A machine with a multipath disk over sda and sdb.
-    struct Machine {
+    /// A guest with a multipath disk over sda and sdb.
+    struct Guest {
         folder: tempfile::TempDir,
         keys: Arc<Mutex<BTreeMap<String, u64>>>,
     }
 
-    impl Machine {
+    impl Guest {
         fn new() -> Self {
             let folder = tempfile::tempdir().unwrap();
-            let machine = Self {
+            let guest = Self {
                 folder,
                 keys: Arc::default(),
             };
-            let at = machine.folder.path();
+            let at = guest.folder.path();
             for directory in [
                 "by-id",
                 "dev",
@@ -246,9 +239,9 @@ mod tests {
             std::os::unix::fs::symlink("../dev/dm-0", link).unwrap();
             for path in ["sda", "sdb"] {
                 fs::create_dir_all(at.join(format!("block/{path}/device"))).unwrap();
-                machine.set(path, "running");
+                guest.set(path, "running");
             }
-            machine
+            guest
         }
 
         fn set(&self, path: &str, state: &str) {
@@ -263,7 +256,7 @@ mod tests {
                 .collect()
         }
 
-        /// `fails` registers nothing, though its state is good.
+        /// Registrations fail on the path `fails`, although its state is good.
         fn registrar(&self, fails: Option<&'static str>) -> Registrar {
             let at = self.folder.path();
             let mailbox = tools::direct_io::temporary_file().unwrap();
@@ -309,40 +302,40 @@ mod tests {
 
     #[test]
     fn a_dead_path_takes_no_key_from_the_others_and_gets_its_own_when_it_is_back() {
-        let machine = Machine::new();
-        machine.set("sdb", "transport-offline");
-        let mut registrar = machine.registrar(None);
+        let guest = Guest::new();
+        guest.set("sdb", "transport-offline");
+        let mut registrar = guest.registrar(None);
         assert!(registrar.register(true));
-        assert_eq!(machine.keys(), [has("sda")]);
-        registrar.take_up_paths();
-        assert_eq!(machine.keys(), [has("sda")]);
-        machine.set("sdb", "running");
-        registrar.take_up_paths();
-        assert_eq!(machine.keys(), [has("sda"), has("sdb")]);
+        assert_eq!(guest.keys(), [has("sda")]);
+        registrar.register_new_paths();
+        assert_eq!(guest.keys(), [has("sda")]);
+        guest.set("sdb", "running");
+        registrar.register_new_paths();
+        assert_eq!(guest.keys(), [has("sda"), has("sdb")]);
         registrar.unregister();
-        assert_eq!(machine.keys(), []);
-        registrar.take_up_paths();
-        assert_eq!(machine.keys(), [], "nothing is registered unasked");
+        assert_eq!(guest.keys(), []);
+        registrar.register_new_paths();
+        assert_eq!(guest.keys(), [], "nothing is registered unasked");
     }
 
     #[test]
     fn a_path_that_fails_before_the_kernel_knows_is_tried_again() {
-        let machine = Machine::new();
-        let mut registrar = machine.registrar(Some("sda"));
+        let guest = Guest::new();
+        let mut registrar = guest.registrar(Some("sda"));
         assert!(registrar.register(true));
-        assert_eq!(machine.keys(), [has("sdb")]);
-        registrar.register = machine.registrar(None).register;
-        registrar.take_up_paths();
-        assert_eq!(machine.keys(), [has("sda"), has("sdb")]);
+        assert_eq!(guest.keys(), [has("sdb")]);
+        registrar.register = guest.registrar(None).register;
+        registrar.register_new_paths();
+        assert_eq!(guest.keys(), [has("sda"), has("sdb")]);
     }
 
     #[test]
     fn without_any_path_there_is_no_key() {
-        let machine = Machine::new();
+        let guest = Guest::new();
         for path in ["sda", "sdb"] {
-            machine.set(path, "offline");
+            guest.set(path, "offline");
         }
-        assert!(!machine.registrar(None).register(true));
-        assert_eq!(machine.keys(), []);
+        assert!(!guest.registrar(None).register(true));
+        assert_eq!(guest.keys(), []);
     }
 }

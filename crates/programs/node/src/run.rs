@@ -1,4 +1,4 @@
-//! The loop.
+//! The node's main loop, and the threads that read and write the mailbox.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
-use fencing::mailbox::{HeadArea, MemberSlot, Status};
+use fencing::mailbox::{MemberSlot, ServerArea, Status};
 use fencing::node::{Event, Heartbeat, Hook, LostCause, Node, Output, Settings};
 use fencing::{Secret, SlotSet};
 use rustix::time::{ClockId, clock_gettime};
@@ -73,8 +73,12 @@ impl Runner {
             error,
         };
         let disk = Disk::open(&path).map_err(disk_error)?;
-        let Place { domain, head, slot } = place::find(&disk, &path, arguments.member.as_deref())?;
-        let name = head.names(SlotSet::one(slot)).concat();
+        let Place {
+            domain,
+            server,
+            slot,
+        } = place::find(&disk, &path, arguments.member.as_deref())?;
+        let name = server.names(SlotSet::one(slot)).concat();
         let incarnation = match arguments.incarnation {
             Some(incarnation) => incarnation,
             None => identity::incarnation(domain, &name)?,
@@ -92,10 +96,10 @@ impl Runner {
         };
         let addresses = network.addresses().map_err(socket_error)?;
         status::serve(&arguments.socket, &sender)?;
-        network.hear(&sender).map_err(socket_error)?;
+        network.listen(&sender).map_err(socket_error)?;
         stop_on_signals(&sender)?;
-        let reads = reader(disk.again().map_err(disk_error)?, domain, &sender);
-        let writes = writer(disk.again().map_err(disk_error)?, domain, slot, &sender);
+        let reads = reader(disk.reopen().map_err(disk_error)?, domain, &sender);
+        let writes = writer(disk.reopen().map_err(disk_error)?, domain, slot, &sender);
         let registrar = Registrar {
             disk,
             domain,
@@ -123,17 +127,14 @@ impl Runner {
             join_timeout_ms: arguments.join_timeout,
             storage_timeout_ms: arguments.storage_timeout,
         };
-        log::line(
-            5,
-            &format!(
-                "{name} of domain {}, slot {slot}, epoch {}",
-                head.name, head.epoch
-            ),
-        );
+        log::notice(&format!(
+            "{name} of domain {}, slot {slot}, epoch {}",
+            server.name, server.epoch
+        ));
         Ok(Self {
             name,
             domain,
-            secret: head.secret.clone(),
+            secret: server.secret.clone(),
             node: Node::new(settings, now_ms()),
             network,
             watchdog: arguments.watchdog.clone().map(Watchdog::new),
@@ -156,7 +157,7 @@ impl Runner {
             self.node.handle_tick(now_ms());
             self.carry_out();
             let wait_ms = self.node.next_ms().saturating_sub(now_ms()).max(1);
-            // The watchdog is petted at least as often as the slot is written.
+            // The watchdog is fed at least as often as the slot is written.
             let wait = Duration::from_millis(wait_ms.min(self.arguments.interval));
             let input = match self.queue.recv_timeout(wait) {
                 Ok(input) => input,
@@ -164,7 +165,7 @@ impl Runner {
                 // The threads that answer live as long as this one.
                 Err(RecvTimeoutError::Disconnected) => return,
             };
-            // Time comes before what has happened: a pause is noticed first.
+            // The tick comes before the input, so that a pause is noticed first.
             self.node.handle_tick(now_ms());
             if matches!(input, Input::Stop) {
                 self.stop();
@@ -185,7 +186,7 @@ impl Runner {
             }
             Input::Mailbox(ticket, Ok(read)) => {
                 self.complain(false, None);
-                self.secret = read.head.secret.clone();
+                self.secret = read.server.secret.clone();
                 self.node.handle_mailbox(now_ms, ticket, read);
             }
             Input::Mailbox(ticket, Err(error)) => {
@@ -218,8 +219,8 @@ impl Runner {
             false => ("the mailbox cannot be read", &mut self.read_fails),
         };
         match &error {
-            Some(error) if !*fails => log::line(3, &format!("{what}: {error}")),
-            None if *fails => log::line(5, &format!("resolved: {what}")),
+            Some(error) if !*fails => log::error(&format!("{what}: {error}")),
+            None if *fails => log::notice(&format!("resolved: {what}")),
             _ => {}
         }
         *fails = error.is_some();
@@ -246,7 +247,7 @@ impl Runner {
                 Output::Event(event) => self.tell(&event),
             }
         }
-        self.pet();
+        self.feed();
     }
 
     fn write(&mut self, slot: Box<MemberSlot>) {
@@ -254,18 +255,18 @@ impl Runner {
         let _ = self.writes.send(slot);
     }
 
-    fn pet(&mut self) {
+    fn feed(&mut self) {
         if let Some(watchdog) = &mut self.watchdog
             && self.node.has_access()
-            && let Err(error) = watchdog.pet()
+            && let Err(error) = watchdog.feed()
         {
-            log::line(3, &format!("the watchdog cannot be fed: {error}"));
+            log::error(&format!("the watchdog cannot be fed: {error}"));
         }
     }
 
     fn hook(&mut self, hook: Hook) {
         let mut environment = vec![
-            ("RINGFENCE_DOMAIN", self.head_name()),
+            ("RINGFENCE_DOMAIN", self.domain_name()),
             ("RINGFENCE_MEMBER", self.name.clone()),
         ];
         let (name, command, epoch) = match hook {
@@ -286,14 +287,14 @@ impl Runner {
         };
         environment.push(("RINGFENCE_HOOK", name.to_owned()));
         environment.push(("RINGFENCE_EPOCH", epoch.to_string()));
-        log::line(4, &format!("{name}, epoch {epoch}"));
+        log::warning(&format!("{name}, epoch {epoch}"));
         let is_loss = name != "won";
         let mut reboot = None;
         if let (Some(watchdog), true) = (&mut self.watchdog, is_loss) {
             watchdog.give_up();
             let trigger = &self.arguments.sysrq_trigger;
             match command {
-                // Nothing says how I/O is stopped otherwise.
+                // Without a hook, only a reboot can stop the guest's I/O.
                 None => hooks::reboot(trigger),
                 Some(_) => reboot = Some(trigger.clone()),
             }
@@ -335,7 +336,7 @@ impl Runner {
                     log::notify("READY=1");
                 }
                 if *status == Status::Fenced {
-                    // Before anything else is asked of it: a path that comes back gets no key unasked.
+                    // This comes first, so that the registrar gives no key to a path that recovers.
                     let _ = self.registrar.send(Task::Forget);
                 }
                 let text = format!("{status:?}").to_lowercase();
@@ -378,21 +379,22 @@ impl Runner {
             }
             Event::Lost(cause) => format!("lost: {cause:?}").to_lowercase(),
         };
-        log::line(5, &text);
+        log::notice(&text);
     }
 
     fn names(&self, slots: SlotSet) -> Vec<String> {
-        let head = self.node.head();
-        head.map_or_else(Vec::new, |head: &HeadArea| head.names(slots))
+        let server = self.node.server_area();
+        server.map_or_else(Vec::new, |server: &ServerArea| server.names(slots))
     }
 
-    fn head_name(&self) -> String {
+    fn domain_name(&self) -> String {
         self.node
-            .head()
-            .map_or_else(|| self.domain.to_string(), |head| head.name.clone())
+            .server_area()
+            .map_or_else(|| self.domain.to_string(), |server| server.name.clone())
     }
 
-    /// Peers are told, the slot says so, keys go, the watchdog stops: in this order, each waited for, but not for long.
+    /// Tells the peers, writes the slot, unregisters the keys and stops the watchdog, in this order. Each wait has a short
+    /// limit.
     fn stop(&mut self) {
         log::notify("STOPPING=1");
         let fenced = self.node.status() == Status::Fenced;
@@ -496,7 +498,7 @@ fn write(
         Some(last) => last,
         None => match disk.slot(slot, domain) {
             Ok(read) => read.sequence,
-            // Nothing sound is there.
+            // The slot has no valid copy.
             Err(DiskError::Content(_)) => 0,
             Err(DiskError::Io(error)) => return Err(error),
         },
@@ -505,7 +507,7 @@ fn write(
     let copy = said
         .encode(domain, slot, sequence)
         .map_err(io::Error::other)?;
-    // After a write of which it is not known whether it arrived, the disk is asked.
+    // If this write fails, it may still have landed. The next one then reads the sequence number from the disk.
     *last = None;
     disk.write(&copy)?;
     *last = Some(sequence);

@@ -14,26 +14,26 @@ use serde::{Deserialize, Serialize};
 use crate::error::NodeError;
 use crate::input::Input;
 
-/// What a node tells of itself. A stable schema.
+/// A node's status. Its JSON form is stable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusReport {
     /// Name of the domain.
     pub domain: String,
     /// This member.
     pub member: String,
-    /// What it is doing.
+    /// The member's state.
     pub status: Status,
     /// It may use the volumes, as far as it knows.
     pub access: bool,
     /// The domain's epoch that it knows.
     pub epoch: u64,
-    /// For how long the head has not been seen to go on through the mailbox, in milliseconds.
+    /// The time since the server's heartbeat in the mailbox last changed.
     pub storage_silent_ms: u64,
     /// The view that its group has adopted.
     pub view: Option<ViewReport>,
-    /// Its group: members of whom every two have a link.
+    /// Its group, in which every pair of members has a link.
     pub group: Vec<String>,
-    /// Whom it claims for while it races.
+    /// The group of its open claim.
     pub claim: Option<Vec<String>>,
     /// Members with a key that it must have a link with before it registers one itself.
     #[serde(default)]
@@ -64,11 +64,11 @@ pub struct MemberReport {
     pub link: bool,
     /// It has access and is not in this member's group.
     pub missing: bool,
-    /// It has a key, the head says.
+    /// It has a key, the server says.
     pub registered: bool,
-    /// It has no access since this epoch, the head says.
+    /// It has no access since this epoch, the server says.
     pub fenced: Option<u64>,
-    /// Its heartbeat on storage has stopped, the head says.
+    /// Its heartbeat on storage has stopped, the server says.
     pub suspect: bool,
 }
 
@@ -77,24 +77,24 @@ pub struct MemberReport {
 pub struct VerdictReport {
     /// The epoch that began with it.
     pub epoch: u64,
-    /// Who goes on; nobody won when it is empty.
+    /// The members that continue. Empty if nobody won.
     pub winners: Vec<String>,
-    /// Who was fenced.
+    /// The members that were fenced as a result.
     pub fenced: Vec<String>,
 }
 
 impl StatusReport {
-    /// Of a node; `None` before it has read the mailbox.
+    /// The status of a node. `None` until it has read the mailbox.
     pub fn of(node: &Node, member: &str) -> Option<Self> {
-        let head = node.head()?;
+        let server = node.server_area()?;
         let own = node.slot();
         let (links, missing) = (node.links(), node.missing());
         let view = node.view().map(|view| ViewReport {
             number: view.number,
-            master: head.names(fencing::SlotSet::one(view.master)).concat(),
-            members: head.names(view.members),
+            master: server.names(fencing::SlotSet::one(view.master)).concat(),
+            members: server.names(view.members),
         });
-        let members = head.members.iter().map(|(slot, known)| MemberReport {
+        let members = server.members.iter().map(|(slot, known)| MemberReport {
             name: known.name.clone(),
             link: *slot == own || links.contains(*slot),
             missing: missing.contains(*slot),
@@ -103,21 +103,21 @@ impl StatusReport {
             suspect: known.suspect,
         });
         Some(Self {
-            domain: head.name.clone(),
+            domain: server.name.clone(),
             member: member.to_owned(),
             status: node.status(),
             access: node.has_access(),
-            epoch: head.epoch,
+            epoch: server.epoch,
             storage_silent_ms: node.storage_silent_ms(),
             view,
-            group: head.names(node.group()),
-            claim: node.claim().map(|claim| head.names(claim.group)),
-            waits_for: head.names(node.waits_for()),
+            group: server.names(node.group()),
+            claim: node.claim().map(|claim| server.names(claim.group)),
+            waits_for: server.names(node.waits_for()),
             members: members.collect(),
-            verdict: head.verdict.as_ref().map(|verdict| VerdictReport {
+            verdict: server.verdict.as_ref().map(|verdict| VerdictReport {
                 epoch: verdict.epoch,
-                winners: head.names(verdict.winners),
-                fenced: head.names(verdict.fenced),
+                winners: server.names(verdict.winners),
+                fenced: server.names(verdict.fenced),
             }),
         })
     }
@@ -223,12 +223,12 @@ pub fn print_status(socket: &Path, json: bool) -> Result<(), NodeError> {
         None => "starting: the mailbox has not been read yet".to_owned(),
     };
     let mut out = io::stdout().lock();
-    // Whoever reads this may have gone.
+    // The reader may have closed the pipe.
     let _ = writeln!(out, "{shown}");
     Ok(())
 }
 
-/// Hears questions at a socket, and has them answered by the loop.
+/// Listens on the status socket, and passes each connection to the main loop.
 ///
 /// # Errors
 /// When the socket cannot be made, or another node has it.

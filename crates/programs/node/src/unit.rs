@@ -1,4 +1,4 @@
-//! What the packaged unit promises.
+//! Tests of the packaged systemd unit.
 
 /// The unit as it is installed.
 const UNIT: &str = include_str!("../../../../packaging/ringfence-node.service");
@@ -7,7 +7,7 @@ const UNIT: &str = include_str!("../../../../packaging/ringfence-node.service");
 fn nothing_that_a_login_needs_waits_for_the_node() {
     let lines = || UNIT.lines().map(str::trim);
     assert!(lines().any(|line| line == "TimeoutStartSec=infinity"));
-    // Whatever it is before would wait as long as the node waits for others.
+    // A unit that is ordered after the node would wait for as long as the node waits for its peers.
     let before: Vec<&str> = lines().filter(|line| line.starts_with("Before=")).collect();
     assert!(before.is_empty(), "{before:?}");
 }

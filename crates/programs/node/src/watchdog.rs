@@ -1,4 +1,4 @@
-//! The watchdog: opened when the member first has access, petted while it has, and closed in order only by a stop.
+//! The watchdog. It starts when the member first has access, and is fed while that lasts. Only a clean stop disarms it.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -11,12 +11,12 @@ use crate::log;
 pub struct Watchdog {
     path: PathBuf,
     open: Option<File>,
-    /// It will not be petted again: this member has lost.
+    /// It will not be fed again: this member has lost.
     given_up: bool,
 }
 
 impl Watchdog {
-    /// One that is not yet running.
+    /// A watchdog that has not started yet.
     pub fn new(path: PathBuf) -> Self {
         Self {
             path,
@@ -25,20 +25,17 @@ impl Watchdog {
         }
     }
 
-    /// Pets it; the first time starts it.
+    /// Feeds the watchdog. The first call starts it.
     ///
     /// # Errors
-    /// When it cannot be opened: then nothing would reset this member, and it must not go on.
-    pub fn pet(&mut self) -> io::Result<()> {
+    /// The device cannot be opened. Nothing would then reset this guest, so the node must not continue.
+    pub fn feed(&mut self) -> io::Result<()> {
         if self.given_up {
             return Ok(());
         }
         if self.open.is_none() {
             self.open = Some(OpenOptions::new().write(true).open(&self.path)?);
-            log::line(
-                5,
-                &format!("the watchdog {} is running", self.path.display()),
-            );
+            log::notice(&format!("the watchdog {} is running", self.path.display()));
         }
         match &mut self.open {
             Some(file) => file.write_all(b"1"),
@@ -46,15 +43,15 @@ impl Watchdog {
         }
     }
 
-    /// It is not petted any more; it resets the machine when its time is up. The file stays open.
+    /// Stops feeding the watchdog, so that it resets the guest. The file stays open.
     pub fn give_up(&mut self) {
         if self.open.is_some() && !self.given_up {
-            log::line(3, "the watchdog is no longer fed: it will reset this guest");
+            log::error("the watchdog is no longer fed: it will reset this guest");
         }
         self.given_up = true;
     }
 
-    /// Stops it in order (the magic close), unless it was given up.
+    /// Disarms the watchdog with the magic close, unless the member has lost.
     pub fn close(&mut self) {
         if self.given_up {
             return;
@@ -62,7 +59,7 @@ impl Watchdog {
         if let Some(mut file) = self.open.take()
             && let Err(error) = file.write_all(b"V")
         {
-            log::line(3, &format!("the watchdog cannot be stopped: {error}"));
+            log::error(&format!("the watchdog cannot be stopped: {error}"));
         }
     }
 }
@@ -72,20 +69,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_stopped_only_in_order() {
+    fn only_a_clean_stop_disarms_the_watchdog() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = || std::fs::read_to_string(file.path()).unwrap();
         let mut watchdog = Watchdog::new(file.path().to_owned());
         assert_eq!(text(), "");
-        watchdog.pet().unwrap();
-        watchdog.pet().unwrap();
+        watchdog.feed().unwrap();
+        watchdog.feed().unwrap();
         watchdog.close();
         assert_eq!(text(), "11V");
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut watchdog = Watchdog::new(file.path().to_owned());
-        watchdog.pet().unwrap();
+        watchdog.feed().unwrap();
         watchdog.give_up();
-        watchdog.pet().unwrap();
+        watchdog.feed().unwrap();
         watchdog.close();
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "1");
     }

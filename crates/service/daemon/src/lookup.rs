@@ -76,5 +76,5 @@ pub fn access_of(target: &Target<Disk>, volume: &Volume<Disk>, initiator: &str) 
         .logical_unit(volume.lun())
         .filter(|_| !volume.is_store());
     let granted = unit.and_then(|unit| unit.granted(initiator));
-    granted.map_or(Access::None, |(access, _)| access)
+    granted.unwrap_or(Access::None)
 }

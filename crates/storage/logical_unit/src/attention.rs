@@ -11,7 +11,7 @@ fn bit(attention: UnitAttention) -> u32 {
     1 << attention as u32
 }
 
-/// A plain set of conditions, also what is kept for a nexus that is away.
+/// A set of conditions. It also holds those of a nexus that is logged out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttentionSet(u32);
 
@@ -48,7 +48,7 @@ impl AttentionSet {
         self.0 == 0
     }
 
-    /// The pending condition that goes first.
+    /// The pending condition with the highest precedence.
     pub fn first(self) -> Option<UnitAttention> {
         UnitAttention::ALL
             .get(self.0.trailing_zeros() as usize)
@@ -66,12 +66,12 @@ impl Attentions {
         Self(AtomicU32::new(set.0))
     }
 
-    /// Establishes a condition; once pending, again changes nothing.
+    /// Establishes a condition, unless it is pending already.
     pub fn push(&self, attention: UnitAttention) {
         self.update(|set| set.with(attention));
     }
 
-    /// Takes the condition that goes first.
+    /// Takes the pending condition with the highest precedence.
     pub fn take_first(&self) -> Option<UnitAttention> {
         self.update(|set| set.first().map_or(set, |first| set.without(first)))
             .first()
@@ -106,7 +106,7 @@ mod tests {
     use UnitAttention::*;
 
     #[test]
-    fn the_one_of_highest_precedence_goes_first_and_each_once() {
+    fn each_condition_is_reported_once_in_order_of_precedence() {
         let attentions = Attentions::default();
         for attention in [
             ReportedLunsDataChanged,
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_stands_for_lesser_resets_whichever_came_first() {
+    fn a_reset_supersedes_lesser_resets_in_either_order() {
         for order in [[PowerOnOccurred, NexusLoss], [NexusLoss, PowerOnOccurred]] {
             let attentions = Attentions::default();
             for attention in order {

@@ -1,7 +1,7 @@
-//! READs and WRITEs that arrive together are carried out together, where nothing has to be waited for: they share one way through
-//! the volume, and one system call.
+//! READs and WRITEs that arrive together and need no wait run as one batch. They share one pass through the volume, and one
+//! system call.
 //!
-//! Each passes the gate by itself, and is in flight until the volume has done all of them.
+//! Each is admitted at the gate separately, and counts as in flight until the whole batch is done.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use crate::scsi_target::commands::{Reply, read_write};
 use crate::scsi_target::session::Attached;
 use crate::scsi_target::task::Task;
 
-/// A batch with so much data takes no more: what was read should still be in the processor's cache when it is sent.
+/// A batch is full at this size, so that data that was read is still in the processor's cache when it is sent.
 const FULL_BYTES: u64 = 128 << 10;
 
 /// What became of a task that was given to a [`Batch`].
@@ -27,9 +27,9 @@ pub enum Tried<D: BlockDevice> {
     Waits(Task<D>, BytesMut),
 }
 
-/// Tasks of one session that have all their data. Who has added one calls [`Batch::execute`] before he waits for anything.
+/// Tasks of one session that have all their data. After adding a task, call [`Batch::execute`] before waiting for anything.
 pub struct Batch<D: BlockDevice> {
-    /// All of one logical unit.
+    /// All entries belong to one logical unit.
     entries: Vec<Entry<D>>,
     bytes: u64,
 }
@@ -38,7 +38,7 @@ struct Entry<D: BlockDevice> {
     task: Task<D>,
     /// What is written, or read.
     data: BytesMut,
-    /// What the gate said.
+    /// The gate's refusal.
     refused: Option<Failure>,
     is_done: bool,
 }
@@ -88,14 +88,14 @@ impl<D: BlockDevice> Batch<D> {
         }
     }
 
-    /// Carries out what was added, as far as that takes no waiting, and tells `tried` of each task.
+    /// Runs the tasks that need no wait, and reports each task to `tried`.
     pub fn execute(&mut self, since: Instant, mut tried: impl FnMut(Tried<D>)) {
         transfer(&mut self.entries);
         let Some(first) = self.entries.first() else {
             return;
         };
         let unit = &first.task.attached().unit;
-        // Looked at last, as in `read_write::write_from`.
+        // This is checked last, as in `read_write::write_from`.
         let is_durable = unit.volume.is_durable();
         let time = first.task.time_since(since);
         self.bytes = 0;
@@ -123,7 +123,7 @@ impl<D: BlockDevice> Batch<D> {
     }
 }
 
-/// Gives the volume those that pass the gate and are plain transfers.
+/// Passes the plain transfers that the gate admits to the volume.
 fn transfer<D: BlockDevice>(entries: &mut [Entry<D>]) {
     let is_free = |entry: &Entry<D>| entry.task.attached().nexus.tasks.is_free_of_barriers();
     if !entries.first().is_some_and(is_free) {

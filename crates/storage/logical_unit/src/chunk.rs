@@ -3,7 +3,7 @@
 use block::aligned_buffer;
 use bytes::Bytes;
 
-/// Long transfers are carried out in parts of this many bytes, with a look at the gate between them.
+/// Long transfers run in parts of this size, and check the gate between parts.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
 /// An aligned buffer of `length_bytes`, a multiple of the block, filled with copies of `block`.

@@ -1,13 +1,13 @@
-//! Tells of the ends of tasks. Nearly always nobody waits for one, and then telling is one load.
+//! Waking those who wait for tasks to end. Usually nobody waits, and then a notification costs one load.
 //!
-//! A waiter is counted before it looks at the state, and the state is changed before the count is looked at. Where both use
-//! sequentially consistent operations, either the waiter sees the change or it is told.
+//! A waiter is counted before it reads the state, and the state is changed before the count is read. If both use sequentially
+//! consistent operations, the waiter either sees the change or is woken.
 
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use event_listener::{Event, listener};
 
-/// Who waits for tasks to end.
+/// The waiters for the ends of tasks.
 #[derive(Default)]
 pub(crate) struct Ends {
     event: Event,
@@ -23,7 +23,7 @@ impl Drop for Counted<'_> {
 }
 
 impl Ends {
-    /// Makes all who wait look again.
+    /// Makes all waiters check their conditions again.
     pub(crate) fn notify(&self) {
         if self.waiters.load(SeqCst) > 0 {
             self.event.notify(usize::MAX);
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_right_after_any_look_is_seen() {
+    fn a_change_just_after_a_check_wakes_the_waiter() {
         for after in 1..=2 {
             let (ends, looks) = (Ends::default(), Cell::new(0));
             let waiting = ends.until(|| {
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_leaves_the_others_to_be_told() {
+    fn a_cancelled_waiter_does_not_keep_others_from_waking() {
         let (ends, done) = (Ends::default(), Cell::new(false));
         let mut stays = pin!(ends.until(|| done.get()));
         assert_eq!(block_on(poll_once(&mut stays)), None);

@@ -1,4 +1,11 @@
-//! Fence domains at the target: policies of volumes, fencing on many volumes at once, initiators that are cut off.
+//! What fence domains do to the target: set policies, fence on many volumes at once, and refuse logins.
+//!
+//! A domain's decision is durable before it arrives here. So a fence can publish and drain *while* the keys are being written.
+//! It does so on all volumes at once, and their commits share each device's flushes. If a volume's keys cannot be committed,
+//! that volume fails closed.
+//!
+//! The portals enforce the method `fabric`. They check a login when it arrives, and again once its session is visible. So either
+//! the fence sees the session, or the session sees the fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -9,9 +16,8 @@ use event_listener::{Event, listener};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use crate::fence_result::{FenceDone, FenceError};
 use crate::gate::Grant;
-use crate::policy::UnitPolicy;
+use crate::policy::{FenceDone, FenceError, UnitPolicy};
 use crate::scsi_target::Target;
 use crate::unit::LogicalUnit;
 
@@ -23,21 +29,20 @@ pub struct FenceOrder {
     /// Names of the initiators that inherit the reservations they hold, in order of preference: on each volume the first
     /// that is registered there.
     pub heirs: Vec<String>,
-    /// `reserve-release`: see [`UnitPolicy::scsi2_owners`]. Empty: as before.
+    /// See [`UnitPolicy::scsi2_owners`]. An empty list leaves them unchanged.
     pub scsi2_owners: Vec<String>,
 }
 
 impl<D: BlockDevice> Target<D> {
-    /// What the domains want of a volume, served or not, from now on. It takes the place of the policy before, but for
-    /// `fenced` and `heirs`, to which it adds: only [`Target::unfence`] and [`Target::forget_policy`] take anyone out of
-    /// there. The grants of the volume's record are taken over with it. Returns when nobody who lost access has I/O in flight;
-    /// to be called before [`Target::add_logical_unit`] at a start.
+    /// Replaces the policy of a volume, whether it is served or not, and applies the grants in its record. `fenced` and `heirs`
+    /// are added to the old ones: only [`Target::unfence`] and [`Target::forget_policy`] remove entries. It returns when no
+    /// initiator that lost access has I/O in flight. At startup, call it before [`Target::add_logical_unit`].
     ///
-    /// `policy` is asked for when no other change can come in between: of two calls that go on at once, that one counts
-    /// which knows more. It must not wait.
+    /// `policy` is called while no other change can run, so of two concurrent calls the one with the newer facts wins. It must
+    /// not block.
     ///
     /// # Errors
-    /// As for [`Target::fence`], where anybody is fenced; the policy is in force all the same.
+    /// As for [`Target::fence`], if an initiator is fenced. The policy is in force in any case.
     pub async fn set_policy(
         &self,
         volume: Uuid,
@@ -56,7 +61,7 @@ impl<D: BlockDevice> Target<D> {
         .await
     }
 
-    /// As if no domain had ever had to do with the volume.
+    /// Removes the policy of a volume, including its fences.
     ///
     /// # Errors
     /// As for [`Target::unfence`].
@@ -70,9 +75,9 @@ impl<D: BlockDevice> Target<D> {
         result
     }
 
-    /// Fences initiators on a volume: they lose their registrations and all access, what they have in flight is aborted
-    /// and waited for, an heir inherits the reservation. To be called when the decision is durable: access is taken at
-    /// once, not when the private region has it. Again, it returns what there still is to do.
+    /// Fences initiators on a volume. They lose their registrations and all access, their commands are aborted and drained, and
+    /// an heir inherits their reservation. The decision must be durable already, because access ends before the keys are
+    /// written. A repeated call does only what is left.
     ///
     /// # Errors
     /// [`FenceError`]. The fence is in force for new commands in any case.
@@ -101,9 +106,9 @@ impl<D: BlockDevice> Target<D> {
         self.everywhere(volumes, each).await
     }
 
-    /// Initiators are fenced no more on these volumes.
+    /// Unfences initiators on these volumes.
     ///
-    /// Returns the volumes where others are still fenced and something is in the way of that, as for [`Target::fence`].
+    /// Returns the errors of volumes on which the fences of other initiators are incomplete, as for [`Target::fence`].
     pub async fn unfence(
         self: &Arc<Self>,
         volumes: &[Uuid],
@@ -131,7 +136,7 @@ impl<D: BlockDevice> Target<D> {
         self.policies.lock().cell(volume).load_full()
     }
 
-    /// Runs `each` for all volumes together, every one as a task of its own: a wake-up of one costs the others nothing.
+    /// Runs `each` for all volumes at once. Each has its own task, so that waking one does not poll the others.
     async fn everywhere<T: 'static, F: Future<Output = T> + 'static>(
         self: &Arc<Self>,
         volumes: &[Uuid],
@@ -161,7 +166,7 @@ impl<D: BlockDevice> Target<D> {
         volumes.iter().copied().zip(results).collect()
     }
 
-    /// Changes the policy of a volume and has its logical unit follow it.
+    /// Changes the policy of a volume, and applies it to its logical unit.
     async fn follow(
         &self,
         volume: Uuid,
@@ -175,7 +180,7 @@ impl<D: BlockDevice> Target<D> {
         let unit = match unit {
             Some(unit) => unit,
             None => {
-                // It may be on its way out, with I/O in flight, or on its way in, following the new policy.
+                // The unit may be being removed, with I/O still in flight, or being added. Wait for that to end.
                 let _changing = self.changing.lock().await;
                 let unit = self.unit_of(volume);
                 unit.ok_or_else(|| FenceError::NotServed("no logical unit has it".into()))?
@@ -211,7 +216,7 @@ impl<D: BlockDevice> Target<D> {
         units.find(|unit| unit.uuid == volume).cloned()
     }
 
-    /// Refuses the logins of these initiators from now on, and says why. Sessions that are up stay: the transport ends them. An
+    /// Refuses the logins of these initiators from now on, and says why. Existing sessions stay: the transport ends them. An
     /// initiator of a tenant is named `TENANT/NAME` here.
     pub fn refuse(&self, initiators: BTreeMap<String, String>) {
         for (initiator, why) in initiators {
@@ -234,7 +239,7 @@ impl<D: BlockDevice> Target<D> {
         }
     }
 
-    /// As [`Target::refuse`], but nobody else's logins are refused any more.
+    /// Like [`Target::refuse`], but replaces the whole list.
     pub fn refuse_only(&self, initiators: BTreeMap<String, String>) {
         self.refuse(initiators.clone());
         for node in self.nodes() {
@@ -245,7 +250,7 @@ impl<D: BlockDevice> Target<D> {
     }
 }
 
-/// `first`, then what `rest` has beside it.
+/// `first`, followed by the other entries of `rest`.
 fn preferred(first: &[String], rest: &[String]) -> Vec<String> {
     let mut all = first.to_vec();
     all.extend(rest.iter().filter(|name| !first.contains(name)).cloned());

@@ -1,16 +1,27 @@
-//! The gate: may this nexus do this class of command on this logical unit, now?
+//! The gate decides whether a nexus may run a command now, and lets a fence wait for the commands that it has admitted.
 //!
-//! One [`Gate`] per nexus and logical unit. **Admission** is an increment of an in-flight counter followed by a load
-//! of the gate word; **fencing** is a store of the gate word followed by a wait for the counters. All four are
-//! sequentially consistent, so either the admission sees the new word or the fence sees the counter: a task that was
-//! admitted under the old word is waited for, and one that comes later is judged by the new one.
+//! Each pair of a nexus and a logical unit has a [`Gate`]. Its [`GateWord`] holds the grant, some flags, and the column of the
+//! access table that applies. There are also columns for another nexus's SCSI-2 reservation, for a fenced initiator, and for a
+//! logical unit that is not ready.
 //!
-//! **No starvation.** Tasks that are still allowed after the change keep coming, so one counter might never be seen
-//! at zero. There are two; new tasks enter the one named by `epoch`. A drain waits for the idle counter (stragglers
-//! that read the epoch long ago), flips the epoch, and waits for the other. The waits can end because nothing new
-//! enters the counter that is waited for, but for a task that had read the epoch just before the flip.
+//! # Admission and drain
 //!
-//! Drains of one gate take turns.
+//! A command is admitted without a lock. It is counted as in flight, loads the word, and looks up its row in that column. A
+//! fence stores the word, and then *drains*: it waits for the commands that are counted. All four operations are sequentially
+//! consistent. So either the drain sees the command, or the command sees the new word. `unit/changing.rs` has the steps of a
+//! fence.
+//!
+//! Commands that are still allowed keep arriving, so a single counter might never reach zero. There are two, and `epoch` names
+//! the one for new commands. A drain first waits for the other counter, which may have commands that read the epoch long ago. It
+//! then flips the epoch, and waits for the counter that was in use. Only one drain of a gate runs at a time.
+//!
+//! # Rules that keep a drain short
+//!
+//! - A write is checked when its CDB arrives, so that an initiator without access learns of the conflict early. It is admitted
+//!   only when all its data has arrived, so no drain waits for a fenced initiator.
+//! - A long command checks the gate again between its parts.
+//! - A command waits for a rate limit, or for space in a full pool, outside the gate and without a lock.
+//! - A session ends when its own commands have ended. It does not wait for a drain that waits for other sessions.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
@@ -41,7 +52,7 @@ impl From<volume_manager::Access> for Grant {
     }
 }
 
-/// The word that admission loads: grant, column of the access table, and a bit for everything else that may be in the way.
+/// The word that admission loads: the grant, the column of the access table, and flags.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct GateWord(u32);
 
@@ -60,7 +71,7 @@ impl GateWord {
     /// The nexus has been detached, or the logical unit removed.
     pub const GONE: u32 = 1 << 12;
 
-    /// A word with this grant and access column, and nothing else in the way.
+    /// A word with this grant and column, and no flags.
     pub fn new(grant: Grant, column: Column) -> Self {
         Self(grant as u32 | u32::from(column.code()) << Self::COLUMN_SHIFT)
     }
@@ -82,7 +93,7 @@ impl GateWord {
         self.0 & bits == bits
     }
 
-    /// Is the nexus fenced, or confined to a window? Then what it does to the logical unit as a whole must end with itself.
+    /// Whether the nexus is fenced, or confined to a window. Its resets must then affect no other nexus.
     pub fn is_restricted(self) -> bool {
         self.has(Self::WINDOWED) || self.column() == Column::Fenced
     }
@@ -139,8 +150,8 @@ impl Gate {
         }
     }
 
-    /// Enters the gate: counts the caller as in flight and returns the word to judge it by. The caller judges, and
-    /// calls [`Gate::leave`] at once when denied, else when its last I/O has ended.
+    /// Counts the caller as in flight, and returns the epoch and the word. The caller checks the word. It calls [`Gate::leave`]
+    /// at once if it is refused, and otherwise when its last I/O has ended.
     pub fn enter(&self) -> (u8, GateWord) {
         let epoch = (self.epoch.load(SeqCst) & 1) as u8;
         self.in_flight[usize::from(epoch)].fetch_add(1, SeqCst);

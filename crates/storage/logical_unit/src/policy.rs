@@ -1,29 +1,35 @@
-//! What fence domains want of a volume, kept by volume whether it is served or not.
+//! What fence domains require of a volume, and the result of applying it.
+//!
+//! Policies are kept beside the logical units, under the volume's UUID. So a policy applies whenever and however its volume is
+//! served. The registrations of fenced initiators are removed durably before the unit becomes ready. At startup, that is before
+//! any portal listens.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use reservation::{Nexus, ReservationType};
+use thiserror::Error;
 use uuid::Uuid;
 use volume_manager::Access;
 
-/// What the domains want of a volume. The default is a volume that no domain has to do with. Names of initiators are iSCSI
-/// names in lower case and stand for all their sessions and ports.
+/// What fence domains require of a volume. The default requires nothing. An initiator's name is in lower case, and covers all
+/// its sessions and ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitPolicy {
     /// Initiators that have no access, whatever is reserved.
     pub fenced: BTreeSet<String>,
-    /// Who inherits what they have reserved, in order of preference.
+    /// The initiators that inherit a fenced initiator's reservation, in order of preference.
     pub heirs: Vec<String>,
-    /// What initiators may do because of a grant to a domain. Their own grant in the volume's record goes before it, those
-    /// of prefixes and of `*` after it.
+    /// The access that initiators have through a grant to their domain. An initiator's own grant overrides it. It overrides
+    /// grants to prefixes and to `*`.
     pub grants: BTreeMap<String, Access>,
     /// For a mailbox: the bytes that each initiator may write. Nothing else of the volume can be written by anyone, nobody
     /// can reserve it, and a reset ends only the sender's own tasks.
     pub windows: Option<BTreeMap<String, Range<u64>>>,
-    /// `reserve-release`: the volume is to be reserved by RESERVE for the first session of these initiators, again after
-    /// every reset, as long as they are named here.
+    /// For `reserve-release`: the first session of these initiators gets the SCSI-2 reservation, and gets it again after each
+    /// reset.
     pub scsi2_owners: Vec<String>,
 }
 
@@ -33,7 +39,7 @@ impl UnitPolicy {
         *self == Self::default()
     }
 
-    /// What `initiator` may write: `None` everything (that it may write otherwise), else this range, which may be empty.
+    /// The bytes of a mailbox that `initiator` may write, which may be none. `None` if the volume is not a mailbox.
     pub(crate) fn window(&self, initiator: &str) -> Option<Range<u64>> {
         let windows = self.windows.as_ref()?;
         Some(windows.get(initiator).cloned().unwrap_or(0..0))
@@ -48,7 +54,7 @@ pub(crate) type PolicyCell = ArcSwap<UnitPolicy>;
 pub(crate) struct Policies(HashMap<Uuid, Arc<PolicyCell>>);
 
 impl Policies {
-    /// The place of the policy of a volume, whether there is one or not.
+    /// The cell for a volume's policy. It is created if needed.
     pub(crate) fn cell(&mut self, volume: Uuid) -> Arc<PolicyCell> {
         self.0.entry(volume).or_default().clone()
     }
@@ -63,7 +69,7 @@ impl Policies {
         }
     }
 
-    /// Drops the place of a volume that is not served, if its policy asks for nothing.
+    /// Drops the cell of a volume that is not served, if its policy is empty.
     pub(crate) fn forget(&mut self, volume: Uuid) {
         if self
             .0
@@ -72,5 +78,56 @@ impl Policies {
         {
             self.0.remove(&volume);
         }
+    }
+}
+
+/// The result of a fence on one volume. The fence is durable, and the initiators' I/O has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FenceDone {
+    /// How many registrations were removed. 0 if the fence was complete already.
+    pub registrations_removed: usize,
+    /// Who inherited the reservation.
+    pub passed_to: Option<Nexus>,
+    /// The reservation that ended because nobody inherited it.
+    pub released: Option<ReservationType>,
+    /// Sessions whose commands were aborted.
+    pub sessions: usize,
+    /// Who has the SCSI-2 reservation.
+    pub ownership: Ownership,
+}
+
+/// What became of [`UnitPolicy::scsi2_owners`](crate::UnitPolicy::scsi2_owners).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Ownership {
+    /// It was not asked for.
+    #[default]
+    NotAsked,
+    /// This nexus has it.
+    Owner(Nexus),
+    /// None of the owners is logged in; the first that comes gets it.
+    NobodyLoggedIn,
+    /// RESERVE is not possible, because the volume has registrations (SPC-2 5.5.1) or has lost its reservation information.
+    /// Persistent reservations decide on access instead.
+    Registrants,
+    /// Another nexus has reserved the volume.
+    ReservedBy(Nexus),
+}
+
+/// Why fencing is not done on a volume.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum FenceError {
+    /// The volume is not served. This counts as fenced: nobody can write, and the fence is applied before the volume is served
+    /// again.
+    #[error("it is not served ({0}); the fence is applied before it is served again")]
+    NotServed(String),
+    /// A failed atomic write may have left an intent that a restart would carry out. The initiators are *not* fenced.
+    #[error("a write that was begun may still be carried out at a restart: {0}")]
+    WriteMayLand(String),
+}
+
+impl FenceError {
+    /// Whether the initiators are unable to write despite this error.
+    pub fn counts_as_fenced(&self) -> bool {
+        matches!(self, FenceError::NotServed(_))
     }
 }

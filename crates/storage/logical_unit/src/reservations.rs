@@ -1,6 +1,5 @@
-//! Between SCSI and the machine of [`reservation`], which knows no transport: PERSISTENT RESERVE OUT as its commands, what it
-//! says as status, sense data, unit attention conditions and parameter data. The rights of commands are in
-//! [`crate::access`].
+//! Translating between SCSI and the state machine in [`reservation`]: commands, status, sense data, unit attentions and
+//! parameter data. The rights of commands are in [`crate::access`].
 
 use reservation::{
     Action, Command, Field, Identity, InitiatorPort, Move, Nexus, Notice, Reject, ReservationType,
@@ -24,7 +23,7 @@ use crate::response::Failure;
 /// TASK MANAGEMENT FUNCTIONS and READ DEFECT DATA pass Write Exclusive. The tests hold this against the access table.
 pub(crate) const ALLOW_COMMANDS: u8 = 0b100;
 
-/// A PERSISTENT RESERVE OUT with its parameter list, for a logical unit where this is one registrant.
+/// Translates a PERSISTENT RESERVE OUT and its parameter list. `identity` says what counts as one registrant.
 pub(crate) fn command(
     cdb: &PersistentReserveOut,
     parameters: OutParameters,
@@ -132,7 +131,7 @@ fn invalid(field: Field) -> Sense {
     }
 }
 
-/// The unit attention condition that tells a nexus.
+/// The unit attention condition for a notice.
 pub(crate) const fn attention(notice: Notice) -> UnitAttention {
     match notice {
         Notice::ReservationsPreempted => UnitAttention::ReservationsPreempted,
@@ -216,9 +215,9 @@ mod tests {
 
     use super::*;
 
-    /// Status or sense data of every refusal, as initiators have always got them.
+    /// Initiators depend on these bytes, so they must not change.
     #[test]
-    fn refusals_on_the_wire() {
+    fn each_refusal_keeps_its_status_and_sense_data() {
         let illegal = |asc, ascq, pointer: [u8; 3]| {
             let [flags, high, low] = pointer;
             let head = [0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0];

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use scsi::sense::SenseFormat;
 use scsi::{Sense, Status};
 
-/// The end of a task that is told to the initiator.
+/// The response that the initiator gets for a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// Status.
@@ -79,7 +79,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// The response that tells it.
+    /// The response for this failure.
     pub(crate) fn into_response(self, format: SenseFormat) -> Response {
         match self {
             Failure::Check(sense) => Response::check(sense, format),

@@ -4,8 +4,8 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use reservation::Nexus;
 use reservation::effects::Fact;
+use reservation::{Nexus, Notice};
 
 /// A future that stays on the thread that made it.
 pub type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
@@ -22,14 +22,14 @@ pub trait Runtime: Send + Sync + 'static {
     fn now(&self) -> Instant;
 }
 
-/// Where the audit trail goes. Called in the order in which things happened on one logical unit, after they are
-/// durable and before the command is answered.
+/// Receives the events for the event log. The events of one logical unit arrive in order, after their change is durable and
+/// before the command is answered.
 pub trait EventSink: Send + Sync + 'static {
     /// Takes one event. Must not block.
     fn record(&self, event: Event);
 }
 
-/// An event for the audit trail.
+/// An event for the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Name of the volume concerned; `None` for events of the whole target.
@@ -86,4 +86,14 @@ pub struct NoEvents;
 
 impl EventSink for NoEvents {
     fn record(&self, _event: Event) {}
+}
+
+/// Passes changes on to the controllers of NVMe hosts, which have a log instead of unit attentions.
+/// The methods must not block, and must not call the target.
+pub trait HostNotices: Send + Sync + 'static {
+    /// The registrant `host` is to be told of a change of the reservations on a logical unit.
+    fn reservation_changed(&self, tenant: Option<&str>, host: &Nexus, lun: u16, notice: Notice);
+
+    /// A logical unit has appeared, gone, grown or become read-only or writable for the hosts that `concerns` selects.
+    fn namespace_changed(&self, tenant: Option<&str>, lun: u16, concerns: &dyn Fn(&Nexus) -> bool);
 }

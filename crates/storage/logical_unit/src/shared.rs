@@ -8,8 +8,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use crate::hosts::HostNotices;
-use crate::runtime::{EventSink, Runtime};
+use crate::runtime::{EventSink, HostNotices, Runtime};
 
 /// What the target is called and how it behaves.
 #[derive(Clone, Debug)]
@@ -44,10 +43,39 @@ pub(crate) struct Shared {
     /// See [`Target::take_failed`](crate::Target::take_failed).
     pub(crate) failed: Mutex<BTreeSet<u16>>,
     /// See [`Target::watch_units`](crate::Target::watch_units).
-    pub(crate) marks: Arc<crate::marks::Marks>,
+    pub(crate) marks: Arc<Marks>,
     /// See [`Target::set_pool_space`](crate::Target::set_pool_space).
     pub(crate) pool_space: Mutex<BTreeMap<Uuid, PoolSpace>>,
     /// See [`Target::watch_shortages`](crate::Target::watch_shortages).
     pub(crate) is_full: OnceLock<Box<dyn Fn(Uuid) -> bool + Send + Sync>>,
     pub(crate) next_session_id: std::sync::atomic::AtomicU64,
+}
+
+/// The numbers of the logical units whose users or reservations have changed, for one reader. It need not visit all units.
+#[derive(Clone, Debug, Default)]
+pub struct ChangedUnits(Arc<Mutex<BTreeSet<u16>>>);
+
+impl ChangedUnits {
+    /// The numbers since the last call. Read their units afterwards: a change is then either seen, or reported again.
+    pub fn take(&self) -> BTreeSet<u16> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
+
+/// All readers of [`ChangedUnits`].
+#[derive(Debug, Default)]
+pub(crate) struct Marks(Mutex<Vec<ChangedUnits>>);
+
+impl Marks {
+    pub(crate) fn watch(&self) -> ChangedUnits {
+        let reader = ChangedUnits::default();
+        self.0.lock().push(reader.clone());
+        reader
+    }
+
+    pub(crate) fn mark(&self, number: u16) {
+        for reader in self.0.lock().iter() {
+            reader.0.lock().insert(number);
+        }
+    }
 }

@@ -1,8 +1,8 @@
-//! The tasks of one session: a fixed table of atomic slots.
+//! The tasks of one session, in a fixed table of atomic slots.
 //!
-//! TST is 001b, a task set per nexus, so this is the task sets of all logical units as one session sees them. A task
-//! takes a slot when its command arrives and leaves it when it ends; others abort it by a bit in the slot. No lock,
-//! and no allocation after the session came up, except once when a rate limit first holds a task back.
+//! Each nexus has its own task set (TST=001b), and a session has one connection, so a task set lives on one reactor. One table
+//! serves all of the session's logical units. A task has a slot from its arrival to its end, and other threads abort it by
+//! setting a bit there. The table needs no lock. It allocates only at login, and once more when the first task is set aside.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -15,7 +15,7 @@ use scsi::sam::TaskAttribute;
 use crate::ends::Ends;
 use crate::space_waits::SpaceWaits;
 
-/// Most tasks that one session may have at once; the next one gets TASK SET FULL.
+/// The maximum number of a session's tasks. The next one gets TASK SET FULL.
 pub const TASKS_MAX: usize = 256;
 
 /// How many more it may have that are [set aside](TaskSet::set_aside).
@@ -196,7 +196,7 @@ impl TaskSet {
         self.aside_bytes.fetch_sub(bytes, Relaxed);
     }
 
-    /// Notes that the task has waited only for this target from the time `since`.
+    /// Notes that the task has had all its data from the time `since`.
     pub fn begin(&self, task: &TaskSlot, since: Instant) {
         let origin = *self.origin.get_or_init(|| since);
         let seconds = since.saturating_duration_since(origin).as_secs();
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn full_at_the_limit_and_usable_again() {
+    fn a_full_task_set_takes_a_task_again_when_one_ends() {
         let set = TaskSet::default();
         let mut tasks: Vec<_> = (0..TASKS_MAX as u32).map(|tag| add(&set, 0, tag)).collect();
         assert_eq!(set.len(), TASKS_MAX);

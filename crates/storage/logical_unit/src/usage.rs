@@ -1,8 +1,7 @@
-//! Who does how much with a logical unit.
+//! Counting each initiator's I/O on a logical unit.
 //!
-//! Each session has counters of its own on each logical unit that it uses, which only the reactor of its connection writes. They
-//! are kept by initiator, however often it comes back: what is read here never goes backwards while the logical unit is served.
-//! Of initiators that have left, the last [`LEFT_MAX`] are known by name.
+//! Each session has its own counters, which only its reactor writes. They are added up by initiator across logins, so the sums
+//! never decrease while the unit is served. The last [`LEFT_MAX`] initiators that have left keep their names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,9 +63,9 @@ pub(crate) struct UnitCounters(Mutex<Sessions>);
 
 #[derive(Default)]
 struct Sessions {
-    /// In the order in which they came. Those that nobody else holds are of sessions that have ended.
+    /// In the order of login. Counters without another reference belong to ended sessions.
     counters: Vec<(Arc<str>, Arc<Counters>)>,
-    /// Of initiators that are not known by name any more.
+    /// The sum for initiators that left long ago.
     others: Figures,
 }
 
@@ -84,7 +83,7 @@ impl UnitCounters {
         }
         let mut left = counters.iter().filter(|(_, of)| is_free(of)).count();
         counters.retain_mut(|(_, of)| {
-            // That it can be had alone says, too, that all is seen that was counted.
+            // Exclusive access also guarantees that all of the session's updates are visible.
             let Some(ended) = Arc::get_mut(of).filter(|_| left > LEFT_MAX) else {
                 return true;
             };
@@ -130,8 +129,7 @@ pub(crate) fn kind(id: CommandId) -> Kind {
     }
 }
 
-/// Counts how a command failed. What an initiator has asked for wrongly, has to be told, or has aborted is no error of the
-/// storage.
+/// Counts a failed command. Invalid requests, unit attentions and aborts are not errors of the storage.
 #[cold]
 pub(crate) fn count_failure(counters: &Counters, kind: Kind, failure: &Failure) {
     match failure {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fencing::mailbox::{Answer, AnswerVerdict, HeadArea, HeadMember, LastVerdict, MemberSlot};
+use fencing::mailbox::{Answer, AnswerVerdict, LastVerdict, MemberEntry, MemberSlot, ServerArea};
 use fencing::node::{Heartbeat, MailboxRead, Node, Output, Settings};
 use fencing::{Claim, ClaimVerdict, SlotSet};
 use uuid::Uuid;
@@ -139,7 +139,7 @@ impl World {
                 Output::Read { ticket, slots } => {
                     let read = reaches.then(|| {
                         Box::new(MailboxRead {
-                            head: head_area(&self.heads[to], self.plan.members),
+                            server: server_area(&self.heads[to], self.plan.members),
                             slots: self.heads[to]
                                 .said
                                 .iter()
@@ -206,11 +206,11 @@ fn slots<'a>(members: impl IntoIterator<Item = &'a String>) -> SlotSet {
 }
 
 /// What the head has written into the mailbox.
-fn head_area(head: &Head, members: usize) -> HeadArea {
+fn server_area(head: &Head, members: usize) -> ServerArea {
     let domain = head.coordinator.domain();
     let member = |slot: usize| {
         let fenced = domain.state.fenced.get(NAMES[slot]);
-        let member = HeadMember {
+        let member = MemberEntry {
             name: NAMES[slot].to_owned(),
             votes: domain.members[NAMES[slot]].votes,
             registered: head.area.registered & (1 << slot) != 0,
@@ -239,7 +239,7 @@ fn head_area(head: &Head, members: usize) -> HeadArea {
         (slot as u16, answer)
     };
     let answers = head.area.answers.iter().enumerate();
-    HeadArea {
+    ServerArea {
         name: domain.name.clone(),
         incarnation: Uuid::from_u128(u128::from(head.life)),
         beat: head.beat,

@@ -1,4 +1,4 @@
-//! What claimers are told.
+//! The answers to claims.
 
 use uuid::Uuid;
 
@@ -14,7 +14,7 @@ pub(super) struct Awaiting {
 }
 
 impl Coordinator {
-    /// Why a claim is none, if it is none: of a stranger, or naming one; naming a fenced member.
+    /// Refuses a claim that names an unknown or a fenced member.
     pub(super) fn refusal(&self, claim: &Claim) -> Option<ClaimRefusal> {
         let members = &self.domain.members;
         let mut named = std::iter::once(&claim.member).chain(&claim.group);
@@ -73,7 +73,7 @@ impl Coordinator {
         })
     }
 
-    /// Tells the winners, if every fence of the domain is proven, and nothing is under way that may have ended the epoch already.
+    /// Answers the winners once every fence of the domain is proven. It waits while a commit in flight may have ended the epoch.
     pub(super) fn tell_winners(&mut self) {
         let ending = self.race.is_closed() || self.commit_ends_epoch();
         if ending || self.domain.has_unproven_fence() {
@@ -89,8 +89,8 @@ impl Coordinator {
         }
     }
 
-    /// After a commit: what was believed about claims is looked at again in the new state.
-    pub(super) fn look_again_at_claims(&mut self, before: &Domain) {
+    /// Checks the waiting claims against the state that was just committed.
+    pub(super) fn recheck_claims(&mut self, before: &Domain) {
         if before.state.epoch != self.domain.state.epoch {
             for Awaiting { id, member } in std::mem::take(&mut self.awaiting) {
                 if self.domain.members.contains_key(&member) {
@@ -156,7 +156,7 @@ impl Coordinator {
         });
     }
 
-    /// A claim takes part in a race.
+    /// Logs that a claim takes part in the race.
     pub(super) fn tell_claimed(&mut self, claim: &Claim) {
         self.event(Event::RaceClaimed {
             domain: self.name(),

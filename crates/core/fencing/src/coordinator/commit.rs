@@ -1,4 +1,4 @@
-//! Commits, one at a time: the only moment at which anything becomes true.
+//! Commits of the domain. One runs at a time, and a decision takes effect only when its commit is durable.
 
 use uuid::Uuid;
 
@@ -7,25 +7,25 @@ use super::{Action, CommitOutcome, Coordinator, Event, Reply, RequestError, paus
 use crate::domain::{Domain, FenceCause, FencedMember, Verdict};
 use crate::votes::decide;
 
-/// Least and greatest pause before a commit is tried again, in milliseconds.
-const COMMIT_AGAIN_MS: (u64, u64) = (250, 10_000);
+/// The shortest and the longest delay before a commit is retried.
+const COMMIT_RETRY_MS: (u64, u64) = (250, 10_000);
 
-/// A commit on its way.
+/// The commit in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Committing {
     ticket: u64,
     next: Domain,
-    why: Why,
+    purpose: Purpose,
     failures: u32,
-    /// An attempt may be durable: nothing else may be committed before this is.
-    maybe: bool,
-    /// When it is tried again.
+    /// An earlier attempt may be durable, so this commit must succeed before any other begins.
+    may_be_durable: bool,
+    /// The time of the next attempt.
     again_at_ms: Option<u64>,
 }
 
 /// What a commit is for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Why {
+pub(super) enum Purpose {
     /// A verdict.
     Race,
     /// A fence that was asked for.
@@ -35,7 +35,7 @@ pub(super) enum Why {
         id: Uuid,
         member: String,
         incarnation: Option<Uuid>,
-        /// It is known to be another boot than the one that was fenced.
+        /// The guest is known to have rebooted since it was fenced.
         has_restarted: bool,
     },
     /// A change by an operator.
@@ -45,9 +45,9 @@ pub(super) enum Why {
 }
 
 impl Committing {
-    /// It is more than the proof of a fence.
+    /// Whether the commit does more than record proofs.
     pub fn changes_domain(&self) -> bool {
-        self.why != Why::Proven
+        self.purpose != Purpose::Proven
     }
 
     pub fn wake_ms(&self) -> Option<u64> {
@@ -56,33 +56,34 @@ impl Committing {
 }
 
 impl Coordinator {
-    /// Begins the next commit, if there is something to commit. Says whether to look again: a request may have needed none.
+    /// Begins the next commit, if one is needed. Returns true if the caller should call again, because a request may need no
+    /// commit.
     pub(super) fn begin_commit(&mut self) -> bool {
         if matches!(self.race, Race::Decided { .. }) {
             self.commit_race();
             return true;
         }
-        // A fence or another member list would change what the quorum device is being asked for.
+        // Requests wait while a race is being decided. A fence or a new member would change the question to the quorum device.
         if !self.race.is_closed()
             && let Some(request) = self.requests.pop_front()
         {
             self.serve(request);
             return true;
         }
-        if self.has_news_of_proof() {
-            self.commit(self.domain.clone(), Why::Proven);
+        if self.has_new_proof() {
+            self.commit(self.domain.clone(), Purpose::Proven);
         }
         false
     }
 
-    /// Whether a commit is on its way, and may be durable already, that begins another epoch.
+    /// Whether the commit in flight begins a new epoch. It may be durable already.
     pub(super) fn commit_ends_epoch(&self) -> bool {
         let commit = self.commit.as_ref();
         commit.is_some_and(|commit| commit.next.state.epoch != self.domain.state.epoch)
     }
 
-    /// Commits `next`, and with it every proof that there is.
-    pub(super) fn commit(&mut self, mut next: Domain, why: Why) {
+    /// Commits `next`, together with all new proofs.
+    pub(super) fn commit(&mut self, mut next: Domain, purpose: Purpose) {
         self.enter_proofs(&mut next);
         let ticket = self.ticket();
         self.act(Action::Commit {
@@ -92,9 +93,9 @@ impl Coordinator {
         self.commit = Some(Committing {
             ticket,
             next,
-            why,
+            purpose,
             failures: 0,
-            maybe: false,
+            may_be_durable: false,
             again_at_ms: None,
         });
     }
@@ -128,19 +129,19 @@ impl Coordinator {
             CommitOutcome::Done => return self.is_durable(commit, now_ms),
             CommitOutcome::Failed(reason) => reason,
             CommitOutcome::Unknown(reason) => {
-                commit.maybe = true;
+                commit.may_be_durable = true;
                 reason
             }
         };
-        match commit.why {
-            Why::Fence { id, .. } | Why::Unfence { id, .. } | Why::Change { id }
-                if !commit.maybe =>
+        match commit.purpose {
+            Purpose::Fence { id, .. } | Purpose::Unfence { id, .. } | Purpose::Change { id }
+                if !commit.may_be_durable =>
             {
                 self.reply(id, Reply::Refused(RequestError::Commit(reason)));
             }
             _ => {
                 commit.failures = commit.failures.saturating_add(1);
-                let (least, most) = COMMIT_AGAIN_MS;
+                let (least, most) = COMMIT_RETRY_MS;
                 let pause = pause_ms(commit.failures, least, most);
                 commit.again_at_ms = Some(now_ms.saturating_add(pause));
                 self.commit = Some(commit);
@@ -156,11 +157,11 @@ impl Coordinator {
         let before = std::mem::replace(&mut self.domain, commit.next);
         self.finish_proofs();
         self.begin_fences(&before);
-        match commit.why {
-            Why::Race => self.race_is_durable(&before, now_ms),
-            Why::Proven => {}
-            Why::Change { id } => {
-                self.look_again_at_claims(&before);
+        match commit.purpose {
+            Purpose::Race => self.race_is_durable(&before, now_ms),
+            Purpose::Proven => {}
+            Purpose::Change { id } => {
+                self.recheck_claims(&before);
                 let members = &self.domain.members;
                 self.incarnations
                     .retain(|member, _| members.contains_key(member));
@@ -171,17 +172,17 @@ impl Coordinator {
                 }
                 self.reply(id, Reply::Changed);
             }
-            Why::Fence { id, member } => {
-                self.look_again_at_claims(&before);
+            Purpose::Fence { id, member } => {
+                self.recheck_claims(&before);
                 self.wait_for_fence(id, &member);
             }
-            Why::Unfence {
+            Purpose::Unfence {
                 id,
                 member,
                 incarnation,
                 has_restarted,
             } => {
-                self.look_again_at_claims(&before);
+                self.recheck_claims(&before);
                 self.event(Event::MemberUnfenced {
                     domain: self.name(),
                     member: member.clone(),
@@ -193,7 +194,7 @@ impl Coordinator {
                         member: member.clone(),
                     });
                 }
-                // Which boot has access now is not known where none is named, whatever was known before.
+                // If the request names no boot, it is unknown which boot has access now.
                 match incarnation {
                     Some(incarnation) => self.admitted.insert(member.clone(), incarnation),
                     None => self.admitted.remove(&member),
@@ -218,7 +219,7 @@ impl Coordinator {
         let mut next = self.domain.clone();
         let epoch = granted.map_or(self.next_epoch(), |ask| ask.epoch);
         next.state.epoch = epoch;
-        // The claimers' initiators come first: they are known to be at work.
+        // The claimers inherit first, because they are known to be running.
         let claimers = claims.iter().map(|claim| &claim.member);
         let heirs = self.initiators(claimers.chain(&decision.winners), |member| {
             decision.winners.contains(member)
@@ -241,13 +242,13 @@ impl Coordinator {
             votes_total: decision.votes_total,
             quorum_voted: decision.quorum_voted,
         });
-        self.commit(next, Why::Race);
+        self.commit(next, Purpose::Race);
     }
 
     fn race_is_durable(&mut self, before: &Domain, now_ms: u64) {
         self.race = Race::Idle;
         let standing = std::mem::take(&mut self.standing);
-        self.look_again_at_claims(before);
+        self.recheck_claims(before);
         if let Some(verdict) = self.domain.state.verdict.clone() {
             self.event(Event::RaceDecided {
                 domain: self.name(),
@@ -274,7 +275,7 @@ impl Coordinator {
         }
     }
 
-    /// Initiator names of members that pass, each once, in order.
+    /// The initiators of the selected members, in order and without duplicates.
     pub(super) fn initiators<'a>(
         &self,
         members: impl Iterator<Item = &'a String>,
@@ -292,7 +293,7 @@ impl Coordinator {
         names
     }
 
-    /// The record of a fence that begins.
+    /// The record of a new fence.
     pub(super) fn new_fence(
         &self,
         member: &str,

@@ -1,5 +1,4 @@
-//! What the event log is told: the events stand there as they are here. What a version wrote is read for ever, so that names
-//! and fields stay.
+//! The events of a domain. The event log stores them in this form, so their names and fields must not change.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Carrying fences out: access first, then the methods in order, until one is proven; and giving access back.
+//! Fencing and unfencing. A fence first revokes the member's access, and then tries its methods in order until one is proven.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,28 +8,28 @@ use super::{Action, Coordinator, Event, FenceDone, Proof, Reply, Revoked, pause_
 use crate::domain::Domain;
 use crate::method::Method;
 
-/// Least and greatest pause before access is taken away or given back again, in milliseconds.
-const ACCESS_AGAIN_MS: (u64, u64) = (250, 10_000);
-/// Least and greatest pause before all methods are tried again, in milliseconds.
-const ROUND_AGAIN_MS: (u64, u64) = (1_000, 60_000);
+/// The shortest and the longest delay before a revocation or an unfence is retried.
+const ACCESS_RETRY_MS: (u64, u64) = (250, 10_000);
+/// The shortest and the longest delay before the whole list of methods is retried.
+const ROUND_RETRY_MS: (u64, u64) = (1_000, 60_000);
 /// Pause before a method is tried again, in milliseconds.
-const ATTEMPT_AGAIN_MS: u64 = 1_000;
-/// How much longer than its limit an attempt is waited for, in milliseconds: it ends by itself.
+const ATTEMPT_RETRY_MS: u64 = 1_000;
+/// How long the coordinator waits beyond an attempt's timeout. The attempt normally ends by itself.
 const ATTEMPT_GRACE_MS: u64 = 5_000;
-/// How many attempts that were given up may still prove the fence late.
-const MOST_GIVEN_UP: usize = 16;
+/// How many abandoned attempts are remembered, because they may still succeed.
+const MAX_GIVEN_UP: usize = 16;
 
 /// A fence that is not proven.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Work {
+pub(super) struct PendingFence {
     step: Step,
-    /// Access is gone, durable and drained, but for volumes that are served to nobody.
+    /// Set once the revocation is durable and drained. It lists the volumes that were left out because they are not served.
     not_served: Option<BTreeSet<String>>,
-    /// How often taking the access away has failed.
+    /// How often the revocation has failed.
     failures: u32,
     /// How often all methods have failed.
     rounds: u32,
-    /// Attempts that were not waited for any longer, and their methods.
+    /// The tickets and methods of abandoned attempts.
     given_up: VecDeque<(u64, Method)>,
     /// Requests that wait for the proof.
     waiters: Vec<Uuid>,
@@ -37,9 +37,9 @@ pub(super) struct Work {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Step {
-    /// Access is to be taken away now, or at this time.
+    /// The revocation is due at this time, or at once.
     Revoke { at_ms: Option<u64> },
-    /// Access is being taken away.
+    /// The revocation is in flight.
     Revoking { ticket: u64 },
     /// A method is to be tried, at this time or now.
     Try {
@@ -54,11 +54,11 @@ enum Step {
         attempt: u32,
         until_ms: u64,
     },
-    /// A method has worked: it is to be committed.
+    /// A method has succeeded, and its proof waits for a commit.
     Proven { method: Method, proof: Proof },
 }
 
-impl Work {
+impl PendingFence {
     fn new() -> Self {
         Self {
             step: Step::Revoke { at_ms: None },
@@ -79,7 +79,7 @@ impl Work {
     }
 }
 
-/// A member that is being given its access again.
+/// A member whose access is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Restoring {
     ticket: u64,
@@ -96,12 +96,12 @@ impl Restoring {
     }
 }
 
-/// How far the fence of a member is.
+/// The progress of a member's fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FenceStatus {
-    /// Its access is gone, durable and drained.
+    /// The revocation is durable, and the member's I/O has ended.
     pub access_gone: bool,
-    /// Volumes that are served to nobody and get the fence when they come up.
+    /// The volumes that are not served now. They apply the fence before they are served again.
     pub not_served: BTreeSet<String>,
     /// The method that is being tried, without its options, and the attempt.
     pub trying: Option<(String, u32)>,
@@ -110,9 +110,9 @@ pub struct FenceStatus {
 }
 
 impl Coordinator {
-    /// How far the fence of a member is that is not proven; `None` for others.
+    /// The progress of a member's fence. `None` unless the member has an unproven fence.
     pub fn fence_status(&self, member: &str) -> Option<FenceStatus> {
-        let work = self.works.get(member)?;
+        let work = self.fences.get(member)?;
         let trying = match &work.step {
             Step::Trying {
                 method, attempt, ..
@@ -129,27 +129,27 @@ impl Coordinator {
         })
     }
 
-    /// After a restart: every fence that is not proven is carried out.
-    pub(super) fn take_up_fences(&mut self) {
+    /// Resumes all unproven fences after a restart.
+    pub(super) fn resume_fences(&mut self) {
         for (member, fenced) in &self.domain.state.fenced {
             if fenced.proven.is_none() {
-                self.works.insert(member.clone(), Work::new());
+                self.fences.insert(member.clone(), PendingFence::new());
             }
         }
     }
 
-    /// After a commit: new fences are carried out.
+    /// Starts the fences that were just committed.
     pub(super) fn begin_fences(&mut self, before: &Domain) {
         for (member, fenced) in &self.domain.state.fenced {
             let known = before.state.fenced.get(member);
             if known.is_some_and(|known| known.epoch == fenced.epoch) {
                 continue;
             }
-            let mut work = Work::new();
-            if let Some(earlier) = self.works.remove(member) {
+            let mut work = PendingFence::new();
+            if let Some(earlier) = self.fences.remove(member) {
                 work.waiters = earlier.waiters;
             }
-            self.works.insert(member.clone(), work);
+            self.fences.insert(member.clone(), work);
             self.actions.push_back(Action::Event(Event::MemberFenced {
                 domain: self.domain.name.clone(),
                 member: member.clone(),
@@ -161,7 +161,7 @@ impl Coordinator {
 
     /// Lets a request wait for the proof.
     pub(super) fn wait_for_fence(&mut self, id: Uuid, member: &str) {
-        if let Some(work) = self.works.get_mut(member) {
+        if let Some(work) = self.fences.get_mut(member) {
             work.waiters.push(id);
         } else if let Some((epoch, method)) = self.proof_of(member) {
             self.reply(
@@ -185,7 +185,7 @@ impl Coordinator {
         self.domain.state.fenced.get(member)?.methods.get(place)
     }
 
-    /// Begins what is due.
+    /// Starts each step that is due.
     pub(super) fn advance_fences(&mut self, now_ms: u64) {
         let due = |at_ms: Option<u64>| at_ms.is_none_or(|at_ms| at_ms <= now_ms);
         let again: Vec<String> = self
@@ -197,13 +197,13 @@ impl Coordinator {
         for member in again {
             self.send_restore(&member);
         }
-        let members: Vec<String> = self.works.keys().cloned().collect();
+        let members: Vec<String> = self.fences.keys().cloned().collect();
         for member in members {
-            // A method that proves itself, and one that is given up, are followed by another step at once.
-            while let Some(work) = self.works.get(&member) {
+            // The next step follows at once if a method needs no action, or if its attempt is abandoned.
+            while let Some(work) = self.fences.get(&member) {
                 match work.step {
                     Step::Revoke { at_ms } if due(at_ms) => {
-                        // Whoever gives access must have finished before it is taken away, or it would be the last.
+                        // An unfence in flight must end first. Otherwise it could undo this revocation.
                         if self.restoring.contains_key(&member) {
                             break;
                         }
@@ -232,7 +232,7 @@ impl Coordinator {
 
     fn send_revoke(&mut self, member: &str) {
         let ticket = self.ticket();
-        if let Some(work) = self.works.get_mut(member) {
+        if let Some(work) = self.fences.get_mut(member) {
             work.step = Step::Revoking { ticket };
         }
         let member = member.to_owned();
@@ -244,7 +244,7 @@ impl Coordinator {
             return self.round_failed(member, now_ms);
         };
         let ticket = self.ticket();
-        let Some(work) = self.works.get_mut(member) else {
+        let Some(work) = self.fences.get_mut(member) else {
             return;
         };
         if method == Method::Reservation {
@@ -282,9 +282,9 @@ impl Coordinator {
 
     fn give_up(&mut self, member: &str, ticket: u64, place: usize) {
         let method = self.method(member, place).cloned();
-        if let (Some(work), Some(method)) = (self.works.get_mut(member), method) {
+        if let (Some(work), Some(method)) = (self.fences.get_mut(member), method) {
             work.given_up.push_back((ticket, method));
-            if work.given_up.len() > MOST_GIVEN_UP {
+            if work.given_up.len() > MAX_GIVEN_UP {
                 work.given_up.pop_front();
             }
         }
@@ -307,12 +307,12 @@ impl Coordinator {
             reason,
         });
         let more = attempt < u32::from(self.domain.attempts);
-        if let Some(work) = self.works.get_mut(member) {
+        if let Some(work) = self.fences.get_mut(member) {
             work.step = if more {
                 Step::Try {
                     method: place,
                     attempt: attempt + 1,
-                    at_ms: Some(now_ms.saturating_add(ATTEMPT_AGAIN_MS)),
+                    at_ms: Some(now_ms.saturating_add(ATTEMPT_RETRY_MS)),
                 }
             } else {
                 Step::Try {
@@ -325,11 +325,11 @@ impl Coordinator {
     }
 
     fn round_failed(&mut self, member: &str, now_ms: u64) {
-        let Some(work) = self.works.get_mut(member) else {
+        let Some(work) = self.fences.get_mut(member) else {
             return;
         };
         work.rounds = work.rounds.saturating_add(1);
-        let (least, most) = ROUND_AGAIN_MS;
+        let (least, most) = ROUND_RETRY_MS;
         let again_in_ms = pause_ms(work.rounds, least, most);
         work.step = Step::Try {
             method: 0,
@@ -344,7 +344,7 @@ impl Coordinator {
     }
 
     pub(super) fn revoked(&mut self, ticket: u64, result: Result<Revoked, String>, now_ms: u64) {
-        let mut works = self.works.iter_mut();
+        let mut works = self.fences.iter_mut();
         let Some((member, work)) = works.find(|(_, work)| work.step == Step::Revoking { ticket })
         else {
             return;
@@ -367,7 +367,7 @@ impl Coordinator {
             }
             Err(reason) => {
                 work.failures = work.failures.saturating_add(1);
-                let (least, most) = ACCESS_AGAIN_MS;
+                let (least, most) = ACCESS_RETRY_MS;
                 let pause = pause_ms(work.failures, least, most);
                 work.step = Step::Revoke {
                     at_ms: Some(now_ms.saturating_add(pause)),
@@ -382,8 +382,8 @@ impl Coordinator {
     }
 
     pub(super) fn executed(&mut self, ticket: u64, result: Result<Proof, String>, now_ms: u64) {
-        for member in self.works.keys().cloned().collect::<Vec<_>>() {
-            let Some(work) = self.works.get_mut(&member) else {
+        for member in self.fences.keys().cloned().collect::<Vec<_>>() {
+            let Some(work) = self.fences.get_mut(&member) else {
                 continue;
             };
             let current = match work.step {
@@ -409,7 +409,7 @@ impl Coordinator {
                     };
                     self.prove(&member, method, proof.clone());
                 }
-                // It was given up and has worked after all: of this fence, so it proves it.
+                // An abandoned attempt of this same fence has succeeded after all.
                 (Ok(proof), None, Some(method)) if !proven => {
                     self.prove(&member, method, proof.clone());
                 }
@@ -419,20 +419,20 @@ impl Coordinator {
     }
 
     fn prove(&mut self, member: &str, method: Method, proof: Proof) {
-        if let Some(work) = self.works.get_mut(member) {
+        if let Some(work) = self.fences.get_mut(member) {
             work.step = Step::Proven { method, proof };
         }
     }
 
     /// Whether there is a proof to be committed.
-    pub(super) fn has_news_of_proof(&self) -> bool {
-        let mut works = self.works.values();
+    pub(super) fn has_new_proof(&self) -> bool {
+        let mut works = self.fences.values();
         works.any(|work| matches!(work.step, Step::Proven { .. }))
     }
 
-    /// Enters every proof that there is of fences that are durable, and remain as they are in `next`.
+    /// Adds the new proofs to `next`, for those durable fences that `next` leaves unchanged.
     pub(super) fn enter_proofs(&self, next: &mut Domain) {
-        for (member, work) in &self.works {
+        for (member, work) in &self.fences {
             let durable = self.domain.state.fenced.get(member);
             let fenced = next.state.fenced.get_mut(member);
             if let (Step::Proven { method, .. }, Some(durable), Some(fenced)) =
@@ -444,13 +444,13 @@ impl Coordinator {
         }
     }
 
-    /// After a commit: whoever waits for a proof that is durable now is told.
+    /// Answers the requests whose proofs were just committed.
     pub(super) fn finish_proofs(&mut self) {
-        for member in self.works.keys().cloned().collect::<Vec<_>>() {
+        for member in self.fences.keys().cloned().collect::<Vec<_>>() {
             let Some((epoch, method)) = self.proof_of(&member) else {
                 continue;
             };
-            let Some(work) = self.works.remove(&member) else {
+            let Some(work) = self.fences.remove(&member) else {
                 continue;
             };
             let proof = match work.step {
@@ -488,7 +488,7 @@ impl Coordinator {
         self.send_restore(&member);
     }
 
-    /// Lets a request wait until the member has access, where it is on its way. Says whether it is.
+    /// Makes a request wait for the member's unfence. Returns false if none is in flight.
     pub(super) fn wait_for_access(&mut self, id: Uuid, member: &str) -> bool {
         let restoring = self.restoring.get_mut(member);
         restoring
@@ -514,11 +514,11 @@ impl Coordinator {
             return;
         };
         let member = member.clone();
-        // Fenced again meanwhile: that waits for this, and takes it away again.
-        let moot = self.works.contains_key(&member);
-        if result.is_err() && !moot {
+        // The member may have been fenced again meanwhile. That fence has waited for this answer, and revokes the access next.
+        let is_fenced_again = self.fences.contains_key(&member);
+        if result.is_err() && !is_fenced_again {
             restoring.failures = restoring.failures.saturating_add(1);
-            let (least, most) = ACCESS_AGAIN_MS;
+            let (least, most) = ACCESS_RETRY_MS;
             let pause = pause_ms(restoring.failures, least, most);
             restoring.again_at_ms = Some(now_ms.saturating_add(pause));
             return;

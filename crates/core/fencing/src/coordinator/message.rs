@@ -1,4 +1,4 @@
-//! What goes into the coordinator and what comes out.
+//! The coordinator's inputs and actions.
 
 use std::collections::BTreeSet;
 
@@ -13,31 +13,31 @@ use crate::method::Method;
 use crate::quorum::{QuorumAnswer, QuorumAsk, QuorumRegister};
 use crate::votes::Survey;
 
-/// Something that happened. Each [`Action`] that says so is answered by exactly one input, sooner or later; a late, repeated
-/// or unknown answer changes nothing.
+/// A request, or the result of an [`Action`]. The driver sends exactly one result for each action that names one. A late,
+/// repeated or unknown result changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
     /// A member claims. Answered by [`Action::Reply`] to the claim's id; a claim may be given any number of times.
     Claim(Claim),
-    /// Somebody asks for a fence. Answered when it is proven, however long that takes.
+    /// A request to fence a member. It is answered when the fence is proven, however long that takes.
     Fence {
-        /// Whom the answer is for; of this request alone.
+        /// The unique ID of the request, which the reply repeats.
         id: Uuid,
-        /// Who is to be fenced.
+        /// The member to fence.
         member: String,
-        /// Other methods than the member's own.
+        /// Methods to use instead of the member's own.
         methods: Option<Vec<Method>>,
     },
-    /// Somebody asks for the end of a fence.
+    /// A request to unfence a member.
     Unfence {
-        /// Whom the answer is for.
+        /// The unique ID of the request, which the reply repeats.
         id: Uuid,
-        /// Who is to have access again.
+        /// The member to unfence.
         member: String,
-        /// The [`incarnation`](crate::incarnation()) that is to have it, where that is known: the one that was fenced is refused.
+        /// The guest's current [`incarnation`](crate::incarnation()), if it is known. The boot that was fenced is refused.
         incarnation: Option<Uuid>,
     },
-    /// What is remembered from before a restart: this incarnation was the last that was given access by a request.
+    /// Tells a restarted coordinator which boot of a member was last unfenced by a request.
     Admitted {
         /// The member.
         member: String,
@@ -46,12 +46,12 @@ pub enum Input {
     },
     /// An operator changes the domain.
     Change {
-        /// Whom the answer is for.
+        /// The unique ID of the request, which the reply repeats.
         id: Uuid,
         /// What is changed.
         change: Change,
     },
-    /// A member's slot in the mailbox shows this incarnation, for the first time or another one than before.
+    /// A member's slot in the mailbox shows a new incarnation.
     Incarnation {
         /// The member.
         member: String,
@@ -60,76 +60,76 @@ pub enum Input {
     },
     /// Answers [`Action::Survey`].
     Surveyed {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
-        /// What is on the volumes, or why it could not be seen.
+        /// The keys and reservations on the volumes, or the error.
         survey: Result<Survey, String>,
     },
     /// Answers [`Action::AskQuorum`].
     Asked {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
         /// What the quorum device says, or why it could not be reached.
         answer: Result<QuorumAnswer, String>,
     },
     /// Answers [`Action::ProbeQuorum`].
     Probed {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
         /// What the quorum device remembers, or why it could not be reached.
         answer: Result<QuorumRegister, String>,
     },
     /// Answers [`Action::Commit`].
     Committed {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
         /// Whether it is durable.
         outcome: CommitOutcome,
     },
     /// Answers [`Action::Revoke`].
     Revoked {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
-        /// Done on all volumes, or why not.
+        /// The result, once all volumes are done.
         result: Result<Revoked, String>,
     },
     /// Answers [`Action::Execute`].
     Executed {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
-        /// What proves that the method has worked, or why it has not.
+        /// The proof that the method has succeeded, or the error.
         result: Result<Proof, String>,
     },
     /// Answers [`Action::Restore`].
     Restored {
-        /// Of the action.
+        /// The action's ticket.
         ticket: u64,
-        /// Done on all volumes that are served, or why not.
+        /// The result, once all served volumes are done.
         result: Result<(), String>,
     },
-    /// Time has passed: [`Coordinator::next_wake_ms`](super::Coordinator::next_wake_ms) is over.
+    /// The time of [`Coordinator::next_wake_ms`](super::Coordinator::next_wake_ms) has come.
     Time,
 }
 
 /// Whether a commit is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CommitOutcome {
-    /// It is.
+    /// The commit is durable.
     Done,
-    /// It is not and will never be, for this reason.
+    /// The commit has failed for this reason, and can never take effect.
     Failed(String),
-    /// It may be, or may be after a restart.
+    /// The commit has failed for this reason, but it may be durable, or a restart may find it.
     Unknown(String),
 }
 
-/// A member has no access to any volume any more: durable and drained wherever the volume is served.
+/// A member has lost its access. On each served volume that is durable, and the member's I/O has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Revoked {
-    /// Names of the volumes that are not served, to anybody: they get the fence when they come up.
+    /// The volumes that are not served now. They apply the fence before they are served again.
     pub not_served: BTreeSet<String>,
 }
 
-/// What proves that a method has worked, in words for the event log.
+/// The evidence that a method has succeeded, as text for the event log.
 pub type Proof = String;
 
 /// A change of a domain by an operator.
@@ -151,66 +151,64 @@ pub enum Change {
         /// Its name.
         member: String,
     },
-    /// Another quorum device, or none.
+    /// Sets or removes the quorum device.
     Quorum(Option<Quorum>),
-    /// Another preference of the quorum device.
+    /// Sets which group the quorum device prefers.
     Prefer(Prefer),
-    /// Other volumes.
+    /// Replaces the set of volumes.
     Volumes(BTreeSet<Uuid>),
 }
 
-/// Something to be done.
+/// An action for the coordinator's driver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Look who is registered and who holds. Answered by [`Input::Surveyed`].
+    /// Find out which members have keys and reservations. Answered by [`Input::Surveyed`].
     Survey {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
     },
     /// Ask the quorum device for its votes, durably; within [`QUORUM_LIMIT_MS`](crate::quorum::QUORUM_LIMIT_MS).
     /// Answered by [`Input::Asked`].
     AskQuorum {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
         /// The question.
         ask: QuorumAsk,
     },
     /// Read what the quorum device remembers, within the same limit. Answered by [`Input::Probed`].
     ProbeQuorum {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
     },
-    /// Let the quorum device keep the verdict too ([`QuorumRegister::tell`]), if it can be reached. Not answered.
+    /// Store the verdict on the quorum device too ([`QuorumRegister::tell`]), if it can be reached. No result is expected.
     TellQuorum {
         /// The verdict.
         verdict: Verdict,
     },
-    /// Nobody is fenced any more for what the quorum device granted up to this epoch ([`QuorumRegister::close`]), if it can
-    /// be reached. Not answered: the next probe shows whether it was done.
+    /// Tell the quorum device that all fences from its grants up to this epoch have ended ([`QuorumRegister::close`]). No result
+    /// is expected, because the next probe shows whether it worked.
     CloseQuorum {
         /// The epoch.
         epoch: u64,
     },
-    /// Make this the domain, durably. Answered by [`Input::Committed`]. There is never more than one at a time.
+    /// Store the domain durably. Answered by [`Input::Committed`]. Only one commit is in flight at a time.
     Commit {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
-        /// The domain as it is to be.
+        /// The domain's new state.
         domain: Box<Domain>,
     },
-    /// Take the member's access to all volumes away, durably and drained. It is fenced in
-    /// [`Coordinator::domain`](super::Coordinator::domain), which says who inherits. Made again where it was done before, it
-    /// changes nothing. Answered by [`Input::Revoked`].
+    /// Revoke the member's access to all volumes durably, and wait for its I/O to end. Its heirs are in
+    /// [`Coordinator::domain`](super::Coordinator::domain). Repeating this is harmless. Answered by [`Input::Revoked`].
     Revoke {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
         /// The member.
         member: String,
     },
-    /// Carry a method out on a member whose access is gone already. Ends with the timeout at the latest. Answered by
-    /// [`Input::Executed`].
+    /// Run a fence method within the timeout. The member's access is already revoked. Answered by [`Input::Executed`].
     Execute {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
         /// The member.
         member: String,
@@ -221,32 +219,32 @@ pub enum Action {
         /// How long it may take, in milliseconds.
         timeout_ms: u64,
     },
-    /// Give the member its access again: it is not fenced any more, durably. Answered by [`Input::Restored`].
+    /// Restore the member's access. Its unfence is already durable. Answered by [`Input::Restored`].
     Restore {
-        /// For the answer.
+        /// The ticket that the result must repeat.
         ticket: u64,
         /// The member.
         member: String,
     },
-    /// Answer whoever waits for this id. An id may be answered more than once, where it asked again.
+    /// Answer a claim or a request. One that was repeated may be answered more than once.
     Reply {
-        /// Of the claim or request.
+        /// The ID of the claim or request.
         id: Uuid,
-        /// Whose claim it is. Members read each other's claims, so two may name the same id; `None` for requests.
+        /// The claimer, or `None` for a request. The ID alone is not enough, because members can read and copy each other's IDs.
         member: Option<String>,
         /// The answer.
         reply: Reply,
     },
-    /// For the event log.
+    /// Record an event.
     Event(Event),
 }
 
 /// An answer to a claim or request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Reply {
-    /// To a claim.
+    /// The outcome of a claim.
     Claim(ClaimAnswer),
-    /// To a claim that is none.
+    /// The claim is invalid.
     ClaimRefused(ClaimRefusal),
     /// The member is fenced, with proof.
     Fenced(FenceDone),
@@ -279,10 +277,10 @@ pub struct FenceDone {
 /// Why a request is refused.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Hash)]
 pub enum RequestError {
-    /// What it asks for is wrong.
+    /// The request is invalid.
     #[error(transparent)]
     Domain(#[from] DomainError),
-    /// The fence is not proven, so that it cannot be ended: somebody may wait for it to be complete.
+    /// An unproven fence cannot be ended, because a winner may be waiting for its proof.
     #[error(
         "the fence of {member} is not proven yet, so it cannot be lifted; to accept the loss of its access as sufficient, run `{}` first",
         advice::command!("fence {} {} --method reservation", .domain, .member)
@@ -293,7 +291,7 @@ pub enum RequestError {
         /// The member.
         member: String,
     },
-    /// The machine that asks for its access is still in the boot in which it lost it.
+    /// The guest has not rebooted since it was fenced.
     #[error(
         "{member} has not rebooted since it was fenced, so its pending writes would overwrite the data of the other members; restart the \
          guest"

@@ -1,23 +1,31 @@
-//! The state machine of one domain: claims, requests, fences and their proof.
+//! The state machine of one domain: claims, requests, fences and their proofs.
 //!
-//! It is fed with [`Input`] and time, and says with [`Action`] what is to be done; it does nothing itself. Time is any clock of
-//! milliseconds that does not run backwards; where it jumps, waits end early or late and nothing else happens.
+//! The coordinator does no I/O. Its driver, one task for each domain, passes in each [`Input`] and carries out each [`Action`].
+//! Time is any clock of milliseconds that never goes back. A jump only makes waits end early or late.
+//! `docs/decisions/0008-fence-domains.md` gives the reasons, and the effect of a crash at each step.
 //!
-//! **What is durable.** Only [`Domain`], through [`Action::Commit`], one at a time; everything else is forgotten by a crash, and
-//! [`Coordinator::resume`] goes on from the domain alone. A fence is made by one commit: before it nothing has happened, after it
-//! the fence is carried out to its end, whatever crashes in between.
+//! # A race
 //!
-//! **A race**: the first claim opens a window. When it is over, or everybody with a vote is in some claimed group, a survey says
-//! who has a vote; the quorum device grants its votes durably; then the verdict and the fences are one commit; the losers are
-//! told at once, the winners when every fence of the domain is proven. Claims that come between the end of the window and the
-//! commit are looked at after it, in the new epoch. A crash before the commit loses the claims, which their claimers repeat.
+//! 1. The first claim opens a window. It closes after its time, or when every voter is in some claimed group.
+//! 2. A survey of the volumes shows which members have a vote.
+//! 3. The quorum device grants its votes durably.
+//! 4. One **commit** stores the verdict and the fenced members. The losers are answered.
+//! 5. The losers' access is **revoked** on all volumes at once.
+//! 6. Each loser's methods run in order until one succeeds. If all fail, they are retried after growing delays.
+//! 7. Another commit stores the proof.
+//! 8. The winners are answered when every fence of the domain is proven.
 //!
-//! **An answer is about the current epoch.** A claim of an epoch that is over is answered from what is now: lost for a claimer
-//! that is fenced, else stale. Within an epoch a claim is answered the same however often it is asked, also after a crash,
-//! because the verdict names it.
+//! A fence that an operator or an agent requests begins at step 4.
 //!
-//! **A fence**: access first, on all volumes; then the methods in order until one is proven; then a commit that says so. Where
-//! all methods fail they begin again, after growing pauses.
+//! # Rules
+//!
+//! - **Only [`Domain`] is durable.** It is a document in the pool's configuration. No other code writes it, and other code sees
+//!   only its durable state. After a crash, [`Coordinator::resume`] continues from it alone.
+//! - **A committed fence is always completed**, whatever crashes afterwards. A crash before the commit loses only the claims,
+//!   which the members repeat.
+//! - **An answer is about the current epoch.** A claim of an earlier epoch has lost if the claimer is fenced, and is otherwise
+//!   stale. Claims that arrive between the end of the window and the commit are judged after it.
+//! - **Within an epoch, a claim always gets the same answer**, even after a crash, because the verdict lists the claims.
 
 mod answers;
 mod commit;
@@ -42,7 +50,7 @@ use crate::claim::ClaimRefusal;
 use crate::domain::Domain;
 use answers::Awaiting;
 use commit::Committing;
-use fence::{Restoring, Work};
+use fence::{PendingFence, Restoring};
 use quorum::Watch;
 use race::{Late, Race, Standing};
 use request::Request;
@@ -50,16 +58,16 @@ use request::Request;
 /// The coordinator of one domain.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinator {
-    /// As it is durable.
+    /// The durable state.
     domain: Domain,
     /// The last ticket given out.
     tickets: u64,
-    /// What is to be done.
+    /// The actions that the driver has not fetched yet.
     actions: VecDeque<Action>,
     race: Race,
-    /// The claims of the race, in the order in which they came; one a member.
+    /// The latest claim of each member in the race, in the order of arrival.
     standing: Vec<Standing>,
-    /// Claims that came when the race was closed.
+    /// The claims that arrived after the race had closed.
     late: Vec<Late>,
     /// Claims that have won and wait until every fence is proven.
     awaiting: Vec<Awaiting>,
@@ -67,20 +75,19 @@ pub struct Coordinator {
     requests: VecDeque<Request>,
     commit: Option<Committing>,
     /// Fences that are not proven, by member.
-    works: BTreeMap<String, Work>,
-    /// Members that are being given their access again.
+    fences: BTreeMap<String, PendingFence>,
+    /// The members whose access is being restored.
     restoring: BTreeMap<String, Restoring>,
-    /// The last incarnation of each member that was seen.
+    /// The last incarnation that each member's slot has shown.
     incarnations: BTreeMap<String, Uuid>,
-    /// The last incarnation of each member that was given access by a request that named it. Kept apart from what is seen in the
-    /// mailbox, where a node that does not run any more may have left an old one.
+    /// The last incarnation of each member that an unfence request has named. It is separate from `incarnations`, because a node
+    /// that no longer runs may have left an old one in its slot.
     admitted: BTreeMap<String, Uuid>,
     watch: Watch,
 }
 
 impl Coordinator {
-    /// A coordinator that goes on from what is durable: fences that are not proven are carried out again, from the
-    /// revocation on. Also for a domain that is new.
+    /// Starts a coordinator for a new or a stored domain. Unproven fences start again with their revocation.
     pub fn resume(domain: Domain, now_ms: u64) -> Self {
         let mut coordinator = Self {
             domain,
@@ -92,35 +99,34 @@ impl Coordinator {
             awaiting: Vec::new(),
             requests: VecDeque::new(),
             commit: None,
-            works: BTreeMap::new(),
+            fences: BTreeMap::new(),
             restoring: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             admitted: BTreeMap::new(),
             watch: Watch::new(now_ms),
         };
-        coordinator.take_up_fences();
+        coordinator.resume_fences();
         coordinator.advance(now_ms);
         coordinator
     }
 
-    /// The domain as it is durable. What a commit on its way would make of it is not in it.
+    /// The domain's durable state, without the commit in flight.
     pub fn domain(&self) -> &Domain {
         &self.domain
     }
 
-    /// Whether nothing is going on: no claim or request waits, and every fence is proven.
+    /// Whether no claim or request waits, and every fence is proven.
     pub fn is_idle(&self) -> bool {
         self.race == Race::Idle
             && self.commit.is_none()
             && self.late.is_empty()
             && self.awaiting.is_empty()
             && self.requests.is_empty()
-            && self.works.is_empty()
+            && self.fences.is_empty()
             && self.restoring.is_empty()
     }
 
-    /// Whether a fenced member whose node has begun anew as `incarnation` may have its access again: its fence is proven, and the
-    /// node is not the one that was fenced.
+    /// Whether a fenced member may be unfenced: its fence is proven, and `incarnation` is not the boot that was fenced.
     pub fn may_return(&self, member: &str, incarnation: Uuid) -> bool {
         let fenced = self.domain.state.fenced.get(member);
         fenced.is_some_and(|fenced| {
@@ -128,12 +134,12 @@ impl Coordinator {
         })
     }
 
-    /// When [`Input::Time`] is to be given at the latest; `None` as long as only other inputs change anything.
+    /// When [`Input::Time`] is due. `None` if the coordinator waits only for other inputs.
     pub fn next_wake_ms(&self) -> Option<u64> {
-        let works = self.works.values().filter_map(Work::wake_ms);
+        let fences = self.fences.values().filter_map(PendingFence::wake_ms);
         let restoring = self.restoring.values().filter_map(Restoring::wake_ms);
         let commit = self.commit.as_ref().and_then(Committing::wake_ms);
-        works
+        fences
             .chain(restoring)
             .chain(commit)
             .chain(self.race.wake_ms())
@@ -141,12 +147,12 @@ impl Coordinator {
             .min()
     }
 
-    /// The next thing to be done. To be asked until there is none, after [`Coordinator::resume`] and after every input.
+    /// The next action. Call this until it returns `None`, after [`Coordinator::resume`] and after every input.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// Takes what has happened.
+    /// Handles an input.
     pub fn handle(&mut self, input: Input, now_ms: u64) {
         match input {
             Input::Claim(claim) => self.claim(claim, now_ms),
@@ -195,20 +201,20 @@ impl Coordinator {
         self.advance(now_ms);
     }
 
-    /// Begins whatever can begin now.
+    /// Starts everything that is due.
     fn advance(&mut self, now_ms: u64) {
         self.advance_race(now_ms);
         self.advance_fences(now_ms);
         self.advance_watch(now_ms);
-        self.take_up_late(now_ms);
+        self.handle_late_claims(now_ms);
         self.advance_commit(now_ms);
-        // A commit is the last thing to begin: what is proven meanwhile goes into it.
+        // The commit starts last, so that it includes the proofs from the steps above.
         while self.commit.is_none() && self.begin_commit() {}
         self.tell_winners();
     }
 
     fn ticket(&mut self) -> u64 {
-        // Wraps after more actions than any daemon lives.
+        // No daemon runs for long enough to wrap this.
         self.tickets = self.tickets.wrapping_add(1);
         self.tickets
     }
@@ -217,7 +223,7 @@ impl Coordinator {
         self.actions.push_back(action);
     }
 
-    /// The domain's, for an event.
+    /// The domain's name, for an event.
     fn name(&self) -> String {
         self.domain.name.clone()
     }
@@ -240,7 +246,7 @@ impl Coordinator {
     }
 }
 
-/// How long to wait before something that failed so many times in a row is tried again, in milliseconds.
+/// The delay before the next attempt, after this many failures in a row.
 fn pause_ms(failures: u32, least_ms: u64, most_ms: u64) -> u64 {
     least_ms
         .saturating_mul(1 << failures.saturating_sub(1).min(16))

@@ -1,21 +1,21 @@
-//! Watching the quorum device: is it there, and does it still bind other heads for us?
+//! Probing the quorum device: whether it can be reached, and whether it still holds a grant that this domain no longer needs.
 
 use super::{Action, Coordinator, Event};
 use crate::domain::Domain;
 use crate::quorum::{QUORUM_LIMIT_MS, QuorumRegister};
 
-/// How often the quorum device is looked for, in milliseconds.
+/// The time between probes.
 const PROBE_MS: u64 = 10_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Watch {
-    /// It could not be reached last.
+    /// The last attempt to reach the device failed.
     lost: bool,
-    /// The latest epoch that it is known to have heard of.
+    /// The highest epoch that the device is known to have seen.
     pub floor: u64,
     /// The probe that is under way.
     probe: Option<u64>,
-    /// When the next probe is due, or the one under way has failed.
+    /// When the next probe is due, or when the one in flight times out.
     at_ms: u64,
 }
 
@@ -64,15 +64,15 @@ impl Coordinator {
         match answer {
             Ok(register) => {
                 self.quorum_back();
-                self.heard_of(&register);
+                self.note_quorum_epoch(&register);
                 self.bring_up_to_date(&register);
             }
             Err(reason) => self.quorum_lost(reason),
         }
     }
 
-    /// Tells it the last verdict where it does not know that, and lets go of it where nobody is fenced any more: by unfencing, or
-    /// because a crash came between its grant and our commit.
+    /// Sends the device the last verdict if it lacks it. Releases its grant if no member is fenced, as after an unfence, or
+    /// after a crash between the grant and the commit.
     fn bring_up_to_date(&mut self, register: &QuorumRegister) {
         let knows = register.verdict.as_ref().map_or(0, |verdict| verdict.epoch);
         let last = self.domain.state.verdict.as_ref();
@@ -87,20 +87,20 @@ impl Coordinator {
         }
     }
 
-    /// After a commit that ended the last fence, or a race without winner: do not wait for the next probe.
+    /// Brings the next probe forward, after the last fence has ended or a race had no winner.
     pub(super) fn probe_soon(&mut self, now_ms: u64) {
         if self.watch.probe.is_none() {
             self.watch.at_ms = now_ms;
         }
     }
 
-    /// Another quorum device: what is known is about the old one.
+    /// Forgets what is known about a quorum device that was replaced.
     pub(super) fn forget_quorum(&mut self, now_ms: u64) {
         self.watch = Watch::new(now_ms);
     }
 
-    /// An epoch that the device has heard of is not asked for again.
-    pub(super) fn heard_of(&mut self, register: &QuorumRegister) {
+    /// Notes the device's epoch, so that no later request uses it again.
+    pub(super) fn note_quorum_epoch(&mut self, register: &QuorumRegister) {
         self.watch.floor = self.watch.floor.max(register.epoch);
     }
 

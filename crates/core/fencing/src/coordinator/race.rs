@@ -8,23 +8,23 @@ use crate::claim::{Claim, ClaimRefusal};
 use crate::quorum::{QUORUM_LIMIT_MS, QuorumAnswer, QuorumAsk, QuorumRegister};
 use crate::votes::{Group, Survey, preferred, tally};
 
-/// How soon a survey that failed is made again, in milliseconds.
-const SURVEY_AGAIN_MS: u64 = 500;
-/// How often the quorum device is asked in one race: again where it has granted its votes to another group before.
-const MOST_ASKS: u32 = 2;
-/// How many claims of one member that were replaced are answered with the verdict.
-const MOST_REPLACED: usize = 8;
+/// The delay before a failed survey is retried.
+const SURVEY_RETRY_MS: u64 = 500;
+/// How often one race asks the quorum device. It asks again if the epoch's votes had gone to another group.
+const MAX_ASKS: u32 = 2;
+/// How many replaced claims of one member still get the verdict as their answer.
+const MAX_REPLACED: usize = 8;
 
-/// How far a race is.
+/// The state of the race.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Race {
-    /// There is none.
+    /// No race is running.
     Idle,
     /// Claims are collected.
     Open {
         /// End of the window.
         until_ms: u64,
-        survey: Look,
+        survey: SurveyState,
     },
     /// The quorum device is asked.
     Asking {
@@ -43,22 +43,22 @@ pub(super) enum Race {
     Committing,
 }
 
-/// How far the survey is.
+/// The state of the survey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Look {
-    /// Claims have come since the last one, or the window is over: one is due.
+pub(super) enum SurveyState {
+    /// A survey is due, because a claim has arrived or the window has ended.
     Due,
-    /// It is being made.
-    Made {
+    /// A survey is in flight.
+    Running {
         ticket: u64,
-        /// The window was over when it began: it is the last one, and later claims are too late.
+        /// It began after the window, so it is the final survey. Later claims are too late.
         last: bool,
-        /// Claims have come since it began, so that it says nothing about them.
+        /// Claims have arrived since it began, and it may not show their members' keys.
         old: bool,
     },
-    /// It failed.
+    /// The survey has failed, and is retried at this time.
     Again { at_ms: u64 },
-    /// Nothing new since the last one.
+    /// Nothing has changed since the last survey.
     Fresh,
 }
 
@@ -66,28 +66,28 @@ impl Race {
     pub fn wake_ms(&self) -> Option<u64> {
         match self {
             Race::Open { survey, until_ms } => match survey {
-                Look::Again { at_ms } => Some(*at_ms),
-                Look::Fresh => Some(*until_ms),
-                Look::Due | Look::Made { .. } => None,
+                SurveyState::Again { at_ms } => Some(*at_ms),
+                SurveyState::Fresh => Some(*until_ms),
+                SurveyState::Due | SurveyState::Running { .. } => None,
             },
             Race::Asking { until_ms, .. } => Some(*until_ms),
             Race::Idle | Race::Decided { .. } | Race::Committing => None,
         }
     }
 
-    /// Whether a claim takes part, or begins a race.
+    /// Whether a new claim would join this race or begin one.
     pub fn takes_claims(&self) -> bool {
         let last = matches!(
             self,
             Race::Open {
-                survey: Look::Made { last: true, .. },
+                survey: SurveyState::Running { last: true, .. },
                 ..
             }
         );
         !last && !self.is_closed()
     }
 
-    /// It is being decided.
+    /// Whether the race is being decided.
     pub fn is_closed(&self) -> bool {
         matches!(
             self,
@@ -96,7 +96,7 @@ impl Race {
     }
 }
 
-/// The claim of a member that takes part.
+/// A member's current claim in the race.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Standing {
     pub claim: Claim,
@@ -105,7 +105,7 @@ pub(super) struct Standing {
 }
 
 impl Standing {
-    /// All claims that this one stands for.
+    /// The IDs of this claim and of those that it has replaced.
     pub fn ids(&self) -> Vec<Uuid> {
         let mut ids = self.replaced.clone();
         ids.push(self.claim.id);
@@ -117,7 +117,7 @@ impl Standing {
 pub(super) type Late = Claim;
 
 impl Coordinator {
-    /// Whether this very claim will be answered.
+    /// Whether this claim is already waiting for its answer.
     fn waits(&self, id: Uuid, member: &str) -> bool {
         let mut late = self.late.iter();
         let mut awaiting = self.awaiting.iter();
@@ -176,7 +176,7 @@ impl Coordinator {
         let mut earlier = self.standing.iter();
         if let Some(place) = earlier.position(|standing| standing.claim.member == claim.member) {
             replaced = self.standing.remove(place).ids();
-            if replaced.len() > MOST_REPLACED {
+            if replaced.len() > MAX_REPLACED {
                 let id = replaced.remove(0);
                 self.refuse_claim(id, &claim.member, ClaimRefusal::Replaced);
             }
@@ -185,23 +185,23 @@ impl Coordinator {
         match &mut self.race {
             Race::Open { survey, .. } => {
                 match survey {
-                    // It may have begun before the claimer registered.
-                    Look::Made { old, .. } => *old = true,
-                    Look::Fresh => *survey = Look::Due,
-                    Look::Due | Look::Again { .. } => {}
+                    // The survey may have begun before the claimer registered.
+                    SurveyState::Running { old, .. } => *old = true,
+                    SurveyState::Fresh => *survey = SurveyState::Due,
+                    SurveyState::Due | SurveyState::Again { .. } => {}
                 }
             }
             _ => {
                 self.race = Race::Open {
                     until_ms: now_ms.saturating_add(self.domain.window_ms.into()),
-                    survey: Look::Due,
+                    survey: SurveyState::Due,
                 };
             }
         }
     }
 
-    /// Looks at the claims that came too late for a race, when that is over.
-    pub(super) fn take_up_late(&mut self, now_ms: u64) {
+    /// Handles the claims that were too late for the race that has just ended.
+    pub(super) fn handle_late_claims(&mut self, now_ms: u64) {
         if self.race == Race::Idle && !self.late.is_empty() {
             for late in std::mem::take(&mut self.late) {
                 self.claim(late, now_ms);
@@ -223,17 +223,17 @@ impl Coordinator {
         };
         let over = *until_ms <= now_ms;
         let due = match survey {
-            Look::Due => true,
-            Look::Fresh => over,
-            Look::Again { at_ms } => *at_ms <= now_ms,
-            Look::Made { .. } => false,
+            SurveyState::Due => true,
+            SurveyState::Fresh => over,
+            SurveyState::Again { at_ms } => *at_ms <= now_ms,
+            SurveyState::Running { .. } => false,
         };
         if self.standing.is_empty() {
             self.race = Race::Idle;
         } else if due && !self.commit.as_ref().is_some_and(Committing::changes_domain) {
             let ticket = self.ticket();
             if let Race::Open { survey, .. } = &mut self.race {
-                *survey = Look::Made {
+                *survey = SurveyState::Running {
                     ticket,
                     last: over,
                     old: false,
@@ -247,7 +247,7 @@ impl Coordinator {
         let Race::Open { survey: look, .. } = &mut self.race else {
             return;
         };
-        let Look::Made {
+        let SurveyState::Running {
             ticket: made,
             last,
             old,
@@ -258,18 +258,18 @@ impl Coordinator {
         if made != ticket {
             return;
         }
-        // A commit that is under way may fence or unfence somebody: what the race is about is known after it.
+        // A commit in flight may fence or unfence a member, so the race can be decided only after it.
         if old || self.commit.as_ref().is_some_and(Committing::changes_domain) {
-            *look = Look::Due;
+            *look = SurveyState::Due;
             return;
         }
         let Ok(found) = found else {
-            *look = Look::Again {
-                at_ms: now_ms.saturating_add(SURVEY_AGAIN_MS),
+            *look = SurveyState::Again {
+                at_ms: now_ms.saturating_add(SURVEY_RETRY_MS),
             };
             return;
         };
-        *look = Look::Fresh;
+        *look = SurveyState::Fresh;
         self.refuse_without_vote(&found);
         let voters: Group = found.voters(&self.domain).cloned().collect();
         let excludes = |standing: &Standing| !voters.is_subset(&standing.claim.group);
@@ -289,7 +289,7 @@ impl Coordinator {
         }
     }
 
-    /// Claims of members without a key are none.
+    /// Refuses the claims of members without a key.
     fn refuse_without_vote(&mut self, survey: &Survey) {
         for standing in std::mem::take(&mut self.standing) {
             let member = &standing.claim.member;
@@ -310,7 +310,7 @@ impl Coordinator {
         standing.map(|standing| standing.claim.clone()).collect()
     }
 
-    /// The window is over: whom do the quorum device's votes go to?
+    /// Closes the window, and chooses the group for which the quorum device is asked.
     fn close(&mut self, survey: Survey, now_ms: u64) {
         let tallies = tally(&self.domain, &survey, &self.claims());
         let first = preferred(self.domain.prefer, &tallies).into_iter().next();
@@ -346,7 +346,7 @@ impl Coordinator {
         };
     }
 
-    /// The epoch that a verdict would begin: none that the quorum device has heard of.
+    /// The epoch that a verdict would begin. It is higher than any that the quorum device has seen.
     pub(super) fn next_epoch(&self) -> u64 {
         let known = self.domain.state.epoch.max(self.watch.floor);
         known.saturating_add(1)
@@ -364,7 +364,7 @@ impl Coordinator {
             }
             Ok(QuorumAnswer::Refused(register)) => {
                 self.quorum_back();
-                self.heard_of(&register);
+                self.note_quorum_epoch(&register);
                 self.refused(&register);
             }
             Err(reason) => {
@@ -374,7 +374,7 @@ impl Coordinator {
         }
     }
 
-    /// The votes of that epoch are gone. Those of the next may go to a group that nothing stands against.
+    /// Handles a refusal by the quorum device. The next epoch's votes may still go to a group that no standing grant excludes.
     fn refused(&mut self, register: &QuorumRegister) {
         let Race::Asking {
             survey,
@@ -395,7 +395,7 @@ impl Coordinator {
                     group: (*group).clone(),
                 })
             });
-        match free.filter(|_| *asks < MOST_ASKS) {
+        match free.filter(|_| *asks < MAX_ASKS) {
             Some(group) => {
                 let (group, asks) = (group.clone(), *asks + 1);
                 self.ask(survey.clone(), group, asks, *until_ms);

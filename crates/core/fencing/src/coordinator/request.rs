@@ -1,15 +1,15 @@
-//! What operators and agents ask for, one after the other.
+//! The requests of operators and fence agents. They run one at a time.
 
 use uuid::Uuid;
 
-use super::commit::Why;
+use super::commit::Purpose;
 use super::{Change, Coordinator, Reply, RequestError};
 use crate::domain::DomainError;
 use crate::domain::{Domain, FenceCause};
 use crate::method::Method;
 
 /// How many requests may wait.
-const MOST_REQUESTS: usize = 256;
+const MAX_REQUESTS: usize = 256;
 
 /// A request that waits for its turn.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -33,14 +33,14 @@ pub(super) enum Wish {
 
 impl Coordinator {
     pub(super) fn request(&mut self, id: Uuid, wish: Wish) {
-        if self.requests.len() < MOST_REQUESTS {
+        if self.requests.len() < MAX_REQUESTS {
             self.requests.push_back(Request { id, wish });
         } else {
             self.reply(id, Reply::Refused(RequestError::Busy));
         }
     }
 
-    /// Begins the commit that a request takes, or answers it.
+    /// Begins the request's commit, or answers the request if it needs none.
     pub(super) fn serve(&mut self, request: Request) {
         let Request { id, wish } = request;
         let served = match wish {
@@ -67,7 +67,8 @@ impl Coordinator {
             self.domain.check_methods(&member, methods)?;
         }
         if let Some(fenced) = self.domain.state.fenced.get(&member) {
-            // It is fenced: more is done only where other methods are named than those that have worked, or are being tried.
+            // The member is fenced already. The request adds work only if it names methods that have not succeeded and are not
+            // being tried.
             let enough = methods.as_ref().is_none_or(|methods| {
                 let worked = fenced.proven.as_ref();
                 worked.map_or(*methods == fenced.methods, |worked| {
@@ -93,7 +94,7 @@ impl Coordinator {
             }
             next.state.fenced.insert(member.clone(), fenced);
         }
-        self.commit(next, Why::Fence { id, member });
+        self.commit(next, Purpose::Fence { id, member });
         Ok(())
     }
 
@@ -126,13 +127,13 @@ impl Coordinator {
         let mut next = self.domain.clone();
         next.state.epoch = self.next_epoch();
         next.state.fenced.remove(&member);
-        let why = Why::Unfence {
+        let purpose = Purpose::Unfence {
             id,
             member,
             incarnation,
             has_restarted,
         };
-        self.commit(next, why);
+        self.commit(next, purpose);
         Ok(())
     }
 
@@ -141,13 +142,13 @@ impl Coordinator {
         if next == self.domain {
             self.reply(id, Reply::Changed);
         } else {
-            self.commit(next, Why::Change { id });
+            self.commit(next, Purpose::Change { id });
         }
         Ok(())
     }
 }
 
-/// The domain with a change.
+/// Applies a change to a copy of the domain.
 fn changed(domain: &Domain, change: Change) -> Result<Domain, DomainError> {
     let mut next = domain.clone();
     match change {
@@ -161,7 +162,7 @@ fn changed(domain: &Domain, change: Change) -> Result<Domain, DomainError> {
         Change::Quorum(quorum) => next.quorum = quorum,
         Change::Prefer(prefer) => next.prefer = prefer,
         Change::Volumes(volumes) => {
-            // One that joins gets the fences before anybody hears that it has; one that leaves would be free of them.
+            // A new volume gets the fences before the change is answered. A removed volume would lose them.
             if !next.volumes.is_subset(&volumes) && !next.state.fenced.is_empty() {
                 return Err(DomainError::VolumesWhileFenced(domain.name.clone()));
             }

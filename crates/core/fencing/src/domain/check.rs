@@ -1,4 +1,4 @@
-//! What is wrong with what an operator says about a domain, and what to do about it.
+//! Validating a domain and an operator's changes to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,14 +8,13 @@ use uuid::Uuid;
 use super::{Domain, MAX_MEMBERS, MAX_VOLUMES, MAX_VOTES, Member, Quorum, QuorumPlace};
 use crate::method::Method;
 
-/// Longest name of a domain: with `-mailbox` behind it, it is the name of a volume.
+/// The longest name of a domain. With the suffix `-mailbox`, it must still be a valid volume name.
 const MAX_DOMAIN_NAME: usize = 56;
 /// Longest name of a member.
 const MAX_MEMBER_NAME: usize = 63;
-/// Most initiator names of a member.
+/// The maximum number of a member's initiators.
 const MAX_INITIATORS: usize = 64;
-/// Longest iSCSI name (RFC 7143 4.2.7.1), in bytes.
-/// Most methods of a member.
+/// The maximum number of a member's methods.
 const MAX_METHODS: usize = 8;
 
 /// What is wrong with a domain, or with a change of it.
@@ -26,21 +25,21 @@ pub enum DomainError {
     NoSuchMember {
         /// The domain.
         domain: String,
-        /// Who was named.
+        /// The unknown name.
         member: String,
-        /// Who there is.
+        /// The domain's members.
         members: String,
     },
-    /// The name of a domain, a member or a quorum register cannot be one.
+    /// The name of a domain, a member or a quorum register is invalid.
     #[error(
         "{name:?} cannot be the name of a {what}: give up to {longest} letters, digits, -, _ and ., beginning with a letter or digit"
     )]
     Name {
-        /// What it is for.
+        /// The kind of name.
         what: &'static str,
         /// What was given.
         name: String,
-        /// Most characters.
+        /// The maximum length.
         longest: usize,
     },
     /// There is such a member already.
@@ -62,32 +61,32 @@ pub enum DomainError {
         "{0:?} is not an iSCSI initiator name: use the name in /etc/iscsi/initiatorname.iscsi, such as iqn.2026-11.example.com:vm1"
     )]
     Initiator(String),
-    /// An initiator belongs to somebody else.
+    /// The initiator belongs to another member.
     #[error(
         "initiator {initiator} belongs to member {member} of domain {domain}; an initiator can belong to only one member of one domain"
     )]
     InitiatorTaken {
         /// The name.
         initiator: String,
-        /// Whose it is.
+        /// That member.
         member: String,
-        /// Of which domain.
+        /// That member's domain.
         domain: String,
     },
     /// Too many votes.
     #[error("{whose} cannot have {votes} votes: give {least} to {MAX_VOTES}")]
     Votes {
-        /// Who.
+        /// The member or the quorum device.
         whose: String,
-        /// How many.
+        /// The votes that were given.
         votes: u32,
-        /// Least number.
+        /// The minimum.
         least: u32,
     },
     /// A member without methods, with too many, or with one twice.
     #[error("member {0} needs one to {MAX_METHODS} fencing methods, without duplicates")]
     Methods(String),
-    /// `reserve-release` in a domain that is no pair.
+    /// `reserve-release` needs a domain of two members.
     #[error(
         "the method reserve-release of member {0} works only in a domain of two members, where the other member reserves the volumes; \
          choose reservation or fabric"
@@ -112,7 +111,7 @@ pub enum DomainError {
     VolumeTaken {
         /// Identity of the volume.
         volume: Uuid,
-        /// Whose it is.
+        /// That domain.
         domain: String,
     },
     /// There is such a domain already.
@@ -124,16 +123,16 @@ pub enum DomainError {
     /// A time or number out of its limits.
     #[error("{what} cannot be {value}: give {least} to {most}")]
     Limit {
-        /// What it is, with its unit.
+        /// The setting, with its unit.
         what: &'static str,
         /// What was given.
         value: u32,
-        /// Least value.
+        /// The minimum.
         least: u32,
-        /// Greatest value.
+        /// The maximum.
         most: u32,
     },
-    /// Not a secret.
+    /// The secret is malformed.
     #[error("the secret of a domain must be 64 hexadecimal digits")]
     Secret,
     /// A member that is fenced cannot leave: its fence would be forgotten.
@@ -147,7 +146,7 @@ pub enum DomainError {
         /// The member.
         member: String,
     },
-    /// A volume is to leave while somebody is fenced on it.
+    /// A volume cannot be removed while a member is fenced.
     #[error(
         "a member of {} is fenced; a volume can leave the domain only when no member is fenced: see `{}` and \
          `ringfence unfence`",
@@ -160,14 +159,14 @@ pub enum DomainError {
     Record {
         /// The domain.
         domain: String,
-        /// In which way.
+        /// The contradiction.
         what: String,
     },
 }
 
 impl Domain {
-    /// Checks everything about the domain: what an operator said, and that what was decided is consistent. To be called
-    /// before a domain is created, after each change and when it is read from the pool.
+    /// Validates the settings and the stored decisions. Call it before a domain is created, after each change, and after reading
+    /// a domain from the pool.
     ///
     /// # Errors
     /// The first thing that is wrong.
@@ -217,7 +216,7 @@ impl Domain {
         self.check_state()
     }
 
-    /// Checks that nothing of it belongs to other domains of the pool.
+    /// Checks that no other domain has this domain's name, volumes or initiators.
     ///
     /// # Errors
     /// [`DomainError::DomainExists`], [`DomainError::VolumeTaken`], [`DomainError::InitiatorTaken`].
@@ -289,7 +288,7 @@ impl Domain {
     /// Removes a member.
     ///
     /// # Errors
-    /// [`DomainError::NoSuchMember`], and [`DomainError::Fenced`]: a fence is not given up in passing.
+    /// [`DomainError::NoSuchMember`], or [`DomainError::Fenced`], because the removal would end the member's fence.
     pub fn remove_member(&mut self, name: &str) -> Result<(), DomainError> {
         self.member(name)?;
         if self.is_fenced(name) {
@@ -347,7 +346,7 @@ impl Domain {
             if fenced.methods.is_empty() {
                 return Err(self.contradiction(format!("{name} is fenced without a method")));
             }
-            // A pair's method stands as long as the fence does.
+            // A fence by `reserve-release` needs the domain to stay a pair for as long as it lasts.
             self.check_methods(name, &fenced.methods)?;
         }
         let verdict_fits = state.verdict.as_ref().is_none_or(|verdict| {
@@ -396,7 +395,7 @@ fn check_name(what: &'static str, name: &str, longest: usize) -> Result<(), Doma
     }
 }
 
-/// A name in its normal form, as it is kept.
+/// Checks that an initiator's name is in its normal form.
 fn check_initiator(initiator: &str) -> Result<(), DomainError> {
     match iscsi_name::initiator(initiator) {
         Ok(normal) if normal == initiator => Ok(()),

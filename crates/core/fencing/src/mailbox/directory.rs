@@ -1,4 +1,4 @@
-//! The directory: what seldom changes and may be long.
+//! The directory: the lists of volumes and initiators, which may be long and seldom change.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::domain::MAX_MEMBERS;
 /// members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
-    /// Who the members' initiators are, by slot, so that a node finds out which member it is.
+    /// The members by slot. A node finds its own slot here by its initiator's name.
     pub members: BTreeMap<u16, DirectoryMember>,
     /// The volumes of the domain, on which nodes register: their NAA identifiers (SPC-4 7.8.6.6.6, the designator of the
     /// device identification page) as 16 (NAA 3h, 5h) or 32 (NAA 6h) lower case hexadecimal digits.
@@ -30,10 +30,10 @@ pub struct DirectoryMember {
 }
 
 impl Directory {
-    /// The copy to be written for `sequence`.
+    /// Encodes the copy for `sequence`.
     ///
     /// # Errors
-    /// [`TooLong`]: the domain has too many volumes or initiators; whoever configures it must refuse.
+    /// [`TooLong`] if the domain has too many volumes or initiators. The caller must then refuse the change.
     pub fn encode(&self, domain: Uuid, sequence: u64) -> Result<CopyWrite, TooLong> {
         DIRECTORY.encode(domain, sequence, self)
     }
@@ -64,7 +64,7 @@ impl Directory {
         Ok(read)
     }
 
-    /// Which member an initiator is.
+    /// The slot of the member that has this initiator.
     pub fn slot_of_initiator(&self, initiator: &str) -> Option<u16> {
         let mut members = self.members.iter();
         members

@@ -1,4 +1,4 @@
-//! The envelope: what surrounds every payload of the mailbox, in two alternating copies.
+//! The envelope around each payload in the mailbox. Writes alternate between two copies.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,9 +25,9 @@ const OFFSET_CRC: usize = 48;
 /// Where a pair of copies is in the volume, and what is in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// What kind of payload: stored, so that one is never read as another.
+    /// The kind of payload. It is stored, so that one kind is never read as another.
     pub kind: u32,
-    /// Which of its kind: the slot of a member, else 0.
+    /// The number of a member's slot. 0 for the other kinds.
     pub index: u32,
     /// Where the first copy begins, in bytes; the second follows it.
     pub offset_bytes: u64,
@@ -35,14 +35,14 @@ pub struct Place {
     pub copy_bytes: usize,
 }
 
-/// What is read from a pair of copies: the newest that is sound.
+/// The newest valid copy of a pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read<T> {
     /// The domain that it belongs to.
     pub domain: Uuid,
     /// Its number; the next write takes the next one.
     pub sequence: u64,
-    /// What it says.
+    /// The contents.
     pub payload: T,
 }
 
@@ -52,16 +52,16 @@ pub enum ReadError {
     /// Nothing was ever written there.
     #[error("nothing has been written there yet")]
     Empty,
-    /// It is not of this mailbox: no magic, or another domain, kind or slot.
+    /// The data is not from this place: it lacks the magic, or names another domain, kind or slot.
     #[error("it does not belong to this mailbox")]
     Foreign,
-    /// Copies are ours, but none has its right checksum.
+    /// No copy has a correct checksum.
     #[error("no copy has a valid checksum")]
     Torn,
     /// It was written in a later format.
     #[error("it is in format {0}; this program supports format 1")]
     Unsupported(u32),
-    /// The checksum is right, and the payload is none. There is no falling back to the older copy: it was replaced.
+    /// The checksum is correct, but the payload is invalid. The older copy is not used, because it was superseded.
     #[error("its content is invalid: {0}")]
     Impossible(String),
 }
@@ -70,9 +70,9 @@ pub enum ReadError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{length_bytes} bytes do not fit: there is room for {limit_bytes}")]
 pub struct TooLong {
-    /// Bytes that it would take.
+    /// The length that the payload needs.
     pub length_bytes: usize,
-    /// Bytes that there are.
+    /// The length that is available.
     pub limit_bytes: usize,
 }
 
@@ -81,7 +81,7 @@ pub struct TooLong {
 pub struct CopyWrite {
     /// Where in the volume, in bytes.
     pub offset_bytes: u64,
-    /// A multiple of [`UNIT_BYTES`]; what is behind it in the copy does not matter.
+    /// A multiple of [`UNIT_BYTES`]. The rest of the copy is ignored.
     pub bytes: Vec<u8>,
 }
 
@@ -108,7 +108,7 @@ impl Place {
         sequence: u64,
         payload: &T,
     ) -> Result<CopyWrite, TooLong> {
-        // Our own structures: string keys, nothing that cannot be JSON.
+        // These structures can always be written as JSON.
         let payload = serde_json::to_vec(payload).unwrap_or_default();
         let limit_bytes = self.copy_bytes - HEADER_BYTES;
         if payload.is_empty() || payload.len() > limit_bytes {
@@ -141,8 +141,7 @@ impl Place {
         self.offset_bytes + (sequence % 2) * self.copy_bytes as u64
     }
 
-    /// How many bytes of a copy must be read to have all of it, from its first [`UNIT_BYTES`]: a multiple of those. One
-    /// unit for what is not ours.
+    /// The length of a copy in whole units, read from its first [`UNIT_BYTES`]. Foreign data counts as one unit.
     pub fn length_bytes(&self, start: &[u8]) -> usize {
         let ours = start.len() >= HEADER_BYTES && start[..8] == MAGIC;
         let length = ours.then(|| u32_at(start, OFFSET_LENGTH) as usize);
@@ -152,12 +151,12 @@ impl Place {
             .map_or(UNIT_BYTES, |end| end.next_multiple_of(UNIT_BYTES))
     }
 
-    /// Reads the newest sound copy. A copy is sound with its magic, version, kind, index, a sequence number of its
-    /// position and the right checksum; one that is not, torn by a crash or by a read beside the write, is passed over
-    /// for the other. `domain`, where known, must be the one written.
+    /// Reads the newest valid copy. A valid copy has the right magic, version, kind, index and checksum, and a sequence number
+    /// that fits its position. If `domain` is given, it must match too. A crash or a concurrent write can tear one copy, and
+    /// then the other one is used.
     ///
     /// # Errors
-    /// [`ReadError`], the most telling one of the two copies.
+    /// The more informative [`ReadError`] of the two copies.
     pub fn decode<T: DeserializeOwned>(
         &self,
         copies: [&[u8]; 2],

@@ -1,26 +1,26 @@
-//! The mailbox volume, as bytes: through it a domain's members and its head talk over the storage path alone.
+//! The format of the mailbox volume. A domain's members and the server communicate through it, over the storage path alone.
 //!
 //! ```text
-//!     0         head area, copy 0 (64 KiB)        the head writes, members read
-//!     64 KiB    head area, copy 1
-//!     128 KiB   slot 0, copy 0 and 1 (4 KiB each)  member 0 writes, all read
+//!     0         server's area, copy 0 (64 KiB)      the server writes, members read
+//!     64 KiB    server's area, copy 1
+//!     128 KiB   slot 0, copy 0 and 1 (4 KiB each)   member 0 writes, all read
 //!     136 KiB   slot 1 ...
-//!     640 KiB   directory, copy 0 (192 KiB)        the head writes, members read
+//!     640 KiB   directory, copy 0 (192 KiB)         the server writes, members read
 //!     832 KiB   directory, copy 1
 //!     1 MiB     end
 //! ```
 //!
-//! Every copy has an envelope ([`envelope`]) and a payload in JSON. A write goes to the copy that is not the newest, so
-//! that a torn one never takes the last sound one away. Fields that are not known are passed over: a later version may
-//! add some.
+//! Every 250 ms, the daemon reads the members' slots and writes its own messages.
 //!
-//! **What is believed.** The head area and the directory: only the head can write them. A slot: its member wrote it (the
-//! daemon lets no other nexus), so it speaks for that member and for nobody else. All bounds are checked here
-//! ([`ReadError::Impossible`]).
+//! Each copy has an [`envelope`] and a payload in JSON. A write goes to the older copy, so a torn write never destroys the last
+//! valid one. Unknown fields are ignored, because a later version may add some.
+//!
+//! The logical unit lets a member write only its own slot. So the server's area and the directory can be trusted, and a slot
+//! speaks only for its member. Decoding checks all bounds ([`ReadError::Impossible`]).
 
 pub mod directory;
 pub mod envelope;
-pub mod head;
+pub mod server;
 pub mod slot;
 #[cfg(test)]
 mod tests;
@@ -29,7 +29,7 @@ use crate::domain::MAX_MEMBERS;
 
 pub use directory::{Directory, DirectoryMember};
 pub use envelope::{CopyWrite, Place, Read, ReadError, TooLong};
-pub use head::{Answer, AnswerVerdict, HeadArea, HeadMember, LastVerdict};
+pub use server::{Answer, AnswerVerdict, LastVerdict, MemberEntry, ServerArea};
 pub use slot::{MemberSlot, SlotClaim, Status, View};
 
 /// Bytes of the mailbox volume.
@@ -43,8 +43,8 @@ const SLOTS_OFFSET_BYTES: u64 = 128 << 10;
 const SLOT_BYTES: u64 = 2 * UNIT_BYTES as u64;
 const DIRECTORY_OFFSET_BYTES: u64 = 640 << 10;
 
-/// The head area.
-pub const HEAD: Place = Place {
+/// The server's area.
+pub const SERVER_AREA: Place = Place {
     kind: 1,
     index: 0,
     offset_bytes: 0,
@@ -63,7 +63,7 @@ const _: () =
     assert!(SLOTS_OFFSET_BYTES + MAX_MEMBERS as u64 * SLOT_BYTES == DIRECTORY_OFFSET_BYTES);
 const _: () = assert!(DIRECTORY_OFFSET_BYTES + 2 * DIRECTORY.copy_bytes as u64 == MAILBOX_BYTES);
 
-/// The slot of a member; `None` for a number that is none.
+/// The place of a member's slot. `None` if the number is too large.
 pub fn slot_place(slot: u16) -> Option<Place> {
     (usize::from(slot) < MAX_MEMBERS).then(|| Place {
         kind: 2,

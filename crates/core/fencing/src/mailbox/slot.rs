@@ -1,4 +1,4 @@
-//! A member's slot: what it tells the head and its peers.
+//! A member's slot, which the server and the other members read.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ use crate::slots::SlotSet;
 /// Most addresses of a node.
 pub const MAX_ADDRESSES: usize = 4;
 
-/// What a slot says. Its longest form fits its place.
+/// The contents of a slot. The longest valid contents fit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberSlot {
     /// Name of the member that wrote it.
@@ -21,17 +21,17 @@ pub struct MemberSlot {
     pub incarnation: Uuid,
     /// Grows by one with each write: its heartbeat on storage.
     pub beat: u64,
-    /// What it is doing.
+    /// The member's state.
     pub status: Status,
-    /// Where it hears heartbeats, at most [`MAX_ADDRESSES`].
+    /// The addresses at which it receives heartbeats, at most [`MAX_ADDRESSES`].
     pub addresses: Vec<SocketAddr>,
-    /// Whom it hears.
+    /// The peers to which it has a link.
     pub heard: SlotSet,
     /// The view that it, or an earlier boot of it, adopted last; it stays when the member is fenced.
     pub view: Option<View>,
-    /// What it claims; stays until it has read the answer.
+    /// Its claim, until it has read the answer.
     pub claim: Option<SlotClaim>,
-    /// It is fenced, has stopped everything, and asks for its access. The head gives it if `incarnation` is not the one that was
+    /// The member is fenced, runs no I/O, and asks to be unfenced. The server refuses if `incarnation` is the boot that was
     /// fenced.
     pub wants_unfence: bool,
 }
@@ -40,7 +40,7 @@ pub struct MemberSlot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// It has not yet found its place.
+    /// It has not joined the other members yet.
     Starting,
     /// It has access and watches its peers.
     Member,
@@ -50,11 +50,11 @@ pub enum Status {
     Lost,
     /// It is fenced.
     Fenced,
-    /// It was stopped in order: nobody need race for it.
+    /// It was stopped cleanly, so no race is needed.
     Left,
 }
 
-/// What the master of a group publishes and all of the group adopt.
+/// A numbered group, which its master publishes and its other members adopt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// Grows with each view that a member adopts. Two views with one number and one master are the same.
@@ -65,7 +65,7 @@ pub struct View {
     pub members: SlotSet,
 }
 
-/// A claim: this member and its group go on, all others are to be fenced.
+/// A claim that this member's group should continue, and that all others should be fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotClaim {
     /// New for each claim.
@@ -77,10 +77,10 @@ pub struct SlotClaim {
 }
 
 impl MemberSlot {
-    /// The copy to be written for `sequence` in slot `slot`.
+    /// Encodes the copy of `slot` for `sequence`.
     ///
     /// # Errors
-    /// [`TooLong`], when it breaks the bounds of its fields, or the number is no slot.
+    /// [`TooLong`] if a field or the slot's number is out of range.
     pub fn encode(&self, domain: Uuid, slot: u16, sequence: u64) -> Result<CopyWrite, TooLong> {
         let none = TooLong {
             length_bytes: 0,
@@ -90,11 +90,11 @@ impl MemberSlot {
         place.encode(domain, sequence, self)
     }
 
-    /// Reads a slot from its two copies of [`super::UNIT_BYTES`]. A claim that does not name its own member, or that
-    /// names another slot's member, is for whoever reads it to judge: only he knows the members.
+    /// Reads a slot from its two copies of [`super::UNIT_BYTES`]. The caller must check the member's name and its claim, because
+    /// only the caller knows the members.
     ///
     /// # Errors
-    /// [`ReadError`]; for a number that is no slot [`ReadError::Foreign`].
+    /// [`ReadError`]. A slot number that is too large gives [`ReadError::Foreign`].
     pub fn decode(copies: [&[u8]; 2], slot: u16, domain: Uuid) -> Result<Read<Self>, ReadError> {
         let place = slot_place(slot).ok_or(ReadError::Foreign)?;
         let read: Read<Self> = place.decode(copies, Some(domain))?;

@@ -28,10 +28,10 @@ fn slot(beat: u64) -> MemberSlot {
     }
 }
 
-/// The longest head area that its bounds allow.
-fn longest_head() -> HeadArea {
+/// The longest server's area that its bounds allow.
+fn longest_server_area() -> ServerArea {
     let all = SlotSet::from_bits(u64::MAX);
-    let member = HeadMember {
+    let member = MemberEntry {
         name: "m".repeat(MAX_NAME_BYTES),
         votes: u32::MAX,
         registered: false,
@@ -42,7 +42,7 @@ fn longest_head() -> HeadArea {
     let mut answer = Answer::refused(Uuid::max(), u64::MAX, &"\"".repeat(500));
     answer.winners = all;
     answer.fenced = all;
-    HeadArea {
+    ServerArea {
         name: "d".repeat(MAX_NAME_BYTES),
         incarnation: Uuid::max(),
         beat: u64::MAX,
@@ -84,7 +84,7 @@ fn the_layout_is_that_of_the_manual() {
     assert_eq!(slot_window_bytes(0), Some(131_072..139_264));
     assert_eq!(slot_window_bytes(63), Some(647_168..655_360));
     assert_eq!(slot_window_bytes(64), None);
-    assert_eq!(HEAD.copy_offset_bytes(1), 65_536);
+    assert_eq!(SERVER_AREA.copy_offset_bytes(1), 65_536);
     assert_eq!(DIRECTORY.copy_offset_bytes(0), 655_360);
     assert_eq!(DIRECTORY.copy_offset_bytes(1), 851_968);
     let write = slot(1).encode(DOMAIN, 1, 0x0102).unwrap();
@@ -105,7 +105,7 @@ fn the_layout_is_that_of_the_manual() {
 }
 
 #[test]
-fn a_write_torn_anywhere_leaves_the_one_before() {
+fn a_torn_write_leaves_the_previous_copy_readable() {
     let mut disk = Disk::new();
     assert_eq!(disk.read(), Err(ReadError::Empty));
     for sequence in 1..6 {
@@ -127,7 +127,7 @@ fn a_write_torn_anywhere_leaves_the_one_before() {
 }
 
 #[test]
-fn what_is_not_of_this_mailbox_is_foreign() {
+fn data_from_another_place_is_reported_as_foreign() {
     let place = slot_place(1).unwrap();
     let empty = [0; UNIT_BYTES];
     let read = |write: &CopyWrite| MemberSlot::decode([&write.bytes, &empty], 1, DOMAIN);
@@ -136,7 +136,7 @@ fn what_is_not_of_this_mailbox_is_foreign() {
     for write in [
         slot(2).encode(Uuid::from_u128(8), 1, 2).unwrap(),
         slot(2).encode(DOMAIN, 2, 2).unwrap(),
-        HEAD.encode(DOMAIN, 2, &slot(2)).unwrap(),
+        SERVER_AREA.encode(DOMAIN, 2, &slot(2)).unwrap(),
         // An odd number in the first copy.
         slot(2).encode(DOMAIN, 1, 3).unwrap(),
     ] {
@@ -160,7 +160,7 @@ fn what_is_not_of_this_mailbox_is_foreign() {
 }
 
 #[test]
-fn a_right_checksum_over_nonsense_is_no_reason_to_believe_the_older_copy() {
+fn an_invalid_payload_with_a_correct_checksum_does_not_revive_the_older_copy() {
     let old = slot(2).encode(DOMAIN, 1, 2).unwrap();
     let decode = |new: &CopyWrite| MemberSlot::decode([&old.bytes, &new.bytes], 1, DOMAIN);
     let place = slot_place(1).unwrap();
@@ -174,30 +174,30 @@ fn a_right_checksum_over_nonsense_is_no_reason_to_believe_the_older_copy() {
     });
     let write = without_itself.encode(DOMAIN, 1, 3).unwrap();
     assert!(matches!(decode(&write), Err(ReadError::Impossible(_))));
-    let mut headless = slot(3);
-    headless.view = Some(View {
+    let mut without_master = slot(3);
+    without_master.view = Some(View {
         number: 1,
         master: 2,
         members: SlotSet::from_bits(0b110),
     });
-    let write = headless.encode(DOMAIN, 1, 3).unwrap();
+    let write = without_master.encode(DOMAIN, 1, 3).unwrap();
     assert!(matches!(decode(&write), Err(ReadError::Impossible(_))));
 }
 
 #[test]
 fn the_longest_payloads_fit() {
-    let head = longest_head();
-    let write = head.encode(DOMAIN, 5).unwrap();
+    let server = longest_server_area();
+    let write = server.encode(DOMAIN, 5).unwrap();
     assert_eq!(
-        HEAD.length_bytes(&write.bytes[..UNIT_BYTES]),
+        SERVER_AREA.length_bytes(&write.bytes[..UNIT_BYTES]),
         write.bytes.len()
     );
     let empty = [0; UNIT_BYTES];
     assert_eq!(
-        HeadArea::decode([&empty, &write.bytes], None)
+        ServerArea::decode([&empty, &write.bytes], None)
             .unwrap()
             .payload,
-        head
+        server
     );
     let all = SlotSet::from_bits(u64::MAX);
     let longest = MemberSlot {
@@ -262,30 +262,30 @@ fn a_directory_has_room_for_the_most_volumes() {
 }
 
 #[test]
-fn members_that_are_nobody_are_refused() {
-    let mut head = longest_head();
-    head.answers = BTreeMap::new();
-    let member = head.members[&0].clone();
-    head.members.insert(64, member);
-    let write = head.encode(DOMAIN, 0).unwrap();
+fn a_member_beyond_the_last_slot_is_refused() {
+    let mut server = longest_server_area();
+    server.answers = BTreeMap::new();
+    let member = server.members[&0].clone();
+    server.members.insert(64, member);
+    let write = server.encode(DOMAIN, 0).unwrap();
     let empty = [0; UNIT_BYTES];
     assert!(matches!(
-        HeadArea::decode([&write.bytes, &empty], None),
+        ServerArea::decode([&write.bytes, &empty], None),
         Err(ReadError::Impossible(_))
     ));
 }
 
 proptest! {
     #[test]
-    fn any_bytes_are_answered(bytes in prop::collection::vec(any::<u8>(), 0..300), magic: bool) {
+    fn random_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), magic: bool) {
         let mut bytes = bytes;
         if magic && bytes.len() >= 12 {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[8..12].copy_from_slice(&1u32.to_le_bytes());
         }
-        let length = HEAD.length_bytes(&bytes);
-        prop_assert!(length <= HEAD.copy_bytes && length.is_multiple_of(UNIT_BYTES) && length > 0);
-        prop_assert!(HeadArea::decode([&bytes, &bytes], None).is_err());
+        let length = SERVER_AREA.length_bytes(&bytes);
+        prop_assert!(length <= SERVER_AREA.copy_bytes && length.is_multiple_of(UNIT_BYTES) && length > 0);
+        prop_assert!(ServerArea::decode([&bytes, &bytes], None).is_err());
         prop_assert!(MemberSlot::decode([&bytes, &bytes], 0, DOMAIN).is_err());
     }
 }

@@ -1,14 +1,13 @@
-//! The group of a member: the best set of members with itself in it of whom every two have a link.
+//! Finding the best set of members in which every pair has a link.
 
 use crate::domain::MAX_MEMBERS;
 use crate::slots::SlotSet;
 
-/// Steps after which the search settles for the best group found. Real clusters take a few dozen; only graphs made for
-/// it come near, and then every member still gets a clique.
+/// After this many steps, the search returns the best clique so far. Real clusters need a few dozen.
 const MAX_STEPS: usize = 20_000;
 
-/// The clique with `own` in it that has most votes; then most members; then the lowest slots. `links` has for each slot
-/// whom it says that it has a link with; an edge is one that both ends say. Deterministic.
+/// The clique that includes `own` and has the most votes. Ties go to the one with more members, and then to the one with lower
+/// slots. `links` has the links that each slot reports. A link counts only if both ends report it.
 pub fn best_clique(
     own: u16,
     links: &[SlotSet; MAX_MEMBERS],
@@ -42,7 +41,7 @@ pub fn best_clique(
     search.best
 }
 
-/// Votes, members, and the lower slots the better.
+/// The votes, the number of members, and a value that is higher for lower slots.
 type Rank = (u64, usize, u64);
 
 struct Search {
@@ -78,7 +77,7 @@ impl Search {
         for slot in candidates.minus(covered).iter() {
             self.steps += 1;
             if self.steps > MAX_STEPS {
-                // Whatever the clique is by now, it is one.
+                // Even an unfinished clique is a valid result.
                 let rank = self.rank(clique);
                 if rank > self.best_rank {
                     self.best = clique;
@@ -120,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_is_cut_where_the_slots_are_lowest() {
+    fn in_a_chain_the_pair_with_the_lowest_slots_is_chosen() {
         let links = graph(&[(0, 1), (1, 2)]);
         let group = |own| best_clique(own, &links, |_| 1).bits();
         assert_eq!([group(0), group(1), group(2)], [0b011, 0b011, 0b110]);
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_one_end_only_sees_is_none() {
+    fn a_link_counts_only_if_both_ends_report_it() {
         let mut links = graph(&[(0, 1)]);
         links[0].insert(2);
         links[3].insert(0);
@@ -137,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_graphs_end() {
-        // All but pairs: 2^32 maximal cliques.
+    fn the_search_ends_on_graphs_with_billions_of_cliques() {
+        // Only the links within pairs are missing, which gives 2^32 maximal cliques.
         let mut links = [SlotSet::from_bits(u64::MAX); MAX_MEMBERS];
         for slot in 0..64u16 {
             links[usize::from(slot)].remove(slot);
@@ -147,7 +146,7 @@ mod tests {
         let group = best_clique(5, &links, |_| 1);
         assert!(group.contains(5) && is_clique(group, &links));
         assert_eq!(group.len(), 32);
-        // All but triples: 3^21.
+        // Only the links within triples are missing, which gives 3^21.
         for slot in 0..63u16 {
             let third = slot / 3 * 3;
             links[usize::from(slot)] = SlotSet::from_bits(!(0b111 << third));
@@ -158,9 +157,9 @@ mod tests {
     }
 
     proptest! {
-        /// Against every subset.
+        /// The oracle tries every subset.
         #[test]
-        fn it_is_the_best(pairs in prop::collection::vec((0u16..9, 0u16..9), 0..36), votes in prop::collection::vec(0u64..4, 9), own in 0u16..9) {
+        fn the_search_finds_the_best_clique(pairs in prop::collection::vec((0u16..9, 0u16..9), 0..36), votes in prop::collection::vec(0u64..4, 9), own in 0u16..9) {
             let pairs: Vec<_> = pairs.into_iter().filter(|(a, b)| a != b).collect();
             let links = graph(&pairs);
             let rank = |set: SlotSet| {
@@ -173,7 +172,7 @@ mod tests {
                 .max_by_key(|set| rank(*set))
                 .unwrap();
             let found = best_clique(own, &links, |slot| votes[usize::from(slot)]);
-            // A maximal one of the same votes and more members is preferred to a smaller one, so they are the same.
+            // More members break a tie of votes, so the best subset is always a maximal clique.
             prop_assert_eq!(found, best);
         }
     }

@@ -26,7 +26,7 @@ use crate::domain::{MAX_MEMBERS, Secret};
 use crate::mailbox::View;
 use crate::slots::SlotSet;
 
-/// Most bytes of a heartbeat: fits an Ethernet frame.
+/// The longest heartbeat. It fits in an Ethernet frame.
 pub const MAX_HEARTBEAT_BYTES: usize = FIXED_BYTES + MAX_MEMBERS * ECHO_BYTES + MAC_BYTES;
 
 const MAGIC: [u8; 4] = *b"RFHB";
@@ -53,22 +53,22 @@ pub struct Heartbeat {
     pub epoch: u64,
     /// Its storage answers.
     pub storage: bool,
-    /// It stops in order.
+    /// It is stopping cleanly.
     pub leaving: bool,
-    /// With whom it has a link: they have echoed what it sent not long ago.
+    /// The peers to which it has a link.
     pub links: SlotSet,
     /// Its group.
     pub group: SlotSet,
     /// The view that it has adopted; a master's is the one that it publishes.
     pub view: Option<View>,
-    /// The last counter that it has heard of each peer, for those that it has heard not long ago.
+    /// The last counter of each peer from which it has received a heartbeat within the timeout.
     pub echoes: Vec<(u16, u64)>,
 }
 
-/// Why a datagram is no heartbeat of this domain. Nothing more is said: whoever sent it is not told either.
+/// Why a datagram was dropped. Its sender gets no answer.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum HeartbeatError {
-    /// It is not of the form of a heartbeat.
+    /// It is malformed.
     #[error("it is not a heartbeat")]
     Form,
     /// It is not authenticated with this domain's secret.
@@ -240,7 +240,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trip(heartbeat in any_heartbeat(), at: prop::sample::Index, bit in 0u8..8) {
+        fn a_sealed_heartbeat_opens_unchanged(heartbeat in any_heartbeat(), at: prop::sample::Index, bit in 0u8..8) {
             let mut bytes = heartbeat.seal(&secret(1));
             prop_assert!(bytes.len() <= MAX_HEARTBEAT_BYTES);
             prop_assert_eq!(Heartbeat::open(&bytes, &secret(1)), Ok(heartbeat));
@@ -251,7 +251,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_answered(mut bytes in prop::collection::vec(any::<u8>(), 0..300), magic: bool) {
+        fn random_bytes_cause_no_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), magic: bool) {
             if magic && bytes.len() > 8 {
                 bytes[..5].copy_from_slice(b"RFHB\x01");
             }

@@ -1,317 +1,338 @@
-//! What the node makes of the mailbox.
+//! The node's reads and writes of the mailbox.
+//!
+//! The server writes a heartbeat to its area. If that does not change for the storage timeout, the member has lost.
+//! After a pause, the node does nothing until it has the result of a read that began after the pause.
 
-use super::event::Event;
-use super::machine::{Node, RETRY_PAUSES_MS};
-use super::peer::Peer;
-use super::{Hook, LostCause, MailboxRead, Output};
-use crate::mailbox::{AnswerVerdict, HeadArea, LastVerdict, MemberSlot, Status};
+use super::links::Peer;
+use super::{Event, LostCause, MailboxRead, Node, Output, State};
+use crate::mailbox::{MemberEntry, MemberSlot, ServerArea};
 use crate::slots::SlotSet;
 
-/// Whether all that were fenced for a verdict are, with proof.
-fn is_proven(head: &HeadArea, verdict: &LastVerdict) -> bool {
-    head.unproven().and(verdict.fenced).is_empty()
+/// One of this many reads includes the slots of all peers.
+const READS_PER_FULL_READ: u64 = 10;
+
+/// The node's side of the mailbox.
+#[derive(Clone, Debug)]
+pub(super) struct Mailbox {
+    /// The server's area as it was last read.
+    server: Option<ServerArea>,
+    freshness: Freshness,
+    /// The start of the last read that showed a new heartbeat of the server.
+    server_seen_ms: u64,
+    storage_answers: bool,
+    reads: Reads,
+    /// The heartbeat in this member's slot.
+    own_beat: u64,
+    wants_unfence: bool,
 }
 
-/// A node that is started anew goes on with the numbers of its views this far behind the last one in its slot: it may
-/// have published some that were never written there.
-const NUMBERS_LEFT_OUT: u64 = 100;
+/// Whether the node may act on what it has read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Freshness {
+    Current,
+    /// The node has just started, or was paused. Only a read with at least this ticket counts.
+    Expired {
+        first_ticket: u64,
+    },
+}
+
+/// The schedule of reads.
+#[derive(Clone, Debug)]
+struct Reads {
+    next_ticket: u64,
+    next_ms: u64,
+    in_flight: Option<Read>,
+    last_ended_ms: u64,
+    /// Every read includes these slots, until one returns them.
+    wanted: SlotSet,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Read {
+    ticket: u64,
+    began_ms: u64,
+}
+
+impl Mailbox {
+    pub fn new(own: u16, now_ms: u64) -> Self {
+        Self {
+            server: None,
+            freshness: Freshness::Expired { first_ticket: 0 },
+            server_seen_ms: now_ms,
+            storage_answers: true,
+            reads: Reads {
+                next_ticket: 0,
+                next_ms: now_ms,
+                in_flight: None,
+                last_ended_ms: now_ms,
+                wanted: SlotSet::one(own),
+            },
+            own_beat: 0,
+            wants_unfence: false,
+        }
+    }
+
+    /// The server's entry for the member in `slot`.
+    pub fn entry(&self, slot: u16) -> Option<&MemberEntry> {
+        self.server.as_ref()?.members.get(&slot)
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.freshness == Freshness::Current
+    }
+
+    pub fn storage_answers(&self) -> bool {
+        self.storage_answers
+    }
+
+    pub fn next_ticket(&self) -> u64 {
+        self.reads.next_ticket
+    }
+
+    /// When the next read is due. `None` while one is in flight.
+    pub fn next_read_ms(&self) -> Option<u64> {
+        self.reads.in_flight.is_none().then_some(self.reads.next_ms)
+    }
+
+    pub fn read_at(&mut self, at_ms: u64) {
+        self.reads.next_ms = at_ms;
+    }
+
+    /// Reads a slot at once, unless it is already being asked for.
+    pub fn want_slot(&mut self, slot: u16, now_ms: u64) {
+        if self.reads.wanted.insert(slot) {
+            self.read_at(now_ms);
+        }
+    }
+
+    /// Stops trusting what was read before a pause. The pause does not count towards the storage timeout.
+    pub fn expire(&mut self, now_ms: u64) {
+        let first_ticket = self.next_ticket();
+        self.freshness = Freshness::Expired { first_ticket };
+        self.server_seen_ms = now_ms;
+        self.read_at(now_ms);
+    }
+
+    pub fn ask_for_unfence(&mut self, wanted: bool) {
+        self.wants_unfence = wanted;
+    }
+
+    fn end_read(&mut self, ticket: u64) -> Option<Read> {
+        self.reads.in_flight.take_if(|read| read.ticket == ticket)
+    }
+}
 
 impl Node {
-    /// The mailbox was read for [`Output::Read`].
-    pub fn handle_mailbox(&mut self, now_ms: u64, ticket: u64, read: MailboxRead) {
-        self.clock(now_ms);
-        let Some((_, asked_ms)) = self.reading.filter(|(asked, _)| *asked == ticket) else {
+    /// Takes the result of an [`Output::Read`].
+    pub fn handle_mailbox(&mut self, now_ms: u64, ticket: u64, contents: MailboxRead) {
+        self.set_time(now_ms);
+        let Some(read) = self.mailbox.end_read(ticket) else {
             return;
         };
-        self.reading = None;
-        let gap_ms = self.now_ms - self.read_ms;
-        self.read_ms = self.now_ms;
-        if ticket < self.trusted_ticket || self.status == Status::Left {
-            // It began before the pause.
-            self.next_read_ms = self.now_ms;
-            return self.evaluate();
+        let gap_ms = self.now_ms - self.mailbox.reads.last_ended_ms;
+        self.mailbox.reads.last_ended_ms = self.now_ms;
+        let began_before_pause = match self.mailbox.freshness {
+            Freshness::Current => false,
+            Freshness::Expired { first_ticket } => ticket < first_ticket,
+        };
+        if began_before_pause || self.state == State::Left {
+            self.mailbox.read_at(self.now_ms);
+            return self.advance();
         }
-        let beat = |head: &HeadArea| (head.incarnation, head.beat);
-        if self.head.as_ref().map(beat) != Some(beat(&read.head)) {
-            self.fresh_ms = self.fresh_ms.max(asked_ms);
-            if !self.storage {
-                self.storage = true;
-                self.patient_since_ms = self.now_ms;
-                self.tell(Event::StorageBack);
-            }
+        self.note_server_beat(&contents.server, read.began_ms);
+        // A peer counts as silent only for the time in which this node was reading the mailbox regularly.
+        let was_watching = self.mailbox.is_current() && gap_ms <= self.settings.timeout_ms;
+        if !self.mailbox.is_current() {
+            self.mailbox.freshness = Freshness::Current;
+            self.races.restart_grace(self.now_ms);
+            self.sender.send_at(self.now_ms);
         }
-        // Who may have written meanwhile has not been seen to stand still.
-        let blind = self.verifying || gap_ms > self.settings.timeout_ms;
-        if self.verifying {
-            self.verifying = false;
-            self.patient_since_ms = self.now_ms;
-            self.next_send_ms = self.now_ms;
+        if self.mailbox.server.is_none() {
+            // The first read asked for this member's slot. If the slot is not in the result, it has no valid contents.
+            self.mailbox.reads.wanted.remove(self.settings.slot);
         }
-        if self.read_ticket.is_none() {
-            // What the own slot says is in this read, unless it says nothing.
-            self.slots_wanted.remove(self.settings.slot);
+        for (slot, written) in contents.slots {
+            self.apply_slot(slot, written);
         }
-        for (slot, said) in read.slots {
-            self.slots_wanted.remove(slot);
-            self.hear_slot(slot, said);
-        }
-        self.read_ticket = Some(ticket);
-        self.hear_head(read.head, blind);
-        self.evaluate();
+        self.registration.note_read(ticket);
+        self.apply_server_area(&contents.server, was_watching);
+        self.advance();
     }
 
-    /// The mailbox could not be read for [`Output::Read`].
+    /// Notes that an [`Output::Read`] failed.
     pub fn handle_read_failed(&mut self, now_ms: u64, ticket: u64) {
-        self.clock(now_ms);
-        if self.reading.is_some_and(|(asked, _)| asked == ticket) {
-            self.reading = None;
-        }
-        self.evaluate();
+        self.set_time(now_ms);
+        self.mailbox.end_read(ticket);
+        self.advance();
     }
 
-    fn hear_slot(&mut self, slot: u16, said: MemberSlot) {
-        if let Some(view) = said.view {
-            self.top_number = self.top_number.max(view.number);
-        }
-        if slot == self.settings.slot {
-            self.beat = self.beat.max(said.beat);
-            if self.read_ticket.is_none() {
-                self.top_number = self.top_number.saturating_add(NUMBERS_LEFT_OUT);
-                self.last_view = said.view;
+    /// The server's area as it was last read.
+    pub fn server_area(&self) -> Option<&ServerArea> {
+        self.mailbox.server.as_ref()
+    }
+
+    /// The time since the node last saw the server's heartbeat change.
+    pub fn storage_silent_ms(&self) -> u64 {
+        self.now_ms.saturating_sub(self.mailbox.server_seen_ms)
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.server_area().map_or(0, |server| server.epoch)
+    }
+
+    /// The server's entry for this member. `None` if the slot is free, or belongs to another member now.
+    pub(super) fn own_entry(&self) -> Option<&MemberEntry> {
+        let entry = self.mailbox.entry(self.slot());
+        entry.filter(|entry| entry.name == self.settings.name)
+    }
+
+    /// Whether the server says that the member in `slot` has a key on a volume.
+    pub(super) fn has_key(&self, slot: u16) -> bool {
+        self.mailbox
+            .entry(slot)
+            .is_some_and(|entry| entry.registered)
+    }
+
+    /// The members that the server has not fenced.
+    pub(super) fn unfenced(&self) -> SlotSet {
+        self.server_area()
+            .map_or(SlotSet::EMPTY, ServerArea::unfenced)
+    }
+
+    pub(super) fn check_storage(&mut self) {
+        let silent_ms = self.storage_silent_ms();
+        if self.mailbox.storage_answers && silent_ms >= self.settings.storage_timeout_ms {
+            self.mailbox.storage_answers = false;
+            self.log(Event::StorageLost { silent_ms });
+            if matches!(self.state, State::Member | State::Racing { .. }) {
+                self.become_lost(LostCause::Storage);
             }
-            return;
-        }
-        // Members come with the head area; a slot of nobody is of no interest.
-        let Some(peer) = self.peers.get_mut(&slot) else {
-            return;
-        };
-        peer.hear_beat(self.now_ms, said.incarnation, said.beat);
-        if peer.incarnation != Some(said.incarnation) {
-            peer.reborn(said.incarnation);
-        }
-        peer.addresses = said.addresses;
-        if said.status == Status::Left {
-            peer.left = true;
-            peer.seen = false;
         }
     }
 
-    fn hear_head(&mut self, head: HeadArea, blind: bool) {
-        let own = self.settings.slot;
-        let previous = self.head.replace(head.clone());
-        let Some(me) = head
-            .members
-            .get(&own)
-            .filter(|me| me.name == self.settings.name)
+    pub(super) fn read_if_due(&mut self) {
+        if self
+            .mailbox
+            .next_read_ms()
+            .is_none_or(|due_ms| self.now_ms < due_ms)
+        {
+            return;
+        }
+        let ticket = self.mailbox.next_ticket();
+        let is_full = ticket.is_multiple_of(READS_PER_FULL_READ);
+        let peers = self.peers_where(|_, peer| is_full || !peer.linked);
+        let reads = &mut self.mailbox.reads;
+        let slots = reads.wanted.or(peers);
+        let began_ms = self.now_ms;
+        reads.next_ticket += 1;
+        reads.in_flight = Some(Read { ticket, began_ms });
+        reads.next_ms = began_ms + self.settings.interval_ms;
+        self.outputs.push_back(Output::Read { ticket, slots });
+    }
+
+    pub(super) fn write_slot(&mut self) {
+        self.mailbox.own_beat += 1;
+        let slot = MemberSlot {
+            member: self.settings.name.clone(),
+            incarnation: self.settings.incarnation,
+            beat: self.mailbox.own_beat,
+            status: self.status(),
+            addresses: self.settings.addresses.clone(),
+            heard: self.links(),
+            view: self.group.last_view(),
+            claim: self.claim(),
+            wants_unfence: self.mailbox.wants_unfence,
+        };
+        self.outputs.push_back(Output::Write(Box::new(slot)));
+    }
+
+    fn note_server_beat(&mut self, server: &ServerArea, read_began_ms: u64) {
+        let beat = |server: &ServerArea| (server.incarnation, server.beat);
+        if self.server_area().map(beat) == Some(beat(server)) {
+            return;
+        }
+        self.mailbox.server_seen_ms = self.mailbox.server_seen_ms.max(read_began_ms);
+        if !self.mailbox.storage_answers {
+            self.mailbox.storage_answers = true;
+            self.races.restart_grace(self.now_ms);
+            self.log(Event::StorageBack);
+        }
+    }
+
+    fn apply_slot(&mut self, slot: u16, written: MemberSlot) {
+        self.mailbox.reads.wanted.remove(slot);
+        self.group.note_view(written.view);
+        if slot == self.slot() {
+            self.mailbox.own_beat = self.mailbox.own_beat.max(written.beat);
+            if self.mailbox.server.is_none() {
+                self.group.continue_after(written.view);
+            }
+        } else if let Some(peer) = self.peers.get_mut(&slot) {
+            peer.apply_slot(self.now_ms, written);
+        }
+    }
+
+    fn apply_server_area(&mut self, server: &ServerArea, was_watching: bool) {
+        let previous = self.mailbox.server.replace(server.clone());
+        let Some(&MemberEntry {
+            fenced, registered, ..
+        }) = self.own_entry()
         else {
-            if self.status != Status::Lost || self.active {
-                self.lose(LostCause::Removed);
+            if self.state != State::Lost {
+                self.become_lost(LostCause::Removed);
             }
             return;
         };
+        self.update_peers(server, previous.as_ref(), was_watching);
+        // A fence and an unfence can both fall between two reads. Then the key is gone, and two epochs have passed.
+        let missed_a_fence = previous.is_some_and(|previous| {
+            let entry = previous.members.get(&self.slot());
+            let had_key = entry.is_some_and(|entry| entry.registered);
+            had_key && !registered && server.epoch >= previous.epoch.saturating_add(2)
+        });
+        match (self.state, fenced) {
+            (State::Fenced, Some(_)) => {}
+            (State::Fenced, None) => self.become_unfenced(),
+            (_, Some(epoch)) => self.become_fenced(epoch),
+            (_, None) if missed_a_fence => self.become_fenced(server.epoch),
+            (_, None) => {}
+        }
+        if fenced.is_none() {
+            self.apply_verdict(server);
+            self.apply_answer(server);
+            self.register_if_due(server.directory_sequence);
+        }
+        self.races.mark_verdict_handled(server);
+        if self.state == State::Starting && !self.registration.is_confirmed() {
+            self.races.restart_grace(self.now_ms);
+        }
+    }
+
+    /// Makes the peers match the server's list of members.
+    fn update_peers(
+        &mut self,
+        server: &ServerArea,
+        previous: Option<&ServerArea>,
+        was_watching: bool,
+    ) {
+        let own = self.slot();
         self.peers
-            .retain(|slot, _| *slot != own && head.members.contains_key(slot));
-        for (slot, member) in head.members.iter().filter(|(slot, _)| **slot != own) {
-            let known = previous.as_ref().and_then(|head| head.members.get(slot));
+            .retain(|slot, _| server.members.contains_key(slot));
+        for (slot, entry) in server.members.iter().filter(|(slot, _)| **slot != own) {
+            let before = previous.and_then(|previous| previous.members.get(slot));
             let peer = self.peers.entry(*slot).or_default();
-            if known.is_some_and(|known| known.name != member.name) {
+            if before.is_some_and(|before| before.name != entry.name) {
                 *peer = Peer::default();
             }
-            if member.fenced.is_some() {
-                peer.seen = false;
-                peer.echoed = None;
+            if entry.fenced.is_some() {
+                peer.disconnect();
             }
-            if peer.incarnation.is_none() {
-                self.slots_wanted.insert(*slot);
+            if !peer.slot_was_read() {
+                self.mailbox.reads.wanted.insert(*slot);
             }
-            if peer.link || blind {
-                peer.still_since_ms = Some(self.now_ms);
-            }
-            peer.still_since_ms.get_or_insert(self.now_ms);
-        }
-        // It was fenced and let in again between two reads: a fence and its end are two epochs, and the key is gone.
-        let missed = previous.as_ref().is_some_and(|previous| {
-            let had_key = previous.members.get(&own).is_some_and(|me| me.registered);
-            had_key && !me.registered && head.epoch >= previous.epoch.saturating_add(2)
-        });
-        match (me.fenced, self.status) {
-            (Some(epoch), status) if status != Status::Fenced => self.fenced(epoch),
-            (None, status) if missed && status != Status::Fenced => self.fenced(head.epoch),
-            (None, Status::Fenced) => {
-                self.wants_unfence = false;
-                self.registered_ticket = None;
-                self.directory_sequence = 0;
-                self.register_ms = self.now_ms;
-                self.patient_since_ms = self.now_ms;
-                self.change_status(Status::Starting);
-            }
-            _ => {}
-        }
-        if me.fenced.is_none() {
-            self.hear_verdict(&head);
-            self.hear_answer(&head);
-            self.register(&head);
-        }
-        let verdict = match &head.verdict {
-            None => Some(0),
-            Some(verdict) if is_proven(&head, verdict) => Some(verdict.epoch),
-            // It is looked at when its fences are proven.
-            Some(verdict) => Some(verdict.epoch.saturating_sub(1)),
-        };
-        self.verdict_epoch = self.verdict_epoch.max(verdict);
-        if !self.is_registered() && self.status == Status::Starting {
-            self.patient_since_ms = self.now_ms;
-        }
-    }
-
-    /// This member has no access any more.
-    fn fenced(&mut self, epoch: u64) {
-        let raced = self.claim.take().is_some();
-        if self.active || self.status == Status::Lost {
-            // It has run with access: only a boot makes sure that nothing of that is left.
-            self.wants_unfence = false;
-            let hook = if raced && self.active {
-                Hook::Lost {
-                    cause: LostCause::Race,
-                    epoch,
-                }
-            } else {
-                Hook::Fenced { epoch }
-            };
-            self.out.push_back(Output::Hook(hook));
-        } else {
-            self.wants_unfence = true;
-        }
-        self.active = false;
-        self.view = None;
-        self.group = SlotSet::one(self.settings.slot);
-        for peer in self.peers.values_mut() {
-            peer.link = false;
-            peer.seen = false;
-            peer.missing_until = None;
-        }
-        self.change_status(Status::Fenced);
-    }
-
-    /// A verdict that this member has not seen, in which it won: the hook is run once for it, claim or no claim.
-    fn hear_verdict(&mut self, head: &HeadArea) {
-        let Some(verdict) = &head.verdict else {
-            return;
-        };
-        let new = self.verdict_epoch.is_some_and(|seen| verdict.epoch > seen);
-        // A member that still waits to register can be in the winning group. It has no key, so it has won no access.
-        let me = head.members.get(&self.settings.slot);
-        let has_joined = self.active || me.is_some_and(|me| me.registered);
-        if new
-            && has_joined
-            && is_proven(head, verdict)
-            && verdict.winners.contains(self.settings.slot)
-            && !verdict.fenced.is_empty()
-        {
-            self.won(verdict.epoch, verdict.fenced);
-        }
-    }
-
-    fn won(&mut self, epoch: u64, fenced: SlotSet) {
-        self.verdict_epoch = self.verdict_epoch.max(Some(epoch));
-        self.active = true;
-        self.retry_pause_ms = RETRY_PAUSES_MS.0;
-        self.out
-            .push_back(Output::Hook(Hook::Won { epoch, fenced }));
-        if self.claim.is_none() {
-            self.change_status(Status::Member);
-        }
-    }
-
-    fn hear_answer(&mut self, head: &HeadArea) {
-        let answer = head.answers.get(&self.settings.slot);
-        let Some((answer, claim)) = answer.zip(self.claim) else {
-            return;
-        };
-        if answer.claim != claim.id {
-            return;
-        }
-        self.claim = None;
-        self.tell(Event::Answered(answer.clone()));
-        // Never at once: what was answered is first looked at.
-        self.retry_ms = self.now_ms + self.settings.interval_ms;
-        match answer.verdict {
-            AnswerVerdict::Won => {
-                // Who is not there and has no key is no reason for another race.
-                for (slot, peer) in &mut self.peers {
-                    let has_key = head.members.get(slot).is_some_and(|me| me.registered);
-                    peer.seen &= has_key || claim.group.contains(*slot);
-                }
-                let new = self.verdict_epoch.is_none_or(|seen| answer.epoch > seen);
-                let told = self.active && (answer.fenced.is_empty() || !new);
-                if told {
-                    self.change_status(Status::Member);
-                } else {
-                    self.won(answer.epoch, answer.fenced);
-                }
-            }
-            AnswerVerdict::Lost => {
-                self.retry_ms = self.now_ms + self.retry_pause_ms;
-                self.retry_pause_ms = (self.retry_pause_ms * 2).min(RETRY_PAUSES_MS.1);
-                self.lose(LostCause::Race);
-            }
-            AnswerVerdict::Stale | AnswerVerdict::Refused => {
-                if answer.verdict == AnswerVerdict::Refused {
-                    self.retry_ms = self.now_ms + 2 * self.settings.timeout_ms;
-                }
-                let status = if self.active {
-                    Status::Member
-                } else {
-                    Status::Starting
-                };
-                self.change_status(status);
+            if peer.linked || !was_watching || peer.silent_since_ms.is_none() {
+                peer.silent_since_ms = Some(self.now_ms);
             }
         }
-    }
-
-    /// Registers on volumes where that was not done yet, if it may: a member without a key that came into a partition
-    /// with one would only be the next to be raced for, or win, and its rivals after it.
-    fn register(&mut self, head: &HeadArea) {
-        if self.registering
-            || self.now_ms < self.register_ms
-            || self.directory_sequence == head.directory_sequence
-        {
-            return;
-        }
-        let waits_for = self.holds_back(head);
-        if self.waits_for != waits_for {
-            self.waits_for = waits_for;
-            self.tell(Event::Waits { slots: waits_for });
-        }
-        if !waits_for.is_empty() {
-            return;
-        }
-        let all = self.registered_ticket.is_none();
-        self.registering = true;
-        self.directory_sequence = head.directory_sequence;
-        self.out.push_back(Output::Register { all });
-    }
-
-    /// Whom a member without a key waits for before it registers: everybody else who has a key and is not fenced, unless
-    /// - there is a link, or
-    /// - the member's heartbeat in the mailbox has been seen to stand still for the join timeout. Its node does not run,
-    ///   or cannot write; its software may still, and the key may be left over from a crash. Both end by a race, and for
-    ///   that this member needs a key.
-    ///
-    /// A member that has a key waits for nobody: it is already counted, and all others may be gone.
-    fn holds_back(&self, head: &HeadArea) -> SlotSet {
-        let own = self.settings.slot;
-        let has_key = |slot: &u16| head.members.get(slot).is_some_and(|me| me.registered);
-        if self.registered_ticket.is_some() || has_key(&own) {
-            return SlotSet::EMPTY;
-        }
-        let limit_ms = self.settings.join_timeout_ms.max(self.settings.timeout_ms);
-        let waits = |(slot, peer): &(&u16, &Peer)| {
-            let fenced = |slot: &u16| head.members.get(slot).is_some_and(|m| m.fenced.is_some());
-            let goes_on = peer.still_ms(self.now_ms) < limit_ms;
-            has_key(slot) && !fenced(slot) && !peer.link && goes_on
-        };
-        let peers = self.peers.iter().filter(waits);
-        peers.map(|(slot, _)| *slot).collect()
     }
 }

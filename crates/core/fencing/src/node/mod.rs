@@ -1,139 +1,277 @@
-//! The core of a member's node: who is there, which group it is in, and when to claim. No sockets, files, clocks or
-//! random numbers: whoever drives it gives it time, heartbeats and what was read from the mailbox, and carries out the
-//! [`Output`]s in order. Same inputs, same outputs.
+//! The decisions of `ringfence node`: which members this one can reach, and when it claims against the others.
 //!
-//! - **Links.** A node sends a heartbeat to each member every interval. It carries the sender's clock, and echoes the last
-//!   one it heard of each peer. A link to a peer is up while the peer's echo of what this node sent is younger than the
-//!   timeout: so only links that work in both ways count, and a recorded datagram proves nothing.
-//! - **Group.** The best clique with itself in it ([`best_clique`]) of the links that both ends report. Members that are
-//!   fenced, have left, or have lost their storage are in no group.
-//! - **View.** The lowest slot of a group is its master. When all of the group say that this is their group, the master
-//!   publishes it under the next number, and the others adopt it.
-//! - **Claim.** Members that have access and are not in the group are *missing*. One that was there is claimed against
-//!   when its link has been lost for the timeout and the group agrees, or has had time to; one that never was, after the
-//!   join timeout. The claim stays in the slot until it is answered.
-//! - **Storage.** The head's beat in the mailbox must go on. If it stops for the storage timeout, the member has lost.
-//! - **A pause.** When time has jumped, nothing is believed or done before the mailbox has been read again.
+//! [`Node`] uses no sockets, files, clocks or random numbers. Its *driver* passes in the time, heartbeats and the mailbox's
+//! contents, and carries out the [`Output`]s. The same inputs always give the same outputs.
+//!
+//! This file has the member's states. Each other subject has a module, which keeps its fields private:
+//!
+//! | module | question |
+//! | --- | --- |
+//! | `mailbox` | What does the server say? Is that current, and does the storage still answer? |
+//! | `links` | With which peers do heartbeats work in both directions? |
+//! | `group` | Which members can all reach each other, and do they agree on that? |
+//! | `registration` | May this member register its key, and has it done so? |
+//! | `race` | Which members are missing? When does this one claim, and what was the verdict? |
 
 mod clique;
-mod evaluate;
-mod event;
+mod group;
 mod heartbeat;
-mod machine;
+mod links;
 mod mailbox;
-mod peer;
+mod message;
+mod race;
+mod registration;
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, VecDeque};
 
-use uuid::Uuid;
-
-use crate::mailbox::{HeadArea, MemberSlot};
+use crate::mailbox::{ServerArea, SlotClaim, Status};
 use crate::slots::SlotSet;
 
 pub use clique::best_clique;
-pub use event::Event;
+use group::Group;
 pub use heartbeat::{Heartbeat, HeartbeatError, MAX_HEARTBEAT_BYTES};
-pub use machine::Node;
+use links::{Peer, Sender};
+use mailbox::Mailbox;
+pub use message::{Event, Hook, LostCause, MailboxRead, Output, Settings};
+use race::Races;
+use registration::Registration;
 
-/// How a node is set up.
+/// A member's node. All times are milliseconds of a clock that never goes back within a boot, and that counts suspends.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// The domain, from the mailbox's envelope.
-    pub domain: Uuid,
-    /// Which member it is.
-    pub slot: u16,
-    /// The member's name.
-    pub name: String,
-    /// New at each boot of the machine, the same for all starts of the node in one boot.
-    pub incarnation: Uuid,
-    /// Random, new at each start of the node: what the ids of claims are made of.
-    pub claim_seed: Uuid,
-    /// Where it hears heartbeats; written to its slot.
-    pub addresses: Vec<SocketAddr>,
-    /// Between heartbeats, writes of the slot and reads of the mailbox, in milliseconds; at least 10.
-    pub interval_ms: u64,
-    /// After how long without an echo a link is lost, in milliseconds; at least four intervals.
-    pub timeout_ms: u64,
-    /// After how long a member that has access and was never seen is claimed against, in milliseconds.
-    pub join_timeout_ms: u64,
-    /// After how long without a sign of the head in the mailbox the storage is lost, in milliseconds.
-    pub storage_timeout_ms: u64,
+pub struct Node {
+    settings: Settings,
+    now_ms: u64,
+    outputs: VecDeque<Output>,
+    state: State,
+    mailbox: Mailbox,
+    sender: Sender,
+    peers: BTreeMap<u16, Peer>,
+    group: Group,
+    registration: Registration,
+    races: Races,
 }
 
-/// What is to be done, in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Send a heartbeat to a member.
-    Send {
-        /// To whom; its addresses are [`Node::addresses`].
-        to: u16,
-        /// What.
-        heartbeat: Heartbeat,
-    },
-    /// Read the head area, and these slots, from the disk and not from any cache; then call [`Node::handle_mailbox`] or
-    /// [`Node::handle_read_failed`]. There is no other read before that.
-    Read {
-        /// Which read.
-        ticket: u64,
-        /// Slots of interest.
-        slots: SlotSet,
-    },
-    /// Write the own slot. If an earlier write is still under way, this one follows it, and replaces one that waits.
-    Write(Box<MemberSlot>),
-    /// Register a key on the volumes of the domain; then call [`Node::handle_registered`]. With `all`, also where it was
-    /// registered before in this run; else only on volumes that are new.
-    Register {
-        /// Also where it was before: at start, and after an unfence.
-        all: bool,
-    },
-    /// Run a hook.
-    Hook(Hook),
-    /// Something to tell.
-    Event(Event),
-}
-
-/// What the member's software must be told.
+/// The state of the member.
+///
+/// | from | to | when |
+/// | --- | --- | --- |
+/// | `Starting`, `Lost` | `Member` | it has a key and no member is missing, or its group wins a race |
+/// | `Starting`, `Member`, `Lost` | `Racing` | it has a key, and a member has been missing for too long |
+/// | `Racing` | `Member` | its claim wins |
+/// | `Racing` | `Member` if it is active, else `Starting` | its claim is stale or refused |
+/// | `Racing` | `Lost` | its claim loses |
+/// | `Member`, `Racing` | `Lost` | the storage stops answering |
+/// | all but `Left` | `Lost`, `Fenced` | the server has removed it, or has fenced it |
+/// | `Fenced` | `Starting` | the server has unfenced it |
+/// | all but `Fenced` | `Left` | the node is stopped |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hook {
-    /// The group goes on, and these are fenced, with proof.
-    Won {
-        /// The epoch that began with it.
-        epoch: u64,
-        /// Who was fenced; empty when the member had lost and has found everybody again.
-        fenced: SlotSet,
+enum State {
+    Starting,
+    Member,
+    Racing {
+        /// The claim stays in the member's slot until the server answers it.
+        claim: SlotClaim,
+        /// See [`State::is_active`].
+        active: bool,
     },
-    /// The member does not go on: stop all I/O.
-    Lost {
-        /// Why.
-        cause: LostCause,
-        /// The epoch that it knows.
-        epoch: u64,
-    },
-    /// The member has been fenced without having raced.
-    Fenced {
-        /// The epoch in which it was.
-        epoch: u64,
-    },
+    Lost,
+    Fenced,
+    Left,
 }
 
-/// Why a member has lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LostCause {
-    /// It lost a race, or nobody won it.
-    Race,
-    /// Its storage does not answer.
-    Storage,
-    /// It is no longer a member.
-    Removed,
+impl State {
+    /// Whether the guest's software was allowed to use the volumes. A hook must tell it when that ends.
+    fn is_active(self) -> bool {
+        matches!(self, Self::Member | Self::Racing { active: true, .. })
+    }
 }
 
-/// What was read from the mailbox.
-#[derive(Clone, Debug)]
-pub struct MailboxRead {
-    /// The head area.
-    pub head: HeadArea,
-    /// The slots that were asked for and could be read.
-    pub slots: Vec<(u16, MemberSlot)>,
+impl Node {
+    /// Starts a node.
+    pub fn new(settings: Settings, now_ms: u64) -> Self {
+        Self {
+            now_ms,
+            outputs: VecDeque::new(),
+            state: State::Starting,
+            mailbox: Mailbox::new(settings.slot, now_ms),
+            sender: Sender::new(now_ms),
+            peers: BTreeMap::new(),
+            group: Group::new(settings.slot, now_ms),
+            registration: Registration::new(now_ms),
+            races: Races::new(now_ms),
+            settings,
+        }
+    }
+
+    /// Advances the time. The driver must call this at [`Node::next_ms`] at the latest.
+    pub fn handle_tick(&mut self, now_ms: u64) {
+        self.set_time(now_ms);
+        self.advance();
+    }
+
+    /// Stops the node cleanly. It tells its peers, so that they start no race. The driver then unregisters the keys.
+    pub fn handle_stop(&mut self, now_ms: u64) {
+        self.set_time(now_ms);
+        if matches!(self.state, State::Fenced | State::Left) {
+            return;
+        }
+        self.enter(State::Left);
+        self.send_heartbeats();
+        self.write_slot();
+        self.advance();
+    }
+
+    /// The next action for the driver.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// When [`Node::handle_tick`] is due.
+    pub fn next_ms(&self) -> u64 {
+        let read_ms = self.mailbox.next_read_ms().unwrap_or(u64::MAX);
+        self.sender.next_ms().min(read_ms)
+    }
+
+    /// The member's state, as its slot shows it.
+    pub fn status(&self) -> Status {
+        match self.state {
+            State::Starting => Status::Starting,
+            State::Member => Status::Member,
+            State::Racing { .. } => Status::Racing,
+            State::Lost => Status::Lost,
+            State::Fenced => Status::Fenced,
+            State::Left => Status::Left,
+        }
+    }
+
+    /// The member's slot in the mailbox.
+    pub fn slot(&self) -> u16 {
+        self.settings.slot
+    }
+
+    /// Whether the member may use the volumes, as far as the node knows. The driver feeds the watchdog only while this is true.
+    /// After a pause it is false until the mailbox has been read again.
+    pub fn has_access(&self) -> bool {
+        self.state.is_active() && self.mailbox.is_current()
+    }
+
+    /// Takes the time of an input. A jump means that the guest was paused, and it may have been fenced meanwhile.
+    fn set_time(&mut self, now_ms: u64) {
+        let jump_ms = now_ms.saturating_sub(self.now_ms);
+        self.now_ms = self.now_ms.max(now_ms);
+        if jump_ms > self.settings.timeout_ms / 2 {
+            self.mailbox.expire(self.now_ms);
+            self.races.restart_grace(self.now_ms);
+            self.log(Event::Paused { jump_ms });
+        }
+    }
+
+    /// Does everything that is due after an input.
+    fn advance(&mut self) {
+        if self.state == State::Left {
+            self.sender.send_at(u64::MAX);
+            self.mailbox.read_at(u64::MAX);
+            return;
+        }
+        self.check_storage();
+        self.read_if_due();
+        let may_act = self.mailbox.is_current() && self.own_entry().is_some();
+        if may_act && self.state != State::Fenced {
+            self.update_links();
+            self.update_group();
+            self.update_view();
+            self.update_missing();
+            self.claim_if_due();
+            self.join_if_ready();
+        }
+        if self.now_ms >= self.sender.next_ms() {
+            if may_act {
+                self.announce();
+            }
+            self.sender.send_at(self.now_ms + self.settings.interval_ms);
+        }
+    }
+
+    /// Changes the state. A new status is announced at once.
+    fn enter(&mut self, state: State) {
+        let before = self.status();
+        self.state = state;
+        if self.status() != before {
+            self.log(Event::Status(self.status()));
+            self.sender.send_at(self.now_ms);
+        }
+    }
+
+    /// Becomes a member without a race, when every member with access is in the group and the group has a view.
+    fn join_if_ready(&mut self) {
+        // A member whose fence is not proven may still be writing.
+        let fences_are_proven = |server: &ServerArea| server.unproven().is_empty();
+        let is_ready = matches!(self.state, State::Starting | State::Lost)
+            && self.mailbox.storage_answers()
+            && self.server_area().is_some_and(fences_are_proven)
+            && self.missing().is_empty()
+            && self.view().is_some_and(|view| view.members == self.group())
+            && self.has_key(self.slot())
+            && self.registration.is_confirmed();
+        if !is_ready {
+            return;
+        }
+        self.races.reset_backoff();
+        if self.state == State::Lost {
+            self.run_hook(Hook::Won {
+                epoch: self.epoch(),
+                fenced: SlotSet::EMPTY,
+            });
+        }
+        self.enter(State::Member);
+    }
+
+    fn become_lost(&mut self, cause: LostCause) {
+        self.log(Event::Lost(cause));
+        if self.state.is_active() {
+            let epoch = self.epoch();
+            self.run_hook(Hook::Lost { cause, epoch });
+        }
+        self.enter(State::Lost);
+    }
+
+    fn become_fenced(&mut self, epoch: u64) {
+        let hook = match self.state {
+            State::Racing { active: true, .. } => Some(Hook::Lost {
+                cause: LostCause::Race,
+                epoch,
+            }),
+            State::Member | State::Lost => Some(Hook::Fenced { epoch }),
+            _ => None,
+        };
+        // A guest that has used the volumes may still have old writes queued. It must reboot before it asks for access.
+        self.mailbox.ask_for_unfence(hook.is_none());
+        if let Some(hook) = hook {
+            self.run_hook(hook);
+        }
+        self.group.leave(self.settings.slot);
+        for peer in self.peers.values_mut() {
+            peer.linked = false;
+            peer.has_joined = false;
+            peer.claim_at_ms = None;
+        }
+        self.enter(State::Fenced);
+    }
+
+    fn become_unfenced(&mut self) {
+        self.mailbox.ask_for_unfence(false);
+        self.registration.start_over(self.now_ms);
+        self.races.restart_grace(self.now_ms);
+        self.enter(State::Starting);
+    }
+
+    fn log(&mut self, event: Event) {
+        self.outputs.push_back(Output::Event(event));
+    }
+
+    fn run_hook(&mut self, hook: Hook) {
+        self.outputs.push_back(Output::Hook(hook));
+    }
 }

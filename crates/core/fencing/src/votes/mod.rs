@@ -1,11 +1,11 @@
-//! Who votes, for whom, and which group has more than half.
+//! The count that decides a race.
 //!
-//! - A member has its votes if it has a key on a volume of the domain and is not fenced. The total is the votes of all those, and
-//!   the quorum device's, whether or not it can be reached.
-//! - A member's votes go to the group that it claims itself; a silent member's to the only group that names it; those of a silent
-//!   member that several different groups name, or none, go to nobody.
-//! - The quorum device's votes go to one group: the one that [`preferred`] puts first, if the device grants it.
-//! - More than half of the total wins. The members outside of the winning group that have access lose it, registered or not.
+//! - A member votes if it has a key on a volume of the domain and is not fenced. The total is the votes of these members and of
+//!   the quorum device, even if that cannot be reached.
+//! - A member that claims votes for its own group. A member that does not claim votes for the group that names it, if there is
+//!   exactly one.
+//! - The quorum device votes for the group that [`preferred`] puts first, if it grants the request.
+//! - A group wins with more than half of the total. All members outside it are fenced, even those without a key.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use crate::domain::{Domain, Prefer};
 /// Members of one side.
 pub type Group = BTreeSet<String>;
 
-/// What is on the volumes when a race is decided.
+/// The keys and reservations on the volumes when a race is decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Survey {
@@ -36,14 +36,14 @@ impl Survey {
     }
 }
 
-/// What a group has without the quorum device.
+/// A group's result without the quorum device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     /// The group.
     pub group: Group,
     /// Votes of members for it.
     pub votes: u64,
-    /// How many of it are registered.
+    /// How many of its members have a key.
     pub registered: usize,
     /// On how many volumes its members hold the reservation, added up.
     pub holds: u64,
@@ -52,22 +52,22 @@ pub struct Tally {
 /// The outcome of a count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Who goes on; empty when no group has more than half.
+    /// The members that continue. Empty if no group had more than half of all votes.
     pub winners: Group,
-    /// Who is to be fenced; empty when there is no winner.
+    /// The losers. Empty if there is no winner.
     pub losers: Group,
-    /// Votes of the winners, 0 without.
+    /// The winners' votes, or 0 if nobody won.
     pub votes: u64,
-    /// Votes that there are.
+    /// The total number of votes.
     pub votes_total: u64,
     /// The quorum device's votes are among those of the winners.
     pub quorum_voted: bool,
 }
 
-/// The groups that are claimed, in the order in which they were first claimed, with what they have.
+/// Counts each claimed group. `claims` and the result are in the order of arrival.
 ///
-/// `claims` are in the order in which they came. Of a member that claims again only the last claim counts; a claim of a member
-/// without a vote, and one that leaves the claimer out or names a fenced member or a stranger, does not count.
+/// Only a member's last claim counts. A claim is ignored if its member has no vote, if its group lacks that member, or if it
+/// names a fenced or unknown member.
 pub fn tally(domain: &Domain, survey: &Survey, claims: &[Claim]) -> Vec<Tally> {
     let voters: BTreeSet<&String> = survey.voters(domain).collect();
     let names_members = |claim: &Claim| {
@@ -120,7 +120,7 @@ pub fn tally(domain: &Domain, survey: &Survey, claims: &[Claim]) -> Vec<Tally> {
     groups.into_iter().map(of).collect()
 }
 
-/// The groups in the order in which the quorum device's votes are offered to them: as the domain prefers, then first to claim.
+/// Sorts the groups by the domain's preference for the quorum device's votes. A tie goes to the earlier claim.
 pub fn preferred(prefer: Prefer, tallies: &[Tally]) -> Vec<&Group> {
     let mut order: Vec<&Tally> = tallies.iter().collect();
     // The sort is stable: equals stay in the order of their claims.
@@ -134,7 +134,7 @@ pub fn preferred(prefer: Prefer, tallies: &[Tally]) -> Vec<&Group> {
     order.into_iter().map(|tally| &tally.group).collect()
 }
 
-/// Counts: `claims` as for [`tally`], and the group that the quorum device has granted its votes, if it has.
+/// Decides a race from the claims, as for [`tally`], and from the group that the quorum device has voted for.
 pub fn decide(
     domain: &Domain,
     survey: &Survey,

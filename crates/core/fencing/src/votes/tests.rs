@@ -1,4 +1,4 @@
-//! The count as a table that can be read, and against a count by brute force.
+//! The count, checked against a table of examples and against brute force.
 
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -158,7 +158,7 @@ const TABLE: &[(&str, &str, Prefer, &str, &str, &str, &str)] = &[
         "AB",
         "AB",
     ),
-    // Who leaves itself out, or names a stranger, claims nothing.
+    // A claim is ignored if it leaves out its own member, or names an unknown one.
     ("A1 B1", "-", Prefer::Largest, "A:B", "", "", ""),
     ("A2 B1", "-", Prefer::Largest, "A:AX", "", "", ""),
     // Nobody has a vote.
@@ -168,7 +168,7 @@ const TABLE: &[(&str, &str, Prefer, &str, &str, &str, &str)] = &[
 ];
 
 #[test]
-fn the_count_is_the_table() {
+fn the_count_matches_the_table_of_examples() {
     for line @ (who, device, prefer, claimed, offered, with, without) in TABLE {
         let (mut domain, survey) = members(who);
         domain.prefer = *prefer;
@@ -202,7 +202,7 @@ fn the_losers_are_all_others_that_have_access() {
     assert!(nobody.winners.is_empty() && nobody.losers.is_empty());
 }
 
-/// The count once more, over bits, member by member and group by group, as the issue words it.
+/// An independent count that tries each member and each group.
 struct Oracle {
     votes: Vec<u64>,
     registered: u32,
@@ -287,7 +287,7 @@ fn bits(bits: u32) -> Group {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
     #[test]
-    fn the_count_is_that_of_brute_force(
+    fn the_count_matches_brute_force(
         votes in prop::collection::vec(0u32..4, 1..6),
         registered in any::<u32>(),
         fenced in any::<u32>(),

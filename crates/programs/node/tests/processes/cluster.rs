@@ -1,4 +1,4 @@
-//! The cluster: processes, the network between them, and the head.
+//! The cluster: processes, the network between them, and the server.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,8 +11,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fencing::mailbox::{
-    Answer, AnswerVerdict, Directory, DirectoryMember, HeadArea, HeadMember, LastVerdict,
-    MAILBOX_BYTES, MemberSlot, UNIT_BYTES, slot_place,
+    Answer, AnswerVerdict, Directory, DirectoryMember, LastVerdict, MAILBOX_BYTES, MemberEntry,
+    MemberSlot, ServerArea, UNIT_BYTES, slot_place,
 };
 use fencing::{Secret, SlotSet};
 use rustix::process::{Pid, Signal, kill_process};
@@ -36,11 +36,11 @@ pub struct Cluster {
     /// The port that carries datagrams from one node to another.
     ways: Vec<Vec<SocketAddr>>,
     cuts: Cuts,
-    head: Arc<Mutex<Head>>,
+    server: Arc<Mutex<Server>>,
 }
 
-struct Head {
-    area: HeadArea,
+struct Server {
+    area: ServerArea,
     sequence: u64,
     file: File,
     fenced_incarnation: BTreeMap<u16, Uuid>,
@@ -70,7 +70,7 @@ impl Cluster {
         };
         let write = directory.encode(DOMAIN, 1).unwrap();
         file.write_all_at(&write.bytes, write.offset_bytes).unwrap();
-        let member = |slot| HeadMember {
+        let member = |slot| MemberEntry {
             name: name(slot),
             votes: 1,
             registered: false,
@@ -78,7 +78,7 @@ impl Cluster {
             fenced: None,
             unproven: false,
         };
-        let area = HeadArea {
+        let area = ServerArea {
             name: "domain".into(),
             incarnation: Uuid::from_u128(1),
             beat: 0,
@@ -89,7 +89,7 @@ impl Cluster {
             verdict: None,
             answers: BTreeMap::new(),
         };
-        let mut head = Head {
+        let mut server = Server {
             area,
             sequence: 0,
             file,
@@ -97,13 +97,13 @@ impl Cluster {
             window: None,
             races: 0,
         };
-        head.publish();
-        let head = Arc::new(Mutex::new(head));
-        let weak = Arc::downgrade(&head);
+        server.publish();
+        let server = Arc::new(Mutex::new(server));
+        let weak = Arc::downgrade(&server);
         thread::spawn(move || {
-            while let Some(head) = weak.upgrade() {
-                head.lock().unwrap().poll();
-                drop(head);
+            while let Some(server) = weak.upgrade() {
+                server.lock().unwrap().poll();
+                drop(server);
                 thread::sleep(POLL);
             }
         });
@@ -115,7 +115,7 @@ impl Cluster {
             boots: vec![0; nodes],
             ways: Vec::new(),
             cuts,
-            head,
+            server,
         };
         for from in 0..nodes {
             let ways = (0..nodes).map(|to| cluster.way(from, to)).collect();
@@ -124,17 +124,19 @@ impl Cluster {
         cluster
     }
 
-    /// Carries datagrams to wherever the receiver's slot says that it hears, unless that way is cut.
+    /// Forwards datagrams to the address in the receiver's slot, unless this direction is cut.
     fn way(&self, from: usize, to: usize) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         let cuts = Arc::clone(&self.cuts);
-        let head = Arc::downgrade(&self.head);
+        let server = Arc::downgrade(&self.server);
         thread::spawn(move || {
             let mut buffer = [0; 2048];
             while let Ok(length) = socket.recv(&mut buffer) {
-                let Some(head) = head.upgrade() else { return };
-                let slot = head.lock().unwrap().slot(to as u16);
+                let Some(server) = server.upgrade() else {
+                    return;
+                };
+                let slot = server.lock().unwrap().slot(to as u16);
                 if cuts.lock().unwrap()[from][to] {
                     continue;
                 }
@@ -205,17 +207,18 @@ impl Cluster {
         kill_process(Pid::from_child(child), signal).unwrap();
     }
 
-    /// Stops a node in order; its key goes.
+    /// Stops a node cleanly, and removes its key.
     pub fn stop(&mut self, node: usize) {
         self.signal(node, Signal::TERM);
         let status = self.nodes[node].take().unwrap().wait().unwrap();
         assert!(status.success(), "{status}");
-        let mut head = self.head.lock().unwrap();
+        let mut server = self.server.lock().unwrap();
         assert_eq!(
-            head.slot(node as u16).unwrap().status,
+            server.slot(node as u16).unwrap().status,
             fencing::mailbox::Status::Left
         );
-        head.area
+        server
+            .area
             .members
             .get_mut(&(node as u16))
             .unwrap()
@@ -249,7 +252,7 @@ impl Cluster {
         watchdog_text(&self.path(&format!("watchdog{node}"))).len()
     }
 
-    pub fn petted(&self, node: usize) -> bool {
+    pub fn fed(&self, node: usize) -> bool {
         self.pets(node) > 0
     }
 
@@ -258,16 +261,16 @@ impl Cluster {
     }
 
     pub fn is_fenced(&self, node: usize) -> bool {
-        self.head.lock().unwrap().area.members[&(node as u16)]
+        self.server.lock().unwrap().area.members[&(node as u16)]
             .fenced
             .is_some()
     }
 
     pub fn races(&self) -> usize {
-        self.head.lock().unwrap().races
+        self.server.lock().unwrap().races
     }
 
-    /// Waits long enough for a machine that has other things to do.
+    /// Waits for a condition, with a limit that is long enough for a busy computer.
     pub fn wait(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let start = Instant::now();
         while !is_so(self) {
@@ -294,7 +297,7 @@ impl Drop for Cluster {
     }
 }
 
-impl Head {
+impl Server {
     fn publish(&mut self) {
         self.sequence += 1;
         self.area.beat += 1;
@@ -331,7 +334,7 @@ impl Head {
                     self.area.epoch += 1;
                 }
             } else if said.status == fencing::mailbox::Status::Starting {
-                // It is not the node that registers here.
+                // A file takes no keys, so the test registers the member.
                 member.registered = true;
             }
             let answered = self.area.answers.get(&slot).map(|answer| answer.claim);

@@ -1,5 +1,5 @@
-//! Real node processes over one file as mailbox, a network that is cut direction by direction, and a head that decides
-//! by the plain rule. What is tested is what the core's own tests cannot: processes, sockets, direct I/O, hooks, watchdog.
+//! Real node processes, with a file as their mailbox, a simple server, and a network in which each direction can be cut. These
+//! tests cover what the state machine's tests cannot: processes, sockets, direct I/O, hooks and the watchdog.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 use cluster::Cluster;
 
 #[test]
-fn partition_pause_kill_and_stop() {
+fn real_nodes_handle_a_split_a_pause_a_kill_and_a_stop() {
     let mut cluster = Cluster::new(3);
     for node in 0..3 {
         cluster.boot(node);
@@ -27,9 +27,9 @@ fn partition_pause_kill_and_stop() {
         })
     });
     assert!(cluster.hooks(0).is_empty());
-    assert!(cluster.petted(2), "the watchdog runs");
+    assert!(cluster.fed(2), "the watchdog runs");
 
-    // A partition. vm2 loses; it is told, and its watchdog is left alone.
+    // The network splits. vm2 loses, runs its hook, and stops feeding its watchdog.
     cluster.isolate(2, true);
     cluster.wait("vm2 is fenced, and the others know", |cluster| {
         cluster.hooks(0) == ["won 1 vm2"]
@@ -61,7 +61,7 @@ fn partition_pause_kill_and_stop() {
         }) && cluster.status(2)["status"] == "member"
     });
 
-    // A pause: the others go on, and it finds out before it does anything.
+    // A node is paused. The others continue, and it learns of its fence before it acts.
     let beats = cluster.races();
     cluster.signal(1, rustix::process::Signal::STOP);
     cluster.wait("vm1 is fenced", |cluster| cluster.is_fenced(1));
@@ -80,7 +80,7 @@ fn partition_pause_kill_and_stop() {
     });
     assert_eq!(cluster.races(), beats + 1, "it has claimed nothing itself");
 
-    // A stop in order: nobody races. A kill: somebody does.
+    // A clean stop starts no race. A kill starts one.
     cluster.stop(2);
     // No race may begin, even after the timeout.
     std::thread::sleep(Duration::from_millis(2 * cluster::TIMEOUT_MS));
@@ -92,7 +92,7 @@ fn partition_pause_kill_and_stop() {
     });
     cluster.kill(2);
     cluster.wait("vm2 is fenced again", |cluster| cluster.is_fenced(2));
-    // The head knows it a moment earlier than the winner.
+    // The server knows it a moment earlier than the winner.
     cluster.wait("vm0 goes on", |cluster| {
         cluster.status(0)["status"] == "member"
     });

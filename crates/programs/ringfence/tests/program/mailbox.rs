@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use fencing::SlotSet;
-use fencing::mailbox::{AnswerVerdict, CopyWrite, HEAD, HeadArea, MemberSlot, SlotClaim, Status};
+use fencing::mailbox::{
+    AnswerVerdict, CopyWrite, MemberSlot, SERVER_AREA, ServerArea, SlotClaim, Status,
+};
 use initiator::{Config, Session};
 use scsi::Lun;
 use tools::daemon::TARGET_NAME;
@@ -67,18 +69,18 @@ impl Member {
             .unwrap();
     }
 
-    fn head(&mut self) -> Option<HeadArea> {
-        let copy = HEAD.copy_bytes;
+    fn head(&mut self) -> Option<ServerArea> {
+        let copy = SERVER_AREA.copy_bytes;
         let blocks = 2 * copy as u32 / BLOCK_BYTES;
-        let lba = HEAD.offset_bytes / u64::from(BLOCK_BYTES);
+        let lba = SERVER_AREA.offset_bytes / u64::from(BLOCK_BYTES);
         let read = self.session.read(self.mailbox, lba, blocks, BLOCK_BYTES);
         let bytes = read.unwrap();
-        let read = HeadArea::decode([&bytes[..copy], &bytes[copy..]], Some(self.domain)).ok()?;
+        let read = ServerArea::decode([&bytes[..copy], &bytes[copy..]], Some(self.domain)).ok()?;
         Some(read.payload)
     }
 
     /// Waits until the head says what `look` finds.
-    fn hears<T>(&mut self, what: &str, look: impl Fn(&HeadArea) -> Option<T>) -> T {
+    fn hears<T>(&mut self, what: &str, look: impl Fn(&ServerArea) -> Option<T>) -> T {
         wait_for(what, || self.head().as_ref().and_then(&look))
     }
 }

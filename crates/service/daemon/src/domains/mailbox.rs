@@ -16,8 +16,8 @@ use bytes::Bytes;
 use disks::disk::Disk;
 use fencing::coordinator::{Input, Reply};
 use fencing::mailbox::{
-    CopyWrite, DIRECTORY, Directory, HEAD, HeadArea, MAILBOX_BYTES, MemberSlot, Read, ReadError,
-    Status, UNIT_BYTES, slot_window_bytes,
+    CopyWrite, DIRECTORY, Directory, MAILBOX_BYTES, MemberSlot, Read, ReadError, SERVER_AREA,
+    ServerArea, Status, UNIT_BYTES, slot_window_bytes,
 };
 use fencing::{Claim, ClaimRefusal, Domain, SlotSet};
 use heartbeat::Heartbeats;
@@ -29,7 +29,7 @@ use super::{Domains, carry_out, volumes};
 
 /// How often the slots are read.
 const LOOK: Duration = Duration::from_millis(250);
-/// How often the head area is written when there is nothing new to tell: its heartbeat.
+/// How often the server's area is written when there is nothing new to tell: its heartbeat.
 const BEAT: Duration = Duration::from_millis(500);
 
 type Volume = volume_manager::Volume<Disk>;
@@ -50,7 +50,7 @@ struct Mailbox {
     beat: u64,
     /// Sequence numbers to write next; `None` before the mailbox has been read for the first time.
     sequences: Option<Sequences>,
-    told: Option<(HeadArea, Instant)>,
+    told: Option<(ServerArea, Instant)>,
     directory: Option<Directory>,
 }
 
@@ -228,9 +228,9 @@ impl Mailbox {
 impl Sequences {
     /// Goes on from what a daemon before wrote.
     async fn read(volume: &Volume, domain: &Domain) -> Result<Self, String> {
-        let head = read_place(volume, HEAD.offset_bytes, HEAD.copy_bytes).await?;
+        let head = read_place(volume, SERVER_AREA.offset_bytes, SERVER_AREA.copy_bytes).await?;
         let directory = read_place(volume, DIRECTORY.offset_bytes, DIRECTORY.copy_bytes).await?;
-        let head = HeadArea::decode([&head.0, &head.1], Some(domain.uuid));
+        let head = ServerArea::decode([&head.0, &head.1], Some(domain.uuid));
         let directory = Directory::decode([&directory.0, &directory.1], Some(domain.uuid));
         Ok(Self {
             head: head.map_or(0, |read| read.sequence),

@@ -1,7 +1,7 @@
-//! The access table: who may send which SCSI command.
+//! The access table: which nexus may send which SCSI command.
 //!
-//! One table over operation codes and service actions gives each command its [`Rights`]; it has the commands that are not
-//! carried out here, too, so that it can be read beside the standards. [`Row::permits`] is one shift.
+//! The table gives [`Rights`] to each operation code and service action. It includes unsupported commands, so that it can be
+//! compared with the standards. [`Row::permits`] costs one shift.
 
 #[cfg(test)]
 mod render;
@@ -16,7 +16,7 @@ use scsi::cdb::CommandId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Row {
     opcode: u8,
-    /// What else tells this row from others with the same operation code: the service action, or see [`row`].
+    /// Distinguishes rows with the same operation code. It is the service action, or the field that [`row`] describes.
     selector: Option<u16>,
     /// The standard's name.
     name: &'static str,

@@ -72,7 +72,7 @@ fn open_columns() -> [Column; 5] {
     ]
 }
 
-/// The machine, which does not know the rows, knows what a change of column takes away.
+/// The state machine does not know the rows, but must agree with them on which changes of column remove access.
 #[test]
 fn narrowing_follows_the_rows() {
     for from in Column::ALL {
@@ -87,7 +87,7 @@ fn narrowing_follows_the_rows() {
 
 /// ALLOW COMMANDS (SPC-4 table 208, code 100b) says what the table does.
 #[test]
-fn allow_commands_is_the_truth() {
+fn allow_commands_matches_the_access_table() {
     assert_eq!(ALLOW_COMMANDS, 0b100);
     let (write_exclusive, exclusive_access) = (Column::WriteExclusive, Column::ExclusiveAccess);
     for (opcode, selector) in [
@@ -147,7 +147,8 @@ fn a_fenced_nexus_is_a_stranger_that_cannot_register() {
     assert!(!permits(0x5f, 0, Column::Fenced) && !permits(0x28, 0, Column::Fenced));
 }
 
-/// Who has not registered since information was lost may do what everyone may then, and register.
+/// After information was lost, a nexus that has not registered again may only register, and send the commands that are always
+/// allowed.
 #[test]
 fn an_unconfirmed_nexus_may_register_and_no_more() {
     for row in &TABLE {

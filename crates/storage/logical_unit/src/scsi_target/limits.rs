@@ -16,7 +16,7 @@ use crate::gate::GateWord;
 use crate::limiter::{Cost, Limiter};
 
 /// How often a waiting task notices a new limit, or that it was fenced.
-const LOOK: Duration = Duration::from_millis(20);
+const RECHECK: Duration = Duration::from_millis(20);
 
 /// How much write data all sessions of a tenant, or of the provider, may have [set aside](Task::set_aside).
 const ASIDE_MAX_BYTES: usize = 512 << 20;
@@ -154,7 +154,7 @@ impl<D: BlockDevice> Task<D> {
                 let Err(wait) = limiter.take(cost, now) else {
                     return;
                 };
-                runtime.sleep(wait.min(LOOK)).await;
+                runtime.sleep(wait.min(RECHECK)).await;
                 limiter.note_wait(runtime.now().saturating_duration_since(now));
             }
         };

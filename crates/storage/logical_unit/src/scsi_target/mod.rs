@@ -26,9 +26,8 @@ use volume_manager::pool::LunTable;
 use volume_manager::{Volume, VolumeError};
 
 use crate::gate::Grant;
-use crate::hosts::HostNotices;
 use crate::policy::Policies;
-use crate::runtime::{EventSink, Runtime};
+use crate::runtime::{EventSink, HostNotices, Runtime};
 use crate::scsi_target::node::TargetNode;
 use crate::scsi_target::session::NexusSession;
 use crate::shared::{PoolSpace, Shared, TargetConfig};
@@ -46,11 +45,11 @@ pub enum AddError {
     TooLarge(u16),
 }
 
-/// Why a nexus cannot come up.
+/// Why a nexus cannot be attached.
 #[derive(Error)]
 pub enum AttachError<D: BlockDevice> {
-    /// It is up already: session reinstatement. The transport drops the session given, waits until it is detached,
-    /// and tries again.
+    /// The nexus already has this session. To reinstate it, the transport drops that session, waits until it is detached, and
+    /// tries again.
     #[error("the nexus is in use")]
     InUse(Arc<NexusSession<D>>),
     /// Its logins are refused ([`Target::refuse`]), with "authorization failure" (RFC 7143 11.13.5), and why.
@@ -77,7 +76,7 @@ pub struct Target<D: BlockDevice> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) units: ArcSwap<Units<D>>,
     nodes: Mutex<BTreeMap<Option<String>, Arc<TargetNode<D>>>>,
-    /// What the domains want, by volume.
+    /// The policies of fence domains, by volume.
     pub(crate) policies: Mutex<Policies>,
     /// By number: the node and the LUN of each logical unit that is withdrawn.
     withdrawn: Mutex<BTreeMap<u16, Place<D>>>,
@@ -127,7 +126,7 @@ impl<D: BlockDevice> Target<D> {
         self.shared.ports.store(Arc::new(ports));
     }
 
-    /// Says who informs NVMe hosts. The first one stays.
+    /// Sets the receiver of notices for NVMe hosts. Later calls are ignored.
     pub fn notify_hosts(&self, notices: Arc<dyn HostNotices>) {
         let _ = self.shared.hosts.set(notices);
     }
@@ -154,7 +153,7 @@ impl<D: BlockDevice> Target<D> {
         }
         let policy = self.policies.lock().cell(volume.record().uuid);
         let unit = Arc::new(LogicalUnit::open(volume, self.shared.clone(), policy).await);
-        unit.take_up_sanitizing().await;
+        unit.resume_sanitizing().await;
         while !self.insert(&node, &unit) {
             unit.refresh().await;
         }
@@ -174,8 +173,8 @@ impl<D: BlockDevice> Target<D> {
         Ok(unit)
     }
 
-    /// Puts a logical unit among the others: from then on whoever changes the policy of its volume has it follow. False, and
-    /// nothing done, when it does not follow the policy that there is now.
+    /// Makes a logical unit visible, so that later changes of its policy reach it. Returns false, and does nothing, if the
+    /// policy has changed since the unit applied it.
     fn insert(&self, node: &TargetNode<D>, unit: &Arc<LogicalUnit<D>>) -> bool {
         let _policies = self.policies.lock();
         if !unit.is_following() {
@@ -189,10 +188,10 @@ impl<D: BlockDevice> Target<D> {
         true
     }
 
-    /// Stops serving a logical unit. When it returns no I/O of it is in flight. False when there was none.
+    /// Stops serving a logical unit, and waits for its I/O to end. Returns false if there is no such unit.
     ///
     /// # Errors
-    /// [`RemoveError`]: it does not come to rest, and nothing has changed.
+    /// [`RemoveError`] if its work does not end in time. Nothing has changed then.
     pub async fn remove_logical_unit(&self, lun: u16) -> Result<bool, RemoveError> {
         let _changing = self.changing.lock().await;
         let mut units = Units::clone(&self.units.load());
@@ -225,7 +224,7 @@ impl<D: BlockDevice> Target<D> {
         }
     }
 
-    /// Takes over the size of a volume that has grown, and whether it is thin.
+    /// Applies the size of a volume that has grown, and whether it is thin.
     pub fn capacity_changed(&self, lun: u16) {
         let Some(unit) = self.logical_unit(lun) else {
             return;
@@ -243,7 +242,7 @@ impl<D: BlockDevice> Target<D> {
         }
     }
 
-    /// Takes over the space of each group of thin volumes. When it becomes low, each nexus of these volumes gets THIN
+    /// Applies the space of each group of thin volumes. When it becomes low, each nexus of these volumes gets THIN
     /// PROVISIONING SOFT THRESHOLD REACHED once. So does each nexus that comes up while it is low. Only such a change visits the
     /// logical units.
     pub fn set_pool_space(&self, groups: BTreeMap<Uuid, PoolSpace>) {
@@ -266,18 +265,17 @@ impl<D: BlockDevice> Target<D> {
         let _ = self.shared.is_full.set(Box::new(is_full));
     }
 
-    /// Takes over the rate limits of a volume.
+    /// Applies the rate limits of a volume.
     pub fn limits_changed(&self, lun: u16) {
         if let Some(unit) = self.logical_unit(lun) {
             unit.limiter.set(unit.volume.record().limits);
         }
     }
 
-    /// Takes over when the writes of a volume are answered. Where that is when they are durable, so is everything that was
-    /// answered before, and then initiators are told.
+    /// Applies the volume's write mode. If the volume has become durable, it is flushed before initiators are told.
     ///
     /// # Errors
-    /// [`VolumeError`]: initiators are told nothing, and go on flushing.
+    /// [`VolumeError`]. Initiators are not told then, so they keep flushing.
     pub async fn writes_changed(&self, lun: u16) -> Result<(), VolumeError> {
         match self.logical_unit(lun) {
             Some(unit) => unit.follow_writes().await,
@@ -323,7 +321,7 @@ impl<D: BlockDevice> Target<D> {
         }
     }
 
-    /// An operator says who is one registrant of a logical unit. False when it was so already.
+    /// Sets what counts as one registrant of a logical unit. Returns false if nothing changed.
     ///
     /// # Errors
     /// [`IdentifyError`].

@@ -22,7 +22,7 @@ use crate::shared::Shared;
 use crate::unit::LogicalUnit;
 use crate::unit::outline::{Description, Outline};
 
-/// The sessions, and who may have none.
+/// The sessions, and the initiators that may not log in.
 pub(crate) struct Sessions<D: BlockDevice> {
     pub(crate) by_nexus: HashMap<Nexus, Arc<NexusSession<D>>>,
     /// Initiators whose logins are refused, and why.
@@ -104,19 +104,19 @@ impl<D: BlockDevice> TargetNode<D> {
             .collect()
     }
 
-    /// All sessions that are up.
+    /// All sessions that are attached.
     pub fn sessions(&self) -> Vec<Arc<NexusSession<D>>> {
         let mut sessions: Vec<_> = self.sessions.lock().by_nexus.values().cloned().collect();
         sessions.sort_by_key(|session| session.id());
         sessions
     }
 
-    /// The session of a nexus that is up.
+    /// The session of a nexus that is attached.
     pub fn session(&self, nexus: &Nexus) -> Option<Arc<NexusSession<D>>> {
         self.sessions.lock().by_nexus.get(nexus).cloned()
     }
 
-    /// A nexus comes up. `peer` is the address of its connection, for the audit trail.
+    /// Attaches a nexus. `peer` is the address of its connection, for the event log.
     ///
     /// # Errors
     /// [`AttachError`].

@@ -1,4 +1,4 @@
-//! A session: one nexus that is up, and the logical units it has touched.
+//! A session: one attached nexus, and the logical units that it has used.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -47,21 +47,21 @@ pub enum DetachReason {
     NexusLoss,
 }
 
-/// What somebody wants of a session.
+/// A request to end a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// That its initiator be asked to log out within so many seconds.
+    /// Ask the initiator to log out.
     Logout {
         /// The time it is given.
         seconds: u16,
     },
-    /// That it end: an operator, or the end of the daemon, wants it.
+    /// Close the session, for an operator or because the daemon stops.
     Drop,
-    /// That it end: another session takes its place, the target is reset, or its initiator may not be logged in any more.
+    /// Close the session, because another one replaces it, the target is reset, or its initiator is refused.
     Stop,
 }
 
-/// How a connection learns that its session is to end, whoever wants it.
+/// Passes requests to end a session to its connection.
 #[derive(Debug, Default)]
 pub struct Asked {
     ask: Mutex<Option<Ask>>,
@@ -69,7 +69,7 @@ pub struct Asked {
 }
 
 impl Asked {
-    /// Asks for something. A milder wish does not take back a stronger one.
+    /// Makes a request. A weaker one does not replace a stronger one.
     pub fn ask(&self, ask: Ask) {
         let mut asked = self.ask.lock();
         let is_milder = match *asked {
@@ -89,13 +89,13 @@ impl Asked {
         self.ask.lock().take()
     }
 
-    /// Hears when something is asked.
+    /// A listener that wakes at the next request.
     pub fn listen(&self) -> EventListener {
         self.event.listen()
     }
 }
 
-/// One nexus that is up.
+/// An attached nexus.
 pub struct NexusSession<D: BlockDevice> {
     node: Arc<TargetNode<D>>,
     id: u64,
@@ -205,7 +205,7 @@ impl<D: BlockDevice> NexusSession<D> {
         self.asked.ask(Ask::Stop);
     }
 
-    /// Where the transport hears of that; others may ask there, too.
+    /// The requests to end this session.
     pub fn asked(&self) -> &Arc<Asked> {
         &self.asked
     }
@@ -215,7 +215,7 @@ impl<D: BlockDevice> NexusSession<D> {
         *self.asked.ask.lock() == Some(Ask::Stop)
     }
 
-    /// Notified when tasks of this session were aborted: the transport looks at those that wait for data.
+    /// Notified when tasks of this session are aborted. The transport then ends those that wait for data.
     pub fn abort_event(&self) -> &Event {
         self.tasks.abort_event()
     }
@@ -231,10 +231,10 @@ impl<D: BlockDevice> NexusSession<D> {
         }
     }
 
-    /// Takes a command. The answer in `Err` is final, and may be GOOD: what needs no logical unit is answered here.
+    /// Checks a command, and makes a task of it.
     ///
     /// # Errors
-    /// The response to send; no task was made.
+    /// The final response, if no task was made. It may be GOOD, because commands that need no logical unit are answered here.
     pub fn submit(&self, request: Request<'_>) -> Result<Task<D>, Response> {
         let attached = Lun::decode(request.lun).and_then(|lun| self.visible(lun.number()));
         let Some(attached) = attached else {
@@ -274,7 +274,7 @@ impl<D: BlockDevice> NexusSession<D> {
         }
     }
 
-    /// Meets a logical unit for the first time.
+    /// Attaches the nexus to a logical unit at its first use.
     #[cold]
     fn attach(&self, lun: u16) -> Option<Arc<Attached<D>>> {
         let unit = self.node.logical_unit(lun)?;
@@ -324,19 +324,19 @@ impl<D: BlockDevice> NexusSession<D> {
         Some(attached)
     }
 
-    /// Everything this session has met.
+    /// The logical units that this session has used.
     pub(crate) fn attached(&self) -> Vec<Arc<Attached<D>>> {
         self.units.load().iter().flatten().cloned().collect()
     }
 
-    /// Establishes a unit attention condition on every logical unit this session has met.
+    /// Establishes a unit attention condition on every logical unit that this session has used.
     pub(crate) fn attention(&self, attention: UnitAttention) {
         for attached in self.attached() {
             attached.nexus.attention(attention);
         }
     }
 
-    /// Clears a condition on every logical unit this session has met.
+    /// Clears a condition on every logical unit that this session has used.
     pub(crate) fn clear_attention(&self, attention: UnitAttention) {
         for attached in self.attached() {
             attached.nexus.clear_attention(attention);
@@ -418,7 +418,7 @@ impl<D: BlockDevice> NexusSession<D> {
         }
         self.request_drop();
         self.tasks.abort(AbortedBy::Own, |_, _| true);
-        // Together: what hangs on one keeps nothing of this nexus on the others.
+        // All units are detached at once, so that hung I/O on one does not keep a reservation on another.
         let all = self.attached();
         let detaching = all
             .iter()

@@ -82,8 +82,7 @@ impl<D: BlockDevice> Drop for Place<D> {
 }
 
 impl<D: BlockDevice> Task<D> {
-    /// Takes a command of a nexus that the logical unit knows: every check that can be made before data is
-    /// transferred, in the order of SAM-5 5.3 and SPC-4 4.3, then a place in the task set.
+    /// Makes all checks that need no data, in the order of SAM-5 5.3 and SPC-4 4.3, and then adds the task to the task set.
     pub(crate) fn take(
         attached: &Arc<Attached<D>>,
         request: &Request<'_>,
@@ -105,8 +104,8 @@ impl<D: BlockDevice> Task<D> {
             && !(first == UnitAttention::ThinProvisioningSoftThreshold
                 && named.is_ok_and(|(id, _)| commands::is_persistent_reserve(id)))
         {
-            // SAM-5 5.3.3: a conflict goes before every unit attention condition but resets and the loss of the nexus. What
-            // the conflict is about stays pending.
+            // SAM-5 5.3.3: a conflict takes precedence over all unit attentions except resets and nexus loss. The condition
+            // stays pending.
             if !first.is_reset()
                 && let Ok((id, row)) = named
                 && judge(attached, id, row, word) == Err(Failure::Conflict)
@@ -174,8 +173,8 @@ impl<D: BlockDevice> Task<D> {
         state
     }
 
-    /// Bytes that the command wants from the initiator; 0: it can be executed at once. When the initiator announced
-    /// fewer, the command is content with those.
+    /// How many bytes the command needs from the initiator. With 0 it can run at once. If the initiator has announced fewer, the
+    /// command uses those.
     pub fn data_out_bytes(&self) -> u64 {
         self.plan.data_out_bytes
     }
@@ -309,7 +308,7 @@ impl<D: BlockDevice> Task<D> {
         on_aside: impl FnOnce(),
     ) -> Outcome {
         if self.is_limited() {
-            // Boxed, so that a task without limits has no room for it.
+            // The future is boxed, so that it does not enlarge tasks without limits.
             Box::pin(self.wait_for_limits(&data)).await;
         }
         let (memory_bytes, data) = (data.capacity(), data.freeze());
@@ -330,7 +329,7 @@ impl<D: BlockDevice> Task<D> {
         now.saturating_duration_since(since)
     }
 
-    /// What the initiator is told of a command that has ended after so much time.
+    /// Counts a finished command with its duration, and builds its outcome.
     pub(crate) fn conclude(&self, result: Result<Reply, Failure>, time: Duration) -> Outcome {
         self.count(&result, time);
         let wanted = self.plan.data_out_bytes;
@@ -386,7 +385,7 @@ impl<D: BlockDevice> Task<D> {
             (Ok(_), Kind::Flush | Kind::Other) => 0,
             (Err(failure), _) => {
                 usage::count_failure(counters, kind, failure);
-                // Those were not carried out, and would make the others look fast.
+                // These commands did not run, so their times would distort the latency.
                 if matches!(failure, Failure::Conflict | Failure::Aborted) {
                     return;
                 }
@@ -420,9 +419,8 @@ impl<D: BlockDevice> Task<D> {
         Admitted::new(self, self.attached(), self.id, self.row)
     }
 
-    /// Judges the task without entering the gate: for commands that do not touch the medium. Those that wait for the
-    /// logical unit's `change` lock have to ask again when they hold it: meanwhile the task may have been aborted, its
-    /// nexus fenced or taken down, and that may have been answered.
+    /// Checks the task without entering the gate, for commands that do not touch the medium. A command that waits for the
+    /// `change` lock must check again once it has the lock. An abort, a fence or a logout may have been answered meanwhile.
     pub(crate) fn allowed(&self) -> Result<(), Failure> {
         if self.is_aborted() {
             return Err(Failure::Aborted);
@@ -448,7 +446,7 @@ impl<T: Into<Failure>> From<T> for Refused {
     }
 }
 
-/// May this nexus send this command now, wherever it writes?
+/// Checks whether the nexus may send this kind of command now. It does not check a mailbox's window.
 fn judge<D: BlockDevice>(
     attached: &Attached<D>,
     id: CommandId,

@@ -86,7 +86,7 @@ fn abort_task_ends_one_task_without_a_response() {
 }
 
 #[test]
-fn abort_task_set_is_of_one_nexus_and_one_logical_unit() {
+fn abort_task_set_affects_only_one_nexus_and_one_logical_unit() {
     run(async {
         let world = World::new().await;
         let lun = world.add_volume("v1", BlockSize::B512).await;
@@ -117,7 +117,7 @@ fn abort_task_set_is_of_one_nexus_and_one_logical_unit() {
 }
 
 #[test]
-fn task_management_of_what_does_not_exist() {
+fn task_management_answers_for_unknown_tasks_and_luns() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -144,9 +144,9 @@ fn start_stop(start: bool, no_flush: bool) -> Cdb {
     })
 }
 
-/// What a disk driver sends when its machine shuts down.
+/// A guest's disk driver sends this at shutdown.
 #[test]
-fn a_machine_that_stops_the_disk_has_it_flushed_and_the_others_go_on() {
+fn stop_unit_flushes_and_leaves_the_disk_ready_for_other_guests() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
@@ -180,7 +180,7 @@ fn a_machine_that_stops_the_disk_has_it_flushed_and_the_others_go_on() {
 }
 
 #[test]
-fn a_nexus_that_is_gone_gets_nothing_done() {
+fn a_detached_nexus_can_run_no_command() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -197,7 +197,7 @@ fn a_nexus_that_is_gone_gets_nothing_done() {
 }
 
 #[test]
-fn a_reset_takes_the_right_to_write_what_it_resets() {
+fn a_reset_requires_write_access() {
     use scsi::sam::{TaskManagementFunction as Function, TaskManagementResponse as Answer};
     run(async {
         let world = World::new().await;

@@ -32,7 +32,7 @@ fn luns(data: &[u8]) -> Vec<u16> {
 }
 
 #[test]
-fn each_time_a_nexus_comes_up_it_is_told_once() {
+fn each_login_gets_one_unit_attention() {
     run(async {
         let world = World::new().await;
         let a = world.fresh("a");
@@ -50,7 +50,7 @@ fn each_time_a_nexus_comes_up_it_is_told_once() {
 }
 
 #[test]
-fn inquiry_and_report_luns_leave_it_pending_and_request_sense_takes_it() {
+fn inquiry_and_report_luns_keep_a_unit_attention_and_request_sense_clears_it() {
     run(async {
         let world = World::new().await;
         let a = world.fresh("a");
@@ -68,7 +68,7 @@ fn inquiry_and_report_luns_leave_it_pending_and_request_sense_takes_it() {
 }
 
 #[test]
-fn it_is_told_even_for_a_command_that_does_not_exist() {
+fn an_unknown_command_reports_a_unit_attention_too() {
     run(async {
         let world = World::new().await;
         let a = world.fresh("a");
@@ -85,7 +85,7 @@ fn it_is_told_even_for_a_command_that_does_not_exist() {
 }
 
 #[test]
-fn resets_reach_everyone_and_go_first() {
+fn resets_are_reported_to_every_nexus_before_other_conditions() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
@@ -114,7 +114,7 @@ fn resets_reach_everyone_and_go_first() {
 }
 
 #[test]
-fn mode_parameters_changed_is_told_to_others() {
+fn changed_mode_parameters_are_reported_to_the_other_nexuses() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
@@ -151,7 +151,7 @@ fn grants_and_logical_units_that_come_and_go_change_the_list_of_luns() {
         world.grant("v1", "iqn.2026-11.test:a", Access::None).await;
         assert_eq!(a.settle().await, changed);
         assert_eq!(luns(&a.good(REPORT_LUNS, &[]).await), [0]);
-        // b had not been told of the first; REPORT LUNS tells it all, and clears.
+        // b has not seen the first change yet. REPORT LUNS shows both, and clears the condition.
         assert_eq!(luns(&b.good(REPORT_LUNS, &[]).await), [0, lun]);
         assert_eq!(b.settle().await, []);
         let gone = a.send_to(lun, read(0, 1), &[]).await;
@@ -174,7 +174,7 @@ fn grants_and_logical_units_that_come_and_go_change_the_list_of_luns() {
 }
 
 #[test]
-fn grow_is_told_and_usable() {
+fn a_grown_volume_is_reported_and_its_new_blocks_are_usable() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -197,7 +197,7 @@ fn grow_is_told_and_usable() {
     });
 }
 
-/// Nobody may have told the target: whoever looks after it compares.
+/// The daemon uses this to find changes that the target has missed.
 #[test]
 fn a_logical_unit_tells_whether_it_has_the_grants_and_the_size_of_its_volume() {
     run(async {
@@ -219,7 +219,7 @@ fn a_logical_unit_tells_whether_it_has_the_grants_and_the_size_of_its_volume() {
 }
 
 #[test]
-fn commands_to_no_logical_unit() {
+fn commands_to_an_unknown_lun_are_answered() {
     run(async {
         let world = World::new().await;
         let a = world.fresh("a");
@@ -240,16 +240,23 @@ fn commands_to_no_logical_unit() {
     });
 }
 
-/// SAM-5 5.3.3: a machine that was fenced learns it from its first write, and not that it might try again.
+/// SAM-5 5.3.3: a fenced guest's first write must get the conflict, and not a unit attention that invites a retry.
 #[test]
 fn a_conflict_goes_before_all_attentions_but_resets() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
-        pr(&a, Action::Reserve, 5, 1, 0).await;
-        pr(&a, Action::PreemptAndAbort, 5, 1, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
+        pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
+        pr(
+            &a,
+            Action::PreemptAndAbort,
+            WE_REGISTRANTS_ONLY,
+            KEY_A,
+            KEY_B,
+        )
+        .await;
         b.conflicts(write(0, 1), &[1; 512]).await;
         b.conflicts(write(0, 1), &[1; 512]).await;
         // It is still told, by the first command that does not conflict.

@@ -43,7 +43,7 @@ fn at_once(all: &[Tried<TestDevice>]) -> Vec<Option<Status>> {
 const GOOD: Option<Status> = Some(Status::Good);
 
 #[test]
-fn each_has_its_own_data_and_answer_in_the_order_of_arrival() {
+fn each_task_of_a_batch_gets_its_own_data_and_answer_in_order() {
     run(async {
         let world = world().await;
         let other = world.add_volume("v1", BlockSize::B512).await;
@@ -79,13 +79,13 @@ fn each_has_its_own_data_and_answer_in_the_order_of_arrival() {
 }
 
 #[test]
-fn a_fence_between_arrival_and_execution_refuses_the_writes_alone() {
+fn a_fence_between_arrival_and_execution_refuses_only_the_writes() {
     run(async {
         let world = world().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
         let tasks = [read(0, 1), write(1, 1), read(1, 1)].map(|cdb| arrived(&b, 0, &cdb, 0xbb));
-        register(&a, 1).await;
-        pr(&a, Action::Reserve, 1, 1, 0).await;
+        register(&a, KEY_A).await;
+        pr(&a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY).await;
         let conflict = Some(Status::ReservationConflict);
         assert_eq!(at_once(&batch(tasks)), [GOOD, conflict, GOOD]);
         assert_eq!(world.device.blocks(0xbb), 0);
@@ -96,7 +96,7 @@ fn a_fence_between_arrival_and_execution_refuses_the_writes_alone() {
 fn a_fence_is_answered_when_the_last_of_a_batch_has_landed() {
     let world = run(world());
     let (a, b) = (run(world.initiator("a")), run(world.initiator("b")));
-    run(register(&a, 1));
+    run(register(&a, KEY_A));
     let tasks = [0, 1, 2].map(|lba| arrived(&b, 0, &write(lba, 1), 0xbb));
     world.device.writes.close();
     std::thread::scope(|scope| {
@@ -105,7 +105,7 @@ fn a_fence_is_answered_when_the_last_of_a_batch_has_landed() {
             std::thread::yield_now();
         }
         world.device.writes.hold_those_waiting();
-        let mut fence = pin!(pr_out(&a, Action::Reserve, 1, 1, 0));
+        let mut fence = pin!(pr_out(&a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY));
         let waits = run(stuck(fence.as_mut()));
         world.device.writes.open();
         assert!(waits);
@@ -139,7 +139,7 @@ fn an_aborted_task_writes_nothing_and_its_neighbours_do() {
 }
 
 #[test]
-fn what_needs_more_than_a_transfer_takes_the_long_way_with_its_data() {
+fn a_task_that_is_no_plain_transfer_leaves_the_batch_with_its_data() {
     run(async {
         let world = world().await;
         let a = world.initiator("a").await;

@@ -134,7 +134,7 @@ fn a_transfer_longer_than_the_limit_is_refused_and_one_of_the_limit_is_carried_o
 }
 
 #[test]
-fn short_and_long_data_out() {
+fn each_command_handles_too_little_and_too_much_data() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -246,7 +246,7 @@ fn force_unit_access_flushes_before_the_answer() {
 }
 
 #[test]
-fn verify_compares_and_says_where() {
+fn verify_reports_the_offset_of_a_difference() {
     both(|world, block, _| async move {
         let a = world.initiator("a").await;
         let mut data = vec![7; 3 * block];
@@ -283,7 +283,7 @@ fn verify_compares_and_says_where() {
 }
 
 #[test]
-fn compare_and_write_writes_only_what_it_found() {
+fn compare_and_write_writes_only_after_a_match() {
     both(|world, block, _| async move {
         let a = world.initiator("a").await;
         let command = Cdb::CompareAndWrite(CompareAndWrite {
@@ -353,7 +353,7 @@ fn nothing_comes_between_the_halves_of_compare_and_write() {
 }
 
 #[test]
-fn or_write_and_write_atomic() {
+fn or_write_merges_and_write_atomic_replaces() {
     both(|world, block, _| async move {
         let a = world.initiator("a").await;
         a.good(write(0, 2), &vec![0x0f; 2 * block]).await;
@@ -493,7 +493,7 @@ fn write_same_unmap_and_lba_status_agree() {
 }
 
 #[test]
-fn capacity_defects_and_prefetch() {
+fn read_capacity_read_defect_data_and_pre_fetch_are_answered() {
     both(|world, block, capacity| async move {
         let a = world.initiator("a").await;
         let ten = a
@@ -540,7 +540,7 @@ fn capacity_defects_and_prefetch() {
 }
 
 #[test]
-fn a_failing_medium_is_told_with_its_address() {
+fn a_medium_error_is_reported_with_its_address() {
     run(async {
         use std::sync::atomic::Ordering::SeqCst;
         let world = World::new().await;

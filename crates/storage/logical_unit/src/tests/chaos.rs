@@ -1,6 +1,5 @@
-//! Everything at once, on threads: commands of all kinds, task management, sessions that come and go, grants that
-//! change, a logical unit that is taken away and given back. Nothing may hang, and at the end what is in force is what
-//! is durable and nothing is in flight. `RINGFENCE_SEED` gives another course of things.
+//! Threads mix all commands, task management, logins, changes of grants, and removals of the logical unit. Nothing may hang. In
+//! the end, the published state must be the durable one, with no I/O in flight. `RINGFENCE_SEED` sets the seed.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -17,7 +16,7 @@ use super::*;
 
 const THREADS: u64 = 3;
 const STEPS: u32 = 8_000;
-/// When no thread has made a step for so long, somebody waits for ever.
+/// If no thread makes progress for this long, the test reports a deadlock.
 const STANDSTILL: Duration = Duration::from_secs(120);
 const NAMES: [&str; 3] = ["one", "two", "three"];
 
@@ -58,7 +57,14 @@ const FUNCTIONS: [Function; 5] = [
 
 async fn change_reservations(by: &Initiator, dice: &mut Dice) {
     let action = dice.pick(&ACTIONS);
-    let kind = dice.pick(&[1, 3, 5, 6, 7, 8]);
+    let kind = dice.pick(&[
+        WRITE_EXCLUSIVE,
+        EXCLUSIVE_ACCESS,
+        WE_REGISTRANTS_ONLY,
+        EA_REGISTRANTS_ONLY,
+        WE_ALL_REGISTRANTS,
+        EA_ALL_REGISTRANTS,
+    ]);
     let list = scsi::pr::BasicParameters {
         reservation_key: dice.roll(3),
         service_action_reservation_key: dice.roll(3),
@@ -78,7 +84,7 @@ async fn operate(world: &World, dice: &mut Dice) {
     match dice.roll(3) {
         0 => {
             let volume = world.pool.volume("v0").unwrap();
-            // Time flies here, and its patience with it.
+            // The test's clock runs fast, so a removal may time out.
             while world.target.remove_logical_unit(0).await.is_err() {}
             world.target.add_logical_unit(volume).await.unwrap();
         }
@@ -159,7 +165,7 @@ fn step(world: &World, by: &mut Initiator, copy_list: &[u8], dice: &mut Dice, op
 }
 
 fn play(world: &World, copy_list: &[u8], thread: u64, seed: u64, stepped: &mpsc::Sender<()>) {
-    // Never zero, where it would stay.
+    // xorshift must not start at zero.
     let mut dice = Dice((seed * THREADS + thread + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let mut by = attach(world, NAMES[thread as usize]);
     for _ in 0..::random::tries(STEPS, STEPS / 8) {
@@ -167,7 +173,7 @@ fn play(world: &World, copy_list: &[u8], thread: u64, seed: u64, stepped: &mpsc:
         stepped.send(()).unwrap();
     }
     run(by.session.detach(DetachReason::Logout));
-    // What was spawned here, SANITIZE above all, can only end here.
+    // Background work of this thread, such as SANITIZE, can finish only on this thread.
     run(async {
         while SPAWNED.with_borrow(|spawned| !spawned.is_empty()) {
             yield_now().await;
@@ -176,7 +182,7 @@ fn play(world: &World, copy_list: &[u8], thread: u64, seed: u64, stepped: &mpsc:
 }
 
 #[test]
-fn nothing_hangs_and_what_is_in_force_is_durable() {
+fn random_operations_never_hang_and_leave_the_published_state_durable() {
     let world = Arc::new(run(World::new()));
     let source = run(world.add_volume("v1", BlockSize::B512));
     world
@@ -207,7 +213,7 @@ fn nothing_hangs_and_what_is_in_force_is_durable() {
     let volume = world.pool.volume("v0").unwrap();
     let durable = run(volume.private_region().unwrap().read_back()).unwrap();
     assert_eq!(reservations.persistent, durable.state);
-    // It is still good for something. A revoke may have stopped the last SANITIZE.
+    // The unit must still work. A revoke may have stopped the last SANITIZE.
     run(unit.cancel_sanitize()).unwrap();
     let a = attach(&world, "a");
     let start = Cdb::StartStopUnit(StartStopUnit {
@@ -218,7 +224,14 @@ fn nothing_hangs_and_what_is_in_force_is_durable() {
         for _ in 0..4 {
             short(&a, start).await;
         }
-        let last = pr_out(&a, Action::RegisterAndIgnoreExistingKey, 0, 0, 9).await;
+        let last = pr_out(
+            &a,
+            Action::RegisterAndIgnoreExistingKey,
+            NO_TYPE,
+            NO_KEY,
+            OTHER_KEY,
+        )
+        .await;
         assert_eq!(last.status, Status::Good);
     });
 }

@@ -59,7 +59,7 @@ const STATUS: Cdb = Cdb::ReceiveCopyResults(ReceiveCopyResults {
 });
 
 #[test]
-fn within_and_between_logical_units_of_different_block_sizes() {
+fn a_copy_works_within_a_unit_and_between_block_sizes() {
     run(async {
         let world = World::new().await;
         let lun = world.add_volume("v1", BlockSize::B4096).await;
@@ -86,7 +86,7 @@ fn within_and_between_logical_units_of_different_block_sizes() {
 }
 
 #[test]
-fn beyond_the_end_or_into_the_unknown_is_copy_aborted() {
+fn a_copy_beyond_the_end_or_to_an_unknown_unit_is_aborted() {
     run(async {
         let world = World::new().await;
         let lun = world.add_volume("v1", BlockSize::B4096).await;
@@ -112,7 +112,7 @@ fn beyond_the_end_or_into_the_unknown_is_copy_aborted() {
 }
 
 #[test]
-fn a_fence_on_either_end_stops_it() {
+fn a_fence_at_the_source_or_the_destination_stops_a_copy() {
     for fenced in [0, 1] {
         run(async {
             let world = World::new().await;
@@ -121,8 +121,8 @@ fn a_fence_on_either_end_stops_it() {
             let list = list(&world, &[0, lun], &[(0, 0, 1, 0, 16)]);
             // Exclusive access of b to the source, or to the destination.
             if fenced == 0 {
-                register(&b, 1).await;
-                pr(&b, Action::Reserve, 3, 1, 0).await;
+                register(&b, KEY_A).await;
+                pr(&b, Action::Reserve, EXCLUSIVE_ACCESS, KEY_A, NO_KEY).await;
                 // EXTENDED COPY to the fenced logical unit itself.
                 a.conflicts(copy(&list), &list).await;
                 let through = a.send_to(lun, copy(&list), &list).await;
@@ -152,14 +152,14 @@ fn a_fence_on_either_end_stops_it() {
 }
 
 #[test]
-fn preempt_and_abort_where_it_was_sent_waits_for_a_copy_between_others() {
+fn preempt_and_abort_on_the_receiving_unit_waits_for_a_copy_between_other_units() {
     run(async {
         let world = World::new().await;
         let source = world.add_volume("v1", BlockSize::B512).await;
         let destination = world.add_volume("v2", BlockSize::B512).await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
         for lun in [source, destination] {
             b.send_to(lun, Cdb::TestUnitReady, &[]).await;
         }
@@ -173,7 +173,7 @@ fn preempt_and_abort_where_it_was_sent_waits_for_a_copy_between_others() {
         let mut copying = pin!(b.raw(0, &cdb, &list));
         assert!(stuck(copying.as_mut()).await);
         world.device.writes.hold_those_waiting();
-        let mut preempt = pin!(pr(&a, Action::PreemptAndAbort, 0, 1, 2));
+        let mut preempt = pin!(pr(&a, Action::PreemptAndAbort, NO_TYPE, KEY_A, KEY_B));
         assert!(
             stuck(preempt.as_mut()).await,
             "its write has not landed yet"

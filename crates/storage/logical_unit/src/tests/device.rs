@@ -45,7 +45,7 @@ const LOG_MAX: usize = 10_000;
 pub struct Valve {
     closed: AtomicBool,
     waiting: AtomicUsize,
-    /// Counts openings: who came before the next one waits for it even when the valve lets others pass.
+    /// Counts the calls of `open`. A waiting operation waits for the next call, even while new ones pass.
     openings: AtomicUsize,
     opened: Event,
 }
@@ -109,7 +109,7 @@ pub struct TestDevice {
     pub lie_about_writes: AtomicBool,
     /// Only the next write fails.
     pub fail_one_write: AtomicBool,
-    /// Reads and writes are done at once when that is asked: the thread waits at the valve.
+    /// Reads and writes complete synchronously, so the valve blocks the thread.
     pub at_once: AtomicBool,
     /// It cannot deallocate, so its zeroes count as bytes that it has moved.
     pub is_hard_disk: AtomicBool,
@@ -372,7 +372,7 @@ impl BlockDevice for TestDevice {
     }
 }
 
-/// A millisecond goes by whenever somebody who waits has a turn.
+/// A clock that advances by a millisecond each time that a waiter is polled.
 #[derive(Default)]
 pub struct TestTime(AtomicU64);
 

@@ -1,4 +1,4 @@
-//! A crash at any write while a member is fenced on the volumes of its domain: what a restart makes of it is all or nothing.
+//! The server crashes at each write of a fence. After the restart, the member must be fenced on all volumes or on none.
 
 use block::simulation::SimWorld;
 use reservation::{Key, Registrant, Reservation, ReservationType, State};
@@ -183,7 +183,7 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
 
 /// One volume whose keys are gone on all disks: the others are fenced, and it lets nobody in.
 #[test]
-fn a_volume_whose_keys_are_destroyed_keeps_nobody_from_being_fenced_elsewhere() {
+fn a_volume_with_destroyed_keys_does_not_prevent_a_fence_on_the_others() {
     run(async {
         let world = SimWorld::default();
         world.add(48 << 20, 4096);

@@ -17,35 +17,35 @@ use super::*;
 fn others_cannot_register_a_fenced_member() {
     run(async {
         let world = World::new().await;
-        let [a, _b, _c] = cluster(&world, 5).await;
+        let [a, _b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.fence(&order(&["b"], &[])).await.unwrap();
         let transport_id = TransportId {
             name: name("b"),
             isid: Some(nexus("b").initiator.isid),
         };
         let moved = MoveParameters {
-            reservation_key: 1,
-            service_action_reservation_key: 2,
+            reservation_key: KEY_A,
+            service_action_reservation_key: KEY_B,
             unregister: false,
             aptpl: false,
             relative_target_port: 1,
             transport_id: transport_id.clone(),
         }
         .encode();
-        let cdb = pr_out_cdb(Action::RegisterAndMove, 5, &moved);
+        let cdb = pr_out_cdb(Action::RegisterAndMove, WE_REGISTRANTS_ONLY, &moved);
         let wrong = AdditionalSense::INVALID_FIELD_IN_PARAMETER_LIST;
         assert_eq!(a.fails(cdb, &moved).await, wrong);
         let d = world.initiator("d").await;
         let specified = BasicParameters {
-            service_action_reservation_key: 4,
+            service_action_reservation_key: KEY_D,
             spec_i_pt: true,
             transport_ids: vec![transport_id],
             ..BasicParameters::default()
         }
         .encode();
-        let cdb = pr_out_cdb(Action::Register, 0, &specified);
+        let cdb = pr_out_cdb(Action::Register, NO_TYPE, &specified);
         assert_eq!(d.fails(cdb, &specified).await, wrong);
-        assert_eq!(keys(&a).await.1, [1, 3]);
+        assert_eq!(keys(&a).await.1, [KEY_A, KEY_C]);
     });
 }
 
@@ -75,7 +75,7 @@ fn nothing_is_copied_to_or_from_a_volume_where_the_member_is_fenced() {
 fn a_fenced_member_resets_nothing() {
     run(async {
         let world = World::new().await;
-        let [a, b, _c] = cluster(&world, 5).await;
+        let [a, b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.fence(&order(&["a"], &["b"])).await.unwrap();
         a.settle().await;
         let lun = lun_field(0);

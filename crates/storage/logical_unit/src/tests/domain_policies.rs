@@ -1,4 +1,4 @@
-//! What domains want of a volume holds whenever it is served, and whatever the devices do.
+//! A volume's policy holds whenever the volume is served, even if its devices fail.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -8,12 +8,12 @@ use super::domains::{cluster, is_fenced, name, names, order, policy};
 use super::reserving::register;
 use super::*;
 
-/// Invariant F, when a volume that was not served comes up: nothing of the member is left before anyone gets in.
+/// The member's keys are removed before any initiator can use the volume.
 #[test]
 fn a_fence_is_completed_before_a_volume_is_served() {
     run(async {
         let world = World::new().await;
-        let [a, b, c] = cluster(&world, 1).await;
+        let [a, b, c] = cluster(&world, WRITE_EXCLUSIVE).await;
         assert_eq!(world.target.remove_logical_unit(0).await, Ok(true));
         let done = world.fence(&order(&["a"], &["b"])).await.unwrap_err();
         assert!(done.counts_as_fenced(), "{done}");
@@ -31,7 +31,7 @@ fn a_fence_is_completed_before_a_volume_is_served() {
         c.settle().await;
         c.conflicts(write(0, 1), &[3; 512]).await;
         assert!(world.fence(&order(&["a"], &["b"])).await.is_ok());
-        // And however it is served from now on.
+        // The fence also holds after the volume is reopened.
         world.serve_again().await;
         a.settle().await;
         is_fenced(&a).await;
@@ -42,7 +42,7 @@ fn a_fence_is_completed_before_a_volume_is_served() {
 fn a_policy_that_is_known_before_the_volume_is_served_holds() {
     run(async {
         let world = World::new().await;
-        let [a, ..] = cluster(&world, 5).await;
+        let [a, ..] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         assert_eq!(world.target.remove_logical_unit(0).await, Ok(true));
         let volume = world.pool.volume("v0").unwrap();
         let set = world
@@ -69,7 +69,7 @@ fn a_policy_that_is_known_before_the_volume_is_served_holds() {
 fn a_fence_that_cannot_be_recorded_closes_the_volume_to_everyone() {
     run(async {
         let world = World::new().await;
-        let [a, b, c] = cluster(&world, 5).await;
+        let [a, b, c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.device.fail_writes.store(true, SeqCst);
         let error = world.fence(&order(&["a"], &["b"])).await.unwrap_err();
         assert!(error.counts_as_fenced(), "{error}");
@@ -93,7 +93,7 @@ fn a_fence_that_cannot_be_recorded_closes_the_volume_to_everyone() {
 fn a_fence_survives_a_write_that_fails_once() {
     run(async {
         let world = World::new().await;
-        let [a, b, _c] = cluster(&world, 5).await;
+        let [a, b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.device.fail_one_write.store(true, SeqCst);
         let done = world.fence(&order(&["a"], &["b"])).await.unwrap();
         assert_eq!(done.registrations_removed, 1);
@@ -118,7 +118,7 @@ impl Initiator {
 }
 
 #[test]
-fn grants_of_a_domain_are_below_an_own_grant_and_above_everyones() {
+fn a_domains_grant_ranks_below_an_initiators_own_and_above_everyones() {
     run(async {
         let world = World::new().await;
         world.grant("v0", "*", Access::Ro).await;
@@ -202,10 +202,10 @@ impl Initiator {
 }
 
 #[test]
-fn where_somebody_is_registered_nobody_owns() {
+fn no_scsi2_owner_is_set_while_a_key_is_registered() {
     run(async {
         let world = World::new().await;
-        let [_a, _b, _c] = cluster(&world, 5).await;
+        let [_a, _b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         let order = FenceOrder {
             scsi2_owners: vec![name("a")],
             ..order(&["b"], &[])
@@ -216,7 +216,7 @@ fn where_somebody_is_registered_nobody_owns() {
 }
 
 #[test]
-fn who_is_refused_comes_not_back() {
+fn a_refused_initiator_cannot_log_in() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;

@@ -1,4 +1,4 @@
-//! Promise 1 over the volumes of a domain: when the fence of a member is answered for all of them, nothing of it lands on any.
+//! After a member's fence is answered, none of its writes lands on any volume of the domain.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
@@ -35,7 +35,7 @@ async fn register_on(by: &Initiator, lun: u16, key: u64) {
         ..BasicParameters::default()
     }
     .encode();
-    let cdb = pr_out_cdb(Action::RegisterAndIgnoreExistingKey, 0, &parameters);
+    let cdb = pr_out_cdb(Action::RegisterAndIgnoreExistingKey, NO_TYPE, &parameters);
     while by.send_to(lun, cdb, &parameters).await.status != Status::Good {}
 }
 
@@ -79,12 +79,12 @@ fn after_the_answer_nothing_of_the_member_lands_on_any_volume() {
                             write_somehow(&by, copy_list, turn, 2048).await;
                             // Nor does it get back in.
                             let parameters = BasicParameters {
-                                service_action_reservation_key: 2,
+                                service_action_reservation_key: KEY_B,
                                 ..BasicParameters::default()
                             }
                             .encode();
                             let action = Action::RegisterAndIgnoreExistingKey;
-                            let cdb = pr_out_cdb(action, 0, &parameters).encode();
+                            let cdb = pr_out_cdb(action, NO_TYPE, &parameters).encode();
                             by.raw(lun, &cdb, &parameters).await;
                             written.store(true, SeqCst);
                         }
@@ -133,7 +133,7 @@ fn long_run_with_a_thousand_volumes() {
     let world = run(World::on(TestDevice::new(16 << 30)));
     let volumes = run(volumes(&world, 1000));
     let (a, b) = (run(world.initiator("a")), run(world.initiator("b")));
-    run(register(&a, 1));
+    run(register(&a, KEY_A));
     for lun in 0..volumes.len() as u16 {
         run(register_on(&a, lun, 1));
         run(register_on(&b, lun, 2));

@@ -18,7 +18,7 @@ fn a_fence_on_many_volumes_has_a_result_for_each() {
             world.add_volume(&name, BlockSize::B512).await;
             volumes.push(world.volume_uuid(&name));
         }
-        let [_a, _b, _c] = cluster(&world, 5).await;
+        let [_a, _b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         let unknown = Uuid::from_u128(99);
         volumes.insert(3, unknown);
         let results = world
@@ -43,7 +43,7 @@ fn the_commits_of_many_volumes_share_flushes() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
-        register(&a, 1).await;
+        register(&a, KEY_A).await;
         let mut volumes = vec![world.volume_uuid("v0")];
         for number in 1..6 {
             let name = format!("v{number}");

@@ -57,7 +57,7 @@ impl World {
     }
 }
 
-/// `a`, `b` and `c`, registered with 1, 2 and 3; `a` holds a reservation of this type.
+/// `a`, `b` and `c`, registered with their keys; `a` holds a reservation of this type.
 pub async fn cluster(world: &World, kind: u8) -> [Initiator; 3] {
     let all = [
         world.initiator("a").await,
@@ -67,11 +67,11 @@ pub async fn cluster(world: &World, kind: u8) -> [Initiator; 3] {
     for (who, key) in all.iter().zip(1..) {
         register(who, key).await;
     }
-    pr(&all[0], Action::Reserve, kind, 1, 0).await;
+    pr(&all[0], Action::Reserve, kind, KEY_A, NO_KEY).await;
     all
 }
 
-/// A nexus that is fenced on LUN 0: nothing but harmless questions is answered.
+/// Asserts that the nexus is fenced on LUN 0, so that only harmless inquiries succeed.
 pub async fn is_fenced(by: &Initiator) {
     by.conflicts(read(0, 1), &[]).await;
     by.conflicts(write(0, 1), &[0xee; 512]).await;
@@ -85,7 +85,7 @@ pub async fn is_fenced(by: &Initiator) {
         Action::Release,
         Action::ReplaceLostReservation,
     ] {
-        let response = pr_out(by, action, 5, 0, 9).await;
+        let response = pr_out(by, action, WE_REGISTRANTS_ONLY, NO_KEY, OTHER_KEY).await;
         assert_eq!(response.status, Status::ReservationConflict, "{action:?}");
     }
     for cdb in [
@@ -101,12 +101,12 @@ pub async fn is_fenced(by: &Initiator) {
 #[test]
 fn a_fenced_member_loses_everything_and_an_heir_inherits() {
     for (kind, passed) in [
-        (1, true),
-        (3, true),
-        (5, true),
-        (6, true),
-        (7, false),
-        (8, false),
+        (WRITE_EXCLUSIVE, true),
+        (EXCLUSIVE_ACCESS, true),
+        (WE_REGISTRANTS_ONLY, true),
+        (EA_REGISTRANTS_ONLY, true),
+        (WE_ALL_REGISTRANTS, false),
+        (EA_ALL_REGISTRANTS, false),
     ] {
         run(async {
             let world = World::new().await;
@@ -120,7 +120,7 @@ fn a_fenced_member_loses_everything_and_an_heir_inherits() {
             assert_eq!(done.sessions, 1);
             assert_eq!(done.passed_to, passed.then(|| nexus("c")), "type {kind}");
             assert_eq!((done.released, done.ownership), (None, Ownership::NotAsked));
-            assert_eq!(keys(&b).await, (generation + 1, vec![2, 3]));
+            assert_eq!(keys(&b).await, (generation + 1, vec![KEY_B, KEY_C]));
             let stored = world.stored("v0").await;
             let reservation = stored.reservation.unwrap();
             assert_eq!(reservation.kind.code(), kind);
@@ -140,7 +140,7 @@ fn a_fenced_member_loses_everything_and_an_heir_inherits() {
                 names(&["b", "c"])
             };
             assert_eq!(unit.holder_initiators(), Some(holders));
-            // Again it is done, and there is nothing to do.
+            // A repeated fence succeeds, and changes nothing.
             let again = world.fence(&order(&["a"], &["b"])).await.unwrap();
             assert_eq!((again.registrations_removed, again.passed_to), (0, None));
             assert_eq!(keys(&b).await.0, generation + 1);
@@ -152,7 +152,7 @@ fn a_fenced_member_loses_everything_and_an_heir_inherits() {
 fn without_an_heir_the_reservation_ends() {
     run(async {
         let world = World::new().await;
-        let [a, b, c] = cluster(&world, 5).await;
+        let [a, b, c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         let done = world.fence(&order(&["a"], &["x"])).await.unwrap();
         let kind = ReservationType::WriteExclusiveRegistrantsOnly;
         assert_eq!((done.passed_to, done.released), (None, Some(kind)));
@@ -169,18 +169,18 @@ fn without_an_heir_the_reservation_ends() {
             .await
             .good(write(0, 1), &[1; 512])
             .await;
-        // What reservations come and go changes nothing.
-        pr(&b, Action::Reserve, 5, 2, 0).await;
-        pr(&b, Action::Clear, 0, 2, 0).await;
+        // Later reservations do not end the fence.
+        pr(&b, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_B, NO_KEY).await;
+        pr(&b, Action::Clear, NO_TYPE, KEY_B, NO_KEY).await;
         is_fenced(&a).await;
     });
 }
 
 #[test]
-fn everyone_of_an_all_registrants_reservation_fenced_ends_it() {
+fn fencing_all_registrants_ends_an_all_registrants_reservation() {
     run(async {
         let world = World::new().await;
-        let [_a, _b, _c] = cluster(&world, 8).await;
+        let [_a, _b, _c] = cluster(&world, EA_ALL_REGISTRANTS).await;
         let done = world.fence(&order(&["a", "b", "c"], &[])).await.unwrap();
         assert_eq!(done.registrations_removed, 3);
         assert_eq!(
@@ -192,10 +192,10 @@ fn everyone_of_an_all_registrants_reservation_fenced_ends_it() {
 }
 
 #[test]
-fn every_session_of_a_member_is_fenced_also_one_that_comes_later() {
+fn a_fence_covers_current_and_later_sessions_of_a_member() {
     run(async {
         let world = World::new().await;
-        let [a, ..] = cluster(&world, 5).await;
+        let [a, ..] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         let other = Nexus {
             target_port: 2,
             ..nexus("a")
@@ -210,7 +210,7 @@ fn every_session_of_a_member_is_fenced_also_one_that_comes_later() {
         };
         let second = through(other.clone());
         second.settle().await;
-        register(&second, 1).await;
+        register(&second, KEY_A).await;
         let done = world.fence(&order(&["a"], &["b"])).await.unwrap();
         assert_eq!((done.registrations_removed, done.sessions), (2, 2));
         second.settle().await;
@@ -230,7 +230,7 @@ fn every_session_of_a_member_is_fenced_also_one_that_comes_later() {
 fn the_answer_waits_for_what_the_member_has_in_flight() {
     run(async {
         let world = World::new().await;
-        let [_a, b, _c] = cluster(&world, 5).await;
+        let [_a, b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.device.writes.close();
         let mut victim = pin!(b.send(write(0, 1), &[0xbb; 512]));
         assert!(stuck(victim.as_mut()).await);
@@ -259,26 +259,26 @@ fn the_answer_waits_for_what_the_member_has_in_flight() {
 fn access_is_gone_before_the_registration_is() {
     run(async {
         let world = World::new().await;
-        let [a, b, _c] = cluster(&world, 5).await;
+        let [a, b, _c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.device.flushes.close();
         let members = order(&["b"], &[]);
         let mut fence = pin!(world.fence(&members));
         assert!(stuck(fence.as_mut()).await);
         b.settle().await;
         b.conflicts(write(0, 1), &[0xbb; 512]).await;
-        assert_eq!(keys(&a).await.1, [1, 2, 3]);
+        assert_eq!(keys(&a).await.1, [KEY_A, KEY_B, KEY_C]);
         world.device.flushes.open();
         fence.await.unwrap();
-        assert_eq!(keys(&a).await.1, [1, 3]);
+        assert_eq!(keys(&a).await.1, [KEY_A, KEY_C]);
         assert_eq!(world.device.blocks(0xbb), 0);
     });
 }
 
 #[test]
-fn unfenced_a_member_starts_anew() {
+fn an_unfenced_member_starts_without_a_key() {
     run(async {
         let world = World::new().await;
-        let [_a, b, c] = cluster(&world, 5).await;
+        let [_a, b, c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         world.fence(&order(&["b", "c"], &[])).await.unwrap();
         let volumes = [world.volume_uuid("v0")];
         let results = world.target.unfence(&volumes, &names(&["b"])).await;

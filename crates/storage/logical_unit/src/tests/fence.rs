@@ -1,4 +1,4 @@
-//! Promise 1: persist, publish, drain, answer.
+//! A fence is persisted, published and drained before it is answered.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering::SeqCst;
@@ -13,9 +13,9 @@ use super::*;
 /// Two registrants under Write Exclusive for registrants, held by `a`.
 async fn cluster(world: &World) -> (Initiator, Initiator) {
     let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-    register(&a, 1).await;
-    register(&b, 2).await;
-    pr(&a, Action::Reserve, 5, 1, 0).await;
+    register(&a, KEY_A).await;
+    register(&b, KEY_B).await;
+    pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
     (a, b)
 }
 
@@ -42,7 +42,13 @@ fn the_answer_waits_for_the_writes_of_the_victim() {
         assert_eq!(world.device.writes.waiting(), 1);
         // Only flushes of the private region matter from here; its writes must pass, the victim's must not.
         world.device.writes.hold_those_waiting();
-        let mut preempt = pin!(pr_out(&a, Action::Preempt, 5, 1, 2));
+        let mut preempt = pin!(pr_out(
+            &a,
+            Action::Preempt,
+            WE_REGISTRANTS_ONLY,
+            KEY_A,
+            KEY_B
+        ));
         assert!(
             stuck(preempt.as_mut()).await,
             "answered before the victim's write landed"
@@ -73,11 +79,17 @@ fn no_change_is_published_before_it_is_durable() {
         let world = World::new().await;
         let (a, b) = cluster(&world).await;
         world.device.flushes.close();
-        let mut preempt = pin!(pr_out(&a, Action::Preempt, 5, 1, 2));
+        let mut preempt = pin!(pr_out(
+            &a,
+            Action::Preempt,
+            WE_REGISTRANTS_ONLY,
+            KEY_A,
+            KEY_B
+        ));
         assert!(stuck(preempt.as_mut()).await);
         assert!(world.device.flushes.waiting() > 0);
         b.good(write(0, 1), &[1; 512]).await;
-        assert_eq!(keys(&b).await.1, [1, 2]);
+        assert_eq!(keys(&b).await.1, [KEY_A, KEY_B]);
         world.device.flushes.open();
         assert_eq!(preempt.await.status, Status::Good);
         b.settle().await;
@@ -86,19 +98,19 @@ fn no_change_is_published_before_it_is_durable() {
 }
 
 #[test]
-fn what_a_change_gives_is_published_after_the_drain() {
+fn added_access_is_published_after_the_drain() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
         // b holds exclusively; a takes over and must not write before b's write has landed.
-        pr(&b, Action::Reserve, 3, 2, 0).await;
+        pr(&b, Action::Reserve, EXCLUSIVE_ACCESS, KEY_B, NO_KEY).await;
         world.device.writes.close();
         let mut victim = pin!(b.send(write(0, 1), &[0xbb; 512]));
         assert!(stuck(victim.as_mut()).await);
         world.device.writes.hold_those_waiting();
-        let mut preempt = pin!(pr_out(&a, Action::Preempt, 3, 1, 2));
+        let mut preempt = pin!(pr_out(&a, Action::Preempt, EXCLUSIVE_ACCESS, KEY_A, KEY_B));
         assert!(stuck(preempt.as_mut()).await);
         a.conflicts(write(0, 1), &[0xaa; 512]).await;
         world.device.writes.open();
@@ -112,7 +124,7 @@ fn what_a_change_gives_is_published_after_the_drain() {
 }
 
 #[test]
-fn who_is_told_of_a_release_may_use_it() {
+fn a_nexus_that_learns_of_a_release_has_access_at_once() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
@@ -120,12 +132,18 @@ fn who_is_told_of_a_release_may_use_it() {
         for (who, key) in [(&a, 1), (&b, 2), (&c, 3)] {
             register(who, key).await;
         }
-        pr(&b, Action::Reserve, 3, 2, 0).await;
+        pr(&b, Action::Reserve, EXCLUSIVE_ACCESS, KEY_B, NO_KEY).await;
         world.device.writes.close();
         let mut victim = pin!(b.send(write(0, 1), &[0xbb; 512]));
         assert!(stuck(victim.as_mut()).await);
         world.device.writes.hold_those_waiting();
-        let mut preempt = pin!(pr_out(&a, Action::Preempt, 5, 1, 2));
+        let mut preempt = pin!(pr_out(
+            &a,
+            Action::Preempt,
+            WE_REGISTRANTS_ONLY,
+            KEY_A,
+            KEY_B
+        ));
         assert!(stuck(preempt.as_mut()).await);
         c.conflicts(write(0, 1), &[0xcc; 512]).await;
         world.device.writes.open();
@@ -146,7 +164,13 @@ fn the_next_part_of_a_long_write_does_not_start_after_a_preempt() {
         let mut victim = pin!(b.send(write(0, 8192), &data));
         assert!(stuck(victim.as_mut()).await);
         world.device.writes.hold_those_waiting();
-        let mut preempt = pin!(pr_out(&a, Action::Preempt, 5, 1, 2));
+        let mut preempt = pin!(pr_out(
+            &a,
+            Action::Preempt,
+            WE_REGISTRANTS_ONLY,
+            KEY_A,
+            KEY_B
+        ));
         assert!(stuck(preempt.as_mut()).await);
         world.device.writes.open();
         let (victim, preempt) = zip(victim, preempt).await;
@@ -167,7 +191,7 @@ fn data_that_comes_after_a_preempt_is_not_written() {
             .submit(0, &write(0, 1).encode(), 512, TaskAttribute::Simple)
             .unwrap();
         assert_eq!(task.data_out_bytes(), 512);
-        pr(&a, Action::Preempt, 5, 1, 2).await;
+        pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         let outcome = task
             .execute(BytesMut::from(&[0xbb; 512][..]), NOW.get())
             .await;
@@ -193,7 +217,14 @@ fn preempt_and_abort_ends_the_tasks_as_tas_says() {
                 .submit(0, &write(0, 1).encode(), 512, TaskAttribute::Simple)
                 .unwrap();
             let listener = b.session.abort_event().listen();
-            pr(&a, Action::PreemptAndAbort, 5, 1, 2).await;
+            pr(
+                &a,
+                Action::PreemptAndAbort,
+                WE_REGISTRANTS_ONLY,
+                KEY_A,
+                KEY_B,
+            )
+            .await;
             listener.await;
             assert!(task.is_aborted());
             let expected = match tas {
@@ -294,12 +325,12 @@ fn a_session_is_detached_when_its_writes_have_ended() {
 }
 
 #[test]
-fn a_commit_that_fails_publishes_nothing_and_serves_on_when_the_old_state_is_sure() {
+fn a_failed_commit_publishes_nothing_and_the_unit_recovers() {
     run(async {
         let world = World::new().await;
         let (a, b) = cluster(&world).await;
         world.device.fail_writes.store(true, SeqCst);
-        let response = pr_out(&a, Action::Preempt, 5, 1, 2).await;
+        let response = pr_out(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         assert_eq!(response.status, Status::CheckCondition);
         assert_eq!(
             sense(&response).unwrap().additional,
@@ -319,17 +350,24 @@ fn a_commit_that_fails_publishes_nothing_and_serves_on_when_the_old_state_is_sur
             b.good(write(0, 1), &[1; 512]).await;
         }
         // And it can be changed again.
-        pr(&a, Action::RegisterAndIgnoreExistingKey, 0, 0, 9).await;
+        pr(
+            &a,
+            Action::RegisterAndIgnoreExistingKey,
+            NO_TYPE,
+            NO_KEY,
+            OTHER_KEY,
+        )
+        .await;
     });
 }
 
 #[test]
-fn a_write_that_fails_once_is_nobodys_business() {
+fn a_single_failed_write_of_the_keys_is_retried_unnoticed() {
     run(async {
         let world = World::new().await;
         let (a, b) = cluster(&world).await;
         world.device.fail_one_write.store(true, SeqCst);
-        pr(&a, Action::Preempt, 5, 1, 2).await;
+        pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         assert!(!world.device.fail_one_write.load(SeqCst));
         b.settle().await;
         b.conflicts(write(0, 1), &[1; 512]).await;
@@ -337,18 +375,18 @@ fn a_write_that_fails_once_is_nobodys_business() {
 }
 
 #[test]
-fn when_nobody_knows_what_is_durable_the_logical_unit_fails_closed() {
+fn a_commit_with_an_unknown_outcome_makes_the_unit_fail_closed() {
     run(async {
         let world = World::new().await;
         let (a, b) = cluster(&world).await;
         world.device.fail_writes.store(true, SeqCst);
         world.device.fail_reads.store(true, SeqCst);
-        let response = pr_out(&a, Action::Preempt, 5, 1, 2).await;
+        let response = pr_out(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         assert_eq!(
             sense(&response).unwrap().additional,
             AdditionalSense::INTERNAL_TARGET_FAILURE
         );
-        // An initiator waits for what may end by itself, and does not wait for ever.
+        // Initiators are first told to wait, and later that an operator is needed.
         for expected in [
             AdditionalSense::BECOMING_READY,
             AdditionalSense::MANUAL_INTERVENTION_REQUIRED,
@@ -368,10 +406,10 @@ fn when_nobody_knows_what_is_durable_the_logical_unit_fails_closed() {
         a.settle().await;
         a.good(read(0, 1), &[]).await;
         assert!(unit.failure().is_none());
-        // The next time is another one.
+        // A second outage gets the full time again.
         world.device.fail_writes.store(true, SeqCst);
         world.device.fail_reads.store(true, SeqCst);
-        pr_out(&a, Action::Preempt, 5, 1, 2).await;
+        pr_out(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         assert_eq!(
             a.fails(read(0, 1), &[]).await,
             AdditionalSense::BECOMING_READY
@@ -415,14 +453,18 @@ fn nobody_is_fenced_while_a_restart_could_write_for_the_victim() {
             AdditionalSense::BECOMING_READY,
             AdditionalSense::MANUAL_INTERVENTION_REQUIRED,
         ] {
-            let response = pr_out(&a, Action::Preempt, 5, 1, 2).await;
+            let response = pr_out(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
             assert_eq!(sense(&response).unwrap().additional, expected);
-            assert_eq!(keys(&a).await.1, [1, 2], "refused before anything changed");
+            assert_eq!(
+                keys(&a).await.1,
+                [KEY_A, KEY_B],
+                "refused before anything changed"
+            );
             assert_eq!(a.fails(write(9, 1), &[1; 512]).await, expected);
             TestRuntime.sleep(Duration::from_secs(61)).await;
         }
-        // What takes nothing away still works.
-        pr(&a, Action::Register, 0, 1, 3).await;
+        // A command that removes no access still works.
+        pr(&a, Action::Register, NO_TYPE, KEY_A, KEY_C).await;
     });
 }
 
@@ -434,7 +476,7 @@ fn a_grant_is_not_taken_back_while_a_restart_could_write_for_the_loser() {
         leave_intent(&world, &b).await;
         let name = nexus("b").initiator.name;
         world.pool.grant("v0", &name, Access::Ro).await.unwrap();
-        // As often as it is asked.
+        // A retry fails too.
         for _ in 0..2 {
             world.follow_grants("v0").await.unwrap();
             let unit = world.target.logical_unit(0).unwrap();

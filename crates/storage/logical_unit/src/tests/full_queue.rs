@@ -83,9 +83,9 @@ fn a_full_pool_leaves_room_for_a_fence_in_a_queue_that_is_kept_full() {
         let world = World::thin().await;
         let is_full = world.fullness();
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
-        pr(&a, Action::Reserve, 5, 1, 0).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
+        pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
         let mut queue = Queue::of(&a);
         assert_eq!(queue.fill().refusals(10).await, 0);
         is_full.store(true, SeqCst);
@@ -93,7 +93,7 @@ fn a_full_pool_leaves_room_for_a_fence_in_a_queue_that_is_kept_full() {
         for _ in 0..3 {
             assert_eq!(queue.fill().refusals(1).await, DEPTH - PLACES);
         }
-        pr(&a, Action::Preempt, 5, 1, 2).await;
+        pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         assert_eq!(queue.successes(&world).await, PLACES);
     });
 }
@@ -104,7 +104,7 @@ fn a_wait_for_the_next_slab_fails_no_write_of_a_cluster() {
         let world = World::thin().await;
         let _not_full = world.fullness();
         let a = world.initiator("a").await;
-        register(&a, 1).await;
+        register(&a, KEY_A).await;
         let mut queue = Queue::of(&a);
         assert_eq!(queue.fill().refusals(3000).await, 0);
         assert_eq!(queue.successes(&world).await, DEPTH);
@@ -157,7 +157,7 @@ fn a_command_that_frees_space_waits_briefly_without_a_place() {
         let world = World::thin().await;
         world.fullness().store(true, SeqCst);
         let a = world.initiator("a").await;
-        register(&a, 1).await;
+        register(&a, KEY_A).await;
         let mut queue = Queue::of(&a);
         assert_eq!(queue.fill().refusals(1).await, DEPTH - PLACES);
         // Its data is not zero, so it needs space.

@@ -236,7 +236,7 @@ fn scattered(count: u32, length_blocks: u32) -> (impl Iterator<Item = u64>, u64)
 }
 
 #[test]
-fn the_longest_writes_take_no_ten_seconds_with_a_snapshot() {
+fn the_longest_writes_take_under_ten_seconds_with_a_snapshot() {
     for same_byte in [None, Some(0), Some(2)] {
         run(async {
             let world = large_world().await;
@@ -258,7 +258,7 @@ fn the_longest_writes_take_no_ten_seconds_with_a_snapshot() {
 }
 
 #[test]
-fn the_longest_copy_takes_no_ten_seconds_with_a_snapshot() {
+fn the_longest_copy_takes_under_ten_seconds_with_a_snapshot() {
     run(async {
         let world = large_world().await;
         let a = world.initiator("a").await;
@@ -274,7 +274,7 @@ fn the_longest_copy_takes_no_ten_seconds_with_a_snapshot() {
 
 /// UNMAP has an effect in a sparse file, which may be on a hard disk too.
 #[test]
-fn the_longest_unmap_takes_no_ten_seconds_with_a_snapshot() {
+fn the_longest_unmap_takes_under_ten_seconds_with_a_snapshot() {
     run(async {
         let world = large_world_on(TestDevice::new(2 * SIZE_BYTES)).await;
         let a = world.initiator("a").await;

@@ -1,4 +1,4 @@
-//! A device that hangs keeps those waiting who have something on it, and nobody else.
+//! A hung device delays only the nexuses that have I/O on it.
 
 use std::pin::pin;
 
@@ -28,61 +28,61 @@ async fn preempts(who: &Initiator, key: u64, preempted: u64) -> Outcome {
         ..BasicParameters::default()
     }
     .encode();
-    let cdb = pr_out_cdb(Action::Preempt, 5, &list);
+    let cdb = pr_out_cdb(Action::Preempt, WE_REGISTRANTS_ONLY, &list);
     who.raw(0, &cdb.encode(), &list).await
 }
 
 #[test]
-fn a_fence_that_waits_keeps_nobody_else_from_coming_back() {
+fn a_waiting_fence_does_not_delay_the_login_of_another_nexus() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
         let c = world.initiator("c").await;
-        register(&a, 1).await;
-        register(&b, 2).await;
-        pr(&b, Action::Reserve, 5, 2, 0).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
+        pr(&b, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_B, NO_KEY).await;
         world.device.writes.close();
         let cdb = write(0, 1).encode();
         let mut hung = pin!(a.raw(0, &cdb, &[0xaa; 512]));
         assert!(stuck(hung.as_mut()).await);
         world.device.writes.hold_those_waiting();
-        let mut preempt = pin!(preempts(&b, 2, 1));
+        let mut preempt = pin!(preempts(&b, KEY_B, KEY_A));
         assert!(stuck(preempt.as_mut()).await);
 
         let c = comes_back(&world, &c, "c").await;
         let function = TaskManagementFunction::AbortTaskSet;
         let mut abort = pin!(c.session.task_management(function, lun_field(0), 0));
         assert!(!stuck(abort.as_mut()).await);
-        // The kernel of b has lost its patience.
+        // b times out, and logs in again.
         let again = comes_back(&world, &b, "b").await;
         again.good(write(8, 1), &[0xbb; 512]).await;
-        // What a has in flight may still land: a stays.
+        // The write of a may still land, so its session cannot end yet.
         let mut detach = pin!(a.session.detach(DetachReason::NexusLoss));
         assert!(stuck(detach.as_mut()).await);
         assert!(stuck(preempt.as_mut()).await);
         world.device.writes.open();
         zip(zip(hung, detach), preempt).await;
-        assert_eq!(keys(&again).await.1, [2]);
+        assert_eq!(keys(&again).await.1, [KEY_B]);
     });
 }
 
-/// Whoever comes after a session finds nothing of it under way: what it wanted to do to others, least of all.
+/// A new session must not find a reservation command of the old one still running.
 #[test]
-fn a_nexus_is_down_when_its_own_keys_are_written() {
+fn a_logout_waits_for_the_commit_of_its_own_reservation_command() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
         world.device.flushes.close();
-        let mut preempt = pin!(preempts(&b, 2, 1));
+        let mut preempt = pin!(preempts(&b, KEY_B, KEY_A));
         assert!(stuck(preempt.as_mut()).await);
         let mut detach = pin!(b.session.detach(DetachReason::NexusLoss));
         assert!(stuck(detach.as_mut()).await);
         world.device.flushes.open();
         zip(preempt, detach).await;
         a.settle().await;
-        assert_eq!(keys(&a).await.1, [2]);
+        assert_eq!(keys(&a).await.1, [KEY_B]);
     });
 }
 
@@ -113,7 +113,7 @@ fn a_nexus_that_goes_while_it_reserves_leaves_no_reservation() {
 
 /// The device has both volumes, but only a write to one of them hangs.
 #[test]
-fn what_a_nexus_reserved_elsewhere_is_free_at_once() {
+fn a_hung_write_does_not_delay_the_release_of_another_unit_at_logout() {
     run(async {
         let world = World::new().await;
         let other = world.add_volume("v1", BlockSize::B512).await;
@@ -138,11 +138,11 @@ fn what_a_nexus_reserved_elsewhere_is_free_at_once() {
 }
 
 #[test]
-fn a_logical_unit_that_does_not_come_to_rest_stays() {
+fn a_logical_unit_with_hung_io_is_not_removed() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&b, 2).await;
+        register(&b, KEY_B).await;
         world.device.writes.close();
         let mut hung = pin!(a.send(write(0, 1), &[0xaa; 512]));
         assert!(stuck(hung.as_mut()).await);
@@ -152,7 +152,7 @@ fn a_logical_unit_that_does_not_come_to_rest_stays() {
         assert_eq!(world.target.remove_logical_unit(0).await, in_flight);
         b.good(write(8, 1), &[0xbb; 512]).await;
         // The same when a change of reservations waits for that write already.
-        let mut reserve = pin!(pr_out(&b, Action::Reserve, 3, 2, 0));
+        let mut reserve = pin!(pr_out(&b, Action::Reserve, EXCLUSIVE_ACCESS, KEY_B, NO_KEY));
         assert!(stuck(reserve.as_mut()).await);
         assert_eq!(world.target.remove_logical_unit(0).await, in_flight);
         world.device.writes.open();
@@ -162,12 +162,12 @@ fn a_logical_unit_that_does_not_come_to_rest_stays() {
 }
 
 #[test]
-fn a_logical_unit_whose_keys_are_not_written_stays() {
+fn a_logical_unit_with_a_hung_commit_is_not_removed() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
         world.device.flushes.close();
-        let mut registering = pin!(pr_out(&a, Action::Register, 0, 0, 1));
+        let mut registering = pin!(pr_out(&a, Action::Register, NO_TYPE, NO_KEY, KEY_A));
         assert!(stuck(registering.as_mut()).await);
         assert_eq!(
             world.target.remove_logical_unit(0).await,

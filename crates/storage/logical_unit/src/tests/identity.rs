@@ -22,7 +22,7 @@ async fn page(by: &Initiator, code: u8) -> Vec<u8> {
 }
 
 #[test]
-fn standard_inquiry_and_every_page_listed() {
+fn inquiry_returns_the_standard_data_and_every_listed_page() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -122,7 +122,7 @@ fn every_supported_command_is_reported_alike_alone_and_in_the_list() {
 }
 
 #[test]
-fn mode_pages_log_pages_port_groups_and_task_management() {
+fn mode_pages_log_pages_port_groups_and_task_management_are_reported() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;

@@ -46,15 +46,15 @@ fn a_write_fails_if_it_was_preempted_before_it_reached_the_limit() {
         run(async {
             let world = World::new().await;
             let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-            register(&a, 0xa).await;
-            register(&b, 0xb).await;
-            pr(&b, Action::Reserve, 5, 0xb, 0).await;
+            register(&a, KEY_A).await;
+            register(&b, KEY_B).await;
+            pr(&b, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_B, NO_KEY).await;
             limit(&world, "v0", 1).await;
             let task = submit_write(&a, 1);
             if is_preempted {
-                pr(&b, Action::Preempt, 5, 0xb, 0xa).await;
+                pr(&b, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_B, KEY_A).await;
                 a.settle().await;
-                register(&a, 0xa).await;
+                register(&a, KEY_A).await;
             }
             let mut writing = pin!(task.execute(BytesMut::from(&[7; 512][..]), NOW.get()));
             assert!(stuck(writing.as_mut()).await);

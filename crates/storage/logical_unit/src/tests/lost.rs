@@ -1,5 +1,5 @@
-//! Lost reservation information (docs/decisions/0005): everyone is shut out until it is replaced, or an operator ends it, or,
-//! where the operator chose so, each until it registers anew.
+//! Lost reservation information (decision 5). All initiators are shut out until one replaces it, or an operator ends the
+//! condition. The operator can instead let in each initiator that registers again.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -58,8 +58,8 @@ const RESERVATIONS_PREEMPTED: AdditionalSense = AdditionalSense {
 async fn is_told(by: &Initiator) {
     assert_eq!(by.fails(read(0, 1), &[]).await, LOST);
     assert_eq!(by.fails(write(0, 1), &[0; 512]).await, LOST);
-    for (action, key, sark) in [(Action::Clear, 0xa, 0), (Action::Preempt, 0xa, 0xb)] {
-        let response = pr_out(by, action, 1, key, sark).await;
+    for (action, key, sark) in [(Action::Clear, KEY_A, 0), (Action::Preempt, KEY_A, KEY_B)] {
+        let response = pr_out(by, action, WRITE_EXCLUSIVE, key, sark).await;
         assert_eq!(sense(&response).unwrap().additional, LOST, "{action:?}");
     }
 }
@@ -67,7 +67,7 @@ async fn is_told(by: &Initiator) {
 async fn shut_out(by: &Initiator) {
     is_told(by).await;
     for action in [Action::Register, Action::RegisterAndIgnoreExistingKey] {
-        let response = pr_out(by, action, 1, 0, 5).await;
+        let response = pr_out(by, action, WRITE_EXCLUSIVE, NO_KEY, OTHER_KEY).await;
         assert_eq!(sense(&response).unwrap().additional, LOST, "{action:?}");
     }
 }
@@ -79,9 +79,9 @@ async fn recovered(world: &World) -> [Initiator; 3] {
         world.initiator("b").await,
         world.initiator("c").await,
     ];
-    register(&all[0], 0xa).await;
-    register(&all[1], 0xb).await;
-    pr(&all[0], Action::Reserve, 5, 0xa, 0).await;
+    register(&all[0], KEY_A).await;
+    register(&all[1], KEY_B).await;
+    pr(&all[0], Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
     lose(world, LostUntil::Registered).await;
     for initiator in &all {
         attentions(initiator).await;
@@ -91,7 +91,7 @@ async fn recovered(world: &World) -> [Initiator; 3] {
 }
 
 #[test]
-fn an_operator_ends_it_for_guests_that_know_only_register() {
+fn an_operator_ends_the_loss_for_guests_that_know_only_register() {
     run(async {
         let world = World::new().await;
         let (a, b, c) = (
@@ -99,9 +99,9 @@ fn an_operator_ends_it_for_guests_that_know_only_register() {
             world.initiator("b").await,
             world.initiator("c").await,
         );
-        register(&a, 0xa).await;
-        register(&b, 0xb).await;
-        pr(&a, Action::Reserve, 5, 0xa, 0).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
+        pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
         assert_eq!(
             world.target.end_lost_information(0).await,
             Err(EndLostError::NotLost)
@@ -116,8 +116,8 @@ fn an_operator_ends_it_for_guests_that_know_only_register() {
         assert_eq!(attentions(&b).await, [RESERVATIONS_PREEMPTED]);
         assert_eq!(attentions(&c).await, []);
         c.good(write(0, 1), &[1; 512]).await;
-        register(&b, 0xb2).await;
-        assert_eq!(keys(&b).await, (4, vec![0xb2]));
+        register(&b, NEW_KEY_B).await;
+        assert_eq!(keys(&b).await, (4, vec![NEW_KEY_B]));
         assert_eq!(
             world.target.end_lost_information(0).await,
             Err(EndLostError::NotLost)
@@ -132,30 +132,37 @@ fn an_operator_ends_it_for_guests_that_know_only_register() {
 }
 
 #[test]
-fn replace_lost_reservation_ends_it() {
+fn replace_lost_reservation_ends_the_loss() {
     for until in [LostUntil::Replaced, LostUntil::Registered] {
         run(async move {
             let world = World::new().await;
             let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-            register(&a, 0xa).await;
+            register(&a, KEY_A).await;
             lose(&world, until).await;
             attentions(&a).await;
             attentions(&b).await;
             is_told(&a).await;
-            pr(&b, Action::ReplaceLostReservation, 5, 0, 0xb).await;
+            pr(
+                &b,
+                Action::ReplaceLostReservation,
+                WE_REGISTRANTS_ONLY,
+                NO_KEY,
+                KEY_B,
+            )
+            .await;
             b.good(write(0, 1), &[1; 512]).await;
             a.conflicts(write(0, 1), &[1; 512]).await;
-            assert_eq!(keys(&b).await, (0, vec![0xb]));
+            assert_eq!(keys(&b).await, (0, vec![KEY_B]));
         });
     }
 }
 
 #[test]
-fn what_cannot_be_written_is_not_ended() {
+fn the_loss_does_not_end_if_the_keys_cannot_be_written() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
-        register(&a, 0xa).await;
+        register(&a, KEY_A).await;
         lose(&world, LostUntil::Replaced).await;
         world.device.fail_writes.store(true, SeqCst);
         assert!(world.target.end_lost_information(0).await.is_err());
@@ -167,22 +174,22 @@ fn what_cannot_be_written_is_not_ended() {
 }
 
 #[test]
-fn who_registers_anew_is_served_and_lets_nobody_else_in() {
+fn registering_again_lets_in_only_that_initiator() {
     run(async {
         let world = World::new().await;
         let [a, b, c] = recovered(&world).await;
         // With a wrong key, or none where there is one, nothing is registered.
-        for key in [0, 0xb] {
-            let response = pr_out(&a, Action::Register, 0, key, 0xa2).await;
+        for key in [0, KEY_B] {
+            let response = pr_out(&a, Action::Register, NO_TYPE, key, NEW_KEY_A).await;
             assert_eq!(response.status, Status::ReservationConflict);
         }
         is_told(&a).await;
-        pr(&a, Action::Register, 0, 0xa, 0xa2).await;
+        pr(&a, Action::Register, NO_TYPE, KEY_A, NEW_KEY_A).await;
         a.good(write(0, 1), &[1; 512]).await;
-        assert_eq!(keys(&a).await.1, [0xa2, 0xb]);
+        assert_eq!(keys(&a).await.1, [NEW_KEY_A, KEY_B]);
         is_told(&b).await;
         is_told(&c).await;
-        // Nor over a restart.
+        // A restart does not change that.
         serve_again(&world).await;
         for initiator in [&a, &b, &c] {
             attentions(initiator).await;
@@ -190,14 +197,21 @@ fn who_registers_anew_is_served_and_lets_nobody_else_in() {
         a.good(write(0, 1), &[1; 512]).await;
         is_told(&b).await;
         is_told(&c).await;
-        // A stranger that registers is a registrant, and the rest waits still.
-        pr(&c, Action::RegisterAndIgnoreExistingKey, 0, 0, 0xc).await;
+        // A new initiator can register too. The others are still shut out.
+        pr(
+            &c,
+            Action::RegisterAndIgnoreExistingKey,
+            NO_TYPE,
+            NO_KEY,
+            KEY_C,
+        )
+        .await;
         c.good(write(0, 1), &[2; 512]).await;
         is_told(&b).await;
-        // It leaves: it is a stranger once more, and told once more.
-        pr(&c, Action::Register, 0, 0xc, 0).await;
+        // After it unregisters, it is shut out again.
+        pr(&c, Action::Register, NO_TYPE, KEY_C, NO_KEY).await;
         is_told(&c).await;
-        pr(&b, Action::Register, 0, 0xb, 0xb).await;
+        pr(&b, Action::Register, NO_TYPE, KEY_B, KEY_B).await;
         b.good(write(0, 1), &[3; 512]).await;
         c.conflicts(write(0, 1), &[3; 512]).await;
         assert_eq!(stored(&world).await.lost, None);
@@ -205,29 +219,43 @@ fn who_registers_anew_is_served_and_lets_nobody_else_in() {
 }
 
 #[test]
-fn survivors_preempt_the_dead_one_and_it_is_over() {
+fn the_loss_ends_when_the_survivors_preempt_the_dead_registrant() {
     run(async {
         let world = World::new().await;
         let [a, b, c] = recovered(&world).await;
-        pr(&b, Action::RegisterAndIgnoreExistingKey, 0, 0, 0xb2).await;
+        pr(
+            &b,
+            Action::RegisterAndIgnoreExistingKey,
+            NO_TYPE,
+            NO_KEY,
+            NEW_KEY_B,
+        )
+        .await;
         b.good(write(0, 1), &[1; 512]).await;
-        pr(&b, Action::PreemptAndAbort, 5, 0xb2, 0xa).await;
+        pr(
+            &b,
+            Action::PreemptAndAbort,
+            WE_REGISTRANTS_ONLY,
+            NEW_KEY_B,
+            KEY_A,
+        )
+        .await;
         assert_eq!(stored(&world).await.lost, None);
         assert!(!attentions(&a).await.contains(&LOST));
         for stranger in [&a, &c] {
             stranger.conflicts(write(0, 1), &[2; 512]).await;
         }
         b.good(write(0, 1), &[3; 512]).await;
-        assert_eq!(keys(&b).await.1, [0xb2]);
+        assert_eq!(keys(&b).await.1, [NEW_KEY_B]);
     });
 }
 
 #[test]
-fn a_fence_of_the_last_that_is_recovered_ends_it() {
+fn the_loss_ends_when_the_last_unconfirmed_registrant_is_fenced() {
     run(async {
         let world = World::new().await;
         let [a, b, c] = recovered(&world).await;
-        pr(&b, Action::Register, 0, 0xb, 0xb).await;
+        pr(&b, Action::Register, NO_TYPE, KEY_B, KEY_B).await;
         let volume = world.pool.volume("v0").unwrap().uuid();
         let order = FenceOrder {
             initiators: [nexus("a").initiator.name.to_string()].into(),
@@ -245,12 +273,12 @@ fn a_fence_of_the_last_that_is_recovered_ends_it() {
 }
 
 #[test]
-fn who_cannot_be_recorded_as_registered_anew_is_told_still() {
+fn an_initiator_stays_shut_out_if_its_registration_cannot_be_stored() {
     run(async {
         let world = World::new().await;
         let [a, b, _] = recovered(&world).await;
         world.device.fail_writes.store(true, SeqCst);
-        let response = pr_out(&a, Action::Register, 0, 0xa, 0xa2).await;
+        let response = pr_out(&a, Action::Register, NO_TYPE, KEY_A, NEW_KEY_A).await;
         assert_eq!(response.status, Status::CheckCondition);
         world.device.fail_writes.store(false, SeqCst);
         assert!(stored(&world).await.is_recovered(&nexus("a")));

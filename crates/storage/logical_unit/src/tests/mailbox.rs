@@ -120,7 +120,7 @@ fn a_member_writes_its_window_and_nothing_else() {
     });
 }
 
-/// Every command there is, with whatever in its fields: of what it does to a mailbox outside of the window nothing is left.
+/// Tries every command. None may change the mailbox outside the sender's window.
 #[test]
 fn no_command_gets_past_the_window() {
     run(async {
@@ -151,7 +151,7 @@ fn no_command_gets_past_the_window() {
                     let Outcome::Response(response) = outcome else {
                         panic!("aborted");
                     };
-                    // Only RELEASE-like nothings and empty transfers are GOOD.
+                    // Only commands without an effect may succeed.
                     if response.status == Status::Good {
                         assert!(
                             matches!(command.id, CommandId::ExtendedCopyLid1),
@@ -199,7 +199,7 @@ fn a_reset_of_a_mailbox_reaches_nobody_else() {
     });
 }
 
-/// A slot that is given to somebody else: what its owner before has in flight ends first.
+/// The old owner's I/O must end before another member gets its slot.
 #[test]
 fn a_window_changes_hands_when_nothing_is_in_flight() {
     run(async {

@@ -60,6 +60,25 @@ use volume_manager::{Access, BlockSize, Pool};
 use crate::*;
 use device::TestDevice;
 
+// The reservation types of SPC-4. WE is Write Exclusive, and EA is Exclusive Access.
+const NO_TYPE: u8 = 0;
+const WRITE_EXCLUSIVE: u8 = 1;
+const EXCLUSIVE_ACCESS: u8 = 3;
+const WE_REGISTRANTS_ONLY: u8 = 5;
+const EA_REGISTRANTS_ONLY: u8 = 6;
+const WE_ALL_REGISTRANTS: u8 = 7;
+const EA_ALL_REGISTRANTS: u8 = 8;
+
+// Reservation keys. Initiator `a` usually registers `KEY_A`.
+const NO_KEY: u64 = 0;
+const KEY_A: u64 = 1;
+const KEY_B: u64 = 2;
+const KEY_C: u64 = 3;
+const KEY_D: u64 = 4;
+const OTHER_KEY: u64 = 9;
+const NEW_KEY_A: u64 = 0xa2;
+const NEW_KEY_B: u64 = 0xb2;
+
 thread_local! {
     static SPAWNED: RefCell<Vec<LocalFuture>> = const { RefCell::new(Vec::new()) };
     /// The time of this thread, which stands still unless a test says otherwise.
@@ -103,7 +122,7 @@ pub fn run<T>(future: impl Future<Output = T>) -> T {
     }))
 }
 
-/// Lets everything go on as far as it can, and says whether `future` is ready.
+/// Polls `future` and all background work as far as they get. Returns true if `future` is still waiting.
 pub async fn stuck<T>(mut future: std::pin::Pin<&mut impl Future<Output = T>>) -> bool {
     for _ in 0..64 {
         if poll_once(future.as_mut()).await.is_some() {
@@ -200,7 +219,7 @@ impl World {
         self.follow_grants(volume).await.unwrap();
     }
 
-    /// Has the logical unit of a volume take over its grants.
+    /// Applies a volume's grants to its logical unit.
     pub async fn follow_grants(&self, volume: &str) -> Result<FenceDone, FenceError> {
         let volume = self.volume_uuid(volume);
         let policy = UnitPolicy::clone(&self.target.policy(volume));

@@ -1,5 +1,4 @@
-//! Commands that wait for a change of access to end, and meanwhile lose the right to go on: they must not take effect
-//! after the answer to what took it from them.
+//! A command that loses its access while it waits for the lock must not take effect afterwards.
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::SeqCst;
@@ -21,7 +20,13 @@ async fn overtaken<M: Future>(
     meanwhile: impl FnOnce() -> M,
 ) -> Outcome {
     world.device.flushes.close();
-    let mut first = pin!(pr_out(a, Action::RegisterAndIgnoreExistingKey, 0, 0, 0xa));
+    let mut first = pin!(pr_out(
+        a,
+        Action::RegisterAndIgnoreExistingKey,
+        NO_TYPE,
+        NO_KEY,
+        NEW_KEY_A
+    ));
     assert!(stuck(first.as_mut()).await);
     let mut command: Pin<Box<_>> = Box::pin(command);
     assert!(stuck(command.as_mut()).await, "queued");
@@ -34,11 +39,11 @@ async fn overtaken<M: Future>(
 /// REGISTER AND IGNORE EXISTING KEY with the key b.
 async fn register_b(b: &Initiator) -> Outcome {
     let list = BasicParameters {
-        service_action_reservation_key: 0xb,
+        service_action_reservation_key: NEW_KEY_B,
         ..BasicParameters::default()
     }
     .encode();
-    let cdb = pr_out_cdb(Action::RegisterAndIgnoreExistingKey, 0, &list);
+    let cdb = pr_out_cdb(Action::RegisterAndIgnoreExistingKey, NO_TYPE, &list);
     b.raw(0, &cdb.encode(), &list).await
 }
 
@@ -54,7 +59,7 @@ fn a_registration_does_not_come_after_a_reset_that_aborted_it() {
         .await;
         assert_ne!(outcome, Outcome::Response(Response::good()));
         a.settle().await;
-        assert_eq!(keys(&a).await.1, [0xa]);
+        assert_eq!(keys(&a).await.1, [NEW_KEY_A]);
     });
 }
 
@@ -63,14 +68,21 @@ fn a_preempted_nexus_does_not_come_back_by_an_aborted_registration() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&b, 2).await;
+        register(&b, KEY_B).await;
         let outcome = overtaken(&world, &a, register_b(&b), || async {
-            pr(&a, Action::Reserve, 5, 0xa, 0).await;
-            pr(&a, Action::PreemptAndAbort, 5, 0xa, 2).await;
+            pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, NEW_KEY_A, NO_KEY).await;
+            pr(
+                &a,
+                Action::PreemptAndAbort,
+                WE_REGISTRANTS_ONLY,
+                NEW_KEY_A,
+                KEY_B,
+            )
+            .await;
         })
         .await;
         assert_ne!(outcome, Outcome::Response(Response::good()));
-        assert_eq!(keys(&a).await.1, [0xa]);
+        assert_eq!(keys(&a).await.1, [NEW_KEY_A]);
     });
 }
 
@@ -84,7 +96,7 @@ fn a_registration_does_not_come_after_the_grant_is_gone() {
         })
         .await;
         assert_ne!(outcome, Outcome::Response(Response::good()));
-        assert_eq!(keys(&a).await.1, [0xa]);
+        assert_eq!(keys(&a).await.1, [NEW_KEY_A]);
     });
 }
 
@@ -109,15 +121,15 @@ fn a_removed_logical_unit_is_not_recovered() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
-        register(&a, 1).await;
+        register(&a, KEY_A).await;
         let unit = world.target.logical_unit(0).unwrap();
         world.device.fail_writes.store(true, SeqCst);
         world.device.fail_reads.store(true, SeqCst);
-        pr_out(&a, Action::Clear, 0, 1, 0).await;
+        pr_out(&a, Action::Clear, NO_TYPE, KEY_A, NO_KEY).await;
         assert!(unit.failure().is_some());
         world.device.fail_writes.store(false, SeqCst);
         world.device.fail_reads.store(false, SeqCst);
-        // Whoever met the failure before tries to recover after.
+        // A command that saw the failure before the removal starts the recovery after it.
         assert_eq!(world.target.remove_logical_unit(0).await, Ok(true));
         let before = world.device.log().len();
         unit.recover().await;
@@ -136,7 +148,7 @@ fn a_reservation_is_not_made_for_a_nexus_that_has_gone() {
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
         let cdb = Cdb::Reserve(ReserveSize::Six).encode();
         overtaken(&world, &a, b.raw(0, &cdb, &[]), || async {
-            pr(&a, Action::Clear, 0, 0xa, 0).await;
+            pr(&a, Action::Clear, NO_TYPE, NEW_KEY_A, NO_KEY).await;
             b.session.detach(DetachReason::NexusLoss).await;
         })
         .await;

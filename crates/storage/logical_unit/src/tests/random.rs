@@ -1,4 +1,4 @@
-//! Whatever bytes come, they are answered: nothing panics, hangs, or leaks a task or an I/O.
+//! Every random command is answered, without a panic, a hang, or a leaked task.
 
 use proptest::prelude::*;
 use scsi::cdb::COMMANDS;

@@ -1,4 +1,4 @@
-//! Initiators as registrants: a guest's disk that comes through another session, port and reactor is still the guest's.
+//! Initiators as registrants: a guest keeps its key when it uses another session, port or reactor.
 
 use std::pin::pin;
 
@@ -43,13 +43,13 @@ async fn world() -> World {
     world
 }
 
-/// The same, with a session of the guest and one of another initiator that have registered 0xa and 0xb.
+/// The same, with a session of the guest and one of another initiator that have registered KEY_A and KEY_B.
 async fn registered() -> (World, Initiator, Initiator) {
     let world = world().await;
     let guest = session(&world, "guest", 1, 1).await;
     let other = session(&world, "other", 1, 1).await;
-    register(&guest, 0xa).await;
-    register(&other, 0xb).await;
+    register(&guest, KEY_A).await;
+    register(&other, KEY_B).await;
     (world, guest, other)
 }
 
@@ -67,8 +67,8 @@ fn a_guest_that_moves_keeps_its_key_and_its_reservation() {
         let world = world().await;
         let here = session(&world, "guest", 1, 1).await;
         let other = session(&world, "other", 1, 1).await;
-        register(&here, 0xa).await;
-        pr(&here, Action::Reserve, 3, 0xa, 0).await;
+        register(&here, KEY_A).await;
+        pr(&here, Action::Reserve, EXCLUSIVE_ACCESS, KEY_A, NO_KEY).await;
         here.good(write(0, 1), &[1; 512]).await;
 
         let there = session(&world, "guest", 2, 2).await;
@@ -84,9 +84,9 @@ fn a_guest_that_moves_keeps_its_key_and_its_reservation() {
             (true, Some((0, 3)))
         );
         // As a registrant it has its key, and may give back what the other session took.
-        pr(&there, Action::Release, 3, 0xa, 0).await;
-        pr(&there, Action::Register, 0, 0xa, 0xb).await;
-        assert_eq!(keys(&there).await.1, [0xb]);
+        pr(&there, Action::Release, EXCLUSIVE_ACCESS, KEY_A, NO_KEY).await;
+        pr(&there, Action::Register, NO_TYPE, KEY_A, KEY_B).await;
+        assert_eq!(keys(&there).await.1, [KEY_B]);
         let stored = world.pool.volume("v0").unwrap();
         let stored = stored.private_region().unwrap().load().await.unwrap();
         assert_eq!(stored.identity, Identity::Initiator);
@@ -98,7 +98,7 @@ fn a_fence_in_the_middle_of_a_migration_stops_both_ends() {
     run(async {
         let (world, here, other) = registered().await;
         let there = session(&world, "guest", 2, 2).await;
-        pr(&here, Action::Reserve, 5, 0xa, 0).await;
+        pr(&here, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
 
         world.device.writes.close();
         let cdb = write(0, 1).encode();
@@ -108,7 +108,13 @@ fn a_fence_in_the_middle_of_a_migration_stops_both_ends() {
         assert!(stuck(first.as_mut()).await && stuck(second.as_mut()).await);
         assert_eq!(world.device.writes.waiting(), 2);
         world.device.writes.hold_those_waiting();
-        let mut fence = pin!(pr_out(&other, Action::PreemptAndAbort, 5, 0xb, 0xa));
+        let mut fence = pin!(pr_out(
+            &other,
+            Action::PreemptAndAbort,
+            WE_REGISTRANTS_ONLY,
+            KEY_B,
+            KEY_A
+        ));
         assert!(stuck(fence.as_mut()).await, "their writes may still land");
         // Nothing new of either is admitted meanwhile.
         here.conflicts(write(1, 1), &[0x11; 512]).await;
@@ -133,24 +139,24 @@ fn a_fence_in_the_middle_of_a_migration_stops_both_ends() {
             EventKind::Fenced { nexus, aborted } => *aborted && nexus.target_port != 0,
             _ => false,
         });
-        assert_eq!(fenced.count(), 2, "each session is in the audit trail");
+        assert_eq!(fenced.count(), 2, "each session is in the event log");
     });
 }
 
 #[test]
-fn what_a_guest_was_to_be_told_it_is_told_where_it_is_now() {
+fn a_pending_unit_attention_follows_a_guest_to_its_new_session() {
     run(async {
         let (world, here, other) = registered().await;
-        pr(&other, Action::Clear, 0, 0xb, 0).await;
+        pr(&other, Action::Clear, NO_TYPE, KEY_B, NO_KEY).await;
         let there = session(&world, "guest", 2, 1).await;
         here.session.detach(DetachReason::NexusLoss).await;
         let cleared = [AdditionalSense::RESERVATIONS_PREEMPTED];
         assert_eq!(there.settle().await, cleared);
 
-        register(&there, 0xa).await;
-        register(&other, 0xb).await;
+        register(&there, KEY_A).await;
+        register(&other, KEY_B).await;
         there.session.detach(DetachReason::NexusLoss).await;
-        pr(&other, Action::Clear, 0, 0xb, 0).await;
+        pr(&other, Action::Clear, NO_TYPE, KEY_B, NO_KEY).await;
         let mut back = nexus("guest");
         back.initiator.isid[5] = 3;
         let back = Initiator {
@@ -188,14 +194,14 @@ fn a_reservation_moves_to_an_initiator_that_is_named_without_isid() {
         let world = world().await;
         let guest = session(&world, "guest", 1, 1).await;
         let heir = session(&world, "heir", 7, 2).await;
-        register(&guest, 0xa).await;
-        register(&heir, 0xb).await;
-        pr(&guest, Action::Reserve, 3, 0xa, 0).await;
+        register(&guest, KEY_A).await;
+        register(&heir, KEY_B).await;
+        pr(&guest, Action::Reserve, EXCLUSIVE_ACCESS, KEY_A, NO_KEY).await;
         let status = full_status(&guest).await;
-        let of_heir = status.iter().find(|status| status.key == 0xb).unwrap();
+        let of_heir = status.iter().find(|status| status.key == KEY_B).unwrap();
         let list = MoveParameters {
-            reservation_key: 0xa,
-            service_action_reservation_key: 0xc,
+            reservation_key: KEY_A,
+            service_action_reservation_key: KEY_C,
             unregister: true,
             aptpl: false,
             relative_target_port: 1,
@@ -211,27 +217,27 @@ fn a_reservation_moves_to_an_initiator_that_is_named_without_isid() {
         guest.good(cdb, &list).await;
         heir.good(write(0, 1), &[1; 512]).await;
         guest.conflicts(read(0, 1), &[]).await;
-        assert_eq!(keys(&heir).await.1, [0xc]);
+        assert_eq!(keys(&heir).await.1, [KEY_C]);
     });
 }
 
 #[test]
-fn keys_stay_when_it_is_switched_on_unless_that_would_be_a_guess() {
+fn changing_to_initiators_keeps_the_keys_unless_they_are_ambiguous() {
     run(async {
         let world = World::new().await;
         let before = session(&world, "guest", 1, 1).await;
         let now = session(&world, "guest", 2, 2).await;
-        register(&before, 0xa).await;
-        register(&now, 0xb).await;
+        register(&before, KEY_A).await;
+        register(&now, KEY_B).await;
         let refused = world.target.identify(0, Identity::Initiator).await;
         let name = "iqn.2026-11.test:guest".to_owned();
         assert_eq!(refused, Err(Ambiguous::Keys(name.clone()).into()));
-        assert_eq!(keys(&now).await.1, [0xa, 0xb]);
-        pr(&before, Action::Register, 0, 0xa, 0xb).await;
-        pr(&before, Action::Reserve, 3, 0xb, 0).await;
+        assert_eq!(keys(&now).await.1, [KEY_A, KEY_B]);
+        pr(&before, Action::Register, NO_TYPE, KEY_A, KEY_B).await;
+        pr(&before, Action::Reserve, EXCLUSIVE_ACCESS, KEY_B, NO_KEY).await;
         now.conflicts(read(0, 1), &[]).await;
         by_name(&world).await;
-        assert_eq!(keys(&now).await.1, [0xb]);
+        assert_eq!(keys(&now).await.1, [KEY_B]);
         now.good(write(0, 1), &[1; 512]).await;
         before.good(write(0, 1), &[1; 512]).await;
         let again = world.target.identify(0, Identity::Initiator).await;
@@ -239,11 +245,11 @@ fn keys_stay_when_it_is_switched_on_unless_that_would_be_a_guess() {
 
         let back = world.target.identify(0, Identity::Session).await;
         assert_eq!(back, Err(Ambiguous::Sessions(name).into()));
-        pr(&now, Action::Register, 0, 0xb, 0).await;
+        pr(&now, Action::Register, NO_TYPE, KEY_B, NO_KEY).await;
         let back = world.target.identify(0, Identity::Session).await;
         assert_eq!(back, Ok(true));
-        register(&now, 0xb).await;
-        pr(&now, Action::Reserve, 3, 0xb, 0).await;
+        register(&now, KEY_B).await;
+        pr(&now, Action::Reserve, EXCLUSIVE_ACCESS, KEY_B, NO_KEY).await;
         before.conflicts(read(0, 1), &[]).await;
     });
 }
@@ -256,19 +262,19 @@ fn the_handover_of_qemu_11_succeeds_and_fences_nobody() {
         run(async {
             let (world, source, other) = registered().await;
             match reserved {
-                Some(kind) => pr(&source, Action::Reserve, kind, 0xa, 0).await,
-                None => pr(&other, Action::Reserve, 5, 0xb, 0).await,
+                Some(kind) => pr(&source, Action::Reserve, kind, KEY_A, NO_KEY).await,
+                None => pr(&other, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_B, NO_KEY).await,
             }
             let unit = world.target.logical_unit(0).unwrap();
             let before = unit.reservations().unwrap().persistent;
             let events = world.events().len();
 
             let destination = session(&world, "guest", 2, 1).await;
-            register(&destination, 0xa).await;
-            pr(&destination, Action::Preempt, named, 0xa, 0xa).await;
+            register(&destination, KEY_A).await;
+            pr(&destination, Action::Preempt, named, KEY_A, KEY_A).await;
             destination.good(write(0, 1), &[1; 512]).await;
             if named == 0 {
-                register(&destination, 0xa).await;
+                register(&destination, KEY_A).await;
             }
 
             let after = unit.reservations().unwrap().persistent;
@@ -277,10 +283,10 @@ fn the_handover_of_qemu_11_succeeds_and_fences_nobody() {
             let is_fence = |event: &EventKind| matches!(event, EventKind::Fenced { .. });
             assert!(!world.events()[events..].iter().any(is_fence));
             // Another key is still a conflict, and the guest can still be fenced.
-            let refused = pr_out(&destination, Action::Register, 0, 0, 0xc).await;
+            let refused = pr_out(&destination, Action::Register, NO_TYPE, NO_KEY, KEY_C).await;
             assert_eq!(refused.status, scsi::Status::ReservationConflict);
-            pr(&other, Action::Preempt, 5, 0xb, 0xa).await;
-            assert_eq!(keys(&other).await.1, [0xb]);
+            pr(&other, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_B, KEY_A).await;
+            assert_eq!(keys(&other).await.1, [KEY_B]);
         });
     }
 }
@@ -290,19 +296,19 @@ fn a_multipath_driver_changes_its_key_on_each_path() {
     run(async {
         let (world, first, other) = registered().await;
         let second = session(&world, "guest", 2, 2).await;
-        pr(&first, Action::Reserve, 5, 0xa, 0).await;
-        pr(&first, Action::Register, 0, 0xa, 0xc).await;
+        pr(&first, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
+        pr(&first, Action::Register, NO_TYPE, KEY_A, KEY_C).await;
         let changed = keys(&other).await;
-        pr(&second, Action::Register, 0, 0xa, 0xc).await;
+        pr(&second, Action::Register, NO_TYPE, KEY_A, KEY_C).await;
         assert_eq!(keys(&other).await, changed);
         second.good(write(0, 1), &[1; 512]).await;
         // The old key changes nothing else, and the repetition does not undo a fence.
-        let refused = pr_out(&second, Action::Register, 0, 0xa, 0xd).await;
+        let refused = pr_out(&second, Action::Register, NO_TYPE, KEY_A, KEY_D).await;
         assert_eq!(refused.status, Status::ReservationConflict);
-        pr(&other, Action::Preempt, 5, 0xb, 0xc).await;
+        pr(&other, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_B, KEY_C).await;
         second.settle().await;
-        let refused = pr_out(&second, Action::Register, 0, 0xa, 0xc).await;
+        let refused = pr_out(&second, Action::Register, NO_TYPE, KEY_A, KEY_C).await;
         assert_eq!(refused.status, Status::ReservationConflict);
-        assert_eq!(keys(&other).await.1, [0xb]);
+        assert_eq!(keys(&other).await.1, [KEY_B]);
     });
 }

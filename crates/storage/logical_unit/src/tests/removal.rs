@@ -1,4 +1,4 @@
-//! Registrations that an operator removes: with the promise of a fence.
+//! An operator's removal of registrations is a fence.
 
 use std::pin::pin;
 
@@ -12,9 +12,9 @@ use super::*;
 /// `a` and `b` are registered, and `b` holds Write Exclusive for registrants.
 async fn cluster(world: &World) -> (Initiator, Initiator) {
     let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-    register(&a, 1).await;
-    register(&b, 2).await;
-    pr(&b, Action::Reserve, 5, 2, 0).await;
+    register(&a, KEY_A).await;
+    register(&b, KEY_B).await;
+    pr(&b, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_B, NO_KEY).await;
     (a, b)
 }
 
@@ -29,7 +29,7 @@ fn the_answer_waits_for_what_the_owner_of_the_key_has_in_flight() {
         let mut victim = pin!(b.raw(0, &cdb, &[0xbb; 512]));
         assert!(stuck(victim.as_mut()).await);
         world.device.writes.hold_those_waiting();
-        let which = Removal::Key(Key(2));
+        let which = Removal::Key(Key(KEY_B));
         let mut removal = pin!(world.target.remove_registrations(0, &which, generation));
         assert!(
             stuck(removal.as_mut()).await,
@@ -43,7 +43,7 @@ fn the_answer_waits_for_what_the_owner_of_the_key_has_in_flight() {
         let aborted = Response::status(Status::TaskAborted);
         assert_eq!(victim, Outcome::Response(aborted));
         a.settle().await;
-        assert_eq!(keys(&a).await.1, [1]);
+        assert_eq!(keys(&a).await.1, [KEY_A]);
         // The reservation had no other holder.
         let c = world.initiator("c").await;
         c.good(write(8, 1), &[0xcc; 512]).await;
@@ -53,7 +53,7 @@ fn the_answer_waits_for_what_the_owner_of_the_key_has_in_flight() {
 }
 
 #[test]
-fn only_what_was_seen_and_is_there_is_removed() {
+fn a_removal_needs_the_current_generation_and_a_matching_key() {
     run(async {
         let world = World::new().await;
         let (a, b) = cluster(&world).await;
@@ -62,16 +62,16 @@ fn only_what_was_seen_and_is_there_is_removed() {
             let target = &world.target;
             target.remove_registrations(0, &which, generation).await
         };
-        let refused = remove(Removal::Key(Key(3)), generation).await;
+        let refused = remove(Removal::Key(Key(KEY_C)), generation).await;
         assert_eq!(refused, Err(RemovalError::NotRegistered));
         let refused = remove(Removal::All, generation + 1).await;
         assert_eq!(refused, Err(RemovalError::Changed));
-        assert_eq!(keys(&a).await, (generation, vec![1, 2]));
+        assert_eq!(keys(&a).await, (generation, vec![KEY_A, KEY_B]));
 
         let name = b.session.nexus().initiator.name.to_string();
         assert_eq!(remove(Removal::Initiator(name), generation).await, Ok(()));
         a.settle().await;
-        assert_eq!(keys(&a).await, (generation + 1, vec![1]));
+        assert_eq!(keys(&a).await, (generation + 1, vec![KEY_A]));
         assert_eq!(remove(Removal::All, generation + 1).await, Ok(()));
         a.settle().await;
         assert!(keys(&a).await.1.is_empty());
@@ -82,7 +82,7 @@ fn only_what_was_seen_and_is_there_is_removed() {
 }
 
 #[test]
-fn a_user_is_who_has_sent_a_command_and_may_still() {
+fn users_are_the_initiators_that_have_sent_a_command_and_still_have_access() {
     run(async {
         let world = World::new().await;
         let unit = world.target.logical_unit(0).unwrap();

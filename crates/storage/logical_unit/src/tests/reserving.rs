@@ -8,7 +8,8 @@ use scsi::pr::{BasicParameters, parse_full_status, parse_keys};
 
 use super::*;
 
-/// PERSISTENT RESERVE OUT with the basic parameter list.
+/// PERSISTENT RESERVE OUT with the basic parameter list. `key` is the sender's. `sark`, the SERVICE ACTION RESERVATION KEY, is
+/// the key to register or to preempt.
 pub async fn pr_out(by: &Initiator, action: Action, kind: u8, key: u64, sark: u64) -> Response {
     let list = BasicParameters {
         reservation_key: key,
@@ -28,7 +29,7 @@ pub fn pr_out_cdb(action: Action, kind: u8, list: &[u8]) -> Cdb {
     })
 }
 
-/// The same, which must end with GOOD.
+/// Like [`pr_out`], but the command must end with GOOD.
 pub async fn pr(by: &Initiator, action: Action, kind: u8, key: u64, sark: u64) {
     let response = pr_out(by, action, kind, key, sark).await;
     assert_eq!(
@@ -40,7 +41,7 @@ pub async fn pr(by: &Initiator, action: Action, kind: u8, key: u64, sark: u64) {
 }
 
 pub async fn register(by: &Initiator, key: u64) {
-    pr(by, Action::Register, 0, 0, key).await;
+    pr(by, Action::Register, NO_TYPE, NO_KEY, key).await;
 }
 
 pub async fn keys(by: &Initiator) -> (u32, Vec<u64>) {
@@ -56,9 +57,9 @@ fn registrations_are_reported_and_durable() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 0xa).await;
-        register(&b, 0xb).await;
-        assert_eq!(keys(&a).await, (2, vec![0xa, 0xb]));
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
+        assert_eq!(keys(&a).await, (2, vec![KEY_A, KEY_B]));
         let volume = world.pool.volume("v0").unwrap();
         let stored = volume.private_region().unwrap().load().await.unwrap();
         assert_eq!(stored.registrants.len(), 2);
@@ -66,7 +67,7 @@ fn registrations_are_reported_and_durable() {
             action: PersistentReserveInAction::ReadFullStatus,
             allocation_length: 1024,
         });
-        pr(&a, Action::Reserve, 5, 0xa, 0).await;
+        pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
         let (_, list) = parse_full_status(&a.good(cdb, &[]).await).unwrap();
         assert_eq!(list[0].holder, Some((0, 5)));
         assert_eq!(list[1].holder, None);
@@ -76,8 +77,8 @@ fn registrations_are_reported_and_durable() {
 }
 
 #[test]
-fn each_type_lets_through_whom_it_should() {
-    // Type, then may a registrant that is not the holder (read, write), may a stranger.
+fn each_reservation_type_admits_the_right_readers_and_writers() {
+    // Each row has the type, and then (read, write) for another registrant and for an unregistered nexus.
     let rules = [
         (1, [true, false], [true, false]),
         (3, [false, false], [false, false]),
@@ -94,9 +95,9 @@ fn each_type_lets_through_whom_it_should() {
                 world.initiator("other").await,
                 world.initiator("outside").await,
             );
-            register(&holder, 1).await;
-            register(&other, 2).await;
-            pr(&holder, Action::Reserve, kind, 1, 0).await;
+            register(&holder, KEY_A).await;
+            register(&other, KEY_B).await;
+            pr(&holder, Action::Reserve, kind, KEY_A, NO_KEY).await;
             let data = [7; 512];
             for (who, [reads, writes]) in [
                 (&holder, [true, true]),
@@ -121,12 +122,12 @@ fn each_type_lets_through_whom_it_should() {
 }
 
 #[test]
-fn conflict_comes_before_the_fields_of_the_command() {
+fn a_conflict_is_reported_before_an_invalid_field() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        pr(&a, Action::Reserve, 1, 1, 0).await;
+        register(&a, KEY_A).await;
+        pr(&a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY).await;
         b.conflicts(write(u64::MAX, 1), &[]).await;
         // A reserved bit in the CDB of a WRITE(10).
         let outcome = b
@@ -151,11 +152,11 @@ fn unit_attentions_of_preempt_and_clear_reach_those_concerned() {
         for (who, key) in [(&a, 1), (&b, 2), (&c, 3)] {
             register(who, key).await;
         }
-        pr(&a, Action::Reserve, 5, 1, 0).await;
-        pr(&b, Action::Preempt, 5, 2, 1).await;
+        pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
+        pr(&b, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_B, KEY_A).await;
         assert_eq!(a.settle().await, [AdditionalSense::REGISTRATIONS_PREEMPTED]);
         assert_eq!(b.settle().await, []);
-        pr(&b, Action::Clear, 0, 2, 0).await;
+        pr(&b, Action::Clear, NO_TYPE, KEY_B, NO_KEY).await;
         assert_eq!(a.settle().await, []);
         let told = c.settle().await;
         assert_eq!(told.last(), Some(&AdditionalSense::RESERVATIONS_PREEMPTED));
@@ -168,10 +169,10 @@ fn attentions_of_a_registrant_that_is_away_are_kept() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
         b.session.detach(DetachReason::NexusLoss).await;
-        pr(&a, Action::Preempt, 5, 1, 2).await;
+        pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         let b = world.fresh("b");
         assert_eq!(
             b.settle().await,
@@ -218,7 +219,7 @@ fn a_read_only_grant_may_look_but_not_reserve_or_change() {
             a.fails(write(0, 1), &[0; 512]).await,
             AdditionalSense::WRITE_PROTECTED
         );
-        let response = pr_out(&a, Action::Register, 0, 0, 1).await;
+        let response = pr_out(&a, Action::Register, NO_TYPE, NO_KEY, KEY_A).await;
         assert_eq!(
             sense(&response).unwrap().additional,
             AdditionalSense::WRITE_PROTECTED
@@ -232,28 +233,28 @@ fn a_read_only_grant_may_look_but_not_reserve_or_change() {
 }
 
 #[test]
-fn a_reservation_fences_nobody_whom_it_only_keeps_out() {
+fn a_reservation_that_only_keeps_others_out_is_not_logged_as_a_fence() {
     run(async {
         let world = World::new().await;
         let (a, passive) = (world.initiator("a").await, world.initiator("b").await);
         let _unregistered = world.initiator("c").await;
-        register(&a, 1).await;
-        register(&passive, 2).await;
-        pr(&a, Action::Reserve, 1, 1, 0).await;
+        register(&a, KEY_A).await;
+        register(&passive, KEY_B).await;
+        pr(&a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY).await;
         let is_fence = |event: &EventKind| matches!(event, EventKind::Fenced { .. });
         assert!(!world.events().iter().any(is_fence), "{:?}", world.events());
     });
 }
 
 #[test]
-fn facts_go_to_the_audit_trail_with_their_sender() {
+fn reservation_changes_are_logged_with_their_sender() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
-        pr(&a, Action::Reserve, 5, 1, 0).await;
-        pr(&a, Action::Preempt, 5, 1, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
+        pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
+        pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         let fenced = EventKind::Fenced {
             nexus: nexus("b"),
             aborted: false,

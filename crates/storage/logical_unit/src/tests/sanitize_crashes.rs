@@ -106,7 +106,7 @@ fn flush() -> Cdb {
 }
 
 #[test]
-fn a_medium_is_old_or_clean_whenever_the_machine_crashes() {
+fn no_crash_exposes_a_partly_sanitized_medium() {
     let world = SimWorld::default();
     run(async {
         let pool = create(&world).await;

@@ -72,7 +72,7 @@ fn block_erase_unmaps_everything() {
 }
 
 #[test]
-fn while_it_runs_others_are_told_and_it_survives_resets_and_nexus_loss() {
+fn a_running_sanitize_is_reported_and_survives_resets_and_nexus_loss() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
@@ -85,9 +85,14 @@ fn while_it_runs_others_are_told_and_it_survives_resets_and_nexus_loss() {
         let in_progress = AdditionalSense::SANITIZE_IN_PROGRESS;
         assert_eq!(b.fails(Cdb::TestUnitReady, &[]).await, in_progress);
         assert_eq!(b.fails(write(0, 1), &[0; 512]).await, in_progress);
-        let response =
-            super::reserving::pr_out(&b, scsi::cdb::PersistentReserveOutAction::Register, 0, 0, 1)
-                .await;
+        let response = super::reserving::pr_out(
+            &b,
+            scsi::cdb::PersistentReserveOutAction::Register,
+            NO_TYPE,
+            NO_KEY,
+            KEY_A,
+        )
+        .await;
         assert_eq!(sense(&response).unwrap().additional, in_progress);
         let request = Cdb::RequestSense(RequestSense {
             descriptor: false,
@@ -145,7 +150,7 @@ fn immediate_answers_at_once() {
 }
 
 #[test]
-fn a_failure_is_told_until_it_is_left() {
+fn a_failed_sanitize_is_reported_until_the_failure_mode_is_left() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -168,7 +173,7 @@ fn a_failure_is_told_until_it_is_left() {
 }
 
 #[test]
-fn what_is_not_supported_is_refused() {
+fn unsupported_sanitize_options_are_refused() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;
@@ -252,7 +257,7 @@ fn a_fence_ends_a_sanitize_that_waits_for_space() {
 }
 
 #[test]
-fn a_revoke_of_its_initiator_is_answered_after_its_last_write() {
+fn a_revoke_is_answered_after_the_last_write_of_the_initiators_sanitize() {
     for access in [Access::None, Access::Ro] {
         run(async {
             let world = World::new().await;
@@ -292,7 +297,7 @@ fn a_revoke_of_its_initiator_is_answered_after_its_last_write() {
 }
 
 #[test]
-fn an_operator_cancels_it_durably_and_its_initiator_gets_an_error() {
+fn an_operator_cancels_a_sanitize_durably_and_its_initiator_gets_an_error() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);

@@ -51,9 +51,9 @@ async fn cluster(world: &World) -> (Initiator, Initiator) {
     let (a, b) = (world.initiator("a").await, world.initiator("b").await);
     a.good(COMPARE_AND_WRITE, &[[0; 512], [1; 512]].concat())
         .await;
-    register(&a, 1).await;
-    register(&b, 2).await;
-    pr(&a, Action::Reserve, 5, 1, 0).await;
+    register(&a, KEY_A).await;
+    register(&b, KEY_B).await;
+    pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
     world.take_snapshot().await.unwrap();
     (a, b)
 }
@@ -89,7 +89,11 @@ fn a_fence_ends_a_write_that_waits_for_a_snapshot() {
             let (a, b) = cluster(&world).await;
             let mut waiting = pin!(b.send(cdb, &data));
             assert!(stuck(waiting.as_mut()).await, "{cdb:?}");
-            let (response, ()) = zip(waiting, pr(&a, Action::Preempt, 5, 1, 2)).await;
+            let (response, ()) = zip(
+                waiting,
+                pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B),
+            )
+            .await;
             assert_eq!(response.status, Status::ReservationConflict, "{cdb:?}");
             assert_eq!(a.good(read(0, 1), &[]).await, [1; 512], "{cdb:?}");
         });
@@ -110,7 +114,11 @@ fn a_fence_ends_a_write_that_waits_behind_the_waiting_write_of_the_winner() {
             assert!(stuck(first.as_mut()).await);
             let mut second = pin!(b.send(loser.0, &loser.1));
             assert!(stuck(second.as_mut()).await);
-            let (response, ()) = zip(second, pr(&a, Action::Preempt, 5, 1, 2)).await;
+            let (response, ()) = zip(
+                second,
+                pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B),
+            )
+            .await;
             assert_eq!(response.status, Status::ReservationConflict);
             assert!(stuck(first.as_mut()).await);
             assert_eq!(world.with_keeper(first).await.status, Status::Good);
@@ -124,14 +132,14 @@ fn a_fence_passes_the_first_compare_and_write_that_waits_behind_a_waiting_write(
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        register(&b, 2).await;
+        register(&a, KEY_A).await;
+        register(&b, KEY_B).await;
         world.take_snapshot().await.unwrap();
         let mut waiting = pin!(a.send(write(8, 1), &[2; 512]));
         assert!(stuck(waiting.as_mut()).await);
         let mut behind = pin!(a.send(COMPARE_AND_WRITE, &[0; 1024]));
         assert!(stuck(behind.as_mut()).await);
-        let mut fence = pin!(pr(&a, Action::Preempt, 5, 1, 2));
+        let mut fence = pin!(pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B));
         assert!(!stuck(fence.as_mut()).await);
         let (first, second) = world.with_keeper(zip(waiting, behind)).await;
         assert_eq!([first.status, second.status], [Status::Good; 2]);
@@ -211,7 +219,7 @@ fn during_a_rollback_data_is_not_ready_and_fences_work() {
             b.fails(write(0, 1), &[3; 512]).await,
             AdditionalSense::NOT_READY_OPERATION_IN_PROGRESS
         );
-        pr(&a, Action::Preempt, 5, 1, 2).await;
+        pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         let volume = world.pool.volume("v0").unwrap();
         world
             .with_keeper(async {

@@ -1,5 +1,5 @@
-//! Every way to take access away, against every way to write, on threads: after the answer nothing of those who lost
-//! it lands. What has landed is counted by the device.
+//! Threads combine every kind of fence with every kind of write. The device checks that no write of a loser lands after the
+//! answer.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
@@ -113,7 +113,7 @@ pub fn attach(world: &World, name: &str) -> Initiator {
     }
 }
 
-/// Writes until `stop`; the session is given up and made again now and then when `goes`.
+/// Writes until `stop`. With `goes`, it sometimes logs out and in again.
 fn writer(
     world: &World,
     by: Initiator,
@@ -145,14 +145,26 @@ fn writer(
 fn bystander(by: Initiator, stop: &AtomicBool) {
     run(by.settle());
     while !stop.load(SeqCst) {
-        run(pr_out(&by, Action::RegisterAndIgnoreExistingKey, 0, 0, 7));
-        run(pr_out(&by, Action::RegisterAndIgnoreExistingKey, 0, 0, 0));
+        run(pr_out(
+            &by,
+            Action::RegisterAndIgnoreExistingKey,
+            NO_TYPE,
+            NO_KEY,
+            OTHER_KEY,
+        ));
+        run(pr_out(
+            &by,
+            Action::RegisterAndIgnoreExistingKey,
+            NO_TYPE,
+            NO_KEY,
+            NO_KEY,
+        ));
     }
     run(by.session.detach(DetachReason::Logout));
 }
 
 #[test]
-fn nothing_lands_after_the_answer_whoever_writes_and_however_it_is_taken_away() {
+fn no_kind_of_write_lands_after_any_kind_of_fence() {
     let world = run(World::new());
     let source = run(world.add_volume("v1", BlockSize::B512));
     let map = world.pool.volume("v0").unwrap().map();
@@ -174,16 +186,28 @@ fn nothing_lands_after_the_answer_whoever_writes_and_however_it_is_taken_away() 
         let fence = FENCES[round % FENCES.len()];
         run(a.settle());
         if fence != Fence::Scsi2 {
-            run(pr(&a, Action::RegisterAndIgnoreExistingKey, 0, 0, 1));
+            run(pr(
+                &a,
+                Action::RegisterAndIgnoreExistingKey,
+                NO_TYPE,
+                NO_KEY,
+                KEY_A,
+            ));
         }
         if matches!(fence, Fence::Preempt | Fence::PreemptAndAbort) {
-            run(pr(&a, Action::Reserve, 5, 1, 0));
+            run(pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY));
         }
         let victims = VICTIMS.map(|name| {
             let victim = attach(&world, name);
             run(victim.settle());
             if fence != Fence::Scsi2 {
-                run(pr(&victim, Action::RegisterAndIgnoreExistingKey, 0, 0, 2));
+                run(pr(
+                    &victim,
+                    Action::RegisterAndIgnoreExistingKey,
+                    NO_TYPE,
+                    NO_KEY,
+                    KEY_B,
+                ));
             }
             victim
         });
@@ -194,7 +218,7 @@ fn nothing_lands_after_the_answer_whoever_writes_and_however_it_is_taken_away() 
                 let (world, stop) = (&world, &stop);
                 let copy_list = &copy_lists[index];
                 let base = 1024 * index as u64;
-                // Moved by hand: it is not `Sync`, but its session is.
+                // An `Initiator` is not `Sync`, so the thread gets only its session.
                 let session = victim.session.clone();
                 scope.spawn(move || {
                     let by = Initiator {
@@ -237,9 +261,18 @@ fn nothing_lands_after_the_answer_whoever_writes_and_however_it_is_taken_away() 
 
 async fn take(world: &World, a: &Initiator, fence: Fence) {
     match fence {
-        Fence::Preempt => pr(a, Action::Preempt, 5, 1, 2).await,
-        Fence::PreemptAndAbort => pr(a, Action::PreemptAndAbort, 5, 1, 2).await,
-        Fence::Reserve => pr(a, Action::Reserve, 1, 1, 0).await,
+        Fence::Preempt => pr(a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await,
+        Fence::PreemptAndAbort => {
+            pr(
+                a,
+                Action::PreemptAndAbort,
+                WE_REGISTRANTS_ONLY,
+                KEY_A,
+                KEY_B,
+            )
+            .await
+        }
+        Fence::Reserve => pr(a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY).await,
         Fence::Scsi2 => drop(a.good(Cdb::Reserve(ReserveSize::Six), &[]).await),
         Fence::ReadOnly => grant(world, Access::Ro).await,
         Fence::NoGrant => grant(world, Access::None).await,
@@ -254,7 +287,7 @@ async fn give_back(world: &World, a: &Initiator, fence: Fence) {
     }
     if fence != Fence::Scsi2 {
         a.settle().await;
-        pr(a, Action::Clear, 0, 1, 0).await;
+        pr(a, Action::Clear, NO_TYPE, KEY_A, NO_KEY).await;
     }
 }
 

@@ -167,7 +167,7 @@ fn each_nexus_is_warned_once_at_each_crossing_of_the_threshold() {
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
         a.send_to(thick, Cdb::TestUnitReady, &[]).await;
         world.set_space(9, true);
-        register(&a, 1).await;
+        register(&a, KEY_A).await;
         assert_eq!(
             keys(&a).await.1,
             [1],
@@ -265,14 +265,14 @@ fn a_write_that_was_fenced_while_it_waited_never_lands() {
         run(async {
             let world = World::thin().await;
             let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-            register(&a, 1).await;
-            register(&b, 2).await;
-            pr(&a, Action::Reserve, 5, 1, 0).await;
+            register(&a, KEY_A).await;
+            register(&b, KEY_B).await;
+            pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
             let mut waiting = pin!(b.send(cdb, &data));
             assert!(stuck(waiting.as_mut()).await);
-            pr(&a, Action::Preempt, 5, 1, 2).await;
+            pr(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
             b.settle().await;
-            register(&b, 2).await;
+            register(&b, KEY_B).await;
             world.with_keeper(a.good(write(1024, 1), &[1; 512])).await;
             assert_eq!(waiting.await.status, Status::ReservationConflict, "{cdb:?}");
             assert_eq!(a.good(read(0, 1), &[]).await, [0; 512], "{cdb:?}");

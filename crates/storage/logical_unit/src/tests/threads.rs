@@ -15,14 +15,14 @@ fn after_the_answer_to_preempt_nothing_of_the_victim_lands() {
     let world = run(World::new());
     world.device.dawdle.store(true, SeqCst);
     let a = run(world.initiator("a"));
-    run(register(&a, 1));
-    run(pr(&a, Action::Reserve, 5, 1, 0));
+    run(register(&a, KEY_A));
+    run(pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY));
     let rounds = if ::random::is_long() { ROUNDS } else { 20 };
     for round in 0..rounds {
         let b = run(world.initiator("b"));
         let stop = AtomicBool::new(false);
         let written = AtomicBool::new(false);
-        run(register(&b, 2));
+        run(register(&b, KEY_B));
         let session = b.session.clone();
         drop(b);
         let (landed_at_answer, victim_landed) = thread::scope(|scope| {
@@ -56,9 +56,9 @@ fn after_the_answer_to_preempt_nothing_of_the_victim_lands() {
             } else {
                 Action::PreemptAndAbort
             };
-            run(pr(&a, action, 5, 1, 2));
+            run(pr(&a, action, WE_REGISTRANTS_ONLY, KEY_A, KEY_B));
             let at_answer = world.device.blocks(0xbb);
-            // Let the victim try on.
+            // Give the victim time for more attempts.
             for _ in 0..50 {
                 thread::yield_now();
             }

@@ -1,4 +1,4 @@
-//! Changes of which it is learnt late whether they are durable: who is concerned is told then, once, and so is the audit trail.
+//! Commits whose outcome is found out late. The affected initiators and the event log learn of them exactly once.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -38,7 +38,7 @@ fn unregistered(world: &World, name: &str) -> Vec<Cause> {
 }
 
 #[test]
-fn a_command_that_took_place_after_all_is_told() {
+fn a_failed_command_that_turns_out_durable_is_reported() {
     const PREEMPTED: &[AdditionalSense] = &[AdditionalSense::REGISTRATIONS_PREEMPTED];
     const CLEARED: &[AdditionalSense] = &[AdditionalSense::RESERVATIONS_PREEMPTED];
     const RELEASED: &[AdditionalSense] = &[AdditionalSense::RESERVATIONS_RELEASED];
@@ -63,9 +63,9 @@ fn a_command_that_took_place_after_all_is_told() {
         for write in [Write::Lands, Write::IsLost] {
             run(async {
                 let world = World::new().await;
-                let [a, b, c] = cluster(&world, 5).await;
+                let [a, b, c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
                 fail(&world, write, true);
-                let response = pr_out(&a, action, 5, 1, key).await;
+                let response = pr_out(&a, action, WE_REGISTRANTS_ONLY, KEY_A, key).await;
                 let failure = AdditionalSense::INTERNAL_TARGET_FAILURE;
                 assert_eq!(sense(&response).unwrap().additional, failure);
                 fail(&world, write, false);
@@ -87,11 +87,11 @@ fn a_command_that_took_place_after_all_is_told() {
 }
 
 #[test]
-fn a_fence_is_told_once_whenever_it_is_recorded() {
+fn a_fence_is_reported_once_however_late_it_is_stored() {
     for write in [Write::Lands, Write::IsLost] {
         run(async {
             let world = World::new().await;
-            let [a, b, c] = cluster(&world, 5).await;
+            let [a, b, c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
             fail(&world, write, true);
             let fence = world.fence(&order(&["a"], &[])).await;
             assert!(fence.unwrap_err().counts_as_fenced());
@@ -114,19 +114,19 @@ fn a_fence_is_told_once_whenever_it_is_recorded() {
     }
 }
 
-/// The slot of a new registrant is written before anything that counts: without it, nothing has changed.
+/// A new registrant's slot is written first. If that write fails, it is certain that nothing has changed.
 #[test]
 fn a_registration_that_cannot_be_written_is_refused_and_nobody_else_notices() {
     run(async {
         let world = World::new().await;
-        let [a, b, c] = cluster(&world, 5).await;
+        let [a, b, c] = cluster(&world, WE_REGISTRANTS_ONLY).await;
         let d = world.initiator("d").await;
         world.device.fail_writes.store(true, SeqCst);
         let failure = AdditionalSense::INTERNAL_TARGET_FAILURE;
-        let refused = pr_out(&d, Action::Register, 0, 0, 4).await;
+        let refused = pr_out(&d, Action::Register, NO_TYPE, NO_KEY, KEY_D).await;
         assert_eq!(sense(&refused).unwrap().additional, failure);
-        // Nor does a fence take place that cannot be kept.
-        let refused = pr_out(&a, Action::Preempt, 5, 1, 2).await;
+        // A fence that cannot be stored is refused too.
+        let refused = pr_out(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B).await;
         assert_eq!(sense(&refused).unwrap().additional, failure);
         for initiator in [&a, &b, &c] {
             assert_eq!(initiator.settle().await, []);
@@ -135,11 +135,15 @@ fn a_registration_that_cannot_be_written_is_refused_and_nobody_else_notices() {
         d.conflicts(write(0, 1), &[4; 512]).await;
         world.device.fail_writes.store(false, SeqCst);
         assert_eq!(
-            pr_out(&d, Action::Register, 0, 0, 4).await.status,
+            pr_out(&d, Action::Register, NO_TYPE, NO_KEY, KEY_D)
+                .await
+                .status,
             Status::Good
         );
         assert_eq!(
-            pr_out(&a, Action::Preempt, 5, 1, 2).await.status,
+            pr_out(&a, Action::Preempt, WE_REGISTRANTS_ONLY, KEY_A, KEY_B)
+                .await
+                .status,
             Status::Good
         );
         assert_eq!(b.settle().await, [AdditionalSense::REGISTRATIONS_PREEMPTED]);

@@ -1,4 +1,4 @@
-//! Who has done how much with a logical unit.
+//! The counters of each initiator's I/O.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering::SeqCst;
@@ -57,12 +57,12 @@ fn what_each_initiator_does_is_counted_with_its_time() {
 }
 
 #[test]
-fn conflicts_and_errors_are_told_from_what_an_initiator_does_wrong() {
+fn conflicts_and_storage_errors_are_counted_apart_from_invalid_requests() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-        register(&a, 1).await;
-        pr(&a, Action::Reserve, 1, 1, 0).await;
+        register(&a, KEY_A).await;
+        pr(&a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY).await;
         b.conflicts(write(0, 1), &[1; 512]).await;
         a.fails(read(u64::MAX, 1), &[]).await;
         let write = done(&world, "b", Kind::Write);
@@ -76,7 +76,7 @@ fn conflicts_and_errors_are_told_from_what_an_initiator_does_wrong() {
 }
 
 #[test]
-fn who_comes_back_goes_on_and_those_that_left_long_ago_are_counted_together() {
+fn counters_survive_a_login_and_old_initiators_are_summed_up() {
     run(async {
         let world = World::new().await;
         let visit = async |name: String| {

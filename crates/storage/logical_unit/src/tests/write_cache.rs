@@ -61,7 +61,7 @@ async fn flushes(world: &World, by: &Initiator) -> bool {
 }
 
 #[test]
-fn an_operator_changes_it_and_initiators_are_told() {
+fn initiators_are_told_when_an_operator_changes_the_write_mode() {
     run(async {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
@@ -109,7 +109,7 @@ fn an_initiator_turns_the_cache_off_and_on() {
         assert!(!write_cache(&b, PageControl::Current).await);
         assert!(write_cache(&b, PageControl::Default).await);
         assert!(flushes(&world, &a).await && flushes(&world, &b).await);
-        // Who turned it off does not look again because somebody else resets the unit.
+        // The cache stays off, because the initiator would not check it after another one's reset.
         let reset = TaskManagementFunction::LogicalUnitReset;
         b.session.task_management(reset, lun_field(0), 0).await;
         a.settle().await;
@@ -122,7 +122,7 @@ fn an_initiator_turns_the_cache_off_and_on() {
     });
 }
 
-/// Who has turned the cache off flushes no more, and does not notice that the machine was cut off.
+/// An initiator that has turned the cache off no longer flushes, and does not notice the server's crash.
 #[test]
 fn a_cache_that_is_off_is_off_after_a_crash() {
     let world = SimWorld::default();
@@ -166,9 +166,9 @@ fn a_cache_that_is_off_is_off_after_a_crash() {
     assert!(on[0] == 0 && on[1] > 0, "{on:?}");
 }
 
-/// Where it is learnt late what the private region has, writes are durable if anybody may count on it.
+/// After a commit with an unknown outcome, writes are durable if any initiator may rely on that.
 #[test]
-fn a_change_that_was_not_answered_leaves_no_cache_behind_the_back_of_an_initiator() {
+fn a_failed_mode_select_never_leaves_a_cache_that_the_initiator_believes_off() {
     for was_off in [false, true] {
         for lands in [false, true] {
             run(async {
@@ -212,7 +212,7 @@ fn a_change_that_was_not_answered_leaves_no_cache_behind_the_back_of_an_initiato
 }
 
 #[test]
-fn an_operator_ends_what_an_initiator_has_turned_off() {
+fn an_operators_setting_overrides_an_initiators() {
     run(async {
         let world = World::new().await;
         let a = world.initiator("a").await;

@@ -1,4 +1,18 @@
-//! Changes of access: persist, publish, drain, answer (promise 1).
+//! How access changes, so that no write of a loser lands after the answer.
+//!
+//! An initiator or an operator can take access away. That code holds [`Changing`], and runs these steps:
+//!
+//! 1. **Step.** The state machine computes the new state, and which nexuses lose what.
+//! 2. **Persist.** The keys are committed durably on a majority of their copies.
+//! 3. **Publish** the access that is removed, by storing the losers' gate words.
+//! 4. **Drain.** Wait until the losers' commands in flight have ended.
+//! 5. Publish the access that is added, queue unit attentions, record the event, and **respond**.
+//!
+//! If the commit fails, nothing is published. If it is unknown whether the commit is durable, the logical unit answers NOT READY
+//! until the keys have been read again. If the change did take place, the affected initiators are notified then.
+//!
+//! A failed atomic write can leave an intent that would still be written in place. While such an intent exists, no fence is
+//! acknowledged, and `ringfence grant` does not report success.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -12,13 +26,13 @@ use scsi::unit_attention::UnitAttention;
 
 use super::LogicalUnit;
 use super::nexus_unit::NexusUnit;
-use super::snapshot::Snapshot;
+use super::rules::Rules;
 use crate::reservations::{attention, notice};
 use crate::runtime::EventKind;
 use crate::task_set::AbortedBy;
 
-/// The right to change who may do what on a logical unit: one has it at a time, from the decision to the end of the drain.
-/// What needs it is a method of it. Nobody may wait for it, or drain, who is counted in flight: the drain would wait for him.
+/// The lock on a logical unit's access. It is held from a decision to the end of its drain. A task that is inside the gate must
+/// never wait for this lock or for a drain, because the drain would wait for that task.
 pub(crate) struct Changing<'a, D> {
     unit: &'a LogicalUnit<D>,
     _lock: async_lock::MutexGuard<'a, ()>,
@@ -32,7 +46,7 @@ impl<D> Deref for Changing<'_, D> {
     }
 }
 
-/// What a change does beside the snapshot.
+/// The effects of a change, apart from the new access.
 #[derive(Clone, Default)]
 pub(super) struct Consequences {
     pub(super) abort: Vec<Nexus>,
@@ -58,7 +72,7 @@ impl From<&Effects> for Consequences {
     }
 }
 
-/// A change whose reductions are published.
+/// A change that has published the access that it removes.
 pub(super) struct Draining {
     /// Who lost access.
     pub(super) fenced: Vec<Nexus>,
@@ -66,7 +80,7 @@ pub(super) struct Draining {
 }
 
 impl Draining {
-    /// Waits until what they had in flight has ended.
+    /// Waits until the losers' commands in flight have ended.
     pub(super) async fn drained(&self) {
         for unit in &self.units {
             unit.gate.drain().await;
@@ -75,7 +89,7 @@ impl Draining {
 }
 
 impl<D: BlockDevice> LogicalUnit<D> {
-    /// Waits for the change that is under way, if there is one.
+    /// Takes the lock on the unit's access.
     pub(crate) async fn changing(&self) -> Changing<'_, D> {
         Changing {
             _lock: self.change.lock().await,
@@ -93,7 +107,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
 }
 
 impl<D: BlockDevice> Changing<'_, D> {
-    /// Applies an event to the reservations: nothing that must be durable comes of the events used here.
+    /// Applies an event whose effect on the reservations need not be durable.
     pub(super) async fn apply(&self, event: &reservation::Event, by: Option<&NexusUnit>) {
         let current = self.access.lock().current.clone();
         let step = machine::apply(&current.reservations, event);
@@ -103,14 +117,9 @@ impl<D: BlockDevice> Changing<'_, D> {
         self.adopt(&current, step, by).await;
     }
 
-    /// Puts a step, durable where it must be, in place of `current`, and records what happened.
-    pub(super) async fn adopt(
-        &self,
-        current: &Snapshot,
-        step: machine::Step,
-        by: Option<&NexusUnit>,
-    ) {
-        let next = Snapshot {
+    /// Replaces `current` by the result of a step, and records its events. The caller has persisted the step if that is needed.
+    pub(super) async fn adopt(&self, current: &Rules, step: machine::Step, by: Option<&NexusUnit>) {
+        let next = Rules {
             reservations: step.state,
             ..current.clone()
         };
@@ -120,8 +129,9 @@ impl<D: BlockDevice> Changing<'_, D> {
         }
     }
 
-    /// Publishes `next`: what it takes away, then the drain, then what it gives. Returns who lost access.
-    pub(super) async fn publish(&self, next: Snapshot, consequences: &Consequences) -> Vec<Nexus> {
+    /// Publishes the access that `next` removes, drains, and publishes the access that it adds. Returns the nexuses that lost
+    /// access.
+    pub(super) async fn publish(&self, next: Rules, consequences: &Consequences) -> Vec<Nexus> {
         let draining = self.begin(next, consequences, None);
         draining.drained().await;
         self.finish();
@@ -129,10 +139,10 @@ impl<D: BlockDevice> Changing<'_, D> {
         draining.fenced
     }
 
-    /// Publishes what `next` takes away, and aborts tasks, but for the `own` one of the nexus that sent the command.
+    /// Publishes the access that `next` removes, and aborts tasks. The sender's `own` task is spared.
     pub(super) fn begin(
         &self,
-        next: Snapshot,
+        next: Rules,
         consequences: &Consequences,
         own: Option<(&Nexus, u32)>,
     ) -> Draining {
@@ -156,13 +166,13 @@ impl<D: BlockDevice> Changing<'_, D> {
         draining
     }
 
-    /// Publishes what the change that was begun gives.
+    /// Publishes the access that the change adds.
     pub(super) fn finish(&self) {
         self.access.lock().finish();
     }
 
-    /// Establishes unit attention conditions. Not before the change is published: who is told of a release may use what it
-    /// gives.
+    /// Establishes unit attention conditions. The change must be published first, because a nexus that learns of a release may
+    /// use the volume at once.
     pub(super) fn tell(&self, attentions: &[(Nexus, UnitAttention)]) {
         let (of_hosts, of_scsi): (Vec<_>, Vec<_>) =
             attentions.iter().partition(|(nexus, _)| nexus.is_host());
@@ -193,12 +203,13 @@ impl<D: BlockDevice> Changing<'_, D> {
         }
     }
 
-    /// Refuses everything that needs reservations until they can be read again; `current` is what is in force beside them.
-    pub(super) async fn fail_closed(&self, current: &Snapshot, reason: String) {
+    /// Refuses all commands that depend on the reservations, until those can be read again. The rest of `current` stays in
+    /// force.
+    pub(super) async fn fail_closed(&self, current: &Rules, reason: String) {
         tracing::error!(lun = self.lun, reason, "failed closed");
         self.condition.fail(reason.clone(), &self.shared.runtime);
         self.shared.failed.lock().insert(self.volume.lun());
-        let next = Snapshot {
+        let next = Rules {
             unreadable: true,
             ..current.clone()
         };

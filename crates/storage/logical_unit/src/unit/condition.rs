@@ -59,7 +59,8 @@ impl Default for Condition {
 }
 
 impl Condition {
-    /// Is any command but a few refused? (A failure is in the column of the access table.)
+    /// Whether a running or failed SANITIZE keeps the unit from being ready. Unreadable keys have a column in the access table
+    /// instead.
     pub(crate) fn is_not_ready(&self) -> bool {
         self.sanitize.load(SeqCst) != IDLE || self.sanitize_failed.load(SeqCst)
     }
@@ -105,7 +106,7 @@ impl Condition {
         self.sanitize_by.lock().clone()
     }
 
-    /// Has the running sanitize operation end as a failed one.
+    /// Asks the running sanitize operation to stop. It then counts as failed.
     pub(crate) fn stop_sanitize(&self) {
         self.sanitize_stop.store(true, SeqCst);
     }
@@ -170,19 +171,19 @@ impl Condition {
         self.sanitize_failed.store(false, SeqCst);
     }
 
-    /// The sanitize operation that was begun did not write anything: all is as it was, see [`Condition::sanitize_failure`].
+    /// Undoes a sanitize operation that has written nothing. `failure` is the earlier [`Condition::sanitize_failure`].
     pub(crate) fn abandon_sanitize(&self, failure: Option<bool>) {
         self.unrestricted_exit.store(failure == Some(true), SeqCst);
         self.set_idle(failure.is_none());
     }
 
-    /// When the last sanitize operation failed: may that be left without sanitizing again?
+    /// If the last sanitize operation failed: whether the failed state may be left without sanitizing again.
     pub(crate) fn sanitize_failure(&self) -> Option<bool> {
         let has_failed = self.sanitize_failed.load(SeqCst);
         has_failed.then(|| self.unrestricted_exit.load(SeqCst))
     }
 
-    /// The private region has an operation that has failed, or cannot go on.
+    /// Enters the failed state, for a stored operation that has failed or cannot continue.
     pub(crate) fn sanitize_had_failed(&self, unrestricted_exit: bool) {
         self.unrestricted_exit.store(unrestricted_exit, SeqCst);
         self.sanitize_failed.store(true, SeqCst);

@@ -1,4 +1,4 @@
-//! What ends tasks and sessions: resets, aborts, a nexus or the logical unit that goes away.
+//! Resets, aborts, and the removal of a nexus or of the logical unit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,8 +18,7 @@ use crate::gate::GateWord;
 use crate::runtime::EventKind;
 use crate::task_set::AbortedBy;
 
-/// How long a logical unit that is to be removed may take to come to rest: longer than a mirror goes on without a device that
-/// hangs.
+/// How long a removal waits for the unit's I/O. It is longer than a mirror needs to detach a hung device.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Why a logical unit cannot be removed now. It is served as before.
@@ -82,11 +81,11 @@ impl<D: BlockDevice> LogicalUnit<D> {
         unit.gate.drain().await;
     }
 
-    /// Takes a nexus down: aborts its tasks, waits for their I/O, ends its SCSI-2 reservation.
+    /// Detaches a nexus: aborts its tasks, waits for their I/O, and ends its SCSI-2 reservation.
     ///
-    /// A change that is under way may be waiting for what others have in flight. That must not keep a nexus that has nothing
-    /// to do with it: it waits only where it has something to give back. If it is about to be given something, whoever gives
-    /// it finds that the nexus is gone, and takes it back.
+    /// A running change may be draining other nexuses for a long time. So this takes the lock only if the nexus has a
+    /// reservation to release. If that change is about to give it one, the change finds the nexus gone, and releases the
+    /// reservation itself.
     pub(crate) async fn detach(&self, unit: &Arc<NexusUnit>) {
         unit.gate.set(GateWord::GONE, true);
         unit.tasks.abort(AbortedBy::Own, |lun, _| lun == self.lun);
@@ -111,7 +110,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         others.any(|other| !other.is_gone())
     }
 
-    /// The right to change the logical unit, when everything that was in flight has ended; an error when that takes too long.
+    /// Takes the lock on the unit's access, and waits for all I/O in flight. Fails if that takes too long.
     pub(crate) async fn quiet(&self) -> Result<Changing<'_, D>, RemoveError> {
         let quiet = async {
             let change = self.changing().await;
@@ -125,7 +124,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         or(quiet, late).await
     }
 
-    /// What a change, or its end, is waiting for.
+    /// The reason why the unit has not become idle.
     fn in_the_way(&self) -> RemoveError {
         let region = self.volume.private_region();
         if region.is_ok_and(|region| region.is_unsettled().is_none()) {

@@ -1,4 +1,14 @@
-//! Who is one registrant of a logical unit: an operator's choice, kept with the registrations.
+//! What counts as one registrant. An operator chooses it, and it is stored with the keys.
+//!
+//! By default a registrant is a nexus: an initiator name, an ISID and a relative target port. It keeps its registration across
+//! logout, reconnect and restart. A volume can instead treat all sessions of an initiator as one registrant (decision 10). An
+//! NVMe registrant is a host NQN and a host ID, on all portals.
+//!
+//! Each portal is a separate target port, and its portal group tag is its relative target port. The pool stores that number with
+//! the portal's address, because it is part of a registrant's identity.
+//!
+//! libiscsi, and so QEMU, picks a new ISID at every reconnect, so its login does not end the session that it replaces. Two rules
+//! keep a late write of that session from landing: `iscsi/src/target/abandoned.rs` and `portals/src/registry/challenge.rs`.
 
 use block::BlockDevice;
 use reservation::Identity;
@@ -14,10 +24,10 @@ pub enum IdentifyError {
     /// No logical unit has the number.
     #[error("no logical unit has LUN {0}")]
     NoSuchUnit(u16),
-    /// The registrations that there are could not be kept.
+    /// The existing registrations cannot be converted.
     #[error(transparent)]
     Ambiguous(#[from] Ambiguous),
-    /// It is not ready, and why.
+    /// The logical unit is not ready, for this reason.
     #[error("the logical unit is not ready: {0}")]
     NotReady(String),
     /// The private region could not be written; nothing has changed.
@@ -26,13 +36,13 @@ pub enum IdentifyError {
 }
 
 impl<D: BlockDevice> LogicalUnit<D> {
-    /// Who is one registrant. While the reservations are not known, as it was last known.
+    /// What counts as one registrant. While the keys cannot be read, this is the last known value.
     pub fn identity(&self) -> Identity {
         let access = self.access.lock();
         access.current.reservations.persistent.identity
     }
 
-    /// Changes who is one registrant, with the registrations that there are; false when it was so already.
+    /// Sets what counts as one registrant, and converts the registrations. Returns false if nothing changed.
     pub(crate) async fn identify(&self, identity: Identity) -> Result<bool, IdentifyError> {
         let change = self.changing().await;
         let current = self.access.lock().current.clone();

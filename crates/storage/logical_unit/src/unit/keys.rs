@@ -1,4 +1,7 @@
-//! The reservations in the private region: written with every change of them, read again when it is not known what is there.
+//! Storing the keys with each change, and reading them again after a commit with an unknown outcome.
+//!
+//! Registrations survive a restart of the daemon. The keys record the kernel's boot ID. After a reboot of the server,
+//! registrations made with APTPL=0 are dropped, as SPC-4 requires, unless the volume has `--persist always`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -17,7 +20,7 @@ use super::LogicalUnit;
 use super::changing::{Changing, Consequences};
 use super::nexus_unit::NexusUnit;
 use super::policy::fenced;
-use super::snapshot::Snapshot;
+use super::rules::Rules;
 use crate::response::Failure;
 use crate::runtime::EventKind;
 
@@ -30,7 +33,7 @@ pub enum EndLostError {
     /// Nothing was lost.
     #[error("no reservation information was lost")]
     NotLost,
-    /// It is not ready, and why.
+    /// The logical unit is not ready, for this reason.
     #[error("the logical unit is not ready: {0}")]
     NotReady(String),
     /// The private region could not be written; nothing has changed.
@@ -40,9 +43,9 @@ pub enum EndLostError {
 
 /// Why a change did not happen.
 pub(super) enum NotPersisted {
-    /// What is durable is still the state before.
+    /// The old state is still the durable one.
     Unchanged,
-    /// Nobody knows what is durable.
+    /// It is unknown which state is durable.
     Unknown(String),
 }
 
@@ -55,9 +58,9 @@ impl NotPersisted {
     }
 }
 
-/// A change of which nobody knows whether it is durable, and what has to happen if it is.
+/// A change that may be durable, and the effects that are due if it is.
 pub(crate) struct Undecided {
-    /// What is durable then.
+    /// The state after the change.
     pub(super) state: State,
     pub(super) by: Option<Arc<NexusUnit>>,
     pub(super) consequences: Consequences,
@@ -70,7 +73,7 @@ impl<D: BlockDevice> Changing<'_, D> {
         self.undecided.lock().push(change);
     }
 
-    /// The undecided changes that led to what was found, in their order. The others have not taken place.
+    /// The undecided changes that led to the state `found`, in order. The others did not take place.
     fn decided(&self, found: &State) -> Vec<Undecided> {
         let mut changes = std::mem::take(&mut *self.undecided.lock());
         let last = changes.iter().rposition(|change| change.state == *found);
@@ -78,8 +81,7 @@ impl<D: BlockDevice> Changing<'_, D> {
         changes
     }
 
-    /// Makes `after` durable in place of `before`. Where the devices could not write it, but have the state before in order
-    /// again, once more.
+    /// Replaces `before` by `after` durably. If the commit fails and the devices still have `before`, it tries once more.
     pub(super) async fn persist(
         &self,
         before: &LuReservations,
@@ -113,7 +115,7 @@ impl<D: BlockDevice> Changing<'_, D> {
             Ok(_) => Err(NotPersisted::Unknown(
                 "the private region holds a state that is neither the old nor the new one".into(),
             )),
-            // Nothing of the change is current anywhere, whatever can be read or written now.
+            // No copy has the new state as its current one, so the old state stands even if it cannot be read now.
             Err(_) if is_not_committed(&error) => Err(NotPersisted::Unchanged),
             Err(again) => Err(NotPersisted::Unknown(again.to_string())),
         }
@@ -153,14 +155,14 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok(())
     }
 
-    /// The answer while reservations are not known; starts to find them out.
+    /// The failure for a command while the keys are unknown. It also starts reading them again.
     pub(crate) fn not_known(self: &Arc<Self>) -> Failure {
         if !self.condition.recovering.swap(true, SeqCst) {
             let unit = self.clone();
             let runtime = self.shared.runtime.clone();
             self.shared.runtime.spawn(Box::pin(async move {
                 unit.recover().await;
-                // Not more often than this, however many commands come.
+                // This limits the rate of reads, however many commands arrive.
                 runtime.sleep(Duration::from_secs(1)).await;
                 unit.condition.recovering.store(false, SeqCst);
             }));
@@ -177,12 +179,11 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok(state)
     }
 
-    /// Reads the private region again after a failure; serves again when that succeeds, and when nobody who is fenced has
-    /// anything in there.
+    /// Reads the keys again after a failure. The unit becomes ready once they are read, and no fenced initiator has a key.
     pub(crate) async fn recover(self: &Arc<Self>) {
         let change = self.changing().await;
         let current = self.access.lock().current.clone();
-        // What a removed logical unit had on the devices may belong to others by now.
+        // The space of a removed logical unit may belong to another volume by now.
         if !current.unreadable || self.is_removed() {
             return;
         }
@@ -215,13 +216,13 @@ impl<D: BlockDevice> LogicalUnit<D> {
             return self.condition.fail(reason, &self.shared.runtime);
         }
         tracing::info!(lun = self.lun, "the private region is readable again");
-        let next = Snapshot {
+        let next = Rules {
             unreadable: false,
             reservations,
             policy,
             ..(*current).clone()
         };
-        self.take_up_sanitizing().await;
+        self.resume_sanitizing().await;
         let mut consequences = Consequences::default();
         for change in &decided {
             consequences.extend(&change.consequences);
@@ -255,7 +256,7 @@ fn is_full(error: &PrivateRegionError) -> bool {
     matches!(error, PrivateRegionError::Full { .. })
 }
 
-/// Too few replicas could be written, and none has a header that makes the state current.
+/// Whether too few copies were written, and none has a header that makes the new state current.
 fn is_not_committed(error: &PrivateRegionError) -> bool {
     matches!(
         error,

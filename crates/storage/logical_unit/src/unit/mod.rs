@@ -13,8 +13,8 @@ mod policy;
 mod provisioning;
 mod removal;
 pub(crate) mod reserve;
+pub(crate) mod rules;
 pub(crate) mod sanitizing;
-pub(crate) mod snapshot;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,12 +43,11 @@ use condition::Condition;
 use keys::Undecided;
 use mode::ModeParameters;
 use nexus_unit::NexusUnit;
-use snapshot::{Access, Snapshot};
+use rules::{Access, Rules};
 
 pub use ending::RemoveError;
 pub use keys::EndLostError;
 pub use removal::{Removal, RemovalError};
-pub use snapshot::Grantee;
 
 /// A logical unit. Shared by all reactors.
 pub struct LogicalUnit<D> {
@@ -73,7 +72,7 @@ pub struct LogicalUnit<D> {
     pub(crate) access: Mutex<Access>,
     /// See [`changing::Changing`].
     change: async_lock::Mutex<()>,
-    /// While the reservations are not known: what may have become of them, in the order of the attempts.
+    /// The changes with an unknown outcome, in order, while the keys cannot be read.
     undecided: Mutex<Vec<Undecided>>,
     pub(crate) ranges: RangeLock,
     pub(crate) condition: Condition,
@@ -82,8 +81,8 @@ pub struct LogicalUnit<D> {
 }
 
 impl<D: BlockDevice> LogicalUnit<D> {
-    /// A logical unit over `volume`. When the reservations cannot be read it is there and not ready. It does not follow
-    /// the policy yet: nobody may see it before [`LogicalUnit::refresh`].
+    /// Opens a logical unit. If its keys cannot be read, it exists but is not ready. It must stay hidden until
+    /// [`LogicalUnit::refresh`] has applied its policy.
     pub(crate) async fn open(
         volume: Arc<Volume<D>>,
         shared: Arc<Shared>,
@@ -106,17 +105,17 @@ impl<D: BlockDevice> LogicalUnit<D> {
         };
         volume.make_durable(write_cache_off);
         let block_bytes = u64::from(volume.block_size().bytes());
-        let snapshot = Snapshot {
+        let rules = Rules {
             unreadable: reservations.is_none(),
             reservations: reservations.unwrap_or_default(),
             record: volume.record(),
             policy: Arc::default(),
         };
-        let mode = ModeParameters::of(snapshot.record.writes, write_cache_off);
+        let mode = ModeParameters::of(rules.record.writes, write_cache_off);
         let limiter = crate::limiter::Limiter::default();
-        limiter.set(snapshot.record.limits);
+        limiter.set(rules.record.limits);
         Self {
-            lun: snapshot.record.public_lun(),
+            lun: rules.record.public_lun(),
             limiter,
             uuid: volume.record().uuid,
             policy,
@@ -124,8 +123,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
             block_shift: block_bytes.trailing_zeros(),
             capacity_blocks: AtomicU64::new(volume.capacity_bytes() / block_bytes),
             deallocates: AtomicBool::new(volume.deallocates().unwrap_or(false)),
-            chunk_bytes: AtomicU32::new(provisioning::chunk_bytes_of(&snapshot.record)),
-            access: Mutex::new(Access::new(snapshot, shared.marks.clone())),
+            chunk_bytes: AtomicU32::new(provisioning::chunk_bytes_of(&rules.record)),
+            access: Mutex::new(Access::new(rules, shared.marks.clone())),
             change: async_lock::Mutex::new(()),
             undecided: Mutex::default(),
             ranges: RangeLock::default(),
@@ -172,24 +171,23 @@ impl<D: BlockDevice> LogicalUnit<D> {
         self.deallocates.load(SeqCst)
     }
 
-    /// Takes over whether the volume deallocates. True if it no longer does: initiators must be told that. One that does not
-    /// know that it now deallocates expects less than it gets.
+    /// Updates whether the volume deallocates. Returns true if it has stopped doing so, because initiators must learn that. The
+    /// opposite change is harmless to them.
     pub(crate) fn refresh_deallocation(&self) -> bool {
         let now = self.volume.deallocates();
         now.is_some_and(|now| self.deallocates.swap(now, SeqCst) && !now)
     }
 
-    /// Takes over what READ CAPACITY says of the volume; true when initiators must be told of a change.
+    /// Updates the data of READ CAPACITY. Returns true if initiators must be told of a change.
     pub(crate) fn refresh_capacity(&self) -> bool {
         let now = self.volume.capacity_bytes() >> self.block_shift;
         let is_resized = self.capacity_blocks.swap(now, SeqCst) != now;
         self.refresh_deallocation() || is_resized
     }
 
-    /// Whether the grants, the size and the write cache in force are those that the volume has now. They are not for a moment in
-    /// every change of them ([`Target::set_policy`](crate::Target::set_policy),
-    /// [`Target::capacity_changed`](crate::Target::capacity_changed),
-    /// [`Target::writes_changed`](crate::Target::writes_changed)), and longer where nobody told the target of one.
+    /// Whether the unit has the volume's current grants, size and write mode. After a change, this is false until
+    /// [`Target::set_policy`](crate::Target::set_policy), [`Target::capacity_changed`](crate::Target::capacity_changed) or
+    /// [`Target::writes_changed`](crate::Target::writes_changed) has run.
     pub fn is_current(&self) -> bool {
         let followed = self.access.lock().current.record.clone();
         let now = self.volume.record();
@@ -207,18 +205,18 @@ impl<D: BlockDevice> LogicalUnit<D> {
 
     /// The reservations as published, for the command line; `None` while they are not known.
     pub fn reservations(&self) -> Option<LuReservations> {
-        let snapshot = self.access.lock().current.clone();
-        (!snapshot.unreadable).then(|| snapshot.reservations.clone())
+        let rules = self.access.lock().current.clone();
+        (!rules.unreadable).then(|| rules.reservations.clone())
     }
 
     /// Whether `nexus` may see it, and initiators could fence each other here: it has a key or a reservation, or a fence
     /// domain uses it.
     pub(crate) fn is_clustered_for(&self, nexus: &Nexus) -> bool {
-        let snapshot = self.access.lock().current.clone();
-        let is_clustered = !snapshot.reservations.persistent.registrants.is_empty()
-            || snapshot.reservations.scsi2.is_some()
-            || !snapshot.policy.is_empty();
-        is_clustered && snapshot.grant(nexus) != Grant::None
+        let rules = self.access.lock().current.clone();
+        let is_clustered = !rules.reservations.persistent.registrants.is_empty()
+            || rules.reservations.scsi2.is_some()
+            || !rules.policy.is_empty();
+        is_clustered && rules.grant(nexus) != Grant::None
     }
 
     /// Why the logical unit is not ready, if it has failed.
@@ -243,7 +241,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             return None;
         }
         access.set_at_threshold(self.is_at_threshold());
-        // Power on and I_T nexus loss alike, by the code that says the least: initiators in the field know no other.
+        // Power on and I_T nexus loss both get the most general code, because real initiators know no other.
         let attentions = access
             .returning(nexus)
             .with(UnitAttention::PowerOnResetOrBusDeviceReset);
@@ -255,8 +253,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Some(unit)
     }
 
-    /// The response to a command that failed. Where the volume below refuses for a while, initiators are told to wait, and that
-    /// it needs an operator when it lasts.
+    /// The response to a failed command. While the volume is unavailable, initiators are first told to wait, and later that an
+    /// operator is needed.
     pub(crate) fn refusing(&self, failure: Failure) -> Response {
         let waits = Sense::not_ready(AdditionalSense::BECOMING_READY);
         let failure = if failure == waits.into() && self.failure().is_none() {
@@ -268,9 +266,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         failure.into_response(self.sense_format())
     }
 
-    /// What an initiator (its name in lower case) may do because of a grant, and to whom that was given; `None` when nobody said
-    /// anything.
-    pub fn granted(&self, initiator: &str) -> Option<(volume_manager::Access, Grantee)> {
+    /// The access that grants give to an initiator, whose name is in lower case. `None` if no grant applies.
+    pub fn granted(&self, initiator: &str) -> Option<volume_manager::Access> {
         self.access.lock().current.granted(initiator)
     }
 
@@ -304,7 +301,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         }
     }
 
-    /// Establishes a unit attention condition for every nexus that is up, but `except`.
+    /// Establishes a unit attention condition for every nexus that is attached, but `except`.
     pub(crate) fn attention_all(&self, attention: UnitAttention, except: Option<&Nexus>) {
         for (nexus, unit) in &self.access.lock().nexuses {
             if Some(nexus) != except {
@@ -321,7 +318,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         gates.sum()
     }
 
-    /// Writes to the audit trail.
+    /// Writes to the event log.
     pub(crate) fn record(&self, by: Option<&NexusUnit>, kind: EventKind) {
         self.shared.events.record(Event {
             tenant: self.volume.record().tenant().map(str::to_owned),
@@ -356,8 +353,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
             .collect()
     }
 
-    /// What initiators do with it since it is served, by their names in lower case; `None` stands for all that have left and are
-    /// not known by name any more.
+    /// Each initiator's I/O since the unit was opened, by its name in lower case. `None` has the sum of those that left long
+    /// ago.
     pub fn usage(&self) -> BTreeMap<Option<Arc<str>>, Usage> {
         let mut usage = self.counters.read();
         for unit in self.access.lock().nexuses.values() {

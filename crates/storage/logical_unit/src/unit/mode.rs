@@ -11,8 +11,8 @@ use super::LogicalUnit;
 use super::changing::Changing;
 use crate::response::Failure;
 
-/// Current values. They are not saved: power on and resets bring back the defaults, but for a write cache that an initiator has
-/// turned off. Who turned it off flushes no more, and a reset by somebody else does not make him look again.
+/// The current values. Power on and resets restore the defaults, except that a write cache stays off. The initiator that turned
+/// it off no longer flushes, and would not notice another initiator's reset.
 #[derive(Debug)]
 pub(crate) struct ModeParameters {
     descriptor_sense: AtomicBool,
@@ -25,7 +25,7 @@ pub(crate) struct ModeParameters {
 }
 
 impl ModeParameters {
-    /// The defaults for a volume whose writes are answered so.
+    /// The defaults for a volume with this write mode.
     pub(crate) fn of(writes: Writes, write_cache_off: bool) -> Self {
         Self {
             has_write_cache: AtomicBool::new(writes == Writes::Cached),
@@ -36,7 +36,7 @@ impl ModeParameters {
         }
     }
 
-    /// TAS is one by default: a node whose tasks another one aborts learns it at once, not from its own timeout.
+    /// TAS is set by default, so that a guest learns at once that another has aborted its tasks.
     pub(crate) const DEFAULT_TAS: bool = true;
 
     /// D_SENSE in the Control mode page.
@@ -80,32 +80,32 @@ impl ModeParameters {
 }
 
 impl<D: BlockDevice> LogicalUnit<D> {
-    /// Before an initiator turns the write cache off: from now on writes are answered when they are durable, and all others are
-    /// durable when this returns. Beside everything else, since a flush may take long.
+    /// Prepares to turn the write cache off: makes new writes durable, and flushes the earlier ones. It holds no lock, because a
+    /// flush may take long.
     ///
     /// # Errors
-    /// [`VolumeError`] of the flush: writes go on being durable, but initiators had better flush.
+    /// The flush's [`VolumeError`]. New writes stay durable, but initiators must keep flushing.
     pub(crate) async fn write_back(&self) -> Result<(), VolumeError> {
         self.volume.make_durable(true);
         self.volume.flush().await
     }
 
-    /// Takes over when the volume's writes are answered, and tells all initiators when that is new.
+    /// Applies the volume's write mode, and tells all initiators if it has changed.
     ///
     /// # Errors
     /// [`VolumeError`] of a flush: initiators go on flushing themselves.
     pub(crate) async fn follow_writes(&self) -> Result<(), VolumeError> {
         while !self.follows_writes() {
             if self.mode.has_write_cache() {
-                // What was answered before, since those who are told that there is no cache flush no more. Without the right to
-                // change, which whoever fences would have to wait for.
+                // Initiators stop flushing when they learn that there is no cache, so earlier writes are flushed first. The lock
+                // is not held, so that no fence waits for the flush.
                 self.volume.flush().await?;
             }
             let change = self.changing().await;
             let cached = self.volume.record().writes == Writes::Cached;
             if self.mode.has_write_cache() != cached {
                 if self.mode.write_cache_off.load(SeqCst) {
-                    // The operator has the last word. Where it cannot be recorded, the cache stays off.
+                    // The operator's setting overrides an initiator's. If that cannot be stored, the cache stays off.
                     let _ = change.turn_write_cache(true).await;
                 }
                 self.mode.has_write_cache.store(cached, SeqCst);
@@ -115,8 +115,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok(())
     }
 
-    /// After the private region could not be read or written. A cache that initiators know to be off stays off, whatever was to
-    /// become of it.
+    /// Restores the cache's setting after a failure of the private region. A cache that initiators believe to be off stays off.
     pub(super) async fn restore_write_cache(
         &self,
         region: &PrivateRegion<D>,
@@ -132,15 +131,15 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok(())
     }
 
-    /// Whether initiators have been told when writes are answered now.
+    /// Whether initiators have been told the volume's current write mode.
     pub(crate) fn follows_writes(&self) -> bool {
         self.mode.has_write_cache() == (self.volume.record().writes == Writes::Cached)
     }
 }
 
 impl<D: BlockDevice> Changing<'_, D> {
-    /// WCE as an initiator wants it; true when it changed. It is turned off after [`LogicalUnit::write_back`]; `None` when
-    /// somebody has turned it on since, and that is to be done again.
+    /// Sets WCE for an initiator, and returns whether it changed. Call [`LogicalUnit::write_back`] before turning it off. `None`
+    /// means that the cache was turned on since that call, which must be repeated.
     pub(crate) async fn enable_write_cache(&self, enabled: bool) -> Result<Option<bool>, Failure> {
         if !self.mode.has_write_cache() {
             return Ok(Some(false));
@@ -151,7 +150,7 @@ impl<D: BlockDevice> Changing<'_, D> {
         self.turn_write_cache(enabled).await.map(Some)
     }
 
-    /// Turns the write cache on or off for whoever serves the volume, now and later; true when it changed.
+    /// Turns the write cache on or off durably. Returns whether it changed.
     async fn turn_write_cache(&self, enabled: bool) -> Result<bool, Failure> {
         self.keep_medium(|medium| medium.write_cache_off = !enabled)
             .await?;

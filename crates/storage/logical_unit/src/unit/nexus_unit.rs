@@ -1,4 +1,4 @@
-//! What a logical unit keeps for one nexus that is up.
+//! What a logical unit keeps for one nexus that is attached.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -24,7 +24,7 @@ pub(crate) struct CopyResult {
 /// One nexus and logical unit (SAM's I_T_L nexus).
 pub(crate) struct NexusUnit {
     pub(crate) nexus: Nexus,
-    /// Address of the connection, for the audit trail.
+    /// Address of the connection, for the event log.
     pub(crate) peer: Arc<str>,
     pub(crate) gate: Gate,
     /// The blocks that it is reading or writing.
@@ -32,7 +32,7 @@ pub(crate) struct NexusUnit {
     attentions: Attentions,
     /// The tasks of the whole session.
     pub(crate) tasks: Arc<TaskSet>,
-    /// What it does here.
+    /// The counters of its I/O.
     pub(crate) counters: Arc<Counters>,
     /// The number of its latest loss of the right to write, among those of the whole session. 0 for none.
     last_write_loss: AtomicU64,
@@ -102,7 +102,7 @@ impl NexusUnit {
         self.gate.set(GateWord::ATTENTION, true);
     }
 
-    /// Takes the unit attention condition that goes first.
+    /// Takes the pending condition with the highest precedence.
     pub(crate) fn take_attention(&self) -> Option<UnitAttention> {
         let first = self.attentions.take_first();
         self.refresh_attention_bit();
@@ -123,7 +123,7 @@ impl NexusUnit {
     fn refresh_attention_bit(&self) {
         if self.attentions.pending().is_empty() {
             self.gate.set(GateWord::ATTENTION, false);
-            // One may have been established between the two.
+            // Another thread may have established a condition meanwhile.
             if !self.attentions.pending().is_empty() {
                 self.gate.set(GateWord::ATTENTION, true);
             }

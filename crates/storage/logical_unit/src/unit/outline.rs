@@ -5,7 +5,7 @@ use std::sync::Arc;
 use block::BlockDevice;
 use volume_manager::config::VolumeRecord;
 
-use super::{LogicalUnit, snapshot::Snapshot};
+use super::{LogicalUnit, rules::Rules};
 use crate::gate::Grant;
 
 /// What a host may know of a volume.
@@ -30,7 +30,7 @@ pub struct Description {
 /// A logical unit as it was at one moment. It stands in for a unit that was removed, until its volume is served again or is gone.
 /// Linux removes a disk as soon as its namespace is not listed.
 pub(crate) struct Outline {
-    pub(crate) snapshot: Arc<Snapshot>,
+    pub(crate) snapshot: Arc<Rules>,
     pub(crate) blocks: u64,
     pub(crate) block_bytes: u64,
     pub(crate) deallocates: bool,

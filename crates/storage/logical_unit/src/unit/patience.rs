@@ -1,8 +1,7 @@
-//! How long initiators are told to wait for something that may end by itself.
+//! How long initiators are told to wait for an outage that may end by itself.
 //!
-//! LOGICAL UNIT IS IN PROCESS OF BECOMING READY has Linux and Windows try again, MANUAL INTERVENTION REQUIRED has them give up
-//! at once (SPC-4 annex on sense codes, and what their disk drivers make of it). Keys that are read again and devices that come
-//! back take seconds; what lasts longer than [`PATIENCE`] needs an operator.
+//! Linux and Windows retry after LOGICAL UNIT IS IN PROCESS OF BECOMING READY, and give up at once after MANUAL INTERVENTION
+//! REQUIRED. Reading the keys again or reopening a device takes seconds. An outage longer than [`PATIENCE`] needs an operator.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -14,20 +13,19 @@ use scsi::sense::AdditionalSense;
 
 use crate::runtime::Runtime;
 
-/// Longer than a device takes that is looked for, opened and repaired, and shorter than the patience of initiators: Linux tries a
-/// command for three minutes.
+/// This is enough to find, open and repair a device. It is less than the three minutes for which Linux retries a command.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Something that keeps the logical unit from being ready, from its beginning to its end.
+/// Times an outage of the logical unit.
 #[derive(Default)]
 pub(crate) struct Patience {
     lasts: AtomicBool,
-    /// Set when it has lasted too long. Each beginning has its own.
+    /// Set when the outage has lasted too long. Each outage has its own flag.
     exhausted: Mutex<Arc<AtomicBool>>,
 }
 
 impl Patience {
-    /// It is there. Again, that changes nothing.
+    /// Starts timing an outage, unless one is running.
     pub(crate) fn begin(&self, runtime: &Arc<dyn Runtime>) {
         let mut current = self.exhausted.lock();
         if self.lasts.swap(true, SeqCst) {
@@ -42,7 +40,7 @@ impl Patience {
         }));
     }
 
-    /// It has ended. Costs next to nothing when there was none.
+    /// Ends the outage. This is cheap if there is none.
     pub(crate) fn end(&self) {
         if self.lasts.load(SeqCst) {
             let _current = self.exhausted.lock();

@@ -1,4 +1,4 @@
-//! A logical unit follows the policy of its volume: fences, grants of domains, windows, SCSI-2 owners.
+//! Applying a volume's policy to its logical unit: fences, grants of domains, windows and SCSI-2 owners.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,20 +13,19 @@ use scsi::unit_attention::UnitAttention;
 use super::LogicalUnit;
 use super::changing::{Changing, Consequences};
 use super::keys::Undecided;
-use super::snapshot::Snapshot;
-use crate::fence_result::{FenceDone, FenceError, Ownership};
+use super::rules::Rules;
 use crate::gate::Grant;
-use crate::policy::UnitPolicy;
+use crate::policy::{FenceDone, FenceError, Ownership, UnitPolicy};
 use crate::runtime::EventKind;
 
-/// What following came to.
+/// The result of applying a policy.
 pub(crate) struct Refreshed {
-    pub(crate) before: Arc<Snapshot>,
-    pub(crate) after: Snapshot,
+    pub(crate) before: Arc<Rules>,
+    pub(crate) after: Rules,
     pub(crate) fenced: Result<FenceDone, FenceError>,
 }
 
-/// The step after which everybody is fenced whom the policy names, and nobody else.
+/// The step that fences exactly the initiators that the policy names.
 pub(super) fn fenced(reservations: &LuReservations, policy: &UnitPolicy) -> Step {
     let wanted: BTreeSet<Arc<str>> = names(&policy.fenced);
     let not_any_more = Event::Unfence {
@@ -51,10 +50,10 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Arc::ptr_eq(&self.access.lock().current.policy, &latest)
     }
 
-    /// Takes over the grants of the volume's record and the policy of the volume as they are when nothing else changes.
+    /// Takes the lock, and applies the volume's current grants and policy.
     ///
-    /// What it takes away is published before the private region has it: whoever calls for a fence has made the decision
-    /// durable, so that a restart fences too. If the private region refuses the commit, the logical unit fails closed.
+    /// Lost access is published before the keys are stored. That is safe, because the domain's decision is durable and a restart
+    /// would fence again. If the keys cannot be stored, the logical unit fails closed.
     pub(crate) async fn refresh(&self) -> Refreshed {
         let change = self.changing().await;
         let before = self.access.lock().current.clone();
@@ -62,11 +61,11 @@ impl<D: BlockDevice> LogicalUnit<D> {
         let step = fenced(&before.reservations, &policy);
         let effects = &step.effects;
         let removed = self.is_removed();
-        let next = Snapshot {
+        let next = Rules {
             reservations: step.state.clone(),
             record: self.volume.record(),
             policy: policy.clone(),
-            // What a removed logical unit had on the devices may belong to others by now.
+            // The space of a removed logical unit may belong to another volume by now.
             unreadable: before.unreadable || removed,
         };
         let mut consequences = Consequences::from(effects);
@@ -95,7 +94,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             ),
             Err(error) => {
                 let reason = format!("a fence could not be recorded: {}", error.reason());
-                let after = Snapshot {
+                let after = Rules {
                     unreadable: true,
                     ..next.clone()
                 };
@@ -116,7 +115,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             sessions: Self::fenced_events(aborted.map(|nexus| (nexus.clone(), true))).len(),
             ..FenceDone::default()
         };
-        // Else when the private region is readable again.
+        // After a failure, this happens when the keys can be read again.
         if failed.is_none() {
             change.tell(&consequences.attentions);
             done.take(&effects.facts);
@@ -146,8 +145,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         }
     }
 
-    /// The nexuses that are up of initiators that are to be fenced and were not.
-    fn newly_fenced(&self, before: &Snapshot, next: &Snapshot) -> Vec<Nexus> {
+    /// The attached nexuses that `next` fences and `before` did not.
+    fn newly_fenced(&self, before: &Rules, next: &Rules) -> Vec<Nexus> {
         let newly = |nexus: &&Nexus| {
             let name = &nexus.initiator.name;
             next.reservations.is_fenced(name) && !before.reservations.is_fenced(name)
@@ -156,8 +155,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         access.nexuses.keys().filter(newly).cloned().collect()
     }
 
-    /// The nexuses that are up of initiators that may do something else than before, and what they are told.
-    fn regranted(&self, before: &Snapshot, next: &Snapshot) -> Vec<(Nexus, UnitAttention)> {
+    /// The attached nexuses whose grant changes, with their unit attentions.
+    fn regranted(&self, before: &Rules, next: &Rules) -> Vec<(Nexus, UnitAttention)> {
         let regranted = |nexus: &&Nexus| {
             let (was, is) = (before.grant(nexus), next.grant(nexus));
             was != is && was != Grant::None && is != Grant::None
@@ -170,13 +169,13 @@ impl<D: BlockDevice> LogicalUnit<D> {
             .collect()
     }
 
-    /// Whether a nexus that came up is to have the SCSI-2 reservation.
+    /// Whether a nexus that has logged in is to have the SCSI-2 reservation.
     pub(crate) fn is_owner(&self, nexus: &Nexus) -> bool {
         let owners = &self.access.lock().current.policy.scsi2_owners;
         owners.iter().any(|owner| **owner == *nexus.initiator.name)
     }
 
-    /// Gives the SCSI-2 reservation to a nexus that came up, if it is to have it.
+    /// Gives the SCSI-2 reservation to a nexus that has logged in, if it is to have it.
     pub(crate) async fn nexus_came(&self) {
         let change = self.changing().await;
         if !self.is_removed() {
@@ -217,7 +216,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
 }
 
 impl<D: BlockDevice> Changing<'_, D> {
-    /// Gives the SCSI-2 reservation to whom the policy wants to have it.
+    /// Gives the SCSI-2 reservation to the owner that the policy names.
     pub(super) async fn restore_owner(&self) -> Ownership {
         loop {
             let (reservations, candidate) = {
@@ -257,7 +256,7 @@ impl<D: BlockDevice> Changing<'_, D> {
             if !unit.is_gone() {
                 return Ownership::Owner(unit.nexus.clone());
             }
-            // It went meanwhile, and may not have seen that it had something to give back.
+            // The nexus was detached meanwhile, and may not have seen that it had a reservation to release.
             if !self.has_other_sessions(&unit) {
                 let lost = Event::NexusLoss(unit.nexus.clone());
                 self.apply(&lost, None).await;

@@ -25,7 +25,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         self.chunk_bytes.load(SeqCst) != 0
     }
 
-    /// Takes over whether the volume is thin. Returns whether a conversion has changed that.
+    /// Updates whether the volume is thin. Returns whether a conversion has changed that.
     pub(crate) fn refresh_provisioning(&self) -> bool {
         let now = chunk_bytes_of(&self.volume.record());
         let has_changed = self.chunk_bytes.swap(now, SeqCst) != now;

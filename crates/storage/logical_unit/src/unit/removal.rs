@@ -1,5 +1,4 @@
-//! An operator removes registrations whose owners cannot any more, with the promise of a fence: when it returns they are gone
-//! durably, and what their owners had in flight has ended.
+//! An operator removes registrations. This is a fence: it returns when the removal is durable, and their owners' I/O has ended.
 
 use std::collections::BTreeSet;
 
@@ -11,18 +10,18 @@ use thiserror::Error;
 use super::LogicalUnit;
 use super::changing::{Changing, Consequences};
 use super::keys::{NotPersisted, Undecided};
-use super::snapshot::Snapshot;
+use super::rules::Rules;
 use crate::gate::Grant;
 use crate::runtime::EventKind;
 
-/// Which registrations go.
+/// The registrations to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Removal {
     /// All with this key.
     Key(Key),
     /// All of this initiator, a name in lower case.
     Initiator(String),
-    /// All; lost information ends with them.
+    /// All registrations. This also ends the condition of lost information.
     All,
 }
 
@@ -44,10 +43,10 @@ pub enum RemovalError {
     /// It is not served, and why.
     #[error("it is not served: {0}")]
     NotServed(String),
-    /// Others are registered than those that were looked at.
+    /// The registrations have changed since the operator saw them.
     #[error("the registrations have changed meanwhile")]
     Changed,
-    /// Nobody is registered so.
+    /// No registration matches.
     #[error("there is no such registration")]
     NotRegistered,
     /// The private region could not be written; nothing has changed.
@@ -103,7 +102,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
 }
 
 impl<D: BlockDevice> Changing<'_, D> {
-    /// Persist, publish, drain, tell: an event that takes something away.
+    /// Carries out an event that removes access: persists, publishes, drains and notifies.
     async fn carry_out(&self, event: &Event) -> Result<(), RemovalError> {
         let current = self.access.lock().current.clone();
         let step = machine::apply(&current.reservations, event);
@@ -120,7 +119,7 @@ impl<D: BlockDevice> Changing<'_, D> {
             }
         }
         let consequences = Consequences::from(&step.effects);
-        let next = Snapshot {
+        let next = Rules {
             reservations: step.state,
             ..(*current).clone()
         };

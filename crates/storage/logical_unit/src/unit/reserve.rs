@@ -15,7 +15,7 @@ use super::LogicalUnit;
 use super::changing::Consequences;
 use super::keys::{NotPersisted, Undecided};
 use super::nexus_unit::NexusUnit;
-use super::snapshot::Snapshot;
+use super::rules::Rules;
 use crate::response::Failure;
 use crate::runtime::EventKind;
 
@@ -36,8 +36,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         admit: impl FnOnce() -> Result<A, Failure>,
     ) -> Result<(), Failure> {
         let change = self.changing().await;
-        // In flight until what it changes is published: who takes the nexus down waits for that, but not for the drain, which
-        // others may keep waiting.
+        // The command is in flight until its change is published. A logout waits for that, but not for the drain, which other
+        // nexuses may delay.
         let admitted = admit()?;
         let current = self.access.lock().current.clone();
         if current.unreadable {
@@ -51,7 +51,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         let step = machine::step(&current.reservations, &topology, &sender.nexus, command)?;
         let narrows = !step.effects.narrowed.is_empty();
         if narrows && self.can_fence().is_err() {
-            // Nothing has changed yet, and the volume gets over it by itself.
+            // Nothing has changed yet, and the volume recovers by itself.
             return Err(Sense::not_ready(AdditionalSense::BECOMING_READY).into());
         }
         let mut persisted = Ok(());
@@ -76,7 +76,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
                 return Err(Sense::internal_target_failure().into());
             }
         }
-        let next = Snapshot {
+        let next = Rules {
             reservations: step.state,
             ..(*current).clone()
         };
@@ -99,7 +99,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok(())
     }
 
-    /// What a command comes to, for the audit trail.
+    /// The events that a command adds to the event log.
     fn events(&self, before: &LuReservations, effects: &Effects, by: &Nexus) -> Vec<EventKind> {
         let facts = effects.facts.iter().cloned().map(EventKind::Reservation);
         let access = self.access.lock();
@@ -110,7 +110,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             // A reservation also keeps others out, such as the passive nodes of a cluster. That is no fence.
             let is_removed = |fact: &Fact| matches!(fact, Fact::Unregistered { nexus, cause: Cause::Preempt, .. } if *nexus == *registrant);
             let is_preempted = effects.narrowed.includes(&registrant) && effects.facts.iter().any(is_removed);
-            // Who heard of lost information had nothing that could be taken away.
+            // A nexus that was shut out by lost information had no access to lose.
             let loses = (aborted || is_preempted)
                 && column(before, nexus).refusal() != Some(Reject::ReservationInformationLost);
             loses.then(|| (nexus.clone(), aborted))
@@ -118,8 +118,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         facts.chain(Self::fenced_events(fenced)).collect()
     }
 
-    /// An answer that somebody is fenced must stay true when intents of atomic writes are replayed, by a restart or by the
-    /// keeper: while one could not be removed, the answer is an error.
+    /// Fails while the intent of a failed atomic write exists. A restart or the keeper could replay it after the fence was
+    /// answered.
     fn can_fence(&self) -> Result<(), Failure> {
         let Some(reason) = self.volume.writes_refused() else {
             return Ok(());

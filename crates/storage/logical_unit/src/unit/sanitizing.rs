@@ -1,4 +1,4 @@
-//! A sanitize operation: kept in the private region before it begins, run, and taken up when the logical unit is served again.
+//! Running a sanitize operation. It is stored in the private region first, and resumed when the unit is served again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use volume_manager::{VolumeError, Writer};
 
 use super::LogicalUnit;
 use super::changing::Changing;
-use super::snapshot::Snapshot;
+use super::rules::Rules;
 use crate::chunk::{CHUNK_BYTES, repeated};
 use crate::response::Failure;
 use crate::runtime::EventKind;
@@ -101,8 +101,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         }
     }
 
-    /// Goes on with the operation that the private region has, if there is one and none is running. Nobody may write before.
-    pub(crate) async fn take_up_sanitizing(self: &Arc<Self>) {
+    /// Resumes a stored operation, unless one is running. Call it before any nexus can write.
+    pub(crate) async fn resume_sanitizing(self: &Arc<Self>) {
         let Ok(region) = self.volume.private_region() else {
             return;
         };
@@ -115,10 +115,10 @@ impl<D: BlockDevice> LogicalUnit<D> {
             return;
         };
         let by: Arc<str> = sanitizing.by.as_str().into();
-        let access = Snapshot {
+        let access = Rules {
             record: self.volume.record(),
             policy: self.policy.load_full(),
-            ..Snapshot::clone(&self.access.lock().current)
+            ..Rules::clone(&self.access.lock().current)
         };
         if self.condition.sanitize_progress().is_some() {
             return;
@@ -147,7 +147,7 @@ fn chunk_of(pattern: &str, block_bytes: u64) -> Option<Bytes> {
     (!block.is_empty()).then(|| repeated(&block, CHUNK_BYTES))
 }
 
-/// Runs an operation that the private region has, whatever becomes of who asked for it.
+/// Runs a stored operation in the background, independently of its initiator.
 pub(crate) fn spawn<D: BlockDevice>(unit: &Arc<LogicalUnit<D>>, sanitizing: Sanitizing) {
     let running = unit.clone();
     unit.shared.runtime.spawn(Box::pin(async move {
@@ -187,8 +187,8 @@ async fn run<D: BlockDevice>(unit: &Arc<LogicalUnit<D>>, sanitizing: Sanitizing)
     unit.record(None, EventKind::SanitizeEnded { complete });
 }
 
-/// Takes an operation that has ended well out of the private region, however long that takes. False when the logical unit was
-/// removed meanwhile, or the operation was stopped.
+/// Removes a finished operation from the private region, and retries until that succeeds. Returns false if the unit was removed
+/// or the operation was stopped.
 async fn forget<D: BlockDevice>(unit: &Arc<LogicalUnit<D>>) -> bool {
     loop {
         if unit.is_removed() || unit.condition.is_sanitize_stopped() {

@@ -1,4 +1,4 @@
-//! Fences that are asked for, methods, and the way back.
+//! Requested fences, methods and unfencing.
 
 use super::scene::{Scene, group, id};
 use crate::claim::ClaimVerdict::Won;
@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 #[test]
 fn a_fence_is_answered_when_it_is_proven() {
-    let mut scene = Scene::new("AB", false);
+    let mut scene = Scene::without_quorum("AB");
     scene.fence(1, "B", None);
     let Some(Reply::Fenced(done)) = scene.reply(1) else {
         panic!("{:?}", scene.reply(1));
@@ -36,12 +36,13 @@ fn a_fence_is_answered_when_it_is_proven() {
 
 #[test]
 fn methods_are_tried_in_order_until_one_is_proven() {
-    let mut scene = Scene::new("AB", false).methods("B", &["fabric", "stonith:x", "reservation"]);
+    let mut scene =
+        Scene::without_quorum("AB").methods("B", &["fabric", "stonith:x", "reservation"]);
     scene.failing = ["fabric".to_owned()].into();
     scene.silent = ["stonith:x".to_owned()].into();
     scene.log.clear();
     scene.fence(1, "B", None);
-    scene.wait(300_000);
+    scene.wait_ms(300_000);
     let expected = [
         "commit 1",
         "revoke B",
@@ -60,11 +61,11 @@ fn methods_are_tried_in_order_until_one_is_proven() {
 }
 
 #[test]
-fn when_all_methods_fail_they_begin_again_and_nobody_is_told() {
-    let mut scene = Scene::new("ABC", false).methods("C", &["stonith:x"]);
+fn if_all_methods_fail_they_are_retried_and_nobody_is_answered() {
+    let mut scene = Scene::without_quorum("ABC").methods("C", &["stonith:x"]);
     scene.failing = ["stonith:x".to_owned()].into();
     scene.claim(1, "A", "AB");
-    scene.wait(600_000);
+    scene.wait_ms(600_000);
     assert_eq!(scene.verdict(1), None);
     let pauses: Vec<u64> = scene
         .events
@@ -87,7 +88,7 @@ fn when_all_methods_fail_they_begin_again_and_nobody_is_told() {
         Some(Reply::Refused(RequestError::Unproven { .. }))
     );
     assert!(refused);
-    // To settle for less ends it; the winner looks again and has won.
+    // A request for a weaker method completes the fence. The winner then claims again, and wins.
     scene.fence(3, "C", Some("reservation"));
     assert!(matches!(scene.reply(3), Some(Reply::Fenced(_))));
     scene.claim(4, "A", "AB");
@@ -96,11 +97,11 @@ fn when_all_methods_fail_they_begin_again_and_nobody_is_told() {
 }
 
 #[test]
-fn a_late_proof_is_a_proof() {
-    let mut scene = Scene::new("AB", false).methods("B", &["stonith:x"]);
+fn an_abandoned_attempt_that_succeeds_proves_the_fence() {
+    let mut scene = Scene::without_quorum("AB").methods("B", &["stonith:x"]);
     scene.silent = ["stonith:x".to_owned()].into();
     scene.fence(1, "B", None);
-    scene.wait(70_000);
+    scene.wait_ms(70_000);
     assert_eq!(scene.held.len(), 2);
     let Action::Execute { ticket, .. } = scene.held[0] else {
         panic!("{:?}", scene.held);
@@ -110,7 +111,7 @@ fn a_late_proof_is_a_proof() {
         result: Ok("off".into()),
     });
     assert!(matches!(scene.reply(1), Some(Reply::Fenced(_))));
-    // Of a fence that is over it proves nothing.
+    // An attempt of an earlier fence does not prove a new one.
     scene.unfence(2, "B");
     scene.fence(3, "B", None);
     scene.give(Input::Executed {
@@ -121,8 +122,8 @@ fn a_late_proof_is_a_proof() {
 }
 
 #[test]
-fn a_restart_goes_on_with_what_is_not_proven() {
-    let mut scene = Scene::new("AB", false).methods("B", &["stonith:x"]);
+fn a_restart_resumes_unproven_fences() {
+    let mut scene = Scene::without_quorum("AB").methods("B", &["stonith:x"]);
     scene.silent = ["stonith:x".to_owned()].into();
     scene.fence(1, "B", None);
     scene.silent.clear();
@@ -136,8 +137,8 @@ fn a_restart_goes_on_with_what_is_not_proven() {
 }
 
 #[test]
-fn a_request_whose_commit_fails_has_not_happened() {
-    let mut scene = Scene::new("AB", false);
+fn a_request_whose_commit_fails_changes_nothing() {
+    let mut scene = Scene::without_quorum("AB");
     scene.commits = vec![CommitOutcome::Failed("full".into())];
     scene.fence(1, "B", None);
     assert!(matches!(
@@ -146,18 +147,18 @@ fn a_request_whose_commit_fails_has_not_happened() {
     ));
     assert!(scene.coordinator.is_idle());
     assert!(!scene.coordinator.domain().is_fenced("B"));
-    // Where it may have happened it is brought to its end.
+    // A commit with an unknown outcome is retried until it succeeds.
     scene.commits = vec![
         CommitOutcome::Unknown("power".into()),
         CommitOutcome::Failed("full".into()),
     ];
     scene.fence(2, "B", None);
-    scene.wait(5_000);
+    scene.wait_ms(5_000);
     assert!(matches!(scene.reply(2), Some(Reply::Fenced(_))));
 }
 
 #[test]
-fn access_is_not_taken_while_it_is_still_being_given() {
+fn a_fence_waits_for_an_unfence_in_flight() {
     let mut coordinator = Coordinator::resume(crate::testing::domain(&["A", "B"]), 0);
     let mut tickets = Vec::new();
     let mut step = |coordinator: &mut Coordinator, input: Input, hold: bool| {
@@ -215,8 +216,8 @@ fn access_is_not_taken_while_it_is_still_being_given() {
 }
 
 #[test]
-fn who_may_return() {
-    let mut scene = Scene::new("AB", false);
+fn only_a_new_boot_may_return_after_a_proven_fence() {
+    let mut scene = Scene::without_quorum("AB");
     let (old, new) = (Uuid::from_u128(1), Uuid::from_u128(2));
     assert!(!scene.coordinator.may_return("B", new), "it is not fenced");
     scene.give(Input::Incarnation {
@@ -252,7 +253,7 @@ fn the_boot_that_was_fenced_stays_fenced_whoever_asks_for_it() {
         member: "B".into(),
     };
     for restarts in [false, true] {
-        let mut scene = Scene::new("AB", false);
+        let mut scene = Scene::without_quorum("AB");
         let restart = |scene: &mut Scene, admitted| {
             if restarts {
                 scene.restart();
@@ -262,7 +263,7 @@ fn the_boot_that_was_fenced_stays_fenced_whoever_asks_for_it() {
                 });
             }
         };
-        // It joins, is fenced, and its cluster software is started anew without the machine.
+        // The guest joins and is fenced. Its cluster software restarts without a reboot.
         scene.come_back(1, "B", first);
         assert!(matches!(scene.reply(1), Some(Reply::Unfenced { .. })));
         restart(&mut scene, first);
@@ -271,11 +272,11 @@ fn the_boot_that_was_fenced_stays_fenced_whoever_asks_for_it() {
         restart(&mut scene, first);
         scene.come_back(3, "B", first);
         assert!(is_same_boot(&scene, 3) && scene.coordinator.domain().is_fenced("B"));
-        // The machine is started anew.
+        // The guest reboots.
         scene.come_back(4, "B", second);
         assert!(matches!(scene.reply(4), Some(Reply::Unfenced { .. })));
         assert!(!scene.events.contains(&unknown));
-        // What a node once left in the mailbox does not make this boot another one.
+        // An old incarnation in the mailbox does not count as a reboot.
         scene.give(Input::Incarnation {
             member: "B".into(),
             incarnation: third,
@@ -287,20 +288,20 @@ fn the_boot_that_was_fenced_stays_fenced_whoever_asks_for_it() {
 }
 
 #[test]
-fn where_the_boot_is_not_known_access_comes_back_with_a_warning() {
+fn an_unknown_boot_is_unfenced_with_a_warning() {
     let [first, second] = [1, 2].map(Uuid::from_u128);
     let unknown = Event::BootUnknown {
         domain: "d".into(),
         member: "B".into(),
     };
     let warnings = |scene: &Scene| scene.events.iter().filter(|one| **one == unknown).count();
-    let mut scene = Scene::new("AB", false);
-    // Nothing was known when it was fenced.
+    let mut scene = Scene::without_quorum("AB");
+    // The boot was unknown at the fence.
     scene.fence(1, "B", None);
     scene.come_back(2, "B", first);
     assert!(matches!(scene.reply(2), Some(Reply::Unfenced { .. })));
     assert_eq!(warnings(&scene), 1);
-    // Nothing is known of who comes back, and so nothing of who has access then.
+    // The unfence names no boot, so the boot is unknown at the next fence too.
     scene.fence(3, "B", None);
     scene.unfence(4, "B");
     assert_eq!(warnings(&scene), 2);
@@ -311,8 +312,8 @@ fn where_the_boot_is_not_known_access_comes_back_with_a_warning() {
 }
 
 #[test]
-fn a_fence_is_not_given_up_in_passing() {
-    let mut scene = Scene::new("AB", false);
+fn no_change_of_the_domain_ends_a_fence() {
+    let mut scene = Scene::without_quorum("AB");
     scene.fence(1, "B", None);
     let change = Change::RemoveMember { member: "B".into() };
     scene.give(Input::Change { id: id(2), change });
@@ -324,7 +325,7 @@ fn a_fence_is_not_given_up_in_passing() {
             Some(Reply::Refused(RequestError::Domain(_)))
         ));
     }
-    // A volume that joins gives up nothing.
+    // Adding a volume ends no fence, so it is allowed.
     let mut volumes = scene.coordinator.domain().volumes.clone();
     volumes.insert(Uuid::from_u128(77));
     let change = Change::Volumes(volumes.clone());

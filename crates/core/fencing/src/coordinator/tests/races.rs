@@ -7,14 +7,16 @@ use crate::coordinator::{Change, CommitOutcome, Event, Input, Reply};
 use crate::quorum::{QuorumAsk, QuorumRegister};
 use uuid::Uuid;
 
+const WINDOW_MS: u64 = crate::domain::DEFAULT_WINDOW_MS as u64;
+
 #[test]
-fn the_majority_wins_and_the_rest_is_fenced_before_it_hears() {
-    let mut scene = Scene::new("ABC", false);
+fn the_majority_is_answered_after_the_minority_is_fenced() {
+    let mut scene = Scene::without_quorum("ABC");
     scene.claim(1, "A", "AB");
     assert_eq!(scene.verdict(1), None);
-    scene.wait(1_999);
+    scene.wait_ms(WINDOW_MS - 1);
     assert_eq!(scene.verdict(1), None, "C may still claim");
-    scene.wait(1);
+    scene.wait_ms(1);
     let answer = scene.answer(1).unwrap();
     assert_eq!((answer.verdict, answer.epoch), (Won, 1));
     assert_eq!(
@@ -29,7 +31,7 @@ fn the_majority_wins_and_the_rest_is_fenced_before_it_hears() {
 
 #[test]
 fn the_window_ends_early_when_everybody_is_in_some_group() {
-    let mut scene = Scene::new("ABC", false);
+    let mut scene = Scene::without_quorum("ABC");
     scene.claim(1, "C", "C");
     scene.claim(2, "A", "AB");
     assert_eq!(scene.verdict(1), Some(Lost));
@@ -38,14 +40,14 @@ fn the_window_ends_early_when_everybody_is_in_some_group() {
 }
 
 #[test]
-fn the_loser_hears_at_once_and_the_winner_when_the_fence_is_proven() {
-    let mut scene = Scene::new("AB", true);
+fn the_loser_is_answered_at_once_and_the_winner_after_the_proof() {
+    let mut scene = Scene::with_quorum("AB");
     scene.stuck = group("B");
     scene.claim(1, "A", "A");
     scene.claim(2, "B", "B");
     assert_eq!(scene.verdict(2), Some(Lost));
     assert_eq!(scene.verdict(1), None);
-    scene.wait(60_000);
+    scene.wait_ms(60_000);
     assert_eq!(scene.verdict(1), None);
     scene.stuck.clear();
     scene.restart();
@@ -57,7 +59,7 @@ fn the_loser_hears_at_once_and_the_winner_when_the_fence_is_proven() {
 
 #[test]
 fn nobody_wins_without_a_majority_and_nobody_is_fenced() {
-    let mut scene = Scene::new("AB", false);
+    let mut scene = Scene::without_quorum("AB");
     scene.claim(1, "A", "A");
     scene.claim(2, "B", "B");
     for number in [1, 2] {
@@ -70,7 +72,7 @@ fn nobody_wins_without_a_majority_and_nobody_is_fenced() {
 
 #[test]
 fn a_claim_that_excludes_nobody_has_won_without_a_race() {
-    let mut scene = Scene::new("ABC", true);
+    let mut scene = Scene::with_quorum("ABC");
     scene.survey.registered = group("AB");
     scene.claim(1, "A", "AB");
     let answer = scene.answer(1).unwrap();
@@ -79,8 +81,8 @@ fn a_claim_that_excludes_nobody_has_won_without_a_race() {
 }
 
 #[test]
-fn claims_that_are_none() {
-    let mut scene = Scene::new("ABC", false);
+fn invalid_claims_are_refused() {
+    let mut scene = Scene::without_quorum("ABC");
     scene.survey.registered = group("BC");
     scene.claim(1, "X", "X");
     scene.claim(2, "A", "AX");
@@ -106,10 +108,10 @@ fn claims_that_are_none() {
 }
 
 #[test]
-fn late_claims_are_answered_from_what_is() {
-    let mut scene = Scene::new("ABC", false);
+fn late_claims_are_answered_from_the_current_state() {
+    let mut scene = Scene::without_quorum("ABC");
     scene.claim(1, "A", "AB");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     scene.claim_in(2, "C", "C", 0);
     scene.claim_in(3, "B", "B", 0);
     assert_eq!(scene.verdict(2), Some(Lost));
@@ -128,11 +130,11 @@ fn late_claims_are_answered_from_what_is() {
 
 #[test]
 fn a_later_claim_takes_the_place_of_the_first_and_both_are_answered() {
-    let mut scene = Scene::new("ABC", false);
+    let mut scene = Scene::without_quorum("ABC");
     scene.claim(1, "A", "AC");
     scene.claim(2, "A", "AB");
     scene.claim(2, "A", "AB");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(
         scene.durable.state.verdict.as_ref().unwrap().winners,
         group("AB")
@@ -142,8 +144,8 @@ fn a_later_claim_takes_the_place_of_the_first_and_both_are_answered() {
 }
 
 #[test]
-fn whoever_names_the_id_of_another_takes_nothing_from_it() {
-    let mut scene = Scene::new("ABC", false);
+fn copying_the_id_of_another_members_claim_does_not_affect_that_claim() {
+    let mut scene = Scene::without_quorum("ABC");
     scene.claim(1, "C", "C");
     scene.claim(1, "A", "AB");
     let verdict = scene.durable.state.verdict.as_ref().unwrap();
@@ -154,10 +156,10 @@ fn whoever_names_the_id_of_another_takes_nothing_from_it() {
 
 #[test]
 fn a_single_survivor_wins_with_the_quorum_device_and_not_without() {
-    let mut scene = Scene::new("ABC", true);
+    let mut scene = Scene::with_quorum("ABC");
     scene.register = None;
     scene.claim(1, "C", "C");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(1), Some(Lost));
     assert!(scene.durable.state.fenced.is_empty());
     let lost = |scene: &Scene| {
@@ -166,17 +168,17 @@ fn a_single_survivor_wins_with_the_quorum_device_and_not_without() {
         events.filter(lost).count()
     };
     assert_eq!(lost(&scene), 1);
-    scene.wait(60_000);
+    scene.wait_ms(60_000);
     assert_eq!(lost(&scene), 1, "told once");
     scene.register = Some(Default::default());
-    scene.wait(10_000);
+    scene.wait_ms(10_000);
     assert!(
         scene
             .events
             .contains(&Event::QuorumDeviceBack { domain: "d".into() })
     );
     scene.claim(2, "C", "C");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(2), Some(Won));
     assert_eq!(scene.durable.state.epoch, 2);
     let register = scene.register.clone().unwrap();
@@ -185,8 +187,8 @@ fn a_single_survivor_wins_with_the_quorum_device_and_not_without() {
 }
 
 #[test]
-fn a_grant_that_a_crash_left_behind_costs_an_epoch_and_nothing_else() {
-    let mut scene = Scene::new("AB", true);
+fn a_grant_left_by_a_crash_only_skips_an_epoch() {
+    let mut scene = Scene::with_quorum("AB");
     let ask = |by, epoch, members| QuorumAsk {
         by,
         epoch,
@@ -199,72 +201,72 @@ fn a_grant_that_a_crash_left_behind_costs_an_epoch_and_nothing_else() {
         .grant(&ask(scene.durable.uuid, 1, "A"));
     scene.register = Some(left.clone());
     scene.claim(1, "B", "B");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(1), Some(Won));
     assert_eq!(scene.durable.state.epoch, 2);
-    // The grant of another head stands until that lets go of it.
-    let mut scene = Scene::new("AB", true);
+    // Another domain's grant stands until that domain releases it.
+    let mut scene = Scene::with_quorum("AB");
     let (_, there) = QuorumRegister::default().grant(&ask(Uuid::from_u128(99), 1, "A"));
     scene.register = Some(there.clone());
     scene.claim(1, "B", "B");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(1), Some(Lost));
     assert_eq!(scene.durable.state.epoch, 2);
     scene.claim(2, "A", "A");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(2), Some(Won));
 }
 
 #[test]
-fn the_device_lets_go_when_nobody_is_fenced_any_more() {
-    let mut scene = Scene::new("AB", true);
+fn the_grant_is_released_when_the_last_fence_ends() {
+    let mut scene = Scene::with_quorum("AB");
     scene.claim(1, "A", "A");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.register.as_ref().unwrap().standing.len(), 1);
     scene.unfence(2, "B");
     assert!(matches!(
         scene.reply(2),
         Some(Reply::Unfenced { epoch: 2, .. })
     ));
-    scene.wait(0);
+    scene.wait_ms(0);
     assert!(scene.register.as_ref().unwrap().standing.is_empty());
 }
 
 #[test]
-fn a_commit_that_fails_is_made_again() {
-    let mut scene = Scene::new("AB", true);
+fn a_failed_commit_of_a_verdict_is_retried() {
+    let mut scene = Scene::with_quorum("AB");
     scene.commits = vec![
         CommitOutcome::Unknown("a".into()),
         CommitOutcome::Failed("b".into()),
     ];
     scene.claim(1, "A", "A");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(1), None);
     scene.claim_in(2, "B", "B", 0);
     scene.fence(3, "B", None);
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(1), Some(Won));
     assert_eq!(scene.verdict(2), Some(Lost));
     assert!(matches!(scene.reply(3), Some(Reply::Fenced(_))));
 }
 
 #[test]
-fn a_crash_between_grant_and_commit_and_the_same_claim_again() {
-    let mut scene = Scene::new("AB", true);
+fn a_claim_can_be_repeated_after_a_crash_between_grant_and_commit() {
+    let mut scene = Scene::with_quorum("AB");
     scene.commits = vec![CommitOutcome::Unknown("power".into())];
     scene.claim(1, "A", "A");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.register.as_ref().unwrap().epoch, 1);
     scene.restart();
     scene.claim_in(1, "A", "A", 0);
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(1), Some(Won));
     assert!(scene.durable.is_fenced("B"));
 }
 
 #[test]
 fn a_fence_in_the_window_takes_the_member_out_of_the_race() {
-    let mut scene = Scene::new("ABCD", false);
+    let mut scene = Scene::without_quorum("ABCD");
     scene.claim(1, "A", "AB");
     scene.claim(2, "B", "BC");
     scene.fence(3, "C", None);
@@ -272,18 +274,18 @@ fn a_fence_in_the_window_takes_the_member_out_of_the_race() {
         scene.reply(2),
         Some(Reply::ClaimRefused(ClaimRefusal::NamesFenced(_)))
     ));
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     let answer = scene.answer(1).unwrap();
     assert_eq!((answer.verdict, answer.epoch), (Won, 2));
     assert_eq!(answer.fenced, group("D"));
 }
 
 #[test]
-fn a_winner_that_still_waits_when_the_epoch_ends_looks_again() {
-    let mut scene = Scene::new("ABC", false);
+fn a_waiting_claim_becomes_stale_when_its_epoch_ends() {
+    let mut scene = Scene::without_quorum("ABC");
     scene.stuck = group("C");
     scene.claim(1, "A", "AB");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     scene.fence(2, "B", None);
     assert_eq!(scene.verdict(1), Some(Stale));
     scene.claim(3, "A", "A");
@@ -296,7 +298,7 @@ fn a_winner_that_still_waits_when_the_epoch_ends_looks_again() {
 
 #[test]
 fn members_come_and_go_during_a_race() {
-    let mut scene = Scene::new("ABC", false);
+    let mut scene = Scene::without_quorum("ABC");
     scene.claim(1, "A", "AC");
     let change = Change::RemoveMember { member: "C".into() };
     scene.give(Input::Change { id: id(2), change });
@@ -305,6 +307,6 @@ fn members_come_and_go_during_a_race() {
     let change = Change::Quorum(Some(quorum(Some(1))));
     scene.give(Input::Change { id: id(3), change });
     scene.claim(4, "B", "B");
-    scene.wait(2_000);
+    scene.wait_ms(WINDOW_MS);
     assert_eq!(scene.verdict(4), Some(Won));
 }

@@ -1,4 +1,6 @@
-//! A head for one coordinator: carries its actions out, with what goes wrong chosen by the test.
+//! A driver for one coordinator. The test chooses which actions fail.
+//!
+//! Each claim and request has a number, by which the test finds its answer. `claim(1, "A", "AB")` is claim 1, by A, for A and B.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +20,7 @@ pub struct Scene {
     pub survey: Survey,
     /// `None` while it cannot be reached.
     pub register: Option<QuorumRegister>,
-    /// How the next commits end; then they are done.
+    /// The outcomes of the next commits. Later ones succeed.
     pub commits: Vec<CommitOutcome>,
     /// Methods that fail, or that never answer.
     pub failing: BTreeSet<String>,
@@ -28,7 +30,7 @@ pub struct Scene {
     pub durable: Domain,
     pub replies: BTreeMap<Uuid, Vec<Reply>>,
     pub events: Vec<Event>,
-    /// Everything that was to be done, in words.
+    /// All actions so far, as text.
     pub log: Vec<String>,
     pub held: Vec<Action>,
 }
@@ -58,6 +60,14 @@ impl Scene {
         let mut domain = testing::domain(&names.iter().map(String::as_str).collect::<Vec<_>>());
         domain.quorum = device.then(|| quorum(None));
         Self::of(domain, group(members))
+    }
+
+    pub fn with_quorum(members: &str) -> Self {
+        Self::new(members, true)
+    }
+
+    pub fn without_quorum(members: &str) -> Self {
+        Self::new(members, false)
     }
 
     pub fn of(domain: Domain, registered: BTreeSet<String>) -> Self {
@@ -136,7 +146,7 @@ impl Scene {
         });
     }
 
-    /// The machine of a member asks for its access, and says which boot it is in.
+    /// A guest asks to be unfenced, and names its boot.
     pub fn come_back(&mut self, number: u128, member: &str, incarnation: Uuid) {
         self.give(Input::Unfence {
             id: id(number),
@@ -146,7 +156,7 @@ impl Scene {
     }
 
     /// Time passes, with every wake-up on its way.
-    pub fn wait(&mut self, ms: u64) {
+    pub fn wait_ms(&mut self, ms: u64) {
         let until_ms = self.now_ms + ms;
         while let Some(wake_ms) = self.coordinator.next_wake_ms().filter(|at| *at <= until_ms) {
             self.now_ms = wake_ms.max(self.now_ms);

@@ -1,6 +1,4 @@
-//! Nodes, a network whose directions fail one by one, a mailbox, and a head that decides at once by the plain rule.
-
-mod server;
+//! Simulated nodes, with a mailbox, a simple server, and a network in which each direction can fail.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -8,7 +6,9 @@ use std::collections::{BTreeMap, BinaryHeap};
 use uuid::Uuid;
 
 use crate::domain::Secret;
-use crate::mailbox::{Answer, HeadArea, HeadMember, MemberSlot, Status, View};
+use crate::mailbox::{
+    Answer, AnswerVerdict, LastVerdict, MemberEntry, MemberSlot, ServerArea, Status, View,
+};
 use crate::node::{Event, Heartbeat, Hook, MailboxRead, Node, Output, Settings};
 use crate::slots::SlotSet;
 
@@ -43,17 +43,17 @@ enum Due {
     Poll,
 }
 
-pub struct Machine {
+pub struct Guest {
     pub node: Option<Node>,
-    /// Nothing happens in it before.
+    /// The guest is paused until this time.
     pub paused_until: u64,
     pub storage: bool,
     pub boots: u64,
     starts: u64,
     clock_offset: u64,
-    /// What has become of it, in order.
+    /// The hooks that it has run, with their times.
     pub hooks: Vec<(u64, Hook)>,
-    /// Generation of ticks: those of a node that is gone are dropped.
+    /// Events up to this number belong to an earlier run of the node, and are dropped.
     alive_since: u64,
 }
 
@@ -63,13 +63,13 @@ pub struct Lab {
     due: BTreeMap<u64, Due>,
     number: u64,
     random: u64,
-    pub machines: Vec<Machine>,
+    pub guests: Vec<Guest>,
     /// Since when a direction is cut.
     pub cut_since: Vec<Vec<Option<u64>>>,
     /// When it last came back.
     pub whole_since: Vec<Vec<u64>>,
     slots: BTreeMap<u16, MemberSlot>,
-    pub head: HeadArea,
+    pub server: ServerArea,
     fenced_incarnation: BTreeMap<u16, Uuid>,
     fenced_since: BTreeMap<u16, u64>,
     window: Option<u64>,
@@ -86,7 +86,7 @@ impl Lab {
     pub fn new(nodes: usize, seed: u64) -> Self {
         let members = (0..nodes as u16).map(|slot| {
             let name = format!("vm{slot}");
-            let member = HeadMember {
+            let member = MemberEntry {
                 name,
                 votes: 1,
                 registered: false,
@@ -96,7 +96,7 @@ impl Lab {
             };
             (slot, member)
         });
-        let head = HeadArea {
+        let server = ServerArea {
             name: "domain".into(),
             incarnation: Uuid::from_u128(1),
             beat: 0,
@@ -113,11 +113,11 @@ impl Lab {
             due: BTreeMap::new(),
             number: 0,
             random: seed | 1,
-            machines: Vec::new(),
+            guests: Vec::new(),
             cut_since: vec![vec![None; nodes]; nodes],
             whole_since: vec![vec![0; nodes]; nodes],
             slots: BTreeMap::new(),
-            head,
+            server,
             fenced_incarnation: BTreeMap::new(),
             fenced_since: BTreeMap::new(),
             window: None,
@@ -129,7 +129,7 @@ impl Lab {
         };
         for node in 0..nodes {
             let clock_offset = lab.below(1_000_000);
-            lab.machines.push(Machine {
+            lab.guests.push(Guest {
                 node: None,
                 paused_until: 0,
                 storage: true,
@@ -162,38 +162,38 @@ impl Lab {
     // Faults.
 
     pub fn boot(&mut self, node: usize) {
-        self.machines[node].boots += 1;
+        self.guests[node].boots += 1;
         self.start(node);
     }
 
-    /// The node alone is started anew, in the same boot.
+    /// Restarts the node without a reboot.
     pub fn start(&mut self, node: usize) {
         let now = self.now;
         self.disturbed = now;
-        let machine = &mut self.machines[node];
-        machine.starts += 1;
-        machine.paused_until = now;
+        let guest = &mut self.guests[node];
+        guest.starts += 1;
+        guest.paused_until = now;
         let settings = Settings {
             domain: Uuid::from_u128(7),
             slot: node as u16,
             name: format!("vm{node}"),
-            incarnation: Uuid::from_u64_pair(node as u64, machine.boots),
-            claim_seed: Uuid::from_u64_pair(node as u64 + 100, machine.starts << 32),
+            incarnation: Uuid::from_u64_pair(node as u64, guest.boots),
+            claim_seed: Uuid::from_u64_pair(node as u64 + 100, guest.starts << 32),
             addresses: Vec::new(),
             interval_ms: INTERVAL_MS,
             timeout_ms: TIMEOUT_MS,
             join_timeout_ms: JOIN_MS,
             storage_timeout_ms: STORAGE_MS,
         };
-        machine.node = Some(Node::new(settings, now + machine.clock_offset));
-        machine.alive_since = self.number;
+        guest.node = Some(Node::new(settings, now + guest.clock_offset));
+        guest.alive_since = self.number;
         self.at(0, Due::Tick(node));
     }
 
     pub fn kill(&mut self, node: usize) {
         self.disturbed = self.now;
-        self.machines[node].node = None;
-        // What it wrote is on its way, and arrives before it runs again.
+        self.guests[node].node = None;
+        // Its writes in flight land before it runs again.
         let is_its = |due: &Due| matches!(due, Due::Written { node: its, .. } if *its == node);
         let numbers: Vec<u64> = self
             .due
@@ -209,20 +209,20 @@ impl Lab {
     }
 
     pub fn stop(&mut self, node: usize) {
-        let now = self.now + self.machines[node].clock_offset;
-        if let Some(running) = &mut self.machines[node].node {
+        let now = self.now + self.guests[node].clock_offset;
+        if let Some(running) = &mut self.guests[node].node {
             running.handle_stop(now);
         }
         self.drain(node);
         self.kill(node);
-        if let Some(member) = self.head.members.get_mut(&(node as u16)) {
+        if let Some(member) = self.server.members.get_mut(&(node as u16)) {
             member.registered = false;
         }
     }
 
     pub fn pause(&mut self, node: usize, length_ms: u64) {
         self.disturbed = self.now;
-        self.machines[node].paused_until = self.now + length_ms;
+        self.guests[node].paused_until = self.now + length_ms;
     }
 
     pub fn cut(&mut self, from: usize, to: usize, cut: bool) {
@@ -237,11 +237,11 @@ impl Lab {
 
     pub fn storage(&mut self, node: usize, works: bool) {
         self.disturbed = self.now;
-        self.machines[node].storage = works;
+        self.guests[node].storage = works;
     }
 
     pub fn isolate(&mut self, node: usize, cut: bool) {
-        for other in 0..self.machines.len() {
+        for other in 0..self.guests.len() {
             if other != node {
                 self.cut(node, other, cut);
                 self.cut(other, node, cut);
@@ -251,7 +251,7 @@ impl Lab {
 
     // Time.
 
-    pub fn run(&mut self, length_ms: u64) {
+    pub fn run_ms(&mut self, length_ms: u64) {
         let end = self.now + length_ms;
         while let Some(Reverse((time, number))) = self.queue.peek().copied() {
             if time > end {
@@ -273,15 +273,15 @@ impl Lab {
             Due::Answered { node, .. } => *node,
             Due::Read { .. } | Due::Written { .. } | Due::Poll => return self.disk(due),
         };
-        let machine = &mut self.machines[node];
-        let offset = machine.clock_offset;
-        if machine.paused_until > self.now {
-            let wait = machine.paused_until - self.now;
-            // What comes meanwhile waits in the sockets, and comes in any order with the first tick.
+        let guest = &mut self.guests[node];
+        let offset = guest.clock_offset;
+        if guest.paused_until > self.now {
+            let wait = guest.paused_until - self.now;
+            // Inputs wait during a pause, and then arrive in any order with the first tick.
             return self.at(wait, due);
         }
-        let stale = matches!(due, Due::Heartbeat(..)) || number > machine.alive_since;
-        let Some(running) = machine.node.as_mut().filter(|_| stale) else {
+        let is_current = matches!(due, Due::Heartbeat(..)) || number > guest.alive_since;
+        let Some(running) = guest.node.as_mut().filter(|_| is_current) else {
             return;
         };
         let now = self.now + offset;
@@ -309,11 +309,7 @@ impl Lab {
     }
 
     fn drain(&mut self, node: usize) {
-        while let Some(output) = self.machines[node]
-            .node
-            .as_mut()
-            .and_then(Node::poll_output)
-        {
+        while let Some(output) = self.guests[node].node.as_mut().and_then(Node::poll_output) {
             self.carry_out(node, output);
         }
     }
@@ -341,8 +337,8 @@ impl Lab {
                 self.at(delay, Due::Written { node, slot });
             }
             Output::Register { .. } => {
-                let member = self.head.members.get_mut(&(node as u16)).unwrap();
-                if member.fenced.is_none() && self.machines[node].storage {
+                let member = self.server.members.get_mut(&(node as u16)).unwrap();
+                if member.fenced.is_none() && self.guests[node].storage {
                     member.registered = true;
                 }
                 self.at(delay, Due::Registered(node));
@@ -350,14 +346,14 @@ impl Lab {
             Output::Hook(hook) => {
                 if let Hook::Won { fenced, .. } = hook {
                     assert!(
-                        self.head.unproven().and(fenced).is_empty(),
+                        self.server.unproven().and(fenced).is_empty(),
                         "told before it is proven"
                     );
                 }
-                self.machines[node].hooks.push((self.now, hook));
+                self.guests[node].hooks.push((self.now, hook));
             }
             Output::Event(Event::View(view)) => {
-                let running = self.machines[node].node.as_ref().unwrap();
+                let running = self.guests[node].node.as_ref().unwrap();
                 assert_eq!(running.group(), view.members);
             }
             Output::Event(Event::Claimed(claim)) => {
@@ -368,7 +364,7 @@ impl Lab {
         }
     }
 
-    /// Others hear of a view.
+    /// Checks a view that other members can see.
     fn published(&mut self, view: Option<View>) {
         if let Some(view) = view {
             let known = self.views.entry((view.number, view.master)).or_insert(view);
@@ -376,9 +372,9 @@ impl Lab {
         }
     }
 
-    /// What a claim may not be, by what is true of the network and not by what the node believes.
+    /// Checks a claim against the real state of the network.
     fn check_claim(&self, node: usize, group: SlotSet) {
-        // A report may be a timeout old, and what it reports too.
+        // A heartbeat may be one timeout old, and the links that it reports may be one timeout older.
         let bound = 2 * TIMEOUT_MS + 2 * INTERVAL_MS;
         assert!(group.contains(node as u16));
         for a in group.iter().map(usize::from) {
@@ -391,20 +387,20 @@ impl Lab {
                     );
                 }
             }
-            let member = &self.head.members[&(a as u16)];
-            // Who cannot read the mailbox does not know, and its claim does not get there either.
-            let knows = self.machines[node].storage;
+            let member = &self.server.members[&(a as u16)];
+            // A node without storage cannot know of a fence, and its claim does not reach the server.
+            let knows = self.guests[node].storage;
             let since = self.fenced_since.get(&(a as u16)).copied().unwrap_or(0);
             let old = knows && member.fenced.is_some() && since + bound < self.now;
             assert!(!old, "a claim with vm{a}, which is fenced");
         }
         let healthy = self
-            .machines
+            .guests
             .iter()
-            .all(|machine| machine.node.is_some() && machine.storage);
+            .all(|guest| guest.node.is_some() && guest.storage);
         let whole = self.cut_since.iter().flatten().all(Option::is_none);
         // A pause can outlast faults that began after it.
-        let pauses = self.machines.iter().map(|machine| machine.paused_until);
+        let pauses = self.guests.iter().map(|guest| guest.paused_until);
         let disturbed = pauses.fold(self.disturbed, u64::max);
         let calm = self.now.saturating_sub(disturbed);
         assert!(
@@ -423,24 +419,24 @@ impl Lab {
                 ticket,
                 slots,
             } => {
-                let works = self.machines[node].storage;
+                let works = self.guests[node].storage;
                 let read = works.then(|| {
                     let slots = slots
                         .iter()
                         .filter_map(|slot| Some((slot, self.slots.get(&slot)?.clone())));
                     Box::new(MailboxRead {
-                        head: self.head.clone(),
+                        server: self.server.clone(),
                         slots: slots.collect(),
                     })
                 });
                 let delay = if works { delay } else { 300 };
                 self.at(delay, Due::Answered { node, ticket, read });
             }
-            Due::Written { node, slot } if self.machines[node].storage => {
+            Due::Written { node, slot } if self.guests[node].storage => {
                 self.slots.insert(node as u16, *slot);
             }
             Due::Poll => {
-                self.head.beat += 1;
+                self.server.beat += 1;
                 self.poll();
                 self.at(POLL_MS, Due::Poll);
             }
@@ -448,15 +444,180 @@ impl Lab {
         }
     }
 
-    // What is looked at.
+    // Results.
 
     pub fn node(&self, node: usize) -> &Node {
-        self.machines[node].node.as_ref().unwrap()
+        self.guests[node].node.as_ref().unwrap()
     }
 
     pub fn statuses(&self) -> Vec<Status> {
-        (0..self.machines.len())
+        (0..self.guests.len())
             .map(|node| self.node(node).status())
             .collect()
+    }
+}
+
+/// The lab's server, which answers the claims in the mailbox.
+impl Lab {
+    fn poll(&mut self) {
+        if let Some((at, answers)) = self.proving.take() {
+            if at > self.now {
+                self.proving = Some((at, answers));
+                return;
+            }
+            self.server.answers.extend(answers);
+            for member in self.server.members.values_mut() {
+                member.unproven = false;
+            }
+        }
+        for (slot, said) in &self.slots {
+            let incarnation = self.fenced_incarnation.get(slot);
+            if said.wants_unfence && incarnation.is_some_and(|old| *old != said.incarnation) {
+                self.fenced_incarnation.remove(slot);
+                self.server.epoch += 1;
+                self.server.members.get_mut(slot).unwrap().fenced = None;
+            }
+        }
+        let open: Vec<_> = self
+            .slots
+            .iter()
+            .filter_map(|(slot, said)| Some((*slot, said.claim?)))
+            .collect();
+        let mut groups: Vec<(u16, SlotSet)> = Vec::new();
+        for (slot, claim) in open {
+            if self
+                .server
+                .answers
+                .get(&slot)
+                .is_some_and(|answer| answer.claim == claim.id)
+            {
+                continue;
+            }
+            let members = &self.server.members;
+            let rivals: SlotSet = members
+                .iter()
+                .filter(|(_, m)| m.registered && m.fenced.is_none())
+                .map(|(s, _)| *s)
+                .collect();
+            let has_fenced = claim
+                .group
+                .iter()
+                .any(|slot| members[&slot].fenced.is_some());
+            let mut answer = Answer::refused(claim.id, self.server.epoch, "");
+            if members[&slot].fenced.is_some() {
+                answer.verdict = AnswerVerdict::Lost;
+            } else if claim.epoch != self.server.epoch {
+                answer.verdict = AnswerVerdict::Stale;
+            } else if has_fenced || !members[&slot].registered {
+                answer.verdict = AnswerVerdict::Refused;
+            } else if rivals.is_subset(claim.group) {
+                answer.verdict = AnswerVerdict::Won;
+            } else {
+                groups.push((slot, claim.group));
+                continue;
+            }
+            self.server.answers.insert(slot, answer);
+        }
+        if groups.is_empty() {
+            return;
+        }
+        let opened = *self.window.get_or_insert(self.now);
+        if self.now - opened >= WINDOW_MS {
+            self.window = None;
+            self.decide(&groups);
+        }
+    }
+
+    fn decide(&mut self, groups: &[(u16, SlotSet)]) {
+        let voters: SlotSet = self
+            .server
+            .members
+            .iter()
+            .filter(|(_, m)| m.registered && m.fenced.is_none())
+            .map(|(s, _)| *s)
+            .collect();
+        let vote_of = |slot: u16| {
+            let own = groups.iter().find(|(claimer, _)| *claimer == slot);
+            let mut naming: Vec<_> = groups
+                .iter()
+                .filter(|(_, group)| group.contains(slot))
+                .map(|(_, group)| *group)
+                .collect();
+            naming.dedup();
+            own.map(|(_, group)| *group)
+                .or_else(|| (naming.len() == 1).then(|| naming[0]))
+        };
+        let tally = |group: SlotSet| {
+            voters
+                .iter()
+                .filter(|slot| vote_of(*slot) == Some(group))
+                .count()
+        };
+        let quorum_votes = if self.quorum {
+            self.server.members.len() - 1
+        } else {
+            0
+        };
+        let best = groups
+            .iter()
+            .map(|(_, group)| *group)
+            .max_by_key(|group| (tally(*group), Reverse(group.bits())))
+            .unwrap();
+        let total = voters.len() + quorum_votes;
+        let winners = if 2 * (tally(best) + quorum_votes) > total {
+            best
+        } else {
+            SlotSet::EMPTY
+        };
+        let losers = if winners.is_empty() {
+            SlotSet::EMPTY
+        } else {
+            self.server.unfenced().minus(winners)
+        };
+        self.server.epoch += 1;
+        let epoch = self.server.epoch;
+        for slot in losers.iter() {
+            let member = self.server.members.get_mut(&slot).unwrap();
+            member.fenced = Some(epoch);
+            member.registered = false;
+            member.unproven = true;
+            let incarnation = self
+                .slots
+                .get(&slot)
+                .map_or(Uuid::nil(), |said| said.incarnation);
+            self.fenced_incarnation.insert(slot, incarnation);
+            self.fenced_since.insert(slot, self.now);
+        }
+        self.server.verdict = Some(LastVerdict {
+            epoch,
+            winners,
+            fenced: losers,
+        });
+        let mut answers = Vec::new();
+        for (slot, _) in groups {
+            let claim = self.slots[slot].claim.unwrap().id;
+            let verdict = if winners.contains(*slot) {
+                AnswerVerdict::Won
+            } else {
+                AnswerVerdict::Lost
+            };
+            answers.push((
+                *slot,
+                Answer {
+                    claim,
+                    verdict,
+                    epoch,
+                    winners,
+                    fenced: losers,
+                    reason: None,
+                },
+            ));
+        }
+        let prove_ms = if losers.is_empty() {
+            0
+        } else {
+            self.below(PROVE_MS)
+        };
+        self.proving = Some((self.now + prove_ms, answers));
     }
 }

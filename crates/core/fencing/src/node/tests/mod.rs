@@ -8,29 +8,35 @@ use crate::mailbox::Status;
 use crate::node::{Hook, LostCause};
 use crate::slots::SlotSet;
 
+// The members, by slot.
+const VM0: usize = 0;
+const VM1: usize = 1;
+const VM2: usize = 2;
+const VM4: usize = 4;
+
 /// Nodes that have found each other.
 fn settled(nodes: usize) -> Lab {
     let mut lab = Lab::new(nodes, 42);
-    lab.run(1_500);
+    lab.run_ms(1_500);
     assert_eq!(lab.statuses(), vec![Status::Member; nodes]);
-    let view = lab.node(0).view().unwrap();
+    let view = lab.node(VM0).view().unwrap();
     assert_eq!(view.members.bits(), (1 << nodes) - 1);
     assert!((0..nodes).all(|node| lab.node(node).view() == Some(view)));
     lab
 }
 
 fn last_hook(lab: &Lab, node: usize) -> Option<Hook> {
-    lab.machines[node].hooks.last().map(|(_, hook)| *hook)
+    lab.guests[node].hooks.last().map(|(_, hook)| *hook)
 }
 
 #[test]
-fn nodes_find_each_other_and_stay() {
+fn healthy_nodes_form_one_stable_view() {
     let mut lab = settled(5);
-    lab.run(60_000);
+    lab.run_ms(60_000);
     assert_eq!(lab.claims, 0);
-    assert!(lab.machines.iter().all(|machine| machine.hooks.is_empty()));
-    // One view of all five at the end of the beginning, and no other since.
-    let number = lab.node(4).view().unwrap().number;
+    assert!(lab.guests.iter().all(|guest| guest.hooks.is_empty()));
+    // The view of all five has not changed since the start.
+    let number = lab.node(VM4).view().unwrap().number;
     assert_eq!(
         lab.views.keys().map(|(number, _)| *number).max(),
         Some(number)
@@ -38,12 +44,12 @@ fn nodes_find_each_other_and_stay() {
 }
 
 #[test]
-fn a_member_that_is_cut_off_is_fenced_within_the_bound_and_comes_back_by_a_boot() {
+fn an_isolated_member_is_fenced_in_time_and_returns_after_a_reboot() {
     let mut lab = settled(3);
     let start = lab.now;
-    lab.isolate(2, true);
-    // Without an echo for the timeout, seen within an interval; then the slot, the window and the reading.
-    lab.run(TIMEOUT_MS + 3 * INTERVAL_MS + WINDOW_MS + PROVE_MS + 4 * INTERVAL_MS);
+    lab.isolate(VM2, true);
+    // The link times out, the node writes its claim, the window passes, and the nodes read the verdict.
+    lab.run_ms(TIMEOUT_MS + 3 * INTERVAL_MS + WINDOW_MS + PROVE_MS + 4 * INTERVAL_MS);
     assert_eq!(
         lab.statuses(),
         [Status::Member, Status::Member, Status::Fenced]
@@ -54,7 +60,7 @@ fn a_member_that_is_cut_off_is_fenced_within_the_bound_and_comes_back_by_a_boot(
             fenced: SlotSet::one(2),
         };
         assert_eq!(
-            lab.machines[node]
+            lab.guests[node]
                 .hooks
                 .iter()
                 .map(|(_, hook)| *hook)
@@ -69,30 +75,30 @@ fn a_member_that_is_cut_off_is_fenced_within_the_bound_and_comes_back_by_a_boot(
     };
     assert_eq!(last_hook(&lab, 2), Some(lost));
     assert!(lab.now > start);
-    lab.isolate(2, false);
-    // The node alone, started anew, stays fenced; a boot is let in.
-    lab.kill(2);
-    lab.start(2);
-    lab.run(5_000);
-    assert_eq!(lab.node(2).status(), Status::Fenced);
-    lab.kill(2);
-    lab.boot(2);
-    lab.run(5_000);
+    lab.isolate(VM2, false);
+    // A restart of the node does not end the fence. A reboot does.
+    lab.kill(VM2);
+    lab.start(VM2);
+    lab.run_ms(5_000);
+    assert_eq!(lab.node(VM2).status(), Status::Fenced);
+    lab.kill(VM2);
+    lab.boot(VM2);
+    lab.run_ms(5_000);
     assert_eq!(lab.statuses(), [Status::Member; 3]);
-    let view = lab.node(0).view();
+    let view = lab.node(VM0).view();
     assert!((1..3).all(|node| lab.node(node).view() == view));
     assert_eq!(view.unwrap().members.bits(), 0b111);
 }
 
 #[test]
-fn one_direction_that_fails_is_a_lost_link_on_both_ends() {
+fn a_failure_in_one_direction_takes_the_link_down_at_both_ends() {
     let mut lab = settled(3);
-    lab.cut(0, 2, true);
-    lab.run(TIMEOUT_MS + 2 * INTERVAL_MS);
-    assert!(!lab.node(0).links().contains(2));
-    assert!(!lab.node(2).links().contains(0));
-    lab.run(5_000);
-    // Member 1 sees both; the group with the lower slots has it.
+    lab.cut(VM0, VM2, true);
+    lab.run_ms(TIMEOUT_MS + 2 * INTERVAL_MS);
+    assert!(!lab.node(VM0).links().contains(2));
+    assert!(!lab.node(VM2).links().contains(0));
+    lab.run_ms(5_000);
+    // Member 1 has links to both, and joins the group with the lower slots.
     assert_eq!(
         lab.statuses(),
         [Status::Member, Status::Member, Status::Fenced]
@@ -100,61 +106,61 @@ fn one_direction_that_fails_is_a_lost_link_on_both_ends() {
 }
 
 #[test]
-fn who_was_paused_looks_at_the_mailbox_first() {
+fn a_paused_node_reads_the_mailbox_before_it_acts() {
     let mut lab = settled(3);
-    lab.pause(1, 10_000);
-    lab.run(9_900);
-    assert_eq!(lab.head.members[&1].fenced, Some(1));
-    assert!(lab.machines[1].hooks.is_empty());
-    assert!(lab.node(1).has_access(), "it cannot know");
-    let epoch = lab.head.epoch;
-    lab.run(200);
-    // It has claimed nothing, and knows.
-    assert_eq!(lab.node(1).status(), Status::Fenced);
+    lab.pause(VM1, 10_000);
+    lab.run_ms(9_900);
+    assert_eq!(lab.server.members[&1].fenced, Some(1));
+    assert!(lab.guests[1].hooks.is_empty());
+    assert!(lab.node(VM1).has_access(), "it cannot know");
+    let epoch = lab.server.epoch;
+    lab.run_ms(200);
+    // It learns of its fence without making a claim.
+    assert_eq!(lab.node(VM1).status(), Status::Fenced);
     assert_eq!(last_hook(&lab, 1), Some(Hook::Fenced { epoch: 1 }));
-    assert_eq!(lab.head.epoch, epoch);
-    // A short one harms nobody.
+    assert_eq!(lab.server.epoch, epoch);
+    // A short pause fences nobody.
     let mut lab = settled(3);
-    lab.pause(1, TIMEOUT_MS / 2);
-    lab.run(10_000);
+    lab.pause(VM1, TIMEOUT_MS / 2);
+    lab.run_ms(10_000);
     assert_eq!(lab.claims, 0);
 }
 
 #[test]
-fn who_stops_in_order_is_not_raced_for() {
+fn a_clean_stop_starts_no_race() {
     let mut lab = settled(3);
-    lab.stop(2);
-    lab.run(20_000);
+    lab.stop(VM2);
+    lab.run_ms(20_000);
     assert_eq!(lab.claims, 0);
-    assert_eq!(lab.node(0).view().unwrap().members.bits(), 0b011);
-    lab.start(2);
-    lab.run(3_000);
+    assert_eq!(lab.node(VM0).view().unwrap().members.bits(), 0b011);
+    lab.start(VM2);
+    lab.run_ms(3_000);
     assert_eq!(lab.statuses(), [Status::Member; 3]);
 }
 
 #[test]
-fn a_node_that_is_quickly_started_anew_is_not_raced_for() {
+fn a_quick_restart_of_a_node_starts_no_race() {
     let mut lab = settled(2);
-    lab.kill(1);
-    lab.run(TIMEOUT_MS / 4);
-    lab.start(1);
-    lab.run(10_000);
+    lab.kill(VM1);
+    lab.run_ms(TIMEOUT_MS / 4);
+    lab.start(VM1);
+    lab.run_ms(10_000);
     assert_eq!(lab.claims, 0);
     assert_eq!(lab.statuses(), [Status::Member; 2]);
 }
 
 #[test]
-fn members_that_never_saw_each_other_do_not_both_go_on() {
+fn members_that_never_had_a_link_do_not_both_get_access() {
     let mut lab = Lab::new(2, 7);
-    lab.isolate(0, true);
-    lab.run(JOIN_MS);
+    lab.isolate(VM0, true);
+    lab.run_ms(JOIN_MS);
     let active = lab
         .statuses()
         .iter()
         .filter(|status| **status == Status::Member)
         .count();
     assert!(active <= 1, "{:?}", lab.statuses());
-    lab.run(10_000);
+    lab.run_ms(10_000);
     // The other one has registered at the same moment and lost the race, or waits.
     let going_on = |status: &&Status| **status == Status::Member;
     let statuses = lab.statuses();
@@ -162,27 +168,27 @@ fn members_that_never_saw_each_other_do_not_both_go_on() {
 }
 
 #[test]
-fn without_storage_a_member_has_lost_and_its_peers_go_on() {
+fn a_member_without_storage_loses_and_its_peers_continue() {
     let mut lab = settled(3);
-    lab.storage(0, false);
-    lab.run(STORAGE_MS + 10 * INTERVAL_MS);
-    assert_eq!(lab.node(0).status(), Status::Lost);
+    lab.storage(VM0, false);
+    lab.run_ms(STORAGE_MS + 10 * INTERVAL_MS);
+    assert_eq!(lab.node(VM0).status(), Status::Lost);
     let hook = Hook::Lost {
         cause: LostCause::Storage,
         epoch: 0,
     };
     assert_eq!(last_hook(&lab, 0), Some(hook));
-    lab.run(5_000);
-    assert_eq!(lab.head.members[&0].fenced, Some(1));
-    assert_eq!(lab.node(1).status(), Status::Member);
-    lab.storage(0, true);
-    lab.run(2_000);
-    assert_eq!(lab.node(0).status(), Status::Fenced);
+    lab.run_ms(5_000);
+    assert_eq!(lab.server.members[&0].fenced, Some(1));
+    assert_eq!(lab.node(VM1).status(), Status::Member);
+    lab.storage(VM0, true);
+    lab.run_ms(2_000);
+    assert_eq!(lab.node(VM0).status(), Status::Fenced);
     assert_eq!(last_hook(&lab, 0), Some(Hook::Fenced { epoch: 1 }));
 }
 
 #[test]
-fn a_race_that_nobody_wins_is_lost_by_all_and_over_when_the_network_is_back() {
+fn after_a_race_without_a_winner_all_rejoin_when_the_network_returns() {
     let mut lab = settled(4);
     lab.quorum = false;
     for a in [0, 1] {
@@ -191,24 +197,24 @@ fn a_race_that_nobody_wins_is_lost_by_all_and_over_when_the_network_is_back() {
             lab.cut(b, a, true);
         }
     }
-    lab.run(3_000);
+    lab.run_ms(3_000);
     assert_eq!(lab.statuses(), [Status::Lost; 4]);
-    assert!(lab.head.unfenced().len() == 4);
+    assert!(lab.server.unfenced().len() == 4);
     for a in [0, 1] {
         for b in [2, 3] {
             lab.cut(a, b, false);
             lab.cut(b, a, false);
         }
     }
-    lab.run(70_000);
+    lab.run_ms(70_000);
     assert_eq!(lab.statuses(), [Status::Member; 4]);
-    for machine in &lab.machines {
-        let lost = machine
+    for guest in &lab.guests {
+        let lost = guest
             .hooks
             .iter()
             .filter(|(_, hook)| matches!(hook, Hook::Lost { .. }));
         assert_eq!(lost.count(), 1);
-        let (_, last) = machine.hooks.last().unwrap();
+        let (_, last) = guest.hooks.last().unwrap();
         assert!(
             matches!(last, Hook::Won { fenced, .. } if fenced.is_empty()),
             "{last:?}"

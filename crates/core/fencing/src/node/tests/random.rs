@@ -1,4 +1,4 @@
-//! Random faults, against what is true of the network.
+//! Random faults, checked against the real state of the network.
 
 use proptest::prelude::*;
 
@@ -38,8 +38,8 @@ fn fault() -> impl Strategy<Value = (u64, Fault)> {
 }
 
 fn apply(lab: &mut Lab, fault: Fault) {
-    let nodes = lab.machines.len();
-    let is = |lab: &Lab, node: usize| lab.machines[node % nodes].node.is_some();
+    let nodes = lab.guests.len();
+    let is = |lab: &Lab, node: usize| lab.guests[node % nodes].node.is_some();
     match fault {
         Fault::Cut(a, b) if a % nodes != b % nodes => lab.cut(a % nodes, b % nodes, true),
         Fault::Heal(a, b) => lab.cut(a % nodes, b % nodes, false),
@@ -52,7 +52,7 @@ fn apply(lab: &mut Lab, fault: Fault) {
             lab.kill(node % nodes);
             lab.boot(node % nodes);
         }
-        Fault::Stop(node) if lab.machines[node % nodes].paused_until <= lab.now => {
+        Fault::Stop(node) if lab.guests[node % nodes].paused_until <= lab.now => {
             lab.stop(node % nodes)
         }
         Fault::Storage(node, works) => lab.storage(node % nodes, works),
@@ -60,20 +60,20 @@ fn apply(lab: &mut Lab, fault: Fault) {
     }
 }
 
-/// When nothing changes any more, those that have a key are one group with one view; who has none waits for somebody who
-/// has one, and whom it has no link with.
+/// In the end, the members with a key are one group with one view. Each other member waits for one of them to which it has no
+/// link.
 fn check_end(lab: &Lab) {
-    let nodes = lab.machines.len();
+    let nodes = lab.guests.len();
     let is_able = |node: usize| {
-        let machine = &lab.machines[node];
-        let member = &lab.head.members[&(node as u16)];
-        machine.node.is_some() && machine.storage && member.fenced.is_none()
+        let guest = &lab.guests[node];
+        let member = &lab.server.members[&(node as u16)];
+        guest.node.is_some() && guest.storage && member.fenced.is_none()
     };
     let able: SlotSet = (0..nodes)
         .filter(|node| is_able(*node))
         .map(|node| node as u16)
         .collect();
-    let access = lab.head.members.iter();
+    let access = lab.server.members.iter();
     let registered: SlotSet = access
         .filter(|(_, m)| m.registered && m.fenced.is_none())
         .map(|(slot, _)| *slot)
@@ -112,13 +112,13 @@ fn check_end(lab: &Lab) {
 
 fn play(nodes: usize, seed: u64, faults: &[(u64, Fault)]) {
     let mut lab = Lab::new(nodes, seed);
-    lab.run(500);
+    lab.run_ms(500);
     for (wait, fault) in faults {
-        lab.run(*wait);
+        lab.run_ms(*wait);
         apply(&mut lab, *fault);
     }
-    // Pauses end, members that never came are given up, refused and lost claims are made again.
-    lab.run(4_000 + 4 * JOIN_MS + 40 * TIMEOUT_MS);
+    // This is enough time for pauses to end, for join timeouts, and for retries of claims.
+    lab.run_ms(4_000 + 4 * JOIN_MS + 40 * TIMEOUT_MS);
     check_end(&lab);
 }
 
@@ -156,7 +156,7 @@ fn a_claim_may_follow_a_pause_that_outlasts_a_later_boot() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: random::tries(64, 16), ..ProptestConfig::default() })]
     #[test]
-    fn faults_of_every_shape(nodes in 2usize..6, seed: u64, faults in prop::collection::vec(fault(), 1..14)) {
+    fn after_random_faults_the_members_with_keys_form_one_group(nodes in 2usize..6, seed: u64, faults in prop::collection::vec(fault(), 1..14)) {
         play(nodes, seed, &faults);
     }
 }

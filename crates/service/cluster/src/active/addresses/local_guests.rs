@@ -179,7 +179,7 @@ impl ActiveServer {
                         || unit.volume().record().tenant() != tenant
                         || unit
                             .granted(name)
-                            .is_none_or(|(access, _)| access == Access::None)
+                            .is_none_or(|access| access == Access::None)
                 })
         };
         self.service

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use disks::disk::Disk;
 use fencing::coordinator::Reply;
 use fencing::mailbox::{
-    Answer, AnswerVerdict, Directory, DirectoryMember, HeadArea, HeadMember, LastVerdict,
+    Answer, AnswerVerdict, Directory, DirectoryMember, LastVerdict, MemberEntry, ServerArea,
 };
 use fencing::{ClaimVerdict, Domain, SlotSet};
 use uuid::Uuid;
@@ -21,15 +21,15 @@ fn slots<'a>(domain: &Domain, names: impl IntoIterator<Item = &'a String>) -> Sl
         .collect()
 }
 
-/// The head area but for its heartbeat and what it says of the directory.
+/// The server's area but for its heartbeat and what it says of the directory.
 pub(super) fn head_area(
     domain: &Domain,
     registered: &BTreeSet<String>,
     observed: &Observed,
-) -> HeadArea {
+) -> ServerArea {
     let members = domain.members.iter().map(|(name, member)| {
         let fenced = domain.state.fenced.get(name);
-        let said = HeadMember {
+        let said = MemberEntry {
             name: name.clone(),
             votes: member.votes,
             registered: registered.contains(name),
@@ -43,7 +43,7 @@ pub(super) fn head_area(
         let slot = domain.members.get(name)?.slot;
         Some((slot, answer(domain, *id, reply)?))
     });
-    HeadArea {
+    ServerArea {
         name: domain.name.clone(),
         incarnation: Uuid::nil(),
         beat: 0,

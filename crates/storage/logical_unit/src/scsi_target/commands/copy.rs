@@ -55,8 +55,8 @@ pub(crate) async fn extended_copy<D: BlockDevice>(
         return Err(Sense::invalid_field_in_parameter_list(8, None).into());
     }
     pay(task, &list).await?;
-    // In flight here too, so that what aborts or forbids the command on this logical unit waits for the part that is
-    // being written, wherever that is.
+    // The copy also enters the gate of the unit that received it. So an abort or a fence there waits for the part that is being
+    // written to any other unit.
     let admitted = task.admit()?;
     if list.is_empty() {
         return Ok(Reply::good());
@@ -279,8 +279,7 @@ async fn copy_segment<D: BlockDevice>(
         };
         let buffer = aligned_buffer(length as usize);
         let source_lba = from_lba + (at >> source.unit.block_shift);
-        // One range at a time: to hold one while waiting for another would let two such commands, or this one and an
-        // exclusive one, wait for each other.
+        // Only one range is locked at a time. Otherwise two copies, or a copy and an exclusive command, could deadlock.
         let data = {
             let blocks = length >> source.unit.block_shift;
             let _range = reader
@@ -317,7 +316,7 @@ fn check_end<D: BlockDevice>(unit: &LogicalUnit<D>, lba: u64, bytes: u64) -> Res
     }
 }
 
-/// What went wrong at one end, as the end of the copy.
+/// Converts a failure of the source or the destination into the copy's failure.
 fn third_party(failure: Failure) -> Failure {
     match failure {
         Failure::Aborted | Failure::NoSpace { .. } => failure,

@@ -1,4 +1,4 @@
-//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC: commands that no other I/O on their blocks may come between.
+//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC, which exclude all other I/O on their blocks.
 
 use block::{BlockDevice, aligned_buffer, first_difference};
 use bytes::{Bytes, BytesMut};
@@ -12,7 +12,7 @@ use crate::range_lock::LockedBlocks;
 use crate::response::Failure;
 use crate::scsi_target::task::{Admitted, Task};
 
-/// Enters the gate and gets the blocks for itself.
+/// Enters the gate, and locks the blocks exclusively.
 async fn exclude<D: BlockDevice>(
     task: &Task<D>,
     lba: u64,
@@ -21,7 +21,7 @@ async fn exclude<D: BlockDevice>(
     let admitted = task.admit()?;
     let exclusive = task.attached().unit.ranges.exclusive(lba, blocks);
     let range = admitted.while_allowed(exclusive).await?;
-    // It may have waited long.
+    // The nexus may have been fenced during the wait.
     admitted.recheck()?;
     Ok((admitted, range))
 }
@@ -76,7 +76,7 @@ pub(crate) async fn or_write<D: BlockDevice>(
     let (admitted, _range) = exclude(task, command.lba, command.length_blocks.into()).await?;
     let mut medium: BytesMut =
         read_into(&admitted, command.lba, aligned_buffer(data.len())).await?;
-    // Whole blocks, which are pieces without a rest.
+    // A block is a multiple of 16 bytes, so nothing is left over.
     let (old, new) = (medium.as_chunks_mut::<16>().0, data.as_chunks::<16>().0);
     for (old, new) in old.iter_mut().zip(new) {
         *old = (u128::from_ne_bytes(*old) | u128::from_ne_bytes(*new)).to_ne_bytes();
@@ -95,7 +95,7 @@ pub(crate) async fn write_partial<D: BlockDevice>(
     let length = data.len() as u64;
     let (admitted, _range) = exclude(task, command.lba, length.div_ceil(block)).await?;
     let whole_blocks = length / block;
-    // Below the length, which is one of a slice.
+    // This is at most the buffer's length, so the cast is safe.
     let whole = data.split_to((whole_blocks * block) as usize);
     write_from(&admitted, command.lba, whole, false).await?;
     let last = command.lba + whole_blocks;

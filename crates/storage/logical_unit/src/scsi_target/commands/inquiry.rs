@@ -28,7 +28,7 @@ use crate::unit::LogicalUnit;
 pub(crate) const VENDOR: &str = "RINGFNCE";
 const PRODUCT: &str = "Shared volume";
 
-/// The product revision. It does not follow the program's version: a guest must see the same disk on heads of different versions.
+/// The product revision. It does not follow the program's version: a guest must see the same disk on servers of all versions.
 const REVISION: &str = "0.1";
 
 /// The granularity in which transfers are best aligned, in bytes.
@@ -144,7 +144,7 @@ fn vital_product_data<D: BlockDevice>(attached: &Attached<D>, page: u8) -> Optio
         page_code::BLOCK_LIMITS => block_limits(unit).encode(),
         page_code::BLOCK_DEVICE_CHARACTERISTICS => {
             BlockDeviceCharacteristics {
-                // Unmapping and erasing are what a solid state device does; nothing here turns.
+                // 1 means a non-rotating medium, which fits a disk that can unmap and erase.
                 medium_rotation_rate: 1,
                 nominal_form_factor: 0,
                 force_unit_access_behavior: true,

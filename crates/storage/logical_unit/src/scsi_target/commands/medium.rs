@@ -36,8 +36,7 @@ fn capacity<D: BlockDevice>(task: &Task<D>) -> Capacity {
         last_lba: unit.capacity_blocks().saturating_sub(1),
         // 512 or 4096.
         block_length_bytes: unit.block_bytes() as u32,
-        // What lies below writes blocks of any size whole; that 4 KiB is the better unit is said by the optimal
-        // granularities of the Block Limits page.
+        // The volume writes each logical block whole. The Block Limits page says that 4 KiB is faster.
         physical_block_exponent: 0,
         lowest_aligned_lba: 0,
         provisioning_management: true,
@@ -68,8 +67,7 @@ pub(crate) async fn synchronize_cache<D: BlockDevice>(
     Ok(Reply::good())
 }
 
-/// PRE-FETCH(10), (16). GOOD rather than CONDITION MET: there is no cache of which it could be said that all blocks
-/// fit (SBC-3 5.10).
+/// PRE-FETCH(10), (16). It returns GOOD and not CONDITION MET, because no cache promises to hold all blocks (SBC-3 5.10).
 pub(crate) fn pre_fetch<D: BlockDevice>(task: &Task<D>) -> Result<Reply, Failure> {
     task.admit()?;
     Ok(Reply::good())
@@ -85,8 +83,8 @@ pub(crate) fn read_defect_data<D: BlockDevice>(
     Ok(Reply::data(truncated(data, command.allocation_length)))
 }
 
-/// START STOP UNIT (SBC-3 5.25). A disk driver sends START=0 when its machine shuts down, and to the others the medium is as
-/// it was: it is flushed, unless NO_FLUSH is one, and stays ready. There are no power conditions but ACTIVE.
+/// START STOP UNIT (SBC-3 5.25). A guest sends START=0 when it shuts down. The volume is flushed unless NO_FLUSH is set, and
+/// stays ready for the other guests. The only power condition is ACTIVE.
 pub(crate) async fn start_stop<D: BlockDevice>(
     task: &Task<D>,
     command: &StartStopUnit,

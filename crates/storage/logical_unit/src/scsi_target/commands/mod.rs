@@ -67,7 +67,7 @@ pub(crate) async fn dispatch<D: BlockDevice>(
     task: &Task<D>,
     data: Bytes,
 ) -> Result<Reply, Failure> {
-    // Boxed: every task would carry the room that the largest of them needs.
+    // The future is boxed. Otherwise every task would be as large as the largest command.
     let command: Pin<Box<dyn Future<Output = Result<Reply, Failure>> + '_>> = match &task.cdb {
         Cdb::Read(command) => return read_write::read(task, command).await,
         Cdb::Write(command) => return read_write::write(task, command, data).await,
@@ -115,7 +115,7 @@ pub(crate) async fn dispatch<D: BlockDevice>(
     command.await
 }
 
-/// What a failed operation of the volume is to the initiator; `lba` is the first block of the operation.
+/// Converts a volume's error for the initiator. `lba` is the first block of the operation.
 pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Failure {
     use scsi::Sense;
     use scsi::sense::AdditionalSense;
@@ -131,7 +131,7 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
         | VolumeError::WritesRefused { .. }
         | VolumeError::Withdrawn
         | VolumeError::Undecided { .. } => {
-            // Passes by itself, or lasts too long: see `Task::execute`.
+            // This usually ends by itself. `Patience` changes the answer if it lasts too long.
             Sense::not_ready(AdditionalSense::BECOMING_READY)
         }
         // Not BECOMING READY: `qemu-img convert` takes that for success.
@@ -157,7 +157,7 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
     sense.into()
 }
 
-/// Is this the command, in any of its lengths or service actions?
+/// Whether the command is a PERSISTENT RESERVE OUT, with any service action.
 pub(crate) fn is_persistent_reserve_out(id: CommandId) -> bool {
     id.descriptor().operation_code == 0x5f
 }

@@ -100,8 +100,8 @@ pub(crate) fn sense<D: BlockDevice>(task: &Task<D>, command: &ModeSense) -> Resu
     )))
 }
 
-/// MODE SELECT(6), (10). Others are told; write protection is in force, and all writes have ended, at the answer. Without a
-/// write cache, all writes are durable at the answer.
+/// MODE SELECT(6), (10). Other nexuses get a unit attention. If it sets write protection, all writes end before the answer. If
+/// it turns the write cache off, all writes are durable before the answer.
 pub(crate) async fn select<D: BlockDevice>(
     task: &Task<D>,
     command: &ModeSelect,

@@ -95,7 +95,7 @@ impl Plan {
                 }
                 check.range(w.lba, w.length_blocks)?;
                 let bytes = u64::from(w.length_blocks) << unit.block_shift;
-                // WSNZ is one: no number of blocks is not everything to the end of the medium.
+                // WSNZ is set, so a length of zero is invalid.
                 if bytes == 0 || bytes > WRITE_SAME_ACCEPTED_BYTES {
                     return Err(Sense::invalid_field_in_cdb(length_field(w.size), None).into());
                 }
@@ -136,17 +136,17 @@ impl Plan {
     }
 }
 
-/// What a command makes of an initiator that announced another amount of data than the CDB asks for.
+/// What a command does if the initiator announces another amount of data than the CDB needs.
 enum Tolerance {
-    /// Nothing else will do.
+    /// Any difference is an error.
     Exact,
-    /// More is left alone, less is an error.
+    /// Extra data is ignored. Too little is an error.
     Longer,
-    /// More is left alone; less is taken, and the rest of the blocks stays as it is.
+    /// Extra data is ignored. Too little is written, and the rest of the blocks is unchanged.
     Anything,
-    /// More is left alone; of less, whole blocks are taken.
+    /// Extra data is ignored. Of too little, only whole blocks are used.
     WholeBlocks,
-    /// A parameter list: more is left alone, less is PARAMETER LIST LENGTH ERROR.
+    /// Extra data is ignored. Too little is a PARAMETER LIST LENGTH ERROR.
     ParameterList,
 }
 
@@ -195,7 +195,7 @@ struct Check<'a, D> {
 }
 
 impl<D: BlockDevice> Check<'_, D> {
-    /// The blocks are on the medium. A range of no blocks may start right behind the last.
+    /// Checks that the blocks are on the medium. An empty range may start just after the last block.
     fn range(&self, lba: u64, length_blocks: u32) -> Result<(), Sense> {
         let capacity = self.unit.capacity_blocks();
         match lba.checked_add(length_blocks.into()) {

@@ -16,7 +16,7 @@ use crate::gate::Grant;
 use crate::response::Failure;
 use crate::scsi_target::task::{Admitted, Task};
 
-/// Ranges are zeroed or unmapped in parts of this many bytes, with a look at the gate between them.
+/// Ranges are zeroed or unmapped in parts of this size, with a check of the gate between parts.
 const ZERO_CHUNK_BYTES: u64 = 32 << 20;
 const UNMAP_CHUNK_BYTES: u64 = 1 << 30;
 

@@ -15,9 +15,9 @@ use crate::scsi_target::task::{Admitted, Task};
 /// What a READ asks for.
 pub(crate) struct Asked {
     bytes: u64,
-    /// What the initiator takes of it.
+    /// The bytes that the initiator has room for.
     sent_bytes: u64,
-    /// The blocks that this is in.
+    /// The blocks that hold those bytes.
     blocks: u64,
 }
 
@@ -94,7 +94,7 @@ async fn read_until_error<D: BlockDevice>(
         return Ok(buffer);
     }
     if buffer.len() > CHUNK_BYTES {
-        // Boxed, so that a short read has no room for it.
+        // The future is boxed, so that it does not enlarge that of a short read.
         return Box::pin(read_in_parts(admitted, lba, buffer)).await;
     }
     let (unit, is_refused) = (admitted.unit(), admitted.is_refused());
@@ -170,7 +170,7 @@ pub(crate) fn to_write_now<'a, D: BlockDevice>(
     (!transfer.fua && whole_blocks && data.len() <= CHUNK_BYTES).then_some(data)
 }
 
-/// Writes `data`, whole blocks, at `lba`; durable when this returns with `fua`, and where all writes are.
+/// Writes whole blocks at `lba`. They are durable on return if `fua` is set or the volume is durable.
 pub(crate) async fn write_from<D: BlockDevice>(
     admitted: &Admitted<'_, D>,
     lba: u64,

@@ -29,7 +29,7 @@ pub(crate) async fn reserve_out<D: BlockDevice>(
     change(task, &command).await
 }
 
-/// RESERVE and RELEASE of SCSI-2, and what [`reserve_out`] made of its parameters.
+/// Runs a SCSI-2 RESERVE or RELEASE, or the command that [`reserve_out`] has parsed.
 pub(crate) async fn change<D: BlockDevice>(
     task: &Task<D>,
     command: &Command,

@@ -1,15 +1,14 @@
 //! SANITIZE (SBC-3 4.11, 5.24).
 //!
-//! The operation belongs to the logical unit, not to the task that asked for it: once begun it goes on through task
-//! management, resets and the loss of the nexus. While it runs every command but a few ends with NOT READY, SANITIZE IN
-//! PROGRESS, PERSISTENT RESERVE OUT among them, so none is answered meanwhile.
+//! The operation belongs to the logical unit, and not to its task. It continues through task management, resets and the loss of
+//! the nexus. Meanwhile nearly all commands, including PERSISTENT RESERVE OUT, fail with NOT READY, SANITIZE IN PROGRESS.
 //!
-//! A fence or a revoke of its initiator stops it, and is answered after its last write. The medium is neither old nor clean then,
-//! and the logical unit says so until it is sanitized anew or an operator cancels the operation.
+//! A fence or a revoke of its initiator stops it, and is answered after its last write. The medium is then partly erased. The
+//! logical unit reports a failure until it is sanitized again, or an operator cancels the operation.
 //!
-//! **Restart.** The operation is in the private region from before its first write until it has ended well and the medium is
-//! flushed. Whoever serves the volume next begins it anew, or says that it has failed; nobody sees a medium in between. The
-//! logical unit is not ready before the region has lost the operation: else a restart would erase what was written since.
+//! The private region records the operation from before its first write until the erased medium is flushed. After a restart, it
+//! starts again or is reported as failed, so no guest sees a partly erased medium. The unit becomes ready only after the record
+//! is removed. Otherwise a restart would erase new data.
 
 use block::BlockDevice;
 use bytes::Bytes;

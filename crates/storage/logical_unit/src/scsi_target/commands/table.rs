@@ -45,7 +45,7 @@ pub(crate) fn runs_without_medium(id: CommandId) -> bool {
     )
 }
 
-/// Does the command run in this condition, which is not the ready one?
+/// Whether the command may run while the logical unit is not ready for this reason.
 pub(crate) fn runs_while(id: CommandId, condition: &Condition) -> bool {
     // SBC-3 4.11.4: after a failure SANITIZE itself is the way out.
     let is_way_out =

@@ -1,4 +1,4 @@
-//! Commands to a LUN that names nothing for the initiator (SPC-4 6.6.1, 6.33, 6.39; SAM-5 5.13).
+//! Commands to a LUN that does not exist for the initiator (SPC-4 6.6.1, 6.33, 6.39; SAM-5 5.13).
 
 use block::BlockDevice;
 use reservation::Nexus;

@@ -12,7 +12,7 @@ use crate::gate::GateWord;
 use crate::response::Failure;
 use crate::scsi_target::session::Attached;
 
-/// May a nexus send this command to a mailbox, wherever it would write?
+/// Checks whether a mailbox accepts this kind of command at all.
 pub(crate) fn permits(id: CommandId, row: &Row) -> Result<(), Failure> {
     // PERSISTENT RESERVE IN tells that nobody is registered.
     if row.manages_reservations() && id.descriptor().operation_code != 0x5e {
@@ -25,8 +25,8 @@ pub(crate) fn permits(id: CommandId, row: &Row) -> Result<(), Failure> {
     Ok(())
 }
 
-/// If this is a mailbox, may a nexus write there where this command writes? `None` is a command that does not say so in its
-/// CDB, or that is not sent to the mailbox itself.
+/// Checks that a write to a mailbox stays inside the nexus's window. `None` stands for a command whose CDB names no blocks, or
+/// that was sent to another unit.
 pub(crate) fn contains<D: BlockDevice>(
     attached: &Attached<D>,
     word: GateWord,
@@ -53,8 +53,7 @@ pub(crate) fn contains<D: BlockDevice>(
     }
 }
 
-/// The blocks that a command writes, where its CDB says it. UNMAP, SANITIZE and FORMAT UNIT are not among them, and have
-/// no business in a mailbox.
+/// The blocks that a CDB writes. UNMAP, SANITIZE and FORMAT UNIT name none, so a mailbox refuses them.
 fn written(cdb: &Cdb) -> Option<Range<u64>> {
     let (lba, blocks) = match cdb {
         Cdb::Write(write) => (write.lba, write.length_blocks),

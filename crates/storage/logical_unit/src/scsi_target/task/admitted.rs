@@ -25,8 +25,8 @@ use crate::unit::reserve::InFlight;
 /// How often a task that waits for blocks checks whether it is still allowed.
 const RECHECK: Duration = Duration::from_millis(20);
 
-/// A task that has entered the gate of its nexus on a logical unit, for a command: its own, or one that stands for a
-/// part of it.
+/// A task that is inside the gate of a logical unit. An EXTENDED COPY also enters as a READ at its source, and as a WRITE at its
+/// destination.
 pub(crate) struct Admitted<'a, D: BlockDevice> {
     task: &'a Task<D>,
     attached: &'a Attached<D>,
@@ -71,7 +71,7 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
             return Err(Failure::Aborted);
         }
         judge(self.attached, self.id, self.row, word)?;
-        // What stands for a part of another command has no CDB of its own: nothing is copied into a mailbox.
+        // A part of an EXTENDED COPY has no CDB of its own, so nothing can be copied into a mailbox.
         let own = self.id == self.task.id && std::ptr::eq(self.attached, &**self.task.attached());
         let cdb = own.then_some(&self.task.cdb);
         window::contains(self.attached, word, self.row, cdb)
@@ -87,7 +87,7 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         let Attached { unit, nexus, .. } = self.attached;
         match unit.ranges.try_shared(&nexus.transfers, lba, blocks) {
             Some(range) => Ok(range),
-            // Boxed, so that ordinary I/O has no room for it.
+            // The future is boxed, so that it does not enlarge ordinary I/O.
             None => Box::pin(self.while_allowed(unit.ranges.shared(lba, blocks))).await,
         }
     }
@@ -131,7 +131,7 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         }
     }
 
-    /// Looks again, between the parts of a long command.
+    /// Checks the gate again, between the parts of a long command.
     pub(crate) fn recheck(&self) -> Result<(), Failure> {
         self.judge(self.attached.nexus.gate.word())
     }
@@ -152,7 +152,7 @@ impl<D: BlockDevice> InFlight for Admitted<'_, D> {
 }
 
 pin_project! {
-    /// See [`Admitted::io`]. (Not an async block, which would have room for the operation twice.)
+    /// See [`Admitted::io`]. An async block would store the operation twice.
     pub(crate) struct Io<'a, F> {
         #[pin]
         operation: F,

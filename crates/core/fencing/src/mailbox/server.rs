@@ -1,4 +1,4 @@
-//! The head area: what the head tells all members.
+//! The server's area, which all members read.
 
 use std::collections::BTreeMap;
 
@@ -6,47 +6,47 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::envelope::{CopyWrite, Read, ReadError, TooLong};
-use super::{HEAD, MAX_NAME_BYTES};
+use super::{MAX_NAME_BYTES, SERVER_AREA};
 use crate::domain::{MAX_MEMBERS, Secret};
 use crate::slots::SlotSet;
 
-/// What the head area says. Its longest form (64 members with the longest names, an answer for each) fits its place.
+/// The contents of the server's area. It has room for 64 members with the longest names, and an answer for each.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeadArea {
+pub struct ServerArea {
     /// Name of the domain.
     pub name: String,
     /// New at each start of the daemon.
     pub incarnation: Uuid,
-    /// Grows by at least one with each look of the head at the slots, within a second: its heartbeat.
+    /// The server's heartbeat. It increases at least once a second.
     pub beat: u64,
     /// The domain's epoch.
     pub epoch: u64,
-    /// What nodes authenticate their heartbeats with.
+    /// The key with which nodes authenticate their heartbeats.
     pub secret: Secret,
-    /// Sequence number of the directory that belongs to this.
+    /// The sequence number of the current directory.
     pub directory_sequence: u64,
     /// The members by slot.
-    pub members: BTreeMap<u16, HeadMember>,
+    pub members: BTreeMap<u16, MemberEntry>,
     /// The last verdict of a race.
     pub verdict: Option<LastVerdict>,
-    /// Answers to claims, by the slot that made them; kept until that slot claims anew.
+    /// The answer to each slot's last claim. It stays until that slot claims again.
     pub answers: BTreeMap<u16, Answer>,
 }
 
-/// A member, as the head sees it.
+/// A member, as the server sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeadMember {
+pub struct MemberEntry {
     /// Its name.
     pub name: String,
     /// Its votes.
     pub votes: u32,
     /// It has a key on at least one volume of the domain.
     pub registered: bool,
-    /// Its heartbeat in its slot has stopped while those of others go on.
+    /// The heartbeat in its slot has stopped, while those of other members continue.
     pub suspect: bool,
     /// The epoch in which it was fenced; `None` for a member that has access.
     pub fenced: Option<u64>,
-    /// Its fence is decided and not yet proven: something of it may still be in flight.
+    /// Its fence is decided but not proven, so it may still have I/O in flight.
     #[serde(default)]
     pub unproven: bool,
 }
@@ -56,9 +56,9 @@ pub struct HeadMember {
 pub struct LastVerdict {
     /// The epoch that began with it.
     pub epoch: u64,
-    /// Who goes on; empty without a winner.
+    /// The members that continue. Empty if no group had more than half of all votes.
     pub winners: SlotSet,
-    /// Who was fenced for it.
+    /// The members that were fenced as a result.
     pub fenced: SlotSet,
 }
 
@@ -67,50 +67,50 @@ pub struct LastVerdict {
 pub struct Answer {
     /// The claim's id.
     pub claim: Uuid,
-    /// What became of it.
+    /// The outcome.
     pub verdict: AnswerVerdict,
     /// The domain's epoch after it.
     pub epoch: u64,
-    /// Who goes on.
+    /// The members that continue.
     pub winners: SlotSet,
-    /// Who was fenced.
+    /// The members that were fenced as a result.
     pub fenced: SlotSet,
     /// Why it was refused; at most 120 bytes, without control characters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// What became of a claim.
+/// The outcome of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AnswerVerdict {
-    /// The claimer goes on; whoever is not among the winners is fenced, and that is proven.
+    /// The claimer continues. All losers are fenced, and their fences are proven.
     Won,
-    /// The claimer does not go on: it is fenced, or no group had more than half of all votes.
+    /// The claimer must stop. It is fenced, or no group had more than half of all votes.
     Lost,
-    /// It was made for an epoch that has passed: the claimer looks again, and claims anew if it must.
+    /// The claim's epoch has ended, and the claimer still has access. It claims again if members are still missing.
     Stale,
-    /// It was no claim: see the reason.
+    /// The claim is invalid. See the reason.
     Refused,
 }
 
 const MAX_REASON_BYTES: usize = 120;
 
-impl HeadArea {
+impl ServerArea {
     /// The copy to be written for `sequence`.
     ///
     /// # Errors
     /// [`TooLong`], when it breaks the bounds of its fields.
     pub fn encode(&self, domain: Uuid, sequence: u64) -> Result<CopyWrite, TooLong> {
-        HEAD.encode(domain, sequence, self)
+        SERVER_AREA.encode(domain, sequence, self)
     }
 
-    /// Reads the head area from its two copies, or as much of each as [`super::Place::length_bytes`] asks for.
+    /// Reads the server's area from its two copies, or as much of each as [`super::Place::length_bytes`] asks for.
     ///
     /// # Errors
     /// [`ReadError`].
     pub fn decode(copies: [&[u8]; 2], domain: Option<Uuid>) -> Result<Read<Self>, ReadError> {
-        let read: Read<Self> = HEAD.decode(copies, domain)?;
+        let read: Read<Self> = SERVER_AREA.decode(copies, domain)?;
         match read.payload.fault() {
             Some(fault) => Err(ReadError::Impossible(fault)),
             None => Ok(read),
@@ -125,7 +125,7 @@ impl HeadArea {
             .map(|(slot, _)| *slot)
     }
 
-    /// The names of members; a slot that is nobody's is shown by its number.
+    /// The names of the members in `slots`. A free slot is shown by its number.
     pub fn names(&self, slots: SlotSet) -> Vec<String> {
         let name = |slot: u16| {
             let known = self.members.get(&slot);

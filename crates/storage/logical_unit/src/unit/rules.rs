@@ -1,4 +1,4 @@
-//! Who may do what on a logical unit, as one value, and the nexuses it is published to.
+//! The rules of access to a logical unit, and their publication to the gates.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -15,36 +15,23 @@ use crate::attention::AttentionSet;
 use crate::gate::{GateWord, Grant};
 use crate::policy::UnitPolicy;
 
-/// Most absent nexuses for which pending unit attentions are kept, by logical unit; beyond, the oldest is forgotten.
+/// For how many logged-out nexuses a logical unit keeps unit attentions. The oldest is forgotten first.
 pub(crate) const AWAY_MAX: usize = 4096;
 
 const THRESHOLD: UnitAttention = UnitAttention::ThinProvisioningSoftThreshold;
 
-/// To whom something was granted that an initiator may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grantee {
-    /// To itself.
-    Initiator,
-    /// To the members of the domain that it is in.
-    Domain,
-    /// To all whose names begin with the first so many bytes of its name.
-    Prefix(usize),
-    /// To all.
-    Everyone,
-}
-
 /// Reservations and grants at one moment.
 #[derive(Clone)]
-pub(crate) struct Snapshot {
+pub(crate) struct Rules {
     pub(crate) reservations: LuReservations,
     pub(crate) record: Arc<VolumeRecord>,
-    /// What the domains want; `reservations` has its fenced initiators.
+    /// The domains' policy. `reservations` already has its fenced initiators.
     pub(crate) policy: Arc<UnitPolicy>,
     /// The reservations are not known: everything that needs them is refused with NOT READY.
     pub(crate) unreadable: bool,
 }
 
-impl Snapshot {
+impl Rules {
     /// Grant and column of `nexus`.
     pub(crate) fn word(&self, nexus: &Nexus) -> GateWord {
         let column = if self.unreadable {
@@ -59,35 +46,28 @@ impl Snapshot {
     /// What the initiator of `nexus` may do.
     pub(crate) fn grant(&self, nexus: &Nexus) -> Grant {
         let granted = self.granted(&nexus.initiator.name);
-        granted.map_or(Grant::None, |(access, _)| access.into())
+        granted.map_or(Grant::None, Grant::from)
     }
 
-    /// What the operator granted to an initiator: itself, else the domain it is in, else its longest prefix, else everyone.
-    /// `None` when no grant applies. A fence comes before all of them: it is in the column. A view is read only for all.
-    pub(crate) fn granted(&self, initiator: &str) -> Option<(Granted, Grantee)> {
+    /// An initiator's grant: its own, or else that of its domain, of its longest prefix, or of everyone. `None` if no grant
+    /// applies. A view is read-only for all. A fence overrides every grant, through the column.
+    pub(crate) fn granted(&self, initiator: &str) -> Option<Granted> {
         let (own, of_domains) = (&self.record.grants, &self.policy.grants);
-        let to = |access: Option<&Granted>, grantee| Some((*access?, grantee));
-        let (access, grantee) = to(own.get(initiator), Grantee::Initiator)
-            .or_else(|| to(of_domains.get(initiator), Grantee::Domain))
-            .or_else(|| {
-                let (prefix, access) = self.record.prefix_grant(initiator)?;
-                Some((access, Grantee::Prefix(prefix.len())))
-            })
-            .or_else(|| to(own.get("*"), Grantee::Everyone))?;
-        Some((
-            if self.record.is_view() {
-                access.min(Granted::Ro)
-            } else {
-                access
-            },
-            grantee,
-        ))
+        let access = own
+            .get(initiator)
+            .or_else(|| of_domains.get(initiator))
+            .copied()
+            .or_else(|| Some(self.record.prefix_grant(initiator)?.1))
+            .or_else(|| own.get("*").copied())?;
+        Some(match self.record.is_view() {
+            true => access.min(Granted::Ro),
+            false => access,
+        })
     }
 
     /// Whether a SANITIZE that this initiator has begun may continue.
     pub(crate) fn may_sanitize(&self, initiator: &str) -> bool {
-        !self.policy.fenced.contains(initiator)
-            && matches!(self.granted(initiator), Some((Granted::Rw, _)))
+        !self.policy.fenced.contains(initiator) && self.granted(initiator) == Some(Granted::Rw)
     }
 
     /// May some initiator write less of a mailbox in `next`?
@@ -97,7 +77,7 @@ impl Snapshot {
             (Some(before), Some(after)) => {
                 !before.is_empty() && (before.start < after.start || before.end > after.end)
             }
-            // That there is one at all is in the gate word.
+            // The gate word covers a volume that becomes a mailbox or stops being one.
             _ => false,
         }
     }
@@ -146,21 +126,21 @@ impl<V> Bounded<V> {
 
 /// The published access of a logical unit. Behind a mutex that is held for moments only.
 pub(crate) struct Access {
-    pub(crate) current: Arc<Snapshot>,
-    /// While a change waits for the drain: reductions of it are published, additions not yet.
-    next: Option<Arc<Snapshot>>,
+    pub(crate) current: Arc<Rules>,
+    /// The change that is draining. The access that it removes is published, and the access that it adds is not.
+    next: Option<Arc<Rules>>,
     pub(crate) nexuses: BTreeMap<Nexus, Arc<NexusUnit>>,
     away: Bounded<AttentionSet>,
-    /// The pool of this thin volume is at its threshold, and each nexus that is up has got the warning.
+    /// The pool of this thin volume is at its threshold, and each nexus that is attached has got the warning.
     is_at_threshold: bool,
-    marks: Arc<crate::marks::Marks>,
+    marks: Arc<crate::shared::Marks>,
 }
 
 impl Access {
-    pub(crate) fn new(snapshot: Snapshot, marks: Arc<crate::marks::Marks>) -> Self {
+    pub(crate) fn new(rules: Rules, marks: Arc<crate::shared::Marks>) -> Self {
         Self {
             marks,
-            current: Arc::new(snapshot),
+            current: Arc::new(rules),
             next: None,
             nexuses: BTreeMap::new(),
             away: Bounded::new(AWAY_MAX),
@@ -172,7 +152,7 @@ impl Access {
         self.marks.mark(self.current.record.lun);
     }
 
-    /// The word that applies to `nexus` now: of a change under way only what it takes away.
+    /// The current word for `nexus`. During a change, it reflects only the access that is removed.
     pub(crate) fn word(&self, nexus: &Nexus) -> GateWord {
         let current = self.current.word(nexus);
         match &self.next {
@@ -182,7 +162,7 @@ impl Access {
     }
 
     /// Begins a change: publishes what it takes away, and returns the nexuses that lose something.
-    pub(crate) fn begin(&mut self, next: Snapshot) -> Vec<Arc<NexusUnit>> {
+    pub(crate) fn begin(&mut self, next: Rules) -> Vec<Arc<NexusUnit>> {
         self.next = Some(Arc::new(next));
         self.mark();
         let mut narrowed = Vec::new();
@@ -223,7 +203,7 @@ impl Access {
         }
     }
 
-    /// The sessions that are up of a registrant: one at most where each nexus is one.
+    /// A registrant's attached sessions. There are several only if initiators are registrants.
     pub(crate) fn sessions_of(&self, registrant: &Nexus) -> Vec<Arc<NexusUnit>> {
         if !registrant.is_whole_initiator() {
             return self.nexuses.get(registrant).cloned().into_iter().collect();
@@ -235,8 +215,8 @@ impl Access {
             .collect()
     }
 
-    /// Establishes a unit attention condition for a registrant, here or away. Each of its sessions is told: a guest that moves
-    /// has one that it uses and one that it will use, and only one of them brings it the news.
+    /// Establishes a unit attention condition for a registrant, even if it is logged out. Each of its sessions gets it, because
+    /// a migrating guest has two, and it is unknown which one it will use.
     pub(crate) fn attention(&mut self, nexus: &Nexus, attention: UnitAttention) {
         let reservations = &self.current.reservations;
         let registrant = reservations.persistent.registrant_of(nexus).into_owned();
@@ -263,7 +243,7 @@ impl Access {
         }
     }
 
-    /// Adds a nexus that came up.
+    /// Adds a nexus that has logged in.
     pub(crate) fn insert(&mut self, unit: Arc<NexusUnit>) {
         if self.is_at_threshold {
             unit.attention(THRESHOLD);
@@ -277,7 +257,7 @@ impl Access {
         let reservations = &self.current.reservations;
         let registrant = reservations.persistent.registrant_of(nexus).into_owned();
         let told = self.away.remove(&registrant);
-        // From before initiators were registrants.
+        // The conditions may date from when each nexus was a registrant.
         told.or_else(|| self.away.remove(nexus)).unwrap_or_default()
     }
 
