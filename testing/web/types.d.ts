@@ -30,6 +30,8 @@ declare global {
     words: string;
     copied_from?: { head: string };
     volume?: string | null;
+    /** The new name of a volume that was renamed. */
+    name?: string;
     domain?: string;
     group?: string;
     initiator?: string | null;

@@ -20,6 +20,7 @@ mod pace;
 mod query;
 pub mod reader;
 pub mod refusals;
+mod renames;
 pub mod repeats;
 mod search;
 mod segment;

@@ -7,7 +7,9 @@ use api::events::LogEntry;
 use api::events::filter::Selection;
 use jiff::Timestamp;
 
+use super::renames::Names;
 use super::search::Snapshot;
+use super::series::Series;
 use crate::Query;
 
 /// Reads the log of a directory. [`Reader::poll`] gives what is new each time.
@@ -41,6 +43,16 @@ impl Reader {
         Snapshot::open(&self.directory, self.rotated_files).is_ok_and(|log| !log.is_missing())
     }
 
+    /// The present and earlier names of the volumes that the query asks for.
+    fn names(&self) -> io::Result<Names> {
+        let Selection { filter, after, .. } = &self.query.selection;
+        if filter.volumes.is_empty() {
+            return Ok(Names::default());
+        }
+        let changes = Snapshot::of([Series::Changes], &self.directory, self.rotated_files)?;
+        Names::of(&changes, &filter.volumes, *after)
+    }
+
     /// Gives every event that was not given before to `each`, oldest first, until that returns an error. Lines
     /// that are no event (torn by a crash, or of a newer version) are skipped.
     pub fn poll<E: From<io::Error>>(
@@ -50,7 +62,9 @@ impl Reader {
         let log = Snapshot::open(&self.directory, self.rotated_files)?;
         let newest = log.last_sequence()?;
         let mut given = self.query.selection.after;
-        let read = log.read(&self.query, |entry| {
+        let (names, mut query) = (self.names()?, self.query.clone());
+        query.selection.filter.volumes = names.all();
+        let read = log.read_where(&query, &|entry| names.include(entry), |entry| {
             given = Some(entry.sequence);
             each(entry)
         });

@@ -76,6 +76,16 @@ impl Snapshot {
     pub(super) fn read<E: From<io::Error>>(
         &self,
         query: &Query,
+        each: impl FnMut(LogEntry) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.read_where(query, &|_| true, each)
+    }
+
+    /// The same, with a further condition.
+    pub(super) fn read_where<E: From<io::Error>>(
+        &self,
+        query: &Query,
+        is_wanted: &dyn Fn(&LogEntry) -> bool,
         mut each: impl FnMut(LogEntry) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut after = query.selection.after.unwrap_or(0);
@@ -84,14 +94,16 @@ impl Snapshot {
             let mut newest = self.search(query, Series::All, after, Order::NewestFirst)?;
             let mut oldest = None;
             for _ in 0..last {
-                let Some(entry) = newest.take()? else { break };
+                let Some(entry) = newest.take(is_wanted)? else {
+                    break;
+                };
                 oldest = Some(entry.sequence);
             }
             let Some(oldest) = oldest else { return Ok(()) };
             after = oldest.saturating_sub(1);
         }
         let mut search = self.search(query, Series::All, after, Order::OldestFirst)?;
-        while let Some(entry) = search.take()? {
+        while let Some(entry) = search.take(is_wanted)? {
             each(entry)?;
         }
         Ok(())
@@ -207,7 +219,7 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn take(&mut self) -> io::Result<Option<LogEntry>> {
+    fn take(&mut self, is_wanted: &dyn Fn(&LogEntry) -> bool) -> io::Result<Option<LogEntry>> {
         loop {
             let mut first: Option<(u64, usize)> = None;
             for (position, cursor) in self.cursors.iter_mut().enumerate() {
@@ -231,6 +243,7 @@ impl Search<'_> {
                 && self.previous.is_none_or(|previous| rank > previous)
                 && let Ok(entry) = serde_json::from_slice::<LogEntry>(&line)
                 && cursor.query.selection.filter.wants(&entry)
+                && is_wanted(&entry)
             {
                 self.previous = Some(rank);
                 return Ok(Some(entry));

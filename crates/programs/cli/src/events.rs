@@ -38,7 +38,7 @@ pub struct EventsArgs {
     /// Show only the last N past events that match the other options
     #[arg(short = 'n', long = "last", value_name = "N")]
     pub last: Option<usize>,
-    /// Show only events about these volumes
+    /// Show only events about these volumes, also under their earlier names
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = owned_name)]
     pub volume: Vec<String>,
     /// Show only events that these initiators caused or were affected by. The part of the name after the last ':' is enough

@@ -263,3 +263,39 @@ fn a_follower_gets_the_last_events_and_then_all_new_ones() {
     let nothing = reader.poll(|_| Err(io::Error::other("an event is given twice")));
     nothing.unwrap();
 }
+
+#[test]
+fn a_volume_is_followed_through_its_renames() {
+    let directory = tempfile::tempdir().unwrap();
+    let state = directory.path();
+    let event = |mut fields: Value| -> Event {
+        fields["by"] = json!({"uid": 0, "pid": 1});
+        serde_json::from_value(fields).unwrap()
+    };
+    let created = |name: &str| {
+        event(json!({"event": "volume-created", "volume": name, "lun": 0, "size_bytes": 512}))
+    };
+    let deleted =
+        |name: &str| event(json!({"event": "volume-deleted", "volume": name, "forced": false}));
+    let renamed = |old: &str, new: &str| {
+        event(json!({"event": "volume-renamed", "volume": old, "name": new}))
+    };
+    let events = [
+        created("new"),            // 1
+        deleted("new"),            // 2
+        created("new"),            // 3
+        fence("new", "vm1"),       // 4
+        renamed("new", "test"),    // 5
+        created("new"),            // 6
+        renamed("test", "orders"), // 7
+        fence("orders", "vm1"),    // 8
+        fence("new", "vm1"),       // 9
+    ];
+    let mut log = LogFile::open(state, LIMITS);
+    log.append(events.map(|event| (at(0), event))).unwrap();
+    assert_eq!(find(state, "volume=orders"), [3, 4, 5, 7, 8]);
+    assert_eq!(find(state, "volume=orders kind=fenced last=2"), [4, 8]);
+    assert_eq!(find(state, "volume=orders after=4"), [5, 7, 8]);
+    assert_eq!(find(state, "volume=new"), [1, 2, 6, 9]);
+    assert_eq!(find(state, "volume=test"), [3, 4, 5, 7]);
+}

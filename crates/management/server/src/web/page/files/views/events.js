@@ -23,33 +23,27 @@ const WARN = /^(not-granted|.*-(refused|detached|stalled|blocked|suspect|down|mi
 /** An initiator in the words of an event, with its key, its session and its address. */
 const PARTY = /(\S+) \((?:key 0x0*(\w+), )?(?:host ID [^,)]+|all sessions|isid [^,)]+, port \d+)(?:, from [^)]+)?\)/g;
 
-/** A volume is followed through this many names. */
-const NAMES_MAX = 8;
-
 /**
- * The events of a selection. The log knows a volume only by its name at the time, so this follows it back through its
- * renames, and leaves out other volumes that had one of its names.
+ * The events of a selection. The daemon follows a volume through its renames. This also leaves out deleted volumes of the same name.
  * @param {Arguments<"GET /events">} selection
  * @returns {{data?: LogEvent[], error?: import("../api.js").Refusal}}
  */
 export function useEvents(selection) {
   if (!selection.volume) return use("GET /events", selection);
+  const changes = use("GET /events", { volume: selection.volume, kind: "volume-created,volume-renamed,volume-deleted", last: "100" });
+  const events = use("GET /events", selection);
+  if (!changes.data || !events.data) return { error: changes.error ?? events.error };
   /** @type {LogEvent[]} */
   const found = [];
   let [volume, end] = [selection.volume, Infinity];
-  for (let names = 0; names < NAMES_MAX; names += 1) {
-    const changes = use("GET /events", { volume, kind: "volume-created,volume-renamed,volume-deleted", last: "100" });
-    // The latest events under an earlier name may be those of another volume.
-    const events = use("GET /events", { ...selection, volume, last: names === 0 ? selection.last : "1000" });
-    if (!changes.data || !events.data) return { error: changes.error ?? events.error };
-    const change = changes.data.findLast((it) => it.sequence < end);
+  for (;;) {
+    const change = changes.data.findLast((it) => it.sequence < end && (it.volume === volume || it.name === volume));
     const before = change?.event === "volume-renamed" && change.volume !== volume && change.volume;
     const start = !change ? 0 : before || change.event === "volume-created" ? change.sequence : change.sequence + 1;
-    found.unshift(...events.data.filter((it) => it.sequence >= start && it.sequence < end));
-    if (!before) break;
+    found.unshift(...events.data.filter((it) => it.sequence >= start && it.sequence < end && (it.sequence === start || (it.volume ?? volume) === volume)));
+    if (!before) return { data: found };
     [volume, end] = [before, start];
   }
-  return { data: found.slice(-Number(selection.last)) };
 }
 
 /** @param {LogEvent} entry */
