@@ -1,4 +1,4 @@
-//! What the project's developers run: `cargo xtask check`, `test`, `sim`, `vm`, `fuzz`, `bench` and `package`.
+//! What the project's developers run: `cargo xtask check`, `test`, `generate`, `sim`, `vm`, `fuzz`, `bench` and `package`.
 
 mod budget;
 mod cargo_test;
@@ -32,6 +32,8 @@ enum Task {
     Check,
     /// Run the checks of `check`, the ignored tests, and the steps with real clients. It needs Debian 12 and root
     Test(test::Arguments),
+    /// Rewrite the generated pages, the OpenAPI document and the snapshot of the help
+    Generate,
     /// Build the guest image and boot a guest, or run a command in one
     #[command(disable_help_flag = true)]
     Vm(Passed),
@@ -74,6 +76,7 @@ fn run(task: &Task) -> Result<()> {
     match task {
         Task::Check => test::check(),
         Task::Test(arguments) => test::run(arguments),
+        Task::Generate => steps::generate(),
         Task::Vm(passed) => passed.run(&build_tested()?.join("e2e"), &["vm"]),
         Task::Package(arguments) => package::run_task(arguments),
         Task::Fuzz(arguments) => fuzz::run_task(arguments),

@@ -182,6 +182,22 @@ pub fn run_cargo(args: &[&str]) -> Result<String> {
     run_within(&mut cargo(args), CARGO_LIMIT).map(|_| String::new())
 }
 
+/// Has the tests of the generated files rewrite them. The name of each such test ends with `is_current`.
+pub fn generate() -> Result<()> {
+    // Other crates include the OpenAPI document, so it comes first.
+    for tests in [
+        &["document_is_current"][..],
+        &["is_current", "help_teaches"],
+    ] {
+        let mut command = cargo(&["test", "-q", "--workspace", "--lib", "--"]);
+        command
+            .args(tests)
+            .envs([("UPDATE_DOCS", "1"), ("INSTA_UPDATE", "always")]);
+        run_within(&mut command, CARGO_LIMIT)?;
+    }
+    Ok(())
+}
+
 fn clippy(_: &Step, _: &Settings) -> Result<String> {
     run_cargo(&[
         "clippy",

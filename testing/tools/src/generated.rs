@@ -19,7 +19,7 @@ pub fn assert_current(name: &str, generate: impl FnOnce(&str) -> String) {
     } else {
         assert!(
             committed == current,
-            "{name} is out of date: run this test with UPDATE_DOCS=1"
+            "{name} is out of date: run 'cargo xtask generate'"
         );
     }
 }
