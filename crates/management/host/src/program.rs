@@ -95,7 +95,7 @@ pub fn run_with(
         .rfind(|line| !line.is_empty());
     Ok(Some(Ended {
         status,
-        said: last.unwrap_or_default().chars().take(300).collect(),
+        said: last.unwrap_or_default().to_owned(),
         output,
     }))
 }
@@ -140,9 +140,17 @@ fn end_group(child: &Child) {
 }
 
 impl Ended {
+    /// Keeps `secrets` out of [`Ended::reason`]. A program that fails may quote its input.
+    #[must_use]
+    pub fn without(mut self, secrets: Vec<String>) -> Self {
+        self.said = api::alert::address::hide(&self.said, secrets);
+        self
+    }
+
     /// Why it did not do what it should, in words.
     pub fn reason(&self) -> String {
-        match (&self.said, self.status.code()) {
+        let said: String = self.said.chars().take(300).collect();
+        match (said, self.status.code()) {
             (said, Some(code)) if said.is_empty() => format!("exit status {code}"),
             (said, Some(code)) => format!("{said} (exit status {code})"),
             (_, None) => format!("it was terminated by a signal: {}", self.status),

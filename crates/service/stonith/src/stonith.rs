@@ -18,6 +18,11 @@ const METADATA_LIMIT: Duration = Duration::from_secs(20);
 /// The exit status of `status` for a machine that is off.
 const STATUS_OFF: i32 = 2;
 
+/// The options that are known to be no secrets. The values of all others are removed from what an agent says.
+const PUBLIC_OPTIONS: [&str; 8] = [
+    "ip", "ipaddr", "ipport", "login", "nodename", "plug", "port", "username",
+];
+
 /// The agent answers to `metadata`, and its options name no action that is not one.
 pub(super) fn check(agent: &str, options: &Options) -> Result<(), MethodFailure> {
     action(options)?;
@@ -141,8 +146,12 @@ fn run(
     for (key, value) in options {
         input.push_str(&format!("{key}={value}\n"));
     }
+    let mut secrets = options.clone();
+    // A switch such as `lanplus=1` would hide a part of every address.
+    secrets.retain(|key, value| !PUBLIC_OPTIONS.contains(&key.as_str()) && value.len() > 1);
     program::run(&path, &[], input, limit)
         .map_err(not_runnable)?
+        .map(|ended| ended.without(secrets.into_values().collect()))
         .ok_or_else(|| MethodFailure::TimedOut {
             what: format!("{agent} {action}"),
             seconds: limit.as_secs(),
