@@ -30,6 +30,16 @@ pub fn object_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Checks the name of a token. It may also have `@` and `+`, so that an email address can name a person.
+pub fn token_name(text: &str) -> Result<String, String> {
+    match object_name(&text.replace(['@', '+'], "-")) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err(format!(
+            "a token's name has 1 to {NAME_MAX_BYTES} letters, digits, '-', '_', '.', '@' and '+', and begins with a letter or digit"
+        )),
+    }
+}
+
 /// Checks the name of a volume, domain or schedule. The provider names those of a tenant as `TENANT/NAME`.
 pub fn owned_name(text: &str) -> Result<String, String> {
     object_name(tenant::split(text).1).map(|_| text.to_owned())

@@ -3,7 +3,7 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::{Token, TokenRole};
-use api::names::object_name;
+use api::names::token_name;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -31,8 +31,8 @@ pub enum TokenCommand {
 Use the token under 'Sign in' in the web UI, in a program's 'Authorization: Bearer TOKEN' header, or in RINGFENCE_TOKEN \
 for 'ringfence --host'. Only a hash of the token is stored. The hash is in the pool, so the token works on every server.")]
 pub struct AddArgs {
-    /// Name of the token's owner. The event log records actions under this name
-    #[arg(value_parser = object_name)]
+    /// Name of the token's owner, such as an email address. The event log records actions under this name
+    #[arg(value_parser = token_name)]
     pub name: String,
     /// The token's role
     #[arg(long)]
@@ -51,7 +51,7 @@ fn lifetime(text: &str) -> Result<u64, String> {
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     /// Name of the token's owner
-    #[arg(value_parser = object_name)]
+    #[arg(value_parser = token_name)]
     pub name: String,
 }
 

@@ -4,7 +4,7 @@ use api::alert::{Alert, Format};
 use api::credentials::{ChapAccount, ChapUser, Webhook};
 use api::failure::Failure;
 use api::model::{ChapSource, Token, TokenRole};
-use api::names::object_name;
+use api::names::{object_name, token_name};
 use jiff::Timestamp;
 use monitoring::alert;
 
@@ -42,7 +42,7 @@ impl Credentials {
         role: TokenRole,
         expires: Option<jiff::Timestamp>,
     ) -> Result<Token, Failure> {
-        let name = object_name(name).map_err(Failure::usage)?;
+        let name = token_name(name).map_err(Failure::usage)?;
         let mut state = self.state.lock();
         state.check_room(TOKEN_BYTES)?;
         let added = self.tokens.add(name, role, expires)?;

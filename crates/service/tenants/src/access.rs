@@ -7,7 +7,7 @@ use api::credentials::{ChapAccount, ChapUser};
 use api::events::{Operator, ServiceEvent};
 use api::failure::{Code, Failure};
 use api::model::{ChapSource, Token};
-use api::names::{object_name, tenant};
+use api::names::{tenant, token_name};
 use host::token;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -125,7 +125,7 @@ impl Tenants {
         add: &TokenAdd,
         by: &Operator,
     ) -> Result<Token, Failure> {
-        let token = tenant::join(Some(name), &object_name(&add.name).map_err(Failure::usage)?);
+        let token = tenant::join(Some(name), &token_name(&add.name).map_err(Failure::usage)?);
         let end = |seconds| Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
         let expires = add
             .lifetime_s

@@ -445,12 +445,15 @@ fn tenant(daemon: &Ringfence, tour: &Tour) -> Result<()> {
         cli(daemon, "--tenant acme token add alice --role admin")?,
     );
     browser.click("//header", "Sign out")?;
+    browser.press("//input[@name='stay']")?;
     browser.fill(
         "token",
         &format!("{}\n", token["token"].as_str().context("a token")?),
     )?;
     browser.act(MAIN, "Create a volume", &[("name", "own"), ("size", "8M")])?;
     cli(daemon, "volume show acme/own")?;
+    // A new tab has nothing of this, and is signed in all the same.
+    browser.run("sessionStorage.clear()")?;
     for view in [
         "",
         "volumes",
@@ -473,5 +476,10 @@ fn tenant(daemon: &Ringfence, tour: &Tour) -> Result<()> {
             "{view}: {text}"
         );
     }
-    tour.views("tenant", &[""])
+    tour.views("tenant", &[""])?;
+    browser.click("//header", "Sign out")?;
+    browser.shows("Stay signed in")?;
+    let kept = browser.run("return localStorage.length")?;
+    ensure!(kept == 0, "the browser keeps the token after signing out");
+    Ok(())
 }

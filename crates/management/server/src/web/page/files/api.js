@@ -1,15 +1,21 @@
 // Requests to the daemon.
 
 /**
- * A value that lasts as long as this tab. Several daemons can be behind one proxy, each at its own path.
+ * A value that lasts as long as this tab, or that all tabs share until it is removed. Several daemons can be behind one proxy, each at its own path.
  * @param {string} name
  */
 function kept(name) {
   const key = `ringfence-${name} ${location.pathname}`;
   return {
-    get: () => sessionStorage.getItem(key),
+    key,
+    get: () => sessionStorage.getItem(key) ?? localStorage.getItem(key),
     /** @param {string | null} value */
-    set: (value) => (value ? sessionStorage.setItem(key, value) : sessionStorage.removeItem(key)),
+    set: (value, isForAllTabs = false) => {
+      const [chosen, other] = isForAllTabs ? [localStorage, sessionStorage] : [sessionStorage, localStorage];
+      other.removeItem(key);
+      if (value) chosen.setItem(key, value);
+      else chosen.removeItem(key);
+    },
   };
 }
 

@@ -2,7 +2,7 @@
 
 import { actingAs, asRefusal } from "./api.js";
 import { fill, focusTitle, h, update } from "./dom.js";
-import { Form, text } from "./form.js";
+import { Form, flag, text } from "./form.js";
 import { quoted } from "./shell.js";
 import { changed, signIn, state } from "./store.js";
 import { buttons, copyable, failure, notice } from "./widgets.js";
@@ -139,6 +139,7 @@ export function signInForm(form, role, cancel, then) {
   const outcome = h("div");
   form.append(h("div", {},
     text("token", "Token", { type: "password", help: "The browser keeps it until you close this tab." }),
+    flag("stay", "Stay signed in", "The browser then stores the token for all tabs, until you sign out. Do not use this on a shared computer."),
     h("p", { class: "quiet" }, "Ask your provider for a token, or create one as root on the server:"),
     copyable(`ringfence token add YOUR-NAME --role ${role}`),
     outcome,
@@ -147,7 +148,8 @@ export function signInForm(form, role, cancel, then) {
   form.onsubmit = async (event) => {
     event.preventDefault();
     try {
-      await signIn(new Form(form, false).text("token"));
+      const values = new Form(form, false);
+      await signIn(values.text("token"), values.flag("stay"));
       then();
     } catch (error) {
       fill(outcome, failure(asRefusal(error)));

@@ -140,4 +140,8 @@ addEventListener("hashchange", () => {
   dismiss(false);
   redraw();
 });
+// Another tab has signed in or out. A tab with a token of its own is not affected.
+addEventListener("storage", ({ key }) => {
+  if (key === token.key && !sessionStorage.getItem(key)) startAgain(null);
+});
 follow(draw);

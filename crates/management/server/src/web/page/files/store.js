@@ -181,11 +181,12 @@ export function changed() {
 /**
  * Signs in with a token.
  * @param {string} secret
+ * @param {boolean} isForAllTabs
  */
-export async function signIn(secret) {
+export async function signIn(secret, isForAllTabs) {
   if (!/^[\x21-\x7e]+$/.test(secret)) throw new Refusal(400, { message: "this is not a token; paste it without the text around it" });
   const visitor = await call("GET /visitor", {}, { secret });
-  token.set(secret);
+  token.set(secret, isForAllTabs);
   // Nothing of another owner stays on the screen.
   if (state.summary && visitor.tenant !== state.visitor?.tenant) return startAgain(null);
   Object.assign(state, { visitor, trouble: undefined });
