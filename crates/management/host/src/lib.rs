@@ -11,4 +11,5 @@ pub mod restart_mark;
 pub mod saved_text;
 pub mod secret;
 pub mod state_file;
+pub mod system;
 pub mod token;

@@ -15,7 +15,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
         &["grant", "grants", "revoke", "alias", "session", "chap"],
     ),
     ("Fencing", &["keys", "domain", "fence", "unfence", "node"]),
-    ("Monitoring", &["top", "events", "alert"]),
+    ("Monitoring", &["top", "events", "alert", "support"]),
     ("Who may manage", &["token", "certificate", "tenant"]),
 ];
 

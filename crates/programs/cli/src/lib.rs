@@ -36,6 +36,7 @@ mod single;
 pub mod site;
 pub mod snapshot;
 pub mod status;
+pub mod support;
 pub mod tenant;
 #[cfg(test)]
 mod tests;
@@ -252,6 +253,8 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     Top(top::TopArgs),
     /// Show the audit trail: who registered, reserved and fenced whom
     Events(events::EventsArgs),
+    /// Collect a file for a bug report, without secrets
+    Support(support::SupportArgs),
     /// Run in a guest: start a race when other members stop responding
     Node(Box<::node::NodeArgs>),
     /// Manage tenants, which have their own volumes, quota and limits
@@ -463,6 +466,7 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Session(command) => session::run(context, command),
         Command::Top(args) => top::run(context, &args),
         Command::Events(args) => events::run(context, args),
+        Command::Support(args) => support::run(context, args),
         Command::Node(args) => node::run(context, &args),
         Command::Tenant(command) => tenant::run(context, command),
         Command::Token(command) => token::run(context, command),

@@ -21,6 +21,7 @@ mod running;
 mod runtime;
 mod serving;
 mod standby_handler;
+mod support;
 mod target_name;
 mod this_server;
 mod threads;

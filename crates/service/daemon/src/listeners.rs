@@ -14,6 +14,8 @@ use server::health_socket::{HealthSocket, show_presence};
 use server::web;
 use tls::Identity;
 
+use crate::support::WithSupport;
+
 /// What is open, and who answers there.
 pub struct Listeners {
     /// The control socket.
@@ -42,7 +44,8 @@ impl Listeners {
             tracing::warn!("the {}", shortage.what);
         }
         let relay = Arc::new(Relay::new(handler));
-        let start = || Server::start(state, Arc::clone(&relay) as Arc<_>);
+        let handler = Arc::new(WithSupport::new(Arc::clone(&relay) as Arc<_>, args));
+        let start = || Server::start(state, Arc::clone(&handler) as Arc<_>);
         let control = room::with_reserve(start).map_err(|error| {
             Failure::failed(format!(
                 "the control socket in {} cannot be made: {error}",
@@ -61,14 +64,14 @@ impl Listeners {
             health: health.and_then(Result::ok),
             http: None,
             without_http: None,
-            relay: Arc::clone(&relay),
+            relay,
         };
         if http.is_empty() {
             return Ok(listeners);
         }
         let tls = identity.map(Identity::web).transpose()?;
         let routes = web::routes(
-            web::Daemon::new(relay, Arc::clone(tokens)),
+            web::Daemon::new(handler, Arc::clone(tokens)),
             args.public_url.clone(),
         );
         match web::server::Server::start(http, tls, routes) {

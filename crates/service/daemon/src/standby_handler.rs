@@ -378,6 +378,7 @@ impl Handler for StandbyHandler {
 handles_credentials!(StandbyHandler);
 
 api::handles! { StandbyHandler (self, operator, sink):
+    Support {} => Err(crate::support::not_passed_on()),
     Status {} => Ok(self.status()),
     Health {} => Ok(self.health_of_pool()),
     Metrics { format } => self.metrics(format),

@@ -14,6 +14,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::log_writer::LogWriter;
+pub use super::log_writer::recent_lines;
 use super::restart;
 
 /// The crates that `RUST_LOG` selects with the name `ringfence`.

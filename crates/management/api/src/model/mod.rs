@@ -26,6 +26,7 @@ mod server;
 mod setting;
 mod snapshot;
 pub mod space;
+mod support;
 mod tenant;
 mod token;
 mod transfer;
@@ -81,6 +82,7 @@ pub use snapshot::{
 pub use space::{
     DegradedRoom, GiveUpSnapshots, PoolSpace, Room, SlabTrouble, SpaceLevel, ThinGroup,
 };
+pub use support::SupportFile;
 pub use tenant::Tenant;
 pub use token::{Token, TokenRole};
 pub use transfer::{

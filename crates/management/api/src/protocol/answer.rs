@@ -57,6 +57,8 @@ answers! {
     Status(Status),
     /// Its health.
     Health(Health),
+    /// What a bug report needs.
+    SupportFile(crate::model::SupportFile),
     /// One alert.
     Alert(Alert),
     /// Alerts by name.

@@ -45,6 +45,13 @@ impl Receiver {
         Self::with(None, |_| Ok(()))
     }
 
+    /// Refuses each request, and quotes it.
+    pub fn quoting() -> Self {
+        Self::with(None, |posted| {
+            Err(format!("{} {}", posted.body, posted.head))
+        })
+    }
+
     fn with(tls: Option<rustls::ServerConfig>, judge: Judge) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();

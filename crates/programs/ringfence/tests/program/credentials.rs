@@ -27,7 +27,7 @@ fn status(address: &str, token: &str) -> u16 {
     http(address, "GET", "/api/v1/health", Some(token)).0
 }
 
-fn private_file(daemon: &Daemon, name: &str, content: &str) -> String {
+pub fn private_file(daemon: &Daemon, name: &str, content: &str) -> String {
     let path = daemon.path(name);
     fs::write(&path, content).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();

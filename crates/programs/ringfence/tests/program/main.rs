@@ -61,6 +61,7 @@ mod snapshots;
 mod space;
 mod storage;
 mod stress;
+mod support;
 mod systemd;
 mod tenant_isolation;
 mod tenant_rules;

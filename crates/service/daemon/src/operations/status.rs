@@ -17,6 +17,7 @@ use super::volume::VolumeOps;
 use crate::certificates::Certificates;
 
 api::handles! { Operations (self, operator, sink):
+    Support {} => Err(crate::support::not_passed_on()),
     Status {} => self.status.status(),
 }
 

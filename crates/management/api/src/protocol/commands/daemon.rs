@@ -16,6 +16,10 @@ commands! { $
     Health {} -> crate::health::Health,
     route: GET "/health", role: Read, runs_on: ThisHead;
 
+    /// Collects this server's versions, health, configuration, events and log for a bug report. Secrets are left out.
+    Support {} -> model::SupportFile,
+    route: GET "/support", role: Admin, runs_on: ThisHead;
+
     /// Measures the I/O of volumes, initiators and devices for one second.
     Load {} -> model::Load,
     route: GET "/load", role: Read, runs_on: Serving;

@@ -148,12 +148,34 @@ export function backUp() {
     says: ["The file describes the volumes, grants, fence domains, schedules and tenants. It has no data, no keys and no secrets."],
     submit: "Download",
     commands: () => [["pool", "backup", file]],
-    run: async () => {
-      const url = URL.createObjectURL(new Blob([await send("GET /pool/backup", {})], { type: "application/json" }));
-      h("a", { href: url, download: file }).click();
-      setTimeout(() => URL.revokeObjectURL(url), 60_000);
-    },
+    run: () => download("GET /pool/backup", file),
   };
+}
+
+/** @type {() => Action} */
+export function collectSupportFile() {
+  const file = `ringfence-support-${new Date().toISOString().slice(0, 10)}.json`;
+  return {
+    title: "Collect a support file",
+    role: "admin",
+    says: [
+      "Attach this file to a bug report. It has this server's versions, health, configuration, latest events and log.",
+      "It contains names and addresses, but no secrets and no data of volumes.",
+    ],
+    submit: "Download",
+    commands: () => [["support", file]],
+    run: () => download("GET /support", file),
+  };
+}
+
+/**
+ * @param {Route} route
+ * @param {string} file
+ */
+async function download(route, file) {
+  const url = URL.createObjectURL(new Blob([await send(route, {})], { type: "application/json" }));
+  h("a", { href: url, download: file }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
 }
 
 /** @param {File} file */

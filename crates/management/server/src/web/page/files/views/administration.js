@@ -126,7 +126,7 @@ const REPAIR = {
 export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, require_encryption } }) {
   const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
   return [
-    heading("Pool", "The devices of this storage, as a whole."),
+    heading("Pool", "The devices of this storage, as a whole.", button("Support file", actions.collectSupportFile)),
     card("This pool", uuid ? button("Export", actions.exportPool, "risky") : button("Import a pool", actions.importPool), facts({
       "State": uuid ? stateOf(state) : "There is no pool yet",
       "Copies of the configuration": uuid && `${config.current} of ${config.of} are current, and ${config.needed} are needed`,

@@ -1,11 +1,12 @@
 // A daemon that does not show a pool: a standby of shared disks, a witness, or one whose pool hangs.
 
+import { collectSupportFile } from "../actions/pool.js";
 import { canSwitchTo, leave, switchTo, takeOver } from "../actions/servers.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { sentence } from "../format.js";
 import { incidentList } from "../problems.js";
-import { use } from "../store.js";
+import { tenant, use } from "../store.js";
 import { table } from "../table.js";
 import { card, heading, loaded, notice, stateOf, toneOf } from "../widgets.js";
 import { verdict } from "./overview.js";
@@ -53,6 +54,7 @@ export function unservedView(why) {
   const suspects = heads.filter((it) => it.state !== "standby").map((it) => it.head);
   return [
     heading("This computer", `The pool is not shown here: ${why.message}.`,
+      !tenant() && button("Support file", collectSupportFile),
       // A pool that is only slow is still served here.
       why.code !== "try-again" && [
         isDown && suspects.length > 0 && !hasLocalDisks(heads) && button("Take over", () => takeOver(suspects), "risky"),
