@@ -240,6 +240,7 @@ sub remove ( $self, $name ) {
     my $volume = $self->volume( $name, accept => ['not-found'] ) // return;
     # The daemon would delete a replica that has left its group, and that may be the only copy.
     die "volume $volume->{name} is a replica of site $volume->{replica_of}, so it stays with its recovery points\n" if $volume->{replica_of};
+    die "volume $volume->{name} stays until its protection from deletion is turned off\n" if $volume->{protected};
     # The session of a node that has died lasts for 12 s.
     my $deadline = now() + $LOGOUT_S;
     while ( my @users = @{ $volume->{in_use_by} // [] } ) {

@@ -106,8 +106,8 @@ pub enum PoolEvent {
         /// `add-mirror`, `migrate`, `evacuate`, `replace`, `repair`, `resync`, `clone`, `zero`, `rollback`, `verify`, `send`,
         /// `receive` or `checksums`.
         job: JobName,
-        /// The device that is evacuated or replaced; not in the log.
-        #[serde(skip)]
+        /// The device that is evacuated or replaced.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         device: Option<String>,
         /// Devices that the data goes to.
         to: Vec<String>,

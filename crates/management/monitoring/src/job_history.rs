@@ -46,6 +46,7 @@ pub fn finished_jobs(log: &EventLog) -> io::Result<Vec<Job>> {
 #[derive(Default)]
 struct Start {
     time: Option<Timestamp>,
+    device: Option<String>,
     to: Vec<String>,
 }
 
@@ -78,10 +79,14 @@ impl History {
         };
         let (volume, job, state, reason) = match event {
             PoolEvent::JobStarted {
-                volume, job, to, ..
-            } => return self.start(volume, job.into(), entry.time, to),
+                volume,
+                job,
+                device,
+                to,
+                ..
+            } => return self.start(volume, job.into(), entry.time, device, to),
             PoolEvent::ResyncStarted { volume, .. } => {
-                return self.start(volume, JobKind::Resync, entry.time, Vec::new());
+                return self.start(volume, JobKind::Resync, entry.time, None, Vec::new());
             }
             PoolEvent::ResyncDone { volume } => (volume, JobKind::Resync, JobStatus::Done, None),
             PoolEvent::JobDone { volume, job, .. } => (volume, job.into(), JobStatus::Done, None),
@@ -104,12 +109,13 @@ impl History {
             volume,
             id: String::new(),
             job,
-            device: None,
+            device: start.device,
             to: start.to,
             with: Vec::new(),
             state,
             reason,
             waits_for: None,
+            combined: false,
             without_copy: Vec::new(),
             warnings: Vec::new(),
             done_bytes: 0,
@@ -123,12 +129,19 @@ impl History {
         });
     }
 
-    fn start(&mut self, volume: String, kind: JobKind, time: Timestamp, to: Vec<String>) {
+    fn start(
+        &mut self,
+        volume: String,
+        kind: JobKind,
+        time: Timestamp,
+        device: Option<String>,
+        to: Vec<String>,
+    ) {
         let key = (volume, kind);
         // Only sends overlap on one volume. Then it is not known which of them ends.
         let overlaps = kind == JobKind::Send && self.started.contains_key(&key);
         let time = (!overlaps).then_some(time);
-        self.started.insert(key, Start { time, to });
+        self.started.insert(key, Start { time, device, to });
     }
 }
 

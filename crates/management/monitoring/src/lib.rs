@@ -1,6 +1,7 @@
 //! Health, alerts, metrics, and the space of thin volumes.
 
 pub mod alert;
+pub mod combined_jobs;
 pub mod disk_health;
 pub mod feed;
 pub mod fencing;

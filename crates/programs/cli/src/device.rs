@@ -1,6 +1,6 @@
 //! `ringfence device ...`.
 
-mod health;
+pub(crate) mod health;
 mod replace;
 
 use std::io::IsTerminal;
@@ -484,7 +484,12 @@ fn list(devices: &[Device]) -> String {
             free,
             device.errors.total().to_string(),
             device.checksum_errors.to_string(),
-            device.volumes.len().to_string(),
+            device
+                .volumes
+                .iter()
+                .filter(|it| is_volume(it))
+                .count()
+                .to_string(),
             health::word(device),
             device.encryption.to_string(),
             place(device),
@@ -509,7 +514,13 @@ fn list(devices: &[Device]) -> String {
     )
 }
 
-fn state(device: &Device) -> String {
+/// Whether a name is that of a volume, and not of a slab or a store.
+fn is_volume(name: &str) -> bool {
+    use pool_model::StoreKind;
+    StoreKind::slab_in_name(name).is_none() && StoreKind::in_name(name).is_none()
+}
+
+pub(crate) fn state(device: &Device) -> String {
     match device.locked {
         true => "locked".to_owned(),
         false => device.state.to_string(),

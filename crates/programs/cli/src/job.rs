@@ -4,7 +4,7 @@ mod text;
 
 use api::commands;
 use api::failure::{Failure, FailureKind};
-use api::model::{Job, JobEnd, JobOutcome};
+use api::model::{Job, JobEnd, JobKind, JobOutcome};
 use api::names::volume_or_store_name;
 use api::protocol::{JobAction, JobName};
 use api::protocol::{JobChoice, JobLimit, JobScope};
@@ -16,8 +16,8 @@ use signal_hook::iterator::Signals;
 
 use super::Context;
 use super::progress::job_word;
-pub use text::in_words;
 use text::{describe, list};
+pub use text::{first_rows, in_words};
 
 /// The exit code of a process that Ctrl-C has ended, as shells have it.
 const INTERRUPTED: i32 = 130;
@@ -29,25 +29,31 @@ const INTERRUPTED: i32 = 130;
 rollback, verify, send or receive. Jobs run in the daemon. Four run at a time, unless 'job limit' sets another number. The \
 others are queued, and those that restore redundancy come first.
 
+The replacement, evacuation, repair or resync of a device is one job, which has the name of the device. The job of 'pool \
+verify' has the name 'pool'. If a volume has the same name, add an ID of the form KIND:NAME, like --job replace:disk1.
+
 A volume can have several jobs. Without --job, a command means the one that moves it or adds a copy, or else its resync, \
 or else the filling of the clone. Scripts should give --job for any other kind."
 )]
 pub enum JobCommand {
     /// List the current jobs
     List {
-        /// Also list the jobs that finished last, with their results and times
+        /// List the details, and the jobs that finished last with their results and times
         #[arg(long)]
         all: bool,
+        /// List the part of each volume and slab separately, as --json always does
+        #[arg(long)]
+        details: bool,
     },
-    /// Show the job of a volume
+    /// Show a job
     Show(VolumeArgs),
-    /// Wait for the job of a volume and show its progress
+    /// Wait for a job and show its progress
     Wait(VolumeArgs),
-    /// Pause the job of a volume
+    /// Pause a job
     Pause(VolumeArgs),
-    /// Resume the job of a volume
+    /// Resume a job
     Resume(VolumeArgs),
-    /// Cancel the job of a volume, and leave the volume as it was before
+    /// Cancel a job, and leave the volumes that it has not finished as they were
     Cancel(VolumeArgs),
     /// Limit the speed of a job while it runs
     Rate(RateArgs),
@@ -62,8 +68,8 @@ pub enum JobCommand {
 /// A job by its volume.
 #[derive(Debug, Args)]
 pub struct VolumeArgs {
-    /// The volume's name
-    #[arg(value_parser = volume_or_store_name)]
+    /// The name in 'job list': a volume, a device, or 'pool'
+    #[arg(value_name = "NAME", value_parser = volume_or_store_name)]
     pub volume: String,
     /// Which of the volume's jobs: its kind, such as resync, or its ID
     #[arg(long, value_name = "KIND|ID")]
@@ -132,7 +138,7 @@ pub struct StartArgs {
     /// Copy at most this many bytes per second, such as 200M [default: no limit, but yield to initiator I/O]
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     pub rate: Option<u64>,
-    /// Return immediately and leave the job running. To wait for it later, run 'ringfence job wait VOLUME'
+    /// Return immediately and leave the job running. To wait for it later, run 'ringfence job wait NAME'
     #[arg(long)]
     pub detach: bool,
 }
@@ -140,7 +146,12 @@ pub struct StartArgs {
 /// Carries a job command out.
 pub fn run(context: &Context, command: JobCommand) -> Result<(), Failure> {
     match command {
-        JobCommand::List { all } => {
+        JobCommand::List { all, details } => {
+            if !(all || details || context.output.json)
+                && let Some(jobs) = context.ask_if_known(commands::JobListCombined {})?
+            {
+                return context.output.show(&jobs, |jobs| list(jobs));
+            }
             let show = Some(if all {
                 JobScope::All
             } else {
@@ -183,7 +194,9 @@ pub fn run(context: &Context, command: JobCommand) -> Result<(), Failure> {
 
 fn wait_for_volume(context: &Context, args: &VolumeArgs) -> Result<(), Failure> {
     match args.ask(context, |volume, job| commands::JobShow { volume, job }) {
-        Ok(job) if args.job.is_some() || job.job.is_awaited() => wait(context, &[job]),
+        Ok(job) if args.job.is_some() || job.combined || job.job.is_awaited() => {
+            wait(context, &[job])
+        }
         // A script that has started a migration must get its result, and not wait for a verification that happens to run.
         Ok(job) => match context.ask(commands::JobEnded {
             volume: args.volume.clone(),
@@ -258,6 +271,8 @@ pub fn started_or(
     for warning in jobs.iter().flat_map(|job| &job.warnings) {
         crate::output::warn(warning);
     }
+    let whole = as_one(context, jobs)?;
+    let jobs = whole.as_ref().map_or(jobs, std::slice::from_ref);
     if !detach {
         return wait(context, jobs);
     }
@@ -275,6 +290,20 @@ pub fn started_or(
             .collect();
         lines.join("\n")
     })
+}
+
+/// The one job that people see for the jobs that empty a device. Programs get the job of each volume.
+fn as_one(context: &Context, jobs: &[Job]) -> Result<Option<Job>, Failure> {
+    match jobs
+        .first()
+        .and_then(|it| Some((it.job, it.device.as_ref()?)))
+    {
+        Some((kind @ (JobKind::Replace | JobKind::Evacuate), device)) if !context.output.json => {
+            let known = context.ask_if_known(commands::JobListCombined {})?;
+            Ok(known.map(|_| Job::combined(kind, device, 0, 0)))
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Waits for `jobs` and shows how far they are.
@@ -309,10 +338,11 @@ fn name_companions(context: &Context, jobs: &[Job]) {
     }
 }
 
-fn ends_of(context: &Context, jobs: &[Job]) -> Result<Vec<JobEnd>, Failure> {
+/// Waits for jobs, and returns how they have ended.
+pub fn ends_of(context: &Context, jobs: &[Job]) -> Result<Vec<JobEnd>, Failure> {
     let volumes: Vec<&str> = jobs.iter().map(|job| job.volume.as_str()).collect();
     let left = format!(
-        "{} of {} continues in the background; 'ringfence job list' shows its progress, and 'ringfence job cancel VOLUME' cancels it",
+        "{} of {} continues in the background; 'ringfence job list' shows its progress, and 'ringfence job cancel NAME' cancels it",
         jobs.first().map_or("it", |job| job_word(job.job.as_str())),
         volumes.join(", ")
     );
@@ -350,12 +380,13 @@ fn ended(context: &Context, ends: &[JobEnd]) -> Result<(), Failure> {
     })
 }
 
-fn not_done(end: &JobEnd) -> Option<Failure> {
+/// The error for a job that is not done.
+pub fn not_done(end: &JobEnd) -> Option<Failure> {
     let (volume, job) = (&end.volume, job_word(end.job.as_str()));
     match end.outcome {
         JobOutcome::Done => None,
         JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
-            kind if kind == api::model::JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
+            kind if kind == JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
             _ => format!(
                 "the job continues automatically once that is fixed (if a device is out of use: 'ringfence device online NAME'). To cancel it: {}",
                 advice::command!("job cancel {}", volume)
@@ -366,7 +397,7 @@ fn not_done(end: &JobEnd) -> Option<Failure> {
                 "{job} of {volume} failed: {}",
                 end.reason.as_deref().unwrap_or("the reason is not known")
             ))
-            .advise(if end.job.is_basic() { "the volume is unchanged" } else { "'ringfence volume list' shows the state of the volume" }),
+            .advise(if matches!(end.job, JobKind::Replace | JobKind::Evacuate) { "what has not moved is unchanged" } else if end.job.is_basic() { "the volume is unchanged" } else { "'ringfence volume list' shows the state of the volume" }),
         ),
         JobOutcome::Unknown => Some(Failure::failed(format!(
             "the result of {job} of {volume} is unknown: {}",
@@ -391,8 +422,6 @@ fn leave_on_interrupt(left: String) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use api::model::JobKind;
-
     use super::*;
 
     #[test]

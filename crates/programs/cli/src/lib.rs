@@ -360,6 +360,24 @@ impl Context {
         self.connect()?.ask(command)
     }
 
+    /// Asks for an addition to a command's text. `None` if the daemon is too old to know the request, or the caller is a tenant
+    /// that may not send it.
+    pub fn ask_if_known<C: api::protocol::Command>(
+        &self,
+        command: C,
+    ) -> Result<Option<C::Reply>, Failure> {
+        use api::failure::Code;
+        match self.ask(command) {
+            Err(failure)
+                if client::older_daemon::unknown_word(&failure).is_some()
+                    || matches!(failure.code, Code::HeadTooOld | Code::NotPermitted) =>
+            {
+                Ok(None)
+            }
+            reply => reply.map(Some),
+        }
+    }
+
     /// Asks the daemon for something that takes long, and shows its progress.
     pub fn ask_with_progress<C: api::protocol::Command>(
         &self,

@@ -51,6 +51,12 @@ pub fn fields(rows: &[(&str, String)]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
+/// Several lines of [`fields`] with one name.
+pub fn under(name: &'static str, lines: Vec<String>) -> Vec<(&'static str, String)> {
+    let names = [name].into_iter().chain(std::iter::repeat(""));
+    names.zip(lines).collect()
+}
+
 /// A list of names, or a dash.
 pub fn names(names: &[String]) -> String {
     if names.is_empty() {
@@ -58,6 +64,11 @@ pub fn names(names: &[String]) -> String {
     } else {
         names.join(",")
     }
+}
+
+/// A number with its noun, like `1 copy` or `2 copies`.
+pub fn counted(count: usize, one: &str, several: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { several })
 }
 
 /// A latency, such as `870us`, `1.2ms`, `35ms`, `2.0s`.

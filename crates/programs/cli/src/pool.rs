@@ -9,13 +9,15 @@ mod recover;
 mod repair;
 mod set;
 mod space;
+mod status;
+mod verify;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{ChecksumsDefault, Pool, PoolChecksums, Server, Status};
+use api::model::{ChecksumsDefault, Pool, PoolChecksums, PoolVerification, Server, Status};
 use api::size::HumanSize;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -31,11 +33,16 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(60);
 /// The commands on the pool.
 #[derive(Debug, Subcommand)]
 pub enum PoolCommand {
-    /// Show the pool's devices, space and health
+    /// Show servers, disks, redundancy, space, jobs and problems on one screen
+    Status,
+    /// Show the pool's totals and settings
     Show,
-    /// Show what is used, shared, promised and free, and how large a new volume can be
+    /// Show how much can be written, and what takes the space
     #[command(after_help = space::HELP)]
-    Space,
+    Space(space::SpaceArgs),
+    /// Read all data, and repair what is damaged, in one job that needs no terminal
+    #[command(alias = "scrub", after_help = verify::HELP)]
+    Verify(StartArgs),
     /// Change the settings for repair, thin volumes, checksums, verification and encryption
     Set(set::SetArgs),
     /// Suspend automatic repair for maintenance, and resume it
@@ -131,9 +138,17 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     match command {
         PoolCommand::Show => {
             let pool = context.ask(commands::PoolShow {})?;
-            context.output.show(&pool, describe)
+            let verified = match context.output.json {
+                true => None,
+                false => context.ask_if_known(commands::PoolVerifyShow {})?,
+            };
+            context
+                .output
+                .show(&pool, |pool| describe(pool, verified.as_ref()))
         }
-        PoolCommand::Space => space::run(context),
+        PoolCommand::Status => status::run(context),
+        PoolCommand::Space(args) => space::run(context, &args),
+        PoolCommand::Verify(args) => verify::run(context, &args),
         PoolCommand::Set(args) => set::run(context, args),
         PoolCommand::Repair(command) => repair::run(context, &command),
         PoolCommand::Protect(start) => {
@@ -208,7 +223,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
                     uuid(pool),
                     pool.devices.len(),
                     pool.volumes,
-                    describe(pool)
+                    describe(pool, None)
                 )
             })
         }
@@ -291,7 +306,7 @@ fn encryption_row(pool: &Pool) -> (&'static str, String) {
     ("Encryption", setting.to_owned())
 }
 
-fn describe(pool: &Pool) -> String {
+fn describe(pool: &Pool, verified: Option<&PoolVerification>) -> String {
     if pool.uuid.is_none() {
         return "no pool; create one with: ringfence device add NAME PATH, or import one with: ringfence pool import PATH..."
             .to_owned();
@@ -341,6 +356,7 @@ fn describe(pool: &Pool) -> String {
     }));
     rows.extend(pool.repair.iter().flat_map(repair::rows));
     rows.extend(pool.checksums.iter().flat_map(checksum_rows));
+    rows.extend(verified.into_iter().flat_map(verify::rows));
     rows.extend(pool.dirty_limit_bytes.map(dirty_limit_row));
     rows.extend(pool.require_encryption.then(|| encryption_row(pool)));
     fields(&rows)
@@ -379,7 +395,7 @@ mod tests {
             checksums: None,
             space: None,
         };
-        insta::assert_snapshot!(describe(&pool), @r"
+        insta::assert_snapshot!(describe(&pool, None), @r"
         Pool                       7d2c
         State                      degraded
         Devices                    d1,d2,d3

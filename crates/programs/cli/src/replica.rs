@@ -1,6 +1,6 @@
 //! `ringfence replica ...`.
 
-mod text;
+pub(crate) mod text;
 
 use api::commands;
 use api::failure::Failure;

@@ -12,7 +12,18 @@ use super::output::{fields, names, table};
 /// Carries `status` out.
 pub fn run(context: &Context) -> Result<(), Failure> {
     let status = context.ask(commands::Status {})?;
-    context.output.show(&status, describe)
+    // Only the active server has reactors, and jobs.
+    let jobs = match status.reactors > 0 && !context.output.json {
+        true => context.ask_if_known(commands::JobListCombined {}),
+        false => Ok(None),
+    };
+    let jobs = match jobs {
+        Ok(jobs) => super::job::first_rows(&jobs.unwrap_or_default()),
+        Err(failure) => vec![("Jobs", format!("not known: {}", failure.message))],
+    };
+    context
+        .output
+        .show(&status, |status| describe(status, &jobs))
 }
 
 /// The subsystem, and the command that connects a Linux host to it.
@@ -95,7 +106,7 @@ fn other_problems(health: &Health) -> String {
     text
 }
 
-fn describe(status: &Status) -> String {
+fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
     let mut head = String::new();
     if let Some(health) = &status.health {
         // What 'ringfence health' says; the others, which it only counts, follow.
@@ -130,7 +141,10 @@ fn describe(status: &Status) -> String {
     let is_shown = |(name, _): &(&str, String)| !is_tenant || ["Target", "Writes"].contains(name);
     let web = status.web.as_deref().map(|urls| ("Web UI", web_ui(urls)));
     head += &fields(&Vec::from_iter(
-        rows.into_iter().chain(web).filter(is_shown),
+        rows.into_iter()
+            .chain(web)
+            .chain(jobs.iter().cloned())
+            .filter(is_shown),
     ));
     let portals = status
         .portals

@@ -7,6 +7,7 @@ use disks::disk::Disk;
 use logical_unit::Target;
 use portals::Service;
 use uuid::Uuid;
+use volume_manager::pool::SnapshotError;
 use volume_manager::{Access, DeviceInfo, Pool, Volume};
 
 use crate::explain::explain;
@@ -20,6 +21,11 @@ pub fn volume(pool: &Pool<Disk>, name: &str) -> Result<Arc<Volume<Disk>>, Failur
 /// For the commands that only look at a volume's copies and jobs. They work on the store of its snapshots too.
 pub fn volume_or_store(pool: &Pool<Disk>, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
     pool.volume(name).map_err(|error| explain(&error))
+}
+
+/// Refuses a volume that is protected from deletion and rollback.
+pub fn check_unprotected(volume: &Volume<Disk>) -> Result<(), Failure> {
+    SnapshotError::check_unprotected(&volume.record()).map_err(|error| explain(&error.into()))
 }
 
 /// The name of a volume, or else its identity.

@@ -32,7 +32,11 @@ impl Event {
                     | Self::Device(DeviceEvent::DeviceRenamed { .. })
                     | Self::Schedule(ScheduleEvent::SnapshotRenamed { .. })
                     | Self::Service(
-                        ServiceEvent::TokenExpires { .. } | ServiceEvent::DirtyLimitSet { .. }
+                        ServiceEvent::TokenExpires { .. }
+                            | ServiceEvent::DirtyLimitSet { .. }
+                            | ServiceEvent::VolumeProtectionSet { .. }
+                            | ServiceEvent::PoolVerifyRequested { .. }
+                            | ServiceEvent::PoolVerified { .. }
                     )
             ),
         })
@@ -46,6 +50,9 @@ impl Event {
                 Self::Service(
                     ServiceEvent::JobLimitSet { .. }
                         | ServiceEvent::DirtyLimitSet { .. }
+                        | ServiceEvent::VolumeProtectionSet { .. }
+                        | ServiceEvent::PoolVerifyRequested { .. }
+                        | ServiceEvent::PoolVerified { .. }
                         | ServiceEvent::AliasSet { .. }
                         | ServiceEvent::TokenExpires { .. }
                 ) | Self::Schedule(

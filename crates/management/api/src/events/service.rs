@@ -110,6 +110,32 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// The protection of a volume from deletion and rollback was turned on or off.
+    #[display("{volume}: protection turned {} by {by}", if *on { "on" } else { "off" })]
+    VolumeProtectionSet {
+        /// The volume.
+        volume: String,
+        /// Whether it is protected now.
+        on: bool,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// An operator started or controlled the verification of the whole pool.
+    #[display("verification of the pool {action} by {by}")]
+    PoolVerifyRequested {
+        /// `started`, `paused`, `resumed` or `cancelled`.
+        action: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// The verification of the whole pool has reached its end.
+    #[display("pool verified: {} repaired, problems left: {problems}", crate::size::HumanSize(*repaired_bytes))]
+    PoolVerified {
+        /// What was repaired.
+        repaired_bytes: u64,
+        /// How many parts were not verified completely, or keep damage or a difference.
+        problems: u32,
+    },
     /// The rate limits of a volume were changed.
     #[display("{volume}: limits set to {limits} by {by}")]
     VolumeLimitsChanged {

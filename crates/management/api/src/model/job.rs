@@ -15,6 +15,10 @@ pub struct Job {
     pub volume: String,
     /// The ID of the job. For a resync, it is the ID of the volume. It is empty for a finished job.
     pub id: String,
+    /// It stands for the work on many volumes. `volume` is then the name of a device, `pool` or `thin-volumes`, and the
+    /// requests on jobs accept that name together with their argument `job`. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub combined: bool,
     /// The kind of job.
     pub job: JobKind,
     /// The device that is evacuated or replaced, or whose copy is rebuilt.
@@ -61,6 +65,40 @@ pub struct Job {
 }
 
 impl Job {
+    /// The name under which the verification of the whole pool is listed.
+    pub const POOL: &str = "pool";
+
+    /// The ID of the combined job of this kind that is listed under `name`.
+    pub fn combined_id(kind: JobKind, name: &str) -> String {
+        format!("{kind}:{name}")
+    }
+
+    /// A combined job that is running.
+    pub fn combined(kind: JobKind, name: &str, done_bytes: u64, total_bytes: u64) -> Job {
+        Job {
+            volume: name.to_owned(),
+            id: Self::combined_id(kind, name),
+            combined: true,
+            job: kind,
+            device: None,
+            to: Vec::new(),
+            with: Vec::new(),
+            state: JobStatus::Running,
+            reason: None,
+            waits_for: None,
+            without_copy: Vec::new(),
+            warnings: Vec::new(),
+            done_bytes,
+            total_bytes,
+            percent: Self::percent(done_bytes, total_bytes),
+            rate_bytes_per_second: None,
+            limit_bytes_per_second: None,
+            eta_s: None,
+            started: None,
+            ended: None,
+        }
+    }
+
     /// The job without the state `queued`, which older clients refuse.
     pub fn for_every_client(mut self) -> Job {
         if self.state == JobStatus::Queued {

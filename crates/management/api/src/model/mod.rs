@@ -13,6 +13,7 @@ pub mod grant;
 mod head;
 mod job;
 mod keys;
+mod largest;
 mod load;
 mod machine;
 mod overview;
@@ -56,12 +57,15 @@ pub use keys::{
     Keys, KeysCopy, KeysRecovery, KeysRegistration, KeysReplica, KeysReservation, LostUntil,
     ReservationType, registration_key,
 };
+pub use largest::{LargeSnapshot, LargeVolume, Largest};
 pub use load::{DeviceLoad, History, HistoryPoint, InitiatorLoad, Load, Rate, VolumeLoad, Work};
 pub use machine::{
     Invitation, Link, Machine, MachineRole, Reachability, RiskCause, ServerRecovery,
 };
 pub use overview::{Fencing, FencingInitiator, Impact, Overview, Summary, VolumeSummary};
-pub use pool::{MissingDevice, Pool, PoolRecovery, PoolState, Restore};
+pub use pool::{
+    MissingDevice, Pool, PoolRecovery, PoolState, PoolVerification, Restore, VerificationRun,
+};
 pub use pool_model::check;
 pub use reach::{PortalChoice, Reach, is_loopback_portal};
 pub use registrants::Registrants;

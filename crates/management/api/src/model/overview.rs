@@ -43,6 +43,9 @@ pub struct Summary {
     /// All other jobs in progress: those of other kinds, and further jobs of a volume.
     #[serde(default)]
     pub more_jobs: Vec<Job>,
+    /// All jobs once more, with the work on a device or on the pool as one job.
+    #[serde(default)]
+    pub combined_jobs: Vec<Job>,
     /// The servers, without the times that they were last seen.
     pub heads: Vec<Head>,
     /// The servers and the witness, if the pool is made of local disks.

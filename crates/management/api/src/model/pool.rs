@@ -57,6 +57,36 @@ pub struct Pool {
     pub space: Option<PoolSpace>,
 }
 
+/// When the data of the pool was verified. It covers the volumes that have several copies or checksums.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PoolVerification {
+    /// How many such volumes there are.
+    pub volumes: usize,
+    /// How many of them have never been verified completely.
+    pub never_verified: usize,
+    /// All the others have been verified at this time or later. Null if there are none.
+    pub oldest: Option<jiff::Timestamp>,
+    /// What the last verification of each has repaired.
+    pub repaired_bytes: u64,
+    /// The running or the last `pool verify`. Null if there has been none.
+    pub run: Option<VerificationRun>,
+}
+
+/// What a verification of the whole pool has found so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct VerificationRun {
+    /// When it ended. Null while it runs.
+    pub ended: Option<jiff::Timestamp>,
+    /// Whether an operator has ended it early.
+    pub cancelled: bool,
+    /// The bytes that were compared.
+    pub checked_bytes: u64,
+    /// The bytes that were repaired.
+    pub repaired_bytes: u64,
+    /// What was not verified, or could not be repaired. Null if there is nothing.
+    pub problem: Option<String>,
+}
+
 /// What `pool recover` would continue with, and what would be missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolRecovery {

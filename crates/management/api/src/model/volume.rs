@@ -111,6 +111,9 @@ pub struct Volume {
     /// The members of that domain that have no access, by name.
     #[serde(default)]
     pub fenced: Vec<String>,
+    /// It cannot be deleted or rolled back. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
     /// Its labels. Omitted if it has none.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub labels: crate::labels::Labels,
@@ -152,6 +155,9 @@ pub struct Volume {
     /// Its scheduled verification. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifySchedule>,
+    /// When it was last verified completely, by a schedule or by a command. Omitted before the first time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_verified: Option<jiff::Timestamp>,
     /// The volume whose snapshots, map or checksums it stores. Omitted unless it is such a hidden volume, which is not
     /// listed and not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -131,6 +131,10 @@ answers! {
     Pool(Pool),
     /// The space of the pool.
     PoolSpace(crate::model::PoolSpace),
+    /// What takes the most space.
+    Largest(crate::model::Largest),
+    /// When the pool was verified.
+    PoolVerification(crate::model::PoolVerification),
     /// What a pool is made of.
     Backup(Backup),
     /// What was made of a backup.

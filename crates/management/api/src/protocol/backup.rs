@@ -97,6 +97,9 @@ pub struct Backup {
     pub devices: Vec<BackupDevice>,
     /// The volumes but for mailboxes, by LUN.
     pub volumes: Vec<VolumeCreate>,
+    /// The names of the volumes that are protected from deletion and rollback.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub protected: Vec<String>,
     /// The fence domains, by name.
     pub domains: Vec<DomainCreate>,
     /// The schedules of snapshots, by name.
@@ -162,7 +165,10 @@ impl Backup {
             || self.checksum_cache_bytes.is_some()
             || self.verify_every.is_some()
             || self.all_volumes().any(|volume| volume.checksums.is_some());
-        if self.give_up_snapshots.is_some() || self.dirty_limit_bytes.is_some() {
+        if self.give_up_snapshots.is_some()
+            || self.dirty_limit_bytes.is_some()
+            || !self.protected.is_empty()
+        {
             4
         } else if has_checksums
             || has_thin

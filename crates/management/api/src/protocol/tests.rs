@@ -81,6 +81,7 @@ fn requests_survive_the_wire() {
                 target_name: name(),
                 credentials: None,
                 schedules: Vec::new(),
+                protected: Vec::new(),
                 sites: Vec::new(),
                 replicas: Vec::new(),
                 aliases: Vec::new(),
@@ -179,6 +180,7 @@ fn requests_survive_the_wire() {
         }),
         Request::VolumeSet(commands::VolumeSet {
             checksums: Some(false),
+            protected: None,
             by_tenant: false,
             labels: Default::default(),
             verify_every: None,

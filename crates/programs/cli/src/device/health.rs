@@ -5,7 +5,7 @@ use api::model::{Device, OperationLatency, PhysicalDisk, Smart};
 use crate::output::{latency, table};
 
 /// One word for the disks of a device: its worst symptom, `ok`, or a dash if no disk has given a verdict.
-pub(super) fn word(device: &Device) -> String {
+pub(crate) fn word(device: &Device) -> String {
     let has_smart = device.disks.iter().any(|disk| disk.smart.is_some());
     match device.symptoms.first() {
         Some(symptom) => symptom.kind.trim_start_matches("disk-").to_owned(),

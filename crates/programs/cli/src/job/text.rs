@@ -67,7 +67,7 @@ fn current_table(jobs: &[&Job]) -> String {
         ]
     });
     let mut text = table(
-        &["VOLUME", "JOB", "STATE", "DONE", "OF", "RATE", "LEFT", "TO"],
+        &["NAME", "JOB", "STATE", "DONE", "OF", "RATE", "LEFT", "TO"],
         &[3, 4, 5, 6],
         rows,
     );
@@ -107,13 +107,35 @@ pub fn in_words(job: &Job) -> String {
     text
 }
 
+/// The first few jobs, as fields of a status.
+pub fn first_rows(jobs: &[Job]) -> Vec<(&'static str, String)> {
+    const SHOWN: usize = 3;
+    let mut jobs = Vec::from_iter(jobs);
+    jobs.sort_by_key(|job| (!job.combined, job.waits_for.is_some()));
+    let mut lines = Vec::from_iter(
+        jobs.iter()
+            .take(SHOWN)
+            .map(|job| format!("{}: {}", job.volume, in_words(job))),
+    );
+    if jobs.len() > SHOWN {
+        lines.push(format!(
+            "and {} more: 'ringfence job list'",
+            jobs.len() - SHOWN
+        ));
+    }
+    crate::output::under("Jobs", lines)
+}
+
 pub(super) fn describe(job: &Job) -> String {
     let limit = job.limit_bytes_per_second.map_or_else(
         || "none (yields to initiator I/O)".to_owned(),
         |limit| format!("{}/s", HumanSize(limit)),
     );
     let mut rows = vec![
-        ("Volume", job.volume.clone()),
+        (
+            if job.combined { "Name" } else { "Volume" },
+            job.volume.clone(),
+        ),
         ("Job", job_word(job.job.as_str()).to_owned()),
         ("ID", job.id.clone()),
         ("State", job.exact_state().to_string()),
@@ -160,6 +182,7 @@ mod tests {
             with: Vec::new(),
             state: JobStatus::Running,
             reason: None,
+            combined: false,
             without_copy: Vec::new(),
             warnings: Vec::new(),
             done_bytes: 5 << 30,
@@ -190,7 +213,7 @@ mod tests {
             describe(&job()),
         ];
         insta::assert_snapshot!(text.join("\n\n"), @r"
-        VOLUME  JOB      STATE    DONE      OF       RATE  LEFT  TO
+        NAME    JOB      STATE    DONE      OF       RATE  LEFT  TO
         shared  replace  running   25%  20 GiB  512 MiB/s  0:30  d3
         shared  replace  stalled   25%  20 GiB          -     -  d3
 
@@ -226,7 +249,7 @@ mod tests {
             ..job()
         };
         insta::assert_snapshot!(list(&[queued, failed]), @r"
-        VOLUME  JOB      STATE   DONE      OF       RATE  LEFT  TO
+        NAME    JOB      STATE   DONE      OF       RATE  LEFT  TO
         shared  replace  queued   25%  20 GiB  512 MiB/s  0:30  d3
         1 queued, waiting for a place
 

@@ -3,25 +3,119 @@
 use api::commands;
 use api::failure::Failure;
 use api::model::space::{overcommit_text, percent_of};
-use api::model::{PoolSpace, Room, SpaceLevel, ThinGroup};
+use api::model::{Largest, PoolSpace, Room, SpaceLevel, ThinGroup};
 use api::size::HumanSize;
 use api::time::rough_seconds_text;
 
 use crate::Context;
-use crate::output::{fields, table};
+use crate::output::{counted, fields, table, under};
 
 /// The end of the command's help.
 pub const HELP: &str = "Used, shared, promised and free count all copies. Promised is what all volumes and reserved snapshots would take \
 if they were full. In a pool with thin volumes, 'ringfence pool set --overcommit' limits it.
 
 Thin volumes with the same tenant, copies, devices and chunk size form a group. A group can run out of space while the pool has \
-room elsewhere. The tables count one copy. For a tenant, the quota is the pool, and a thin volume counts with its whole size.";
+room elsewhere. Its figures, and what can be written, count one copy. \
+For a tenant, the quota is the pool, and a thin volume counts with its whole size.";
+
+/// `pool space`.
+#[derive(Debug, clap::Args)]
+pub struct SpaceArgs {
+    /// List only the N largest volumes and snapshots
+    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "20", conflicts_with = "details")]
+    pub largest: Option<usize>,
+    /// Show the slabs and the groups of thin volumes, and the largest new volumes
+    #[arg(long)]
+    pub details: bool,
+}
 
 /// Carries `pool space` out.
-pub fn run(context: &Context) -> Result<(), Failure> {
-    context
-        .output
-        .show(&context.ask(commands::PoolSpace {})?, describe)
+pub fn run(context: &Context, args: &SpaceArgs) -> Result<(), Failure> {
+    if args.largest.is_some() {
+        let found = context.ask(commands::PoolLargest {
+            limit: args.largest,
+        })?;
+        return context.output.show(&found, largest);
+    }
+    let space = context.ask(commands::PoolSpace {})?;
+    if args.details || space.is_quota || context.output.json {
+        return context.output.show(&space, describe);
+    }
+    let mut parts = vec![fields(&[writable(&space), totals(&space, false)].concat())];
+    let found = context.ask_if_known(commands::PoolLargest { limit: Some(5) })?;
+    parts.extend(found.as_ref().map(largest));
+    context.output.show(&space, |_| parts.join("\n\n"))
+}
+
+/// How much guests can write, which is less than what is free.
+pub fn writable(space: &PoolSpace) -> Vec<(&'static str, String)> {
+    let mut lines = Vec::new();
+    let groups = || space.groups.iter().filter(|it| it.volumes > 0);
+    if let Some(least) = groups().min_by_key(|it| it.free_bytes) {
+        let (free, most) = (
+            HumanSize(least.free_bytes),
+            groups().map(|it| it.free_bytes).max(),
+        );
+        let full = if least.level == SpaceLevel::Full {
+            " (FULL)"
+        } else {
+            ""
+        };
+        lines.push(match most.filter(|most| *most > least.free_bytes) {
+            Some(most) => format!(
+                "{free} to {}{full}, up to {} to other thin volumes",
+                least.volumes_in_words(),
+                HumanSize(most)
+            ),
+            None => format!("{free} to thin volumes{full}"),
+        });
+    }
+    let rooms = space
+        .room
+        .iter()
+        .filter(|it| it.size_bytes > 0 && it.copies >= space.default_copies);
+    let rooms = rooms.take(2).map(|it| {
+        format!(
+            "{} with {}",
+            HumanSize(it.thick_bytes),
+            counted(it.copies, "copy", "copies")
+        )
+    });
+    lines.push(match Vec::from_iter(rooms).join(", or ") {
+        sizes if sizes.is_empty() => "no new volume, because too few devices work".to_owned(),
+        sizes => format!("a new thick volume of {sizes}"),
+    });
+    under("Can be written", lines)
+}
+
+fn largest(found: &Largest) -> String {
+    if found.volumes.is_empty() {
+        return "no volumes".to_owned();
+    }
+    let size = |bytes: u64| HumanSize(bytes).to_string();
+    let volumes = found.volumes.iter().map(|it| {
+        vec![
+            it.volume.clone(),
+            it.copies.to_string(),
+            it.data_bytes.map_or("-".to_owned(), size),
+            size(it.shared_bytes),
+            size(it.snapshot_bytes),
+        ]
+    });
+    let mut text = table(
+        &["LARGEST VOLUMES", "COPIES", "USED", "SHARED", "SNAPSHOTS"],
+        &[1, 2, 3, 4],
+        volumes,
+    );
+    if !found.snapshots.is_empty() {
+        let snapshots = found
+            .snapshots
+            .iter()
+            .map(|it| vec![format!("{}@{}", it.volume, it.name), size(it.own_bytes)]);
+        text += "\n\n";
+        text += &table(&["LARGEST SNAPSHOTS", "DELETING FREES"], &[1], snapshots);
+    }
+    text
 }
 
 fn with_percent(bytes: u64, space: &PoolSpace) -> String {
@@ -55,7 +149,7 @@ pub fn settings(space: &PoolSpace) -> Vec<(&'static str, String)> {
 }
 
 /// The figures of the whole pool, or of a tenant's quota.
-fn totals(space: &PoolSpace) -> Vec<(&'static str, String)> {
+fn totals(space: &PoolSpace, details: bool) -> Vec<(&'static str, String)> {
     let size = |bytes| HumanSize(bytes).to_string();
     let present = |(name, bytes): (&'static str, u64)| (bytes > 0).then(|| (name, size(bytes)));
     let (whole, snapshots) = match space.is_quota {
@@ -95,7 +189,14 @@ fn totals(space: &PoolSpace) -> Vec<(&'static str, String)> {
         ("Free", size(space.free_bytes)),
     ]);
     let parts = [
-        ("  in slabs", space.free_in_slabs_bytes),
+        (
+            if details {
+                "  in slabs"
+            } else {
+                "  for thin volumes"
+            },
+            space.free_in_slabs_bytes,
+        ),
         ("  kept for keys", space.free_for_keys_bytes),
         ("  on failed devices", space.free_out_of_use_bytes),
     ];
@@ -124,7 +225,7 @@ fn totals(space: &PoolSpace) -> Vec<(&'static str, String)> {
 }
 
 fn describe(space: &PoolSpace) -> String {
-    let mut parts = vec![fields(&totals(space))];
+    let mut parts = vec![fields(&totals(space, true))];
     if !space.groups.is_empty() {
         let header = [
             "THIN VOLUMES",
@@ -281,12 +382,15 @@ mod tests {
 
     #[test]
     fn a_tenant_sees_no_setting_of_the_pool() {
-        let rows = totals(&PoolSpace {
-            is_quota: true,
-            snapshot_store_bytes: 1,
-            thin_volumes: 1,
-            ..PoolSpace::default()
-        });
+        let rows = totals(
+            &PoolSpace {
+                is_quota: true,
+                snapshot_store_bytes: 1,
+                thin_volumes: 1,
+                ..PoolSpace::default()
+            },
+            true,
+        );
         let names = Vec::from_iter(rows.iter().map(|(name, _)| name.trim()));
         assert_eq!(names, ["Quota", "Used", "snapshots", "Free", "Counted"]);
     }

@@ -9,7 +9,7 @@ use pool_model::HumanSize;
 use crate::output::{fields, names, table};
 use crate::snapshot::text::time;
 
-fn state(group: &ReplicaGroup) -> &'static str {
+pub(crate) fn state(group: &ReplicaGroup) -> &'static str {
     match (group.conflict, group.role) {
         (Some(_), _) => "CONFLICT",
         _ if group.source_went_back => "CONFLICT",
@@ -34,7 +34,7 @@ fn state(group: &ReplicaGroup) -> &'static str {
     }
 }
 
-fn age(group: &ReplicaGroup) -> String {
+pub(crate) fn age(group: &ReplicaGroup) -> String {
     match group.dated_in_future {
         true => "in the future".to_owned(),
         false => format!("{} ago", rough_seconds_text(group.age_s)),

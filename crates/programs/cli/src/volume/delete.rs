@@ -2,8 +2,8 @@
 
 use api::commands;
 use api::failure::Failure;
-use api::model::Volume;
-use api::names::owned_name;
+use api::model::{Snapshot, Volume};
+use api::names::{first_few, owned_name};
 use api::size::HumanSize;
 use clap::Args;
 use serde_json::json;
@@ -28,18 +28,13 @@ pub struct DeleteArgs {
     pub yes: bool,
 }
 
-/// Whether a volume is thin, and has snapshots that all have clones.
-fn is_template(context: &Context, volume: &Volume) -> Result<bool, Failure> {
-    if !volume.thin || volume.snapshots.is_none() {
-        return Ok(false);
-    }
-    let snapshots = context.ask(commands::SnapshotList {
+fn snapshots_of(context: &Context, volume: &Volume) -> Result<Vec<Snapshot>, Failure> {
+    context.ask(commands::SnapshotList {
         volume: Some(volume.name.clone()),
         after: None,
         limit: None,
         tenant: None,
-    })?;
-    Ok(snapshots.iter().all(|it| !it.clones.is_empty()))
+    })
 }
 
 fn ask_first(context: &Context, volume: &Volume, with_snapshots: bool) -> Result<(), Failure> {
@@ -66,11 +61,23 @@ pub(super) fn run(context: &Context, args: DeleteArgs) -> Result<(), Failure> {
     } = args;
     let shown = context.ask(commands::VolumeShow { name: name.clone() });
     // A volume that cannot be shown may still be deleted. If not, the deletion reports why.
-    let snapshots = snapshots
-        || shown
-            .as_ref()
-            .map_or(Ok(false), |volume| is_template(context, volume))?;
-    if !yes && is_somebody_there() {
+    let mut implied = match &shown {
+        Ok(volume) if !snapshots && volume.thin && volume.snapshots.is_some() => {
+            snapshots_of(context, volume)?
+        }
+        _ => Vec::new(),
+    };
+    // A template is a thin volume whose snapshots all have clones. Only its snapshots go without --snapshots.
+    if implied.iter().any(|it| it.clones.is_empty()) {
+        implied.clear();
+    }
+    let snapshots = snapshots || !implied.is_empty();
+    let count = shown
+        .as_ref()
+        .ok()
+        .and_then(|it| Some(it.snapshots.as_ref()?.count));
+    let is_protected = shown.as_ref().is_ok_and(|it| it.protected);
+    if !yes && !is_protected && is_somebody_there() {
         ask_first(context, &shown?, snapshots)?;
     }
     context.ask(commands::VolumeDelete {
@@ -79,7 +86,18 @@ pub(super) fn run(context: &Context, args: DeleteArgs) -> Result<(), Failure> {
         snapshots,
         newest_snapshot: None,
     })?;
-    context.output.show(&json!({ "deleted": name }), |_| {
-        format!("volume {name} deleted")
-    })
+    let (mut result, mut text) = (json!({ "deleted": name }), format!("volume {name} deleted"));
+    if let Some(count) = count.filter(|_| snapshots) {
+        result["snapshots"] = count.into();
+        text += &format!(
+            ", with {}",
+            crate::output::counted(count, "snapshot", "snapshots")
+        );
+    }
+    if !implied.is_empty() {
+        let names = first_few(implied.iter().map(|it| it.name.as_str()));
+        let clones = first_few(implied.iter().flat_map(|it| &it.clones).map(String::as_str));
+        text += &format!(" ({names}); its clones stay ({clones})");
+    }
+    context.output.show(&result, |_| text.clone())
 }

@@ -17,6 +17,7 @@ use super::super::Context;
   ringfence volume set db --registrants initiator  QEMU guests keep their keys when they migrate
   ringfence volume set db --checksums on           every read is verified; a job computes the checksums
   ringfence volume set db --verify-every 7d        finds and repairs damage in data that nobody reads
+  ringfence volume set db --protected              nothing can delete it or roll it back
   ringfence volume set db --iops 5000 --rate 200M  the guests together get no more")]
 pub struct SetArgs {
     /// The volume's name
@@ -44,6 +45,9 @@ pub struct Settings {
     /// with its first schedule
     #[arg(long, value_name = "TIME", value_parser = period)]
     pub verify_every: Option<String>,
+    /// Refuse every deletion and rollback of the volume, even with --force, until this is turned off
+    #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", hide_possible_values = true, value_parser = BoolishValueParser::new())]
+    pub protected: Option<bool>,
     /// At most this many commands per second, or 'none'
     #[arg(long, value_name = "N", value_parser = crate::limits::iops)]
     pub iops: Option<u64>,
@@ -72,6 +76,7 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         registrants,
         checksums,
         verify_every,
+        protected,
         labels,
         remove_label,
         iops,
@@ -91,6 +96,7 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         registrants,
         checksums,
         verify_every,
+        protected,
         labels,
         by_tenant: false,
     };
@@ -112,6 +118,13 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         ))
         .filter(|text| !text.is_empty());
         let checksums = (checksums.is_some() || has_period).then(|| checksums_in_words(volume));
+        let protection = protected.map(|on| {
+            let is = if on { "is" } else { "is not" };
+            format!(
+                "volume {} {is} protected from deletion and rollback",
+                volume.name
+            )
+        });
         let warnings = volume
             .warnings
             .iter()
@@ -120,6 +133,7 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
             .into_iter()
             .chain(others)
             .chain(checksums)
+            .chain(protection)
             .chain(warnings)
             .collect::<Vec<_>>()
             .join("\n")

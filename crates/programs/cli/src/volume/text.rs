@@ -126,7 +126,7 @@ pub(super) fn describe(volume: &Volume) -> String {
     let damage = volume.damage_in_words();
     rows.extend(damage.map(|ranges| ("Damaged", ranges)));
     rows.extend(volume.verify.iter().map(|verify| {
-        let last = verify.last.map_or_else(
+        let last = verify.last.max(volume.last_verified).map_or_else(
             || "not yet".to_owned(),
             |last| format!("last {}", snapshot::text::time(last)),
         );
@@ -143,6 +143,15 @@ pub(super) fn describe(volume: &Volume) -> String {
             ),
         )
     }));
+    let unscheduled = volume.last_verified.filter(|_| volume.verify.is_none());
+    rows.extend(
+        unscheduled.map(|last| ("Verified", format!("last {}", snapshot::text::time(last)))),
+    );
+    rows.extend(
+        volume
+            .protected
+            .then(|| ("Protected", "from deletion and rollback".to_owned())),
+    );
     if let Some(domain) = &volume.domain {
         let what = if volume.mailbox { "mailbox of " } else { "" };
         let fenced = match volume.fenced.as_slice() {

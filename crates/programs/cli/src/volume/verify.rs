@@ -18,7 +18,7 @@ const NAMED: usize = 8;
 /// `volume verify`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  ringfence volume verify --all
+  ringfence volume verify db --detach                  the job goes on without the terminal
   ringfence volume verify db                           with checksums, this repairs a damaged copy
   ringfence volume verify db --repair                  no checksums, three copies or more: the majority wins
   ringfence volume verify db --repair --believe disk2  no checksums, two copies: trust the one on disk2
@@ -33,7 +33,7 @@ pub struct VerifyArgs {
     /// The volume's name
     #[arg(value_parser = volume_or_store_name, required_unless_present = "all")]
     pub name: Option<String>,
-    /// Verify all volumes, one after the other
+    /// Verify all volumes, and list each result. 'ringfence pool verify' does it as one job, which needs no terminal
     #[arg(long, conflicts_with_all = ["name", "believe"])]
     pub all: bool,
     /// Repair copies that differ from the majority
@@ -42,6 +42,9 @@ pub struct VerifyArgs {
     /// With --repair: repair from the copy on this device instead of the majority, and accept its damaged blocks as they are
     #[arg(long, value_name = "DEVICE", requires = "repair", value_parser = object_name)]
     pub believe: Option<String>,
+    /// Return immediately and leave the job running. Its result goes to the event log and to 'ringfence health'
+    #[arg(long, conflicts_with = "all")]
+    pub detach: bool,
 }
 
 pub(super) fn verify(context: &Context, args: VerifyArgs) -> Result<(), Failure> {
@@ -49,8 +52,19 @@ pub(super) fn verify(context: &Context, args: VerifyArgs) -> Result<(), Failure>
         name,
         repair,
         believe,
+        detach,
         ..
     } = args;
+    if let Some(name) = name.as_ref().filter(|_| detach) {
+        context.ask(commands::VolumeVerifyStart {
+            name: name.clone(),
+            repair,
+            believe,
+        })?;
+        return context.output.show(&json!({ "verifying": name }), |_| {
+            format!("verify of {name} continues in the background; see 'ringfence pool status'")
+        });
+    }
     let (client, output) = (context.connect()?, context.output);
     if let Some(name) = name {
         let found = context.ask_with_progress(

@@ -46,6 +46,12 @@ impl Controller {
                 volume.name
             )));
         }
+        if volume.protected {
+            return Err(Status::failed_precondition(format!(
+                "volume {} stays until its protection from deletion is turned off",
+                volume.name
+            )));
+        }
         let grants = self
             .ask(Grants {
                 volume: volume.name.clone(),
@@ -118,6 +124,7 @@ impl Controller {
             iops: None,
             rate_bytes_per_second: None,
             labels: [(CLAIM_DELETED.to_owned(), Some("true".to_owned()))].into(),
+            protected: None,
             by_tenant: false,
         })
         .map(drop)

@@ -142,6 +142,7 @@ impl Controller {
                 iops,
                 rate_bytes_per_second,
                 labels: Default::default(),
+                protected: None,
                 by_tenant: false,
             })?;
         }

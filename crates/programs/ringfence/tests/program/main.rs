@@ -14,6 +14,7 @@ mod common;
 mod credentials;
 mod crowded;
 mod daemon;
+mod daily_work;
 mod demo;
 mod devices;
 mod encryption;

@@ -56,6 +56,7 @@ pub fn send(
         return Err(Failure::refused(format!(
             "{server} runs an older version, which does not know this request"
         ))
+        .with_code(api::failure::Code::HeadTooOld)
         .advise("nothing was changed; upgrade that server"));
     }
     let encoding = match request.moves_data() && channel.version() >= Version::Three {

@@ -228,6 +228,11 @@ impl BackupOps {
             aliases: self.access.alias_list()?,
             refused_certificates: self.certificates.refused().map_err(Failure::failed)?,
             addresses: self.servers.address_list(),
+            protected: records
+                .iter()
+                .filter(|it| it.protected)
+                .map(|it| it.name.clone())
+                .collect(),
             placement: Plan::new(),
         };
         self.checksums.back_up(&mut backup)?;

@@ -110,8 +110,14 @@ api::handles! { Operations (self, operator, sink):
         self.devices.check_not_witness(&name)?;
         self.devices.device_remove(&name, operator)
     },
-    DeviceEvacuate { name, rate_bytes_per_second } => self.devices.device_evacuate(&name, rate_bytes_per_second, operator),
-    DeviceReplace { old, new, rate_bytes_per_second } => self.devices.device_replace(&old, &new, rate_bytes_per_second, operator),
+    DeviceEvacuate { name, rate_bytes_per_second } => {
+        self.devices.device_evacuate(&name, rate_bytes_per_second, operator)
+            .inspect(|jobs| self.jobs.note_begun(&name, api::model::JobKind::Evacuate, jobs))
+    },
+    DeviceReplace { old, new, rate_bytes_per_second } => {
+        self.devices.device_replace(&old, &new, rate_bytes_per_second, operator)
+            .inspect(|jobs| self.jobs.note_begun(&old, api::model::JobKind::Replace, jobs))
+    },
     DeviceRename { name, new_name } => self.devices.device_rename(&name, &new_name, operator),
     DeviceImpact { name } => self.devices.device_impact(&name),
     DeviceFail { name, force } => self.devices.device_fail(&name, force, operator),

@@ -1,5 +1,7 @@
 //! Listing jobs, controlling them, and waiting for them.
 
+mod combined;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -10,6 +12,7 @@ use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress, Volume};
 use api::protocol::{Frame, JobAction, JobChoice, JobLimit, JobName, JobScope, Sink};
 use disks::disk::Disk;
 use futures_lite::future::block_on;
+use monitoring::combined_jobs::CombinedJobs;
 use monitoring::job_endings::Endings;
 use monitoring::job_history::finished_jobs;
 use monitoring::job_rates::{Rates, eta_s};
@@ -18,6 +21,7 @@ use volume_manager::Pool;
 use volume_manager::config::StoreKind;
 use volume_manager::pool::jobs::{DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
 
+use super::verify::VerifyOps;
 use super::{Operations, lock};
 use crate::audit::Audit;
 use crate::explain::explain;
@@ -34,12 +38,16 @@ const TOLD: Duration = Duration::from_secs(2);
 
 api::handles! { Operations (self, operator, sink):
     JobList { show } => self.jobs.job_list(show),
+    JobListCombined {} => Ok(self.jobs.list_combined()),
     JobShow { volume, job } => self.jobs.job_show(&volume, JobChoice(job.as_deref())),
     JobControl { volume, action, job } => self.jobs.job_control(&volume, JobChoice(job.as_deref()), action, operator, sink),
     JobEnded { volume, job } => self.jobs.job_ended(&volume, JobChoice(job.as_deref())).map(|end| vec![end]),
     JobLimitShow {} => Ok(limit_of(&self.pool)),
     JobLimitSet { limit } => self.locks.shared().and_then(|_pool| self.jobs.set_job_limit(limit, operator)),
-    JobWait { jobs } => self.jobs.job_wait(&jobs, sink),
+    JobWait { jobs } => match &jobs[..] {
+        [one] if combined::is_combined(&one.id) => self.jobs.wait_for_combined(one, sink).map(|end| vec![end]),
+        all => self.jobs.job_wait(all, sink),
+    },
 }
 
 /// The pool's limit of jobs.
@@ -60,8 +68,10 @@ pub(crate) struct JobOps {
     threads: Threads,
     audit: Arc<Audit>,
     endings: Arc<Endings>,
+    verification: Arc<VerifyOps>,
 
     rates: Mutex<Rates>,
+    combined: Mutex<CombinedJobs>,
 }
 
 impl JobOps {
@@ -70,6 +80,7 @@ impl JobOps {
         threads: &Threads,
         audit: &Arc<Audit>,
         endings: &Arc<Endings>,
+        verification: &Arc<VerifyOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
             pool: Arc::clone(pool),
@@ -77,6 +88,8 @@ impl JobOps {
             audit: Arc::clone(audit),
             endings: Arc::clone(endings),
             rates: Default::default(),
+            combined: Default::default(),
+            verification: Arc::clone(verification),
         })
     }
 
@@ -122,6 +135,9 @@ impl JobOps {
 
     /// If this finds no job, the result of the last one is known.
     fn job_show(&self, volume: &str, choice: JobChoice<'_>) -> Result<Job, Failure> {
+        if let Some(job) = self.find_combined(volume, choice) {
+            return Ok(job);
+        }
         self.job_of(volume, choice, false).or_else(|_| {
             // The keeper takes a job out of the record and notes its result in one turn of its thread.
             self.threads.run(|| async {})?;
@@ -150,6 +166,9 @@ impl JobOps {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Job, Failure> {
+        if let Some(job) = self.find_combined(volume, choice) {
+            return self.control_combined(job, action, operator, sink);
+        }
         let id = self.job_of(volume, choice, true)?.id.parse();
         let id: Uuid = id.map_err(|_| no_job(volume, choice))?;
         let _acting = self.audit.acting(volume, operator);
@@ -270,6 +289,9 @@ impl JobOps {
 
     /// How the last job of a volume ended, where none is under way.
     fn job_ended(&self, volume: &str, choice: JobChoice<'_>) -> Result<JobEnd, Failure> {
+        if let Some(end) = self.last_combined_end(volume, choice)? {
+            return Ok(end);
+        }
         lookup::volume_or_store(&self.pool, volume)?;
         if self.job_of(volume, choice, false).is_ok() {
             return Err(Failure::wrong_state(format!(
@@ -362,6 +384,8 @@ impl JobOps {
         for job in &jobs {
             rates.note(job.id, now, job.done_bytes);
         }
+        drop(rates);
+        self.combine(jobs);
     }
 }
 
@@ -408,6 +432,7 @@ fn describe_exactly(info: JobInfo, rate: Option<u64>) -> Job {
     let left_bytes = info.total_bytes.saturating_sub(info.done_bytes);
     Job {
         id: info.id.to_string(),
+        combined: false,
         job: info.kind.into(),
         device: info.device,
         to: info.to,

@@ -48,6 +48,10 @@ api::handles! { Operations (self, operator, sink):
         let name = |it: &Listed| format!("{}@{}", it.volume_name, it.snapshot.name);
         self.snapshots.describe_listed(api::page::page(listed(volumes).collect(), name, after.as_deref(), limit)?)
     },
+    PoolLargest { limit } => {
+        let snapshots = self.snapshots.describe_listed(listed(self.pool.volumes()).collect())?;
+        Ok(api::model::Largest::among(&self.volumes.volume_list()?, &snapshots, limit.unwrap_or(10)))
+    },
     SnapshotShow { volume, name } => self.snapshots.snapshot_show(&volume, &name),
     SnapshotDelete { name, volumes, domain, force } => {
         let volumes = self.snapshots.chosen_with(&name, volumes, domain)?;
@@ -61,6 +65,10 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotRollback { name, volumes, domain, no_undo, accept_damage, dry_run } => {
         let volumes = self.snapshots.chosen(volumes, domain)?;
+        // The pool lets a protected replica be rolled back, because replication needs that.
+        for volume in &volumes {
+            lookup::check_unprotected(&*lookup::volume(&self.pool, volume)?)?;
+        }
         if no_undo && !accept_damage {
             for volume in &volumes {
                 super::volume::damage::check_rollback(&self.pool.integrity().damage_of(&*lookup::volume(&self.pool, volume)?), volume, &name)?;

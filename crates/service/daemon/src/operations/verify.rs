@@ -2,6 +2,7 @@
 
 pub(super) mod pool_schedule;
 mod schedule;
+mod whole_pool;
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
@@ -13,14 +14,17 @@ use api::model::{NotVerified, Verified, VerifiedAll};
 use api::protocol::Sink;
 use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
+use jiff::Timestamp;
 use monitoring::health::Differences;
-use volume_manager::job_engine::{Job, Stopped};
+use volume_manager::config::PoolVerifyRecord;
+use volume_manager::job_engine::{Job, Settings, Stopped};
 use volume_manager::pool::PoolError;
 use volume_manager::pool::jobs::{self, Verification, VerifyOptions};
-use volume_manager::{Pool, Volume};
+use volume_manager::{Pool, Volume, VolumeRecord};
 
 use self::pool_schedule::PoolSchedule;
 use self::schedule::Verifier;
+use self::whole_pool::WholePool;
 use super::checksums::ChecksumOps;
 use super::{Operations, progress};
 use crate::audit::Audit;
@@ -40,6 +44,8 @@ pub(super) struct Run {
     pub(super) volume: Arc<Volume<Disk>>,
     pub(super) job: Job,
     pub(super) options: VerifyOptions,
+    /// The data of a thin volume is left out.
+    skips_slabs: bool,
     pub(super) result: Receiver<Result<jobs::Verified, PoolError>>,
 }
 
@@ -61,6 +67,7 @@ impl Run {
 
 api::handles! { Operations (self, operator, sink):
     VolumeVerify { name, repair, believe } => self.verification.volume_verify(&name, repair, believe, operator, sink),
+    VolumeVerifyStart { name, repair, believe } => self.verification.volume_verify_start(&name, repair, believe, operator),
     VolumeVerifyAll { repair } => self.verification.volume_verify_all(repair, operator, sink),
 }
 
@@ -77,6 +84,7 @@ pub(crate) struct VerifyOps {
     differences: Mutex<Differences>,
     verifier: Verifier,
     pool_schedule: PoolSchedule,
+    whole_pool: WholePool,
 }
 
 impl VerifyOps {
@@ -99,6 +107,7 @@ impl VerifyOps {
             differences: Differences::load(state).into(),
             verifier: Default::default(),
             pool_schedule: Default::default(),
+            whole_pool: Default::default(),
         })
     }
 
@@ -111,13 +120,45 @@ impl VerifyOps {
         sink: &mut dyn Sink,
     ) -> Result<Verified, Failure> {
         let volume = lookup::volume_or_store(&self.pool, name)?;
+        let believe = self.device_to_believe(name, repair, believe)?;
+        self.verify_and_wait(volume, (repair, believe), false, operator, sink)?
+    }
+
+    fn volume_verify_start(
+        &self,
+        name: &str,
+        repair: bool,
+        believe: Option<String>,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let volume = lookup::volume_or_store(&self.pool, name)?;
+        volume
+            .check_served()
+            .map_err(|error| explain(&error.into()))?;
+        let believe = self.device_to_believe(name, repair, believe)?;
+        self.verifier.leave(self.resume_or_begin(
+            volume,
+            (repair, believe),
+            false,
+            Settings::default(),
+            operator,
+        ));
+        Ok(())
+    }
+
+    fn device_to_believe(
+        &self,
+        name: &str,
+        repair: bool,
+        believe: Option<String>,
+    ) -> Result<Option<uuid::Uuid>, Failure> {
         if believe.is_some() && !repair {
             return Err(Failure::usage(
                 "a device can be named as the trusted copy only for a repair",
             )
             .advise("request a repair as well"));
         }
-        let believe = match believe {
+        Ok(match believe {
             Some(device) => {
                 let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
                 let found = self.threads.run(move || async move {
@@ -126,8 +167,7 @@ impl VerifyOps {
                 Some(found.map_err(|error| explain(&error))?)
             }
             None => None,
-        };
-        self.verify_and_wait(volume, (repair, believe), false, operator, sink)?
+        })
     }
 
     /// Verifies every volume. One that cannot be compared does not stop the others.
@@ -168,8 +208,44 @@ impl VerifyOps {
         Ok(all)
     }
 
-    /// Takes over the same command's verification if a restart has interrupted it, or else begins one. The outer error says that
-    /// the client has gone, which cancels the job. The inner one is the volume's.
+    /// Takes over the same verification if it runs without a command, as after a restart, or else begins one.
+    fn resume_or_begin(
+        &self,
+        volume: Arc<Volume<Disk>>,
+        (repair, believe): (bool, Option<uuid::Uuid>),
+        skips_slabs: bool,
+        settings: Settings,
+        operator: &Operator,
+    ) -> Run {
+        self.resume_verifications(&volume);
+        let resumed = self.verifier.take(|run| {
+            let is_same = run.job.volume() == volume.uuid()
+                && (run.options.repair, run.options.believe) == (repair, believe);
+            let is_own = match operator {
+                Operator::Schedule { .. } => run.operator() == *operator,
+                _ => !run.is_scheduled(),
+            };
+            is_same && is_own && run.job.check().is_ok()
+        });
+        resumed.unwrap_or_else(|| {
+            let options = VerifyOptions {
+                repair,
+                believe,
+                by: serde_json::json!(operator),
+            };
+            let mut verification = Verification::begin(&self.pool, volume, options);
+            verification.job.configure(|it| *it = settings);
+            if skips_slabs {
+                verification = verification.without_slabs();
+            }
+            Run {
+                skips_slabs,
+                ..self.spawn_verification(verification)
+            }
+        })
+    }
+
+    /// The outer error says that the client has gone, which cancels the job. The inner one is the volume's.
     fn verify_and_wait(
         &self,
         volume: Arc<Volume<Disk>>,
@@ -178,25 +254,13 @@ impl VerifyOps {
         operator: &Operator,
         sink: &mut dyn Sink,
     ) -> Result<Result<Verified, Failure>, Failure> {
-        self.resume_verifications(&volume);
-        let resumed = self.verifier.take(|run| {
-            let is_same = run.job.volume() == volume.uuid()
-                && (run.options.repair, run.options.believe) == (repair, believe);
-            is_same && !run.is_scheduled() && run.job.check().is_ok()
-        });
-        let run = resumed.unwrap_or_else(|| {
-            let options = VerifyOptions {
-                repair,
-                believe,
-                by: serde_json::json!(operator),
-            };
-            let verification = Verification::begin(&self.pool, volume, options);
-            self.spawn_verification(if skips_slabs {
-                verification.without_slabs()
-            } else {
-                verification
-            })
-        });
+        let run = self.resume_or_begin(
+            volume,
+            (repair, believe),
+            skips_slabs,
+            Settings::default(),
+            operator,
+        );
         let name = run.volume.record().name.clone();
         let ending = progress::wait_for_job(&run.result, sink, &name, || Some(run.job.clone()));
         let ending = ending.inspect_err(|_| run.job.cancel())?;
@@ -209,6 +273,7 @@ impl VerifyOps {
             volume: Arc::clone(&verification.volume),
             job: verification.job.clone(),
             options: verification.options().clone(),
+            skips_slabs: false,
             result,
         };
         let pool = Arc::clone(&self.pool);
@@ -217,6 +282,28 @@ impl VerifyOps {
             let _ = report.send(verification.run(&pool).await);
         }));
         run
+    }
+
+    /// Stores that a verification has compared everything.
+    fn note_time(&self, run: &Run, repaired_bytes: u64) -> Result<(), Failure> {
+        let Some(part) = self.pool.volume_with(run.volume.uuid()) else {
+            return Ok(());
+        };
+        let record = part.record();
+        // The slabs have times of their own, and count their own repairs.
+        let is_in_slabs = run.skips_slabs && !self.pool.thin().slabs_read_by(&record).is_empty();
+        if !is_comparable(&record) || (is_in_slabs && record.pool_verify.repaired_bytes == 0) {
+            return Ok(());
+        }
+        let now_ms = (!is_in_slabs).then(|| Timestamp::now().as_millisecond());
+        let change = move |it: &mut PoolVerifyRecord| {
+            it.verified_ms = now_ms.or(it.verified_ms);
+            it.repaired_bytes = repaired_bytes;
+        };
+        let (_shared, pool) = (self.locks.shared()?, Arc::clone(&self.pool));
+        self.threads
+            .run(move || async move { pool.integrity().change_schedule(&part, change).await })?
+            .map_err(|error| explain(&error))
     }
 
     /// Gives the result of a verification to health and to the event log.
@@ -261,6 +348,11 @@ impl VerifyOps {
                 .map(|difference| format!("{} ({})", difference.device_name, difference.problem))
                 .collect(),
         };
+        if gap.is_none()
+            && let Err(failure) = self.note_time(run, found.repaired_bytes)
+        {
+            tracing::warn!(volume = name, %failure, "the time of its verification is not stored");
+        }
         self.note_differences(&run.volume, &found);
         self.timer.wake(Task::Health);
         // The event would say "no difference" of the skipped part too. The job's failure is in the log instead.
@@ -284,4 +376,24 @@ impl VerifyOps {
             None => Ok(found),
         }
     }
+}
+
+/// Whether a verification has anything to compare its data with.
+fn is_comparable(record: &VolumeRecord) -> bool {
+    (record.plexes.len() > 1 || record.checksums.is_some()) && !record.is_view()
+}
+
+/// When all data of a volume was last verified. A thin volume may have been verified as a whole, or slab by slab.
+pub(super) fn last_verified(pool: &Pool<Disk>, record: &VolumeRecord) -> Option<Timestamp> {
+    // Older versions have stored only the times of their schedules.
+    let last_ms = |it: &VolumeRecord| {
+        let of_own_schedule = it.verify.as_ref().and_then(|verify| verify.last_ms);
+        it.pool_verify
+            .verified_ms
+            .max(it.pool_verify.last_ms)
+            .max(of_own_schedule)
+    };
+    let slabs = pool.thin().slabs_read_by(record);
+    let of_slabs = slabs.iter().map(|slab| last_ms(&slab.record())).min();
+    Timestamp::from_millisecond(last_ms(record).max(of_slabs.flatten())?).ok()
 }

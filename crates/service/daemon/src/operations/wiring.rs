@@ -109,7 +109,9 @@ impl Operations {
         let servers = ActiveServer::new(for_cluster.clone(), start)?;
 
         let checksums = ChecksumOps::new(&pool, threads, &locks, &audit, &timer, &domains);
-        let jobs = JobOps::new(&pool, threads, &audit, &endings);
+        let verification =
+            VerifyOps::new(&pool, threads, &locks, &audit, &timer, state, &checksums);
+        let jobs = JobOps::new(&pool, threads, &audit, &endings, &verification);
         let access = AccessOps::new(
             &pool,
             threads,
@@ -145,8 +147,6 @@ impl Operations {
         let snapshots = SnapshotOps::new(
             &pool, threads, &locks, &audit, &timer, &target, &serving, &service, &domains, &volumes,
         );
-        let verification =
-            VerifyOps::new(&pool, threads, &locks, &audit, &timer, state, &checksums);
         let fence_domains = DomainOps::new(
             &pool, threads, &locks, &audit, &target, &serving, &service, &domains, &access,
             &volumes,

@@ -81,10 +81,12 @@ impl View<'_> {
 
     fn summary(&self) -> Result<Summary, Failure> {
         let (own, volumes) = (self.own_tenant()?, self.volumes()?);
-        let mut more_jobs = self.current_jobs()?;
+        let combined_jobs = self.current_jobs()?;
+        let mut more_jobs = combined_jobs.clone();
         let shown = Vec::from_iter(volumes.iter().filter_map(|it| Some(&it.job.as_ref()?.id)));
         more_jobs.retain(|job| !shown.contains(&&job.id));
         Ok(Summary {
+            combined_jobs,
             more_jobs,
             health: self.health(&own, &volumes)?,
             pool: self.pool(own, &volumes)?,

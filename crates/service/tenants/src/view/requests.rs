@@ -164,7 +164,11 @@ impl View<'_> {
                 .map(|name| tenant::join(Some(self.name), &name))
         };
         match request {
-            R::SessionList(_) | R::DomainList(_) | R::ScheduleList(_) | R::JobList(_) => Ok(()),
+            R::SessionList(_)
+            | R::DomainList(_)
+            | R::ScheduleList(_)
+            | R::JobList(_)
+            | R::JobListCombined(_) => Ok(()),
             R::VolumeList(it) => {
                 paged(&mut it.after);
                 it.tenant = Some(self.name.to_owned());

@@ -13,6 +13,10 @@ commands! { $
     } -> Vec<model::Job>,
     route: GET "/jobs", role: Read, runs_on: Serving;
 
+    /// Lists the current jobs, with the work on a device or on the pool as one job.
+    JobListCombined {} -> Vec<model::Job>,
+    route: GET "/combined-jobs", role: Read, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 4 } };
+
     /// Shows the job of a volume.
     JobShow {
         /// The volume.

@@ -20,6 +20,26 @@ commands! { $
         }
     };
 
+    /// Lists the volumes and the snapshots that take the most space.
+    PoolLargest {
+        /// How many of each. The default is 10.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        limit: Option<usize>,
+    } -> model::Largest,
+    route: GET "/pool/space/largest", role: Read, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 4 } };
+
+    /// Shows when the pool was verified, and what was found.
+    PoolVerifyShow {} -> model::PoolVerification,
+    route: GET "/pool/verification", role: Read, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 4 } };
+
+    /// Starts one job that verifies and repairs all volumes, unless it is running. It continues after a restart or a failover.
+    PoolVerifyStart {
+        /// The rate limit in bytes per second.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate_bytes_per_second: Option<u64>,
+    } -> model::Job,
+    route: POST "/pool/verification", role: Operate, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 4 } };
+
     /// Changes the settings of the pool. At least one must be given, and the others do not change.
     PoolSet {
         /// How long a device must be failed or missing before its copies are rebuilt, such as `10m` (1s to 30d), or `never`.

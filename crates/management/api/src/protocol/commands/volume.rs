@@ -178,6 +178,9 @@ commands! { $
         /// The limit of bytes per second, at least 1 MB. Zero removes it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         rate_bytes_per_second: Option<u64>,
+        /// Whether every deletion and rollback of the volume is refused.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        protected: Option<bool>,
         /// The labels to set. Null removes a label. Other labels stay.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         labels: BTreeMap<String, Option<String>>,
@@ -187,7 +190,7 @@ commands! { $
     } -> model::Volume,
     route: POST "/volumes/{name}/set", role: Volumes, runs_on: Serving, rules: {
         fn link_version(&self) -> u8 {
-            if self.checksums.is_some() { 3 } else { 1 }
+            if self.protected.is_some() { 4 } else if self.checksums.is_some() { 3 } else { 1 }
         }
     };
 
@@ -281,6 +284,19 @@ commands! { $
         believe: Option<String>,
     } -> model::Verified,
     route: POST "/volumes/{name}/verify", role: Operate, runs_on: Serving;
+
+    /// Starts the verification of a volume, and does not wait. Its result goes to the event log and to health.
+    VolumeVerifyStart {
+        /// The volume.
+        name: String,
+        /// Also overwrite copies that differ from the majority. What a checksum decides is always repaired.
+        #[serde(default)]
+        repair: bool,
+        /// With `repair`: overwrite them with the copy on this device instead, and accept its damaged blocks as they are.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        believe: Option<String>,
+    } -> (),
+    route: POST "/volumes/{name}/verification", role: Operate, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 4 } };
 
     /// Compares the copies of all volumes, one after the other. This reports progress.
     VolumeVerifyAll {

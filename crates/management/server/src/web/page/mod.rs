@@ -141,8 +141,11 @@ mod tests {
         assert_eq!(
             missing,
             [
-                // These two change nothing.
+                // This changes nothing.
                 "POST /job-ends",
+                // The page starts one job for the pool instead.
+                "POST /pool/verify",
+                // This changes nothing.
                 "POST /volumes/{volume}/snapshots/{name}/read",
                 // An increment is a qcow2 file, which only the command line reads.
                 "POST /volumes/{volume}/transfers",

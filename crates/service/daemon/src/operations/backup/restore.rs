@@ -264,7 +264,13 @@ impl BackupOps {
                 .restore_schedules(&backup.schedules, operator)
         };
         let Err(failure) = make() else {
-            return Ok(());
+            // A protected volume could not be taken back.
+            let protected = backup.protected.iter().try_for_each(|name| {
+                let _changing = self.locks.change_volumes([name.as_str()])?;
+                self.volumes.set_protected(name, true, operator)
+            });
+            return protected
+                .map_err(|it| it.about("all is restored but the protection of volumes"));
         };
         let domains = domains.iter().rev();
         let domains = domains.map(|domain| self.fence_domains.domain_delete(domain, operator));

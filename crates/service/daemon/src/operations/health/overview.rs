@@ -97,6 +97,7 @@ impl HealthOps {
             pool,
             devices: facts.devices.clone(),
             more_jobs: facts.more_jobs.clone(),
+            combined_jobs: self.jobs.known_combined(),
             jobs: facts
                 .volumes
                 .iter()

@@ -97,6 +97,7 @@ impl ReplicaOps {
         let Ok(volume) = lookup::volume(&self.pool, name) else {
             return Ok(());
         };
+        lookup::check_unprotected(&volume)?;
         let (record, owned) = (volume.record(), name.to_owned());
         let group = self.group_with(&record).and_then(|it| self.group(&it).ok());
         if record.replica.is_none() {

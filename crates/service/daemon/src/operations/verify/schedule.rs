@@ -24,7 +24,7 @@ use crate::explain::explain;
 use crate::operations::lock;
 
 /// How often the daemon looks for volumes that are due.
-const LOOK: Duration = Duration::from_secs(1);
+pub(super) const LOOK: Duration = Duration::from_secs(1);
 /// The longest time until a verification that has failed is tried again.
 pub(super) const RETRY: SignedDuration = SignedDuration::from_mins(10);
 /// A verification is overdue after a further period, but at least after this.
@@ -60,6 +60,11 @@ impl Verifier {
         lock(&self.unattended)
             .extract_if(.., |run| is_wanted(run))
             .next()
+    }
+
+    /// Lets a verification run without a command.
+    pub(super) fn leave(&self, run: Run) {
+        lock(&self.unattended).push(run);
     }
 
     fn take_ended(&self) -> Vec<(Run, Ending)> {
@@ -116,11 +121,13 @@ impl VerifyOps {
                 {
                     this.resume_verifications(&slab);
                 }
+                // First, because it takes over its own verification after a restart.
+                let rest = this.advance_whole_pool();
                 this.conclude_unattended();
                 this.plan_verification(luns);
                 this.plan_for_pool();
                 this.verify_next();
-                Next::After(LOOK)
+                Next::After(rest)
             })
     }
 

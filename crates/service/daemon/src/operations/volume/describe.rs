@@ -385,6 +385,8 @@ impl VolumeOps {
             plexes,
             snapshots: self.describe_snapshots(volume),
             labels: record.labels.clone(),
+            protected: record.protected,
+            last_verified: crate::operations::verify::last_verified(&self.pool, &record),
             origin,
             zeroing,
             zeroed_first: false,

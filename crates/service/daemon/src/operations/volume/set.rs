@@ -16,7 +16,7 @@ use crate::lookup;
 use crate::operations::Operations;
 
 api::handles! { Operations (self, operator, sink):
-    VolumeSet { name, writes, registrants, checksums, verify_every, iops, rate_bytes_per_second, labels, by_tenant } => {
+    VolumeSet { name, writes, registrants, checksums, verify_every, iops, rate_bytes_per_second, protected, labels, by_tenant } => {
         let follows_pool = verify_every.as_deref() == Some(VERIFY_WITH_POOL);
         let period = |text: &str| if follows_pool { Ok(None) } else { verify_period(text) };
         let settings = VolumeSettings {
@@ -25,7 +25,7 @@ api::handles! { Operations (self, operator, sink):
             bytes_per_second: api::limits::rate(rate_bytes_per_second)?,
             verify_every_s: verify_every.as_deref().map(period).transpose().map_err(Failure::usage)?,
         };
-        let changes = Changes { settings, registrants, checksums, follows_pool, by_tenant };
+        let changes = Changes { settings, registrants, checksums, protected, follows_pool, by_tenant };
         // Wrong labels change no setting, and a refused setting changes no label.
         if !labels.is_empty() {
             self.volumes.labels_after(&name, &labels)?;
@@ -53,6 +53,7 @@ struct Changes {
     settings: VolumeSettings,
     registrants: Option<Registrants>,
     checksums: Option<bool>,
+    protected: Option<bool>,
     /// The volume's own schedule of verifications is removed in favour of the pool's.
     follows_pool: bool,
     by_tenant: bool,
@@ -63,6 +64,7 @@ impl Changes {
         self.settings == VolumeSettings::default()
             && self.registrants.is_none()
             && self.checksums.is_none()
+            && self.protected.is_none()
     }
 }
 
@@ -136,6 +138,29 @@ impl VolumeOps {
         self.volume_change(name, changes, operator)
     }
 
+    /// Turns the protection from deletion and rollback on or off. The caller has the right to change the volume.
+    pub(in crate::operations) fn set_protected(
+        &self,
+        name: &str,
+        on: bool,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let volume = lookup::volume(&self.pool, name)?;
+        if on && self.domains.is_mailbox(&volume) {
+            return Err(Failure::refused(format!(
+                "volume {name} is a mailbox, which is deleted only with its fence domain"
+            )));
+        }
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        self.threads
+            .run(move || async move { pool.volume_set_protected(&owned, on).await })?
+            .map_err(|error| explain(&error))?;
+        let (volume, by) = (name.to_owned(), operator.clone());
+        let event = api::events::ServiceEvent::VolumeProtectionSet { volume, on, by };
+        self.audit.log().record(Event::Service(event));
+        Ok(())
+    }
+
     fn volume_change(
         &self,
         name: &str,
@@ -146,6 +171,7 @@ impl VolumeOps {
             settings,
             registrants,
             checksums,
+            protected,
             follows_pool,
             by_tenant,
         } = changes;
@@ -172,6 +198,9 @@ impl VolumeOps {
         if let Some(registrants) = registrants {
             self.reservations
                 .set_registrants(name, registrants, operator)?;
+        }
+        if let Some(on) = protected {
+            self.set_protected(name, on, operator)?;
         }
         if !has_settings {
             let mut described = self.described(&lookup::volume(&self.pool, name)?)?;

@@ -27,6 +27,13 @@ pub(super) fn check(backup: &Backup) -> Result<String, Failure> {
     for volume in backup.all_volumes() {
         check_volume(volume, &backup.domains).map_err(wrong(format!("volume {}", volume.name)))?;
     }
+    for name in &backup.protected {
+        if backup.volumes.iter().all(|it| it.name != *name) {
+            return Err(wrong("protected".to_owned())(format!(
+                "{name:?} is not in the backup"
+            )));
+        }
+    }
     for domain in &backup.domains {
         check_mailbox(domain).map_err(wrong(format!("fence domain {}", domain.name)))?;
     }

@@ -18,7 +18,7 @@ export const rateOf = (form) => ({ rate_bytes_per_second: form.size("rate") || u
 /** @param {Api["Job"][]} jobs */
 export const started = (jobs) => {
   const warnings = jobs.flatMap((job) => job.warnings ?? []).map((it) => ` Warning: ${it}.`).join("");
-  return jobs.length > 0 ? `${count(jobs.length, "job")} started. See Jobs for the progress.${warnings}` : "Nothing had to be copied.";
+  return jobs.length > 0 ? `${count(jobs[0].device ? 1 : jobs.length, "job")} started. See Jobs for the progress.${warnings}` : "Nothing had to be copied.";
 };
 
 /** @param {Api["AvailableDisk"]} disk */
@@ -239,13 +239,13 @@ export const limitJobs = (limit) => ({
 });
 
 /** @type {(job: Api["Job"], action: "pause" | "resume" | "cancel") => Action} */
-export function steer({ volume, job, id }, action) {
+export function steer({ volume, job, id, combined }, action) {
   const [verb, says] = {
     pause: ["Pause", "The job stops until you resume it. A volume that lacks a copy lacks it until then."],
     resume: ["Resume", "The job continues where it stopped."],
     cancel: ["Cancel", job === "repair"
-      ? `${volume} stays one copy short until its device is back, or you resume automatic repair.`
-      : ENDS_EARLY[job] ?? `The partial copy is discarded, and ${volume} stays as it was.`],
+      ? `${combined ? "Each volume" : volume} stays one copy short until its device is back, or you resume automatic repair.`
+      : ENDS_EARLY[job] ?? `The partial copy is discarded, and ${combined ? "each unfinished volume" : volume} stays as it was.`],
   }[action];
   return {
     title: `${verb} the job of ${volume}`,
@@ -254,7 +254,8 @@ export function steer({ volume, job, id }, action) {
     danger: action === "cancel",
     commands: () => [["job", action, volume, "--job", id]],
     run: async () => {
-      unchanged((await call("GET /jobs", { show: "current" })).some((it) => it.id === id), `the job of ${volume}`);
+      const jobs = await (combined ? call("GET /combined-jobs", {}) : call("GET /jobs", { show: "current" }));
+      unchanged(jobs.some((it) => it.id === id), `the job of ${volume}`);
       await call("POST /jobs/{volume}", { volume, action, job: id });
     },
   };

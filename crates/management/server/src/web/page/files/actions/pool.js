@@ -7,7 +7,6 @@ import { flag, select, several, text } from "../form.js";
 import { count, exactSize, exactTime, list, sentence, size } from "../format.js";
 import { state, volumes } from "../store.js";
 import { buttons, notice } from "../widgets.js";
-import { verified } from "./volumes.js";
 
 /** The most that the API takes. */
 const BACKUP_MAX_BYTES = 16 << 20;
@@ -120,23 +119,14 @@ export const reclaim = () => ({
 
 /** @type {() => Action} */
 export const verifyAll = () => ({
-  title: "Verify all volumes",
+  title: "Verify the pool",
   says: [
-    "The copies of every volume are read and compared, while guests keep running. This can take days.",
-    "It continues if you close this dialog, but not if you close the page.",
+    "The copies of every volume are compared while guests keep running. A copy is repaired where checksums or the majority show the right data.",
+    "This can take days. It continues if you close the page, and Jobs shows its progress.",
   ],
-  fields: flag("repair", "Overwrite the copies that differ", "Checksums or the majority decide which copy is right."),
   submit: "Verify",
-  commands: (form) => [["volume", "verify", "--all", form.flag("repair") && "--repair"]],
-  run: async (form) => {
-    const { volumes: all, not_verified } = await call("POST /pool/verify", { repair: form.flag("repair") });
-    const differing = all.filter((it) => it.mismatched_bytes + it.skipped_bytes + it.keys_stale.length > 0);
-    return [
-      h("p", {}, `${count(all.length, "volume")} verified, ${differing.length} of them with findings.`),
-      differing.map(verified),
-      not_verified.map(({ volume, reason }) => h("p", {}, `${volume} was not verified: ${reason}.`)),
-    ];
-  },
+  commands: () => [["pool", "verify", "--detach"]],
+  run: () => done(call("POST /pool/verification", {})),
 });
 
 /** @type {() => Action} */

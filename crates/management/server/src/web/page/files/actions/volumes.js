@@ -191,6 +191,17 @@ export function settings(volume) {
   };
 }
 
+/** @type {(name: string, on: boolean) => Action} */
+export const setProtected = (name, on) => ({
+  title: on ? `Protect ${name}` : `End the protection of ${name}`,
+  role: "volumes",
+  says: [on ? "Nobody can delete the volume or roll it back until the protection is ended." : "The volume can then be deleted or rolled back."],
+  submit: on ? "Protect" : "End the protection",
+  danger: !on,
+  commands: () => [["volume", "set", name, "--protected", on ? "on" : "off"]],
+  run: () => done(call("POST /volumes/{name}/set", { name, protected: on })),
+});
+
 /** @type {(name: string) => Action} */
 export const oneRegistrant = (name) => ({
   title: `Count each initiator of ${name} as one registrant`,
@@ -329,13 +340,21 @@ const believeField = (name, label) => select("believe", "The copy that is right"
 /** @type {(name: string) => Action} */
 export const verify = (name) => ({
   title: `Verify ${name}`,
-  says: ["All copies are read and compared, while guests keep running. A large volume takes hours. It continues if you close this dialog, but not if you close the page."],
-  fields: [flag("repair", "Overwrite the copies that differ", "A copy that fails its checksums is always repaired."), believeField(name, "Decide by checksum or majority")],
+  says: ["All copies are read and compared, while guests keep running. A large volume takes hours."],
+  fields: [
+    flag("repair", "Overwrite the copies that differ", "A copy that fails its checksums is always repaired."),
+    believeField(name, "Decide by checksum or majority"),
+    flag("detach", "Run it in the background", "Otherwise closing the page cancels it. The result goes to Events and Problems."),
+  ],
   submit: "Verify",
-  commands: (form) => [["volume", "verify", name, form.flag("repair") && ["--repair", option("--believe", form.text("believe"))]]],
-  run: async (form) => verified(await call("POST /volumes/{name}/verify", {
-    name, repair: form.flag("repair"), believe: form.flag("repair") ? form.optional("believe") : undefined,
-  })),
+  commands: (form) => [[
+    "volume", "verify", name, form.flag("repair") && ["--repair", option("--believe", form.text("believe"))], form.flag("detach") && "--detach",
+  ]],
+  run: async (form) => {
+    const request = { name, repair: form.flag("repair"), believe: form.flag("repair") ? form.optional("believe") : undefined };
+    if (form.flag("detach")) return done(call("POST /volumes/{name}/verification", request));
+    return verified(await call("POST /volumes/{name}/verify", request));
+  },
 });
 
 /** @type {(name: string) => Action} */

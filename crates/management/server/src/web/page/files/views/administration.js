@@ -122,6 +122,15 @@ const REPAIR = {
   "old-head": () => "Automatic repair waits until every server is upgraded.",
 };
 
+/** @param {Api["PoolVerification"]} verified */
+const verification = ({ volumes, never_verified, oldest, repaired_bytes, run }) => facts({
+  "Last verified": oldest ? [moment(oldest), " or later"] : volumes > 0 ? "Not yet" : "No volume has checksums or a second copy to compare",
+  "Never verified": oldest && never_verified > 0 && count(never_verified, "volume"),
+  "Repaired": oldest && (repaired_bytes > 0 ? size(repaired_bytes) : "Nothing"),
+  "Last run on request": run && (run.ended ? [run.cancelled ? "Cancelled " : "Ended ", moment(run.ended)] : "In progress"),
+  "Left by that run": run?.problem,
+});
+
 /** @param {Api["Summary"]} summary */
 export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, require_encryption } }) {
   const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
@@ -137,8 +146,8 @@ export function poolView({ pool: { uuid, state, config, config_space, repair, ch
       "Version": status && `${status.version}${status.unoptimized ? " (unoptimized build)" : ""}`,
       "UUID": uuid,
     })),
+    uuid && card("Verification", button("Verify the pool", actions.verifyAll), loaded(use("GET /pool/verification", {}), verification)),
     repair && card("Repair", [
-      button("Verify all volumes", actions.verifyAll),
       repair.state !== "suspended" && button("Suspend", actions.suspendRepair),
       repair.state === "suspended" && button("Resume", actions.resumeRepair),
       button("Change", actions.setRepair),

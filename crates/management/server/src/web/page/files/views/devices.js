@@ -30,7 +30,7 @@ export function spaceNow({ pool, devices }) {
 /** @param {Api["Summary"]} summary */
 function freeSpace(summary) {
   const { free, total, out } = spaceNow(summary);
-  return `${size(free)} of ${size(total)} are free${out > 0 ? `, not counting ${count(out, "device")} out of use` : ""}.`;
+  return `${size(free)} of ${size(total)} are ${summary.pool.space?.thin_volumes ? "not allocated" : "free"}${out > 0 ? `, not counting ${count(out, "device")} out of use` : ""}.`;
 }
 
 /** @param {Device} device */

@@ -19,7 +19,14 @@ const WORK = {
 export const allJobs = (summary) => [...summary?.jobs ?? [], ...summary?.more_jobs ?? []];
 
 /** @param {Api["Job"]} job */
-const work = ({ job, device, to }) => [WORK[job], device && quiet(` from ${device}`), to.length > 0 && quiet(` to ${list(to)}`)];
+const work = ({ job, device, to, combined }) => [WORK[job], device && !combined && quiet(` from ${device}`), to.length > 0 && quiet(` to ${list(to)}`)];
+
+/** @param {Api["Job"]} job */
+function subject({ volume, device, combined }) {
+  if (!combined) return link(volume, "volumes", volume.split(":")[0], "copies");
+  if (device) return link(`Device ${device}`, "devices", device);
+  return volume === "pool" ? link("The pool", "pool") : link("Thin volumes", "space");
+}
 
 /** @param {Api["Job"]} job */
 const stateWord = (job) => (job.waits_for ? "queued" : job.state);
@@ -43,7 +50,7 @@ export const jobTable = (rows) => table({
   text: (job) => `${job.volume} ${job.job} ${stateWord(job)}`,
   empty: "No job is in progress.",
   columns: [
-    { title: "Volume", cell: (job) => link(job.volume, "volumes", job.volume.split(":")[0], "copies"), by: (job) => job.volume },
+    { title: "Name", cell: subject, by: (job) => job.volume },
     { title: "Work", cell: work, by: (job) => job.job },
     { title: "State", cell: stateCell, by: stateWord },
     { title: "Progress", cell: progress, by: (job) => job.percent },
@@ -58,7 +65,7 @@ export const jobTable = (rows) => table({
 /** @param {Api["Job"][]} jobs */
 const finishedTable = (jobs) => table({
   name: "finished-jobs",
-  rows: jobs.filter((job) => job.ended),
+  rows: jobs.filter((job) => job.ended && !(job.volume.startsWith("slab:") && job.state === "done")),
   key: (job) => `${job.volume} ${job.job} ${job.ended}`,
   text: (job) => `${job.volume} ${job.job} ${job.device ?? ""} ${job.state}`,
   empty: "No job has finished.",
@@ -79,7 +86,7 @@ export function jobsView(summary) {
   const about = limit ? `Jobs run in the background, at most ${limit} at a time.` : "Jobs run in the background.";
   return [
     heading("Jobs", about, limit !== undefined && button("Change the number", () => limitJobs(limit))),
-    card("In progress", null, jobTable(allJobs(summary))),
+    card("In progress", null, jobTable(summary.combined_jobs ?? [])),
     waiting.length > 0 && card("Lost copies that wait for repair", link("Settings", "pool"), table({
       name: "repairs",
       rows: waiting,

@@ -15,7 +15,8 @@ import { table } from "../table.js";
 import { badge, card, heading, link, linkButton, meter, nothing, quiet, steps } from "../widgets.js";
 import { spaceNow } from "./devices.js";
 import { recent } from "./events.js";
-import { allJobs, jobTable } from "./jobs.js";
+import { jobTable } from "./jobs.js";
+import { tightest } from "./space.js";
 import { isDead } from "./volumes.js";
 
 const FENCES_MAX = 6;
@@ -75,16 +76,19 @@ function tiles(summary) {
   const { space } = summary.pool;
   const inSlabs = out === 0 ? space?.free_in_slabs_bytes ?? 0 : 0;
   const [used, free] = [allocated.used - inSlabs, allocated.free + inSlabs];
+  const thin = space && tightest(space);
+  const isFull = space?.level === "full";
   const disks = summary.devices.filter((it) => it.role === "data").length;
   const all = volumes();
   const unwell = all.filter((it) => it.health !== "good").length;
   const initiators = new Set([...state.sessions.values()].filter((it) => it.kind === "normal").map((it) => it.initiator));
   return h("div", { class: "tiles" },
     tile(out > 0 ? "devices" : "space", tenant() ? "Quota" : `Space on ${out > 0 ? `${disks - out} of ` : ""}${count(disks, "device")}`,
-      `${size(free)} free`, meter(used, total, "Used"), quiet(`${size(used)} of ${size(total)} used`),
+      thin ? `${size(thin.free_bytes)} writable` : `${size(free)} free`, meter(used, total, "Used"), quiet(`${size(used)} of ${size(total)} used`),
       space && space.promised_bytes > total && space.thin_volumes > 0 && quiet(`${size(space.promised_bytes)} promised`)),
     tile("volumes", "Volumes", number(all.length),
-      unwell > 0 ? badge(`${number(unwell)} not healthy`, all.some(isDead) ? "bad" : "warn") : quiet(all.length > 0 && isCurrent() && "all healthy")),
+      isFull && badge("no room for writes", "bad"),
+      unwell > 0 ? badge(`${number(unwell)} not healthy`, all.some(isDead) ? "bad" : "warn") : quiet(all.length > 0 && isCurrent() && !isFull && "all healthy")),
     tile("sessions", "Initiators logged in", number(initiators.size), quiet(count(state.sessions.size, "session"))),
     !tenant() && failoverTile(summary.heads));
 }
@@ -108,7 +112,7 @@ function fences() {
 /** @param {Api["Summary"]} summary */
 export function overviewView(summary) {
   const { health, pool } = summary;
-  const jobs = allJobs(summary);
+  const jobs = summary.combined_jobs ?? [];
   const all = volumes();
   const isEmpty = pool.state === "empty";
   const isNew = all.length <= 1 && all.every((it) => it.users === 0);

@@ -5,9 +5,9 @@ import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, duration, list, size } from "../format.js";
 import { problemsOf } from "../problems.js";
-import { tenant } from "../store.js";
+import { tenant, use } from "../store.js";
 import { table } from "../table.js";
-import { badge, card, facts, heading, link, meter, nothing, quiet } from "../widgets.js";
+import { badge, card, facts, heading, link, loaded, meter, nothing, quiet } from "../widgets.js";
 
 /** @typedef {Api["PoolSpace"]} Space */
 /** @typedef {[kind: string, title: string, bytes: number]} Part */
@@ -44,7 +44,7 @@ const usedBar = (space) => bar([
   ["thin", "Thin volumes", space.thin_bytes - space.shared_bytes],
   ["shared", "Shared by thin volumes", space.shared_bytes],
   ["overhead", "Keys and tables", space.overhead_bytes],
-  ["slabs", "Free in slabs", space.free_in_slabs_bytes],
+  ["slabs", "Free for thin volumes", space.free_in_slabs_bytes],
   ["free", "Free", space.free_bytes - space.free_in_slabs_bytes],
 ], Math.max(space.size_bytes, space.used_bytes),
 tenant() || space.thin_volumes === 0 ? [] : [[`Warning at ${space.warn_at_percent}%`, (space.size_bytes * space.warn_at_percent) / 100]]);
@@ -98,13 +98,51 @@ const roomTable = (room) => table({
   ],
 });
 
+/** @type {(space: Space) => Api["ThinGroup"] | undefined} The thin volumes that can write the least. */
+export const tightest = ({ groups }) => groups.filter((it) => it.volumes > 0).sort((a, b) => a.free_bytes - b.free_bytes)[0];
+
+/** @param {Space} space */
+function writable(space) {
+  const least = tightest(space);
+  if (!least) return `${size(space.free_bytes)} of ${size(space.size_bytes)} are free.`;
+  const differs = space.groups.some((it) => it.volumes > 0 && it.free_bytes > least.free_bytes);
+  return `${size(least.free_bytes)} can be written to ${differs ? `${least.first_volume}, and more to some other thin volumes` : "thin volumes"}.`;
+}
+
+/** @param {Api["Largest"]} largest */
+const largestTables = ({ volumes, snapshots }) => [
+  table({
+    name: "largest-volumes",
+    rows: volumes,
+    key: (it) => it.volume,
+    empty: "There are no volumes.",
+    columns: [
+      { title: "Volume", cell: (it) => link(it.volume, "volumes", it.volume) },
+      { title: "Copies", cell: (it) => it.copies, numeric: true },
+      { title: "Used", cell: (it) => typeof it.data_bytes === "number" && size(it.data_bytes), numeric: true },
+      { title: "Shared", cell: (it) => size(it.shared_bytes), numeric: true },
+      { title: "Snapshots", cell: (it) => size(it.snapshot_bytes), numeric: true },
+    ],
+  }),
+  snapshots.length > 0 && table({
+    name: "largest-snapshots",
+    rows: snapshots,
+    key: (it) => `${it.volume}@${it.name}`,
+    empty: "",
+    columns: [
+      { title: "Snapshot", cell: (it) => link(`${it.volume}@${it.name}`, "volumes", it.volume, "snapshots") },
+      { title: "Deleting it frees", cell: (it) => size(it.own_bytes), numeric: true },
+    ],
+  }),
+];
+
 /** @param {Api["Summary"]} summary */
 export function spaceView({ pool: { space }, health }) {
   if (!space) return [heading("Space", ""), nothing("There is no pool yet.")];
   const { size_bytes, used_bytes, promised_bytes, overcommit_percent, full_in_s, groups } = space;
   const objects = new Set(health.problems.filter(({ id }) => /^(thin|slab|reclaim)-/.test(id)).map(({ id }) => id.split(":")[1] ?? id));
   return [
-    heading("Space", `${size(space.free_bytes)} of ${size(size_bytes)} are free.${tenant() ? " A thin volume counts with its whole size." : ""}`),
+    heading("Space", `${writable(space)}${tenant() ? " A thin volume counts with its whole size." : ""}`),
     [...objects].map((object) => problemsOf(/^(thin|slab|reclaim)-/, object)),
     card("Used", null, usedBar(space), facts({
       "In use": `${size(used_bytes)} (${percent(used_bytes, size_bytes)}), with all copies`,
@@ -113,6 +151,7 @@ export function spaceView({ pool: { space }, health }) {
       "On a full file system": !!space.full_devices?.length && list(space.full_devices),
       "Full in": typeof full_in_s === "number" && `${duration(full_in_s)}, at the present rate`,
     })),
+    !tenant() && card("What takes the most, with all copies", null, loaded(use("GET /pool/space/largest", {}, { stamp: "" }), largestTables)),
     !tenant() && card("Promised", button("Change the limits", () => setSpace(space)), promisedBar(space), facts({
       "If all volumes were full": `${size(promised_bytes)} (${percent(promised_bytes, size_bytes)})`,
       "Overcommit": typeof overcommit_percent === "number" ? `${overcommit_percent}%` : "Unlimited",

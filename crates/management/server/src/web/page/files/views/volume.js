@@ -7,7 +7,7 @@ import * as actions from "../actions/volumes.js";
 import { performance } from "../chart.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
-import { duration, number, sentence, size } from "../format.js";
+import { duration, moment, number, sentence, size } from "../format.js";
 import { problemsOf } from "../problems.js";
 import { state, tenant, use } from "../store.js";
 import { table } from "../table.js";
@@ -99,7 +99,9 @@ function checksumState({ checksums }) {
 /** @param {Volume} volume */
 const settingsTab = (volume) => card("Settings", [
   button("Change", () => actions.settings(volume)), button("Grow", () => actions.grow(volume)),
-  button("Rename", () => actions.rename(volume.name)), button("Delete", () => actions.remove(volume), "risky"),
+  button("Rename", () => actions.rename(volume.name)),
+  !volume.mailbox && button(volume.protected ? "End the protection" : "Protect", () => actions.setProtected(volume.name, !volume.protected)),
+  !volume.protected && button("Delete", () => actions.remove(volume), "risky"),
 ], facts({
   "Size": `${size(volume.size_bytes)}, in blocks of ${volume.block_size_bytes} bytes`,
   "Thin": volume.thin && [
@@ -119,6 +121,8 @@ const settingsTab = (volume) => card("Settings", [
   "Checksums": !volume.origin?.view && checksumState(volume),
   "Damaged in every copy": volume.damaged && actions.damagedRanges(volume.damaged),
   "Verified": volume.verify && `Every ${duration(volume.verify.every_s)}${volume.verify.of_pool ? ", by the pool's schedule" : ""}`,
+  "Last verified": volume.last_verified && moment(volume.last_verified),
+  "Protected": volume.protected && "From deletion and rollback",
   [volume.origin?.view ? "View of" : "Clone of"]: volume.origin?.snapshot,
   "Zeroed": volume.zeroing && `${size(volume.zeroing.done_bytes)} of ${size(volume.zeroing.total_bytes)}; the rest reads as zeroes`,
   "Labels": Object.entries(volume.labels ?? {}).map((label) => label.join("=")).join(", "),

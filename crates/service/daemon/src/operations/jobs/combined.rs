@@ -1,0 +1,304 @@
+//! The commands on the one job of a device or of the pool.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use api::events::Operator;
+use api::failure::{Failure, FailureKind};
+use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress};
+use api::protocol::{Frame, JobAction, JobChoice, JobName, Sink};
+use futures_lite::future::block_on;
+use monitoring::combined_jobs::{combined_name, is_requested};
+use monitoring::job_endings::Ending;
+use volume_manager::DeviceClosed;
+use volume_manager::pool::jobs::JobInfo;
+
+use super::{FIRST_LOOK, JobOps, TELL, ended};
+use crate::lookup;
+use crate::operations::lock;
+
+/// Whether this is the ID of a combined job. The others are UUIDs.
+pub(super) fn is_combined(id: &str) -> bool {
+    id.contains(':')
+}
+
+fn is_pool_verification(id: &str) -> bool {
+    id == Job::combined_id(JobKind::Verify, Job::POOL)
+}
+
+fn end_of(kind: JobKind, name: &str, outcome: JobOutcome, reason: Option<String>) -> JobEnd {
+    ended(&Job::combined(kind, name, 0, 0), outcome, reason)
+}
+
+impl JobOps {
+    /// Takes all current jobs, and returns them as people see them.
+    pub(super) fn combine(&self, infos: Vec<JobInfo>) -> Vec<Job> {
+        let mut jobs = self.with_rates(infos);
+        let of_pool = self.verification.whole_pool_job(&mut jobs);
+        let others = lock(&self.combined).combine(jobs);
+        of_pool.into_iter().chain(others).collect()
+    }
+
+    pub(super) fn list_combined(&self) -> Vec<Job> {
+        self.combine(block_on(self.pool.jobs().list()))
+    }
+
+    /// The same without a look at the idle volumes. A new resync may be missing.
+    pub(in crate::operations) fn known_combined(&self) -> Vec<Job> {
+        self.combine(block_on(self.pool.jobs().known()))
+    }
+
+    /// Notes the jobs that a command has started for a device. They may end before anybody lists them.
+    pub(in crate::operations) fn note_begun(&self, device: &str, kind: JobKind, jobs: &[Job]) {
+        lock(&self.combined).begin(device, kind, jobs);
+    }
+
+    /// A name means the volume that has it, unless the ID of a combined job is given.
+    fn may_mean_combined(&self, name: &str, choice: JobChoice<'_>) -> bool {
+        choice
+            .0
+            .is_some_and(|word| is_combined(word) || self.pool.volume(name).is_err())
+    }
+
+    pub(super) fn find_combined(&self, name: &str, choice: JobChoice<'_>) -> Option<Job> {
+        if !self.may_mean_combined(name, choice) {
+            return None;
+        }
+        if name == Job::POOL {
+            // The daemon may have only just started.
+            self.verification.advance_whole_pool();
+        }
+        let mut jobs = self.list_combined().into_iter();
+        jobs.find(|it| it.combined && it.volume == name && choice.allows(it.job, &it.id))
+    }
+
+    /// The current parts of the combined job with this ID.
+    fn parts(&self, id: &str) -> Vec<Job> {
+        let mut jobs = self.with_rates(block_on(self.pool.jobs().list()));
+        self.verification.whole_pool_job(&mut jobs);
+        jobs.retain(|it| {
+            combined_name(it).is_some_and(|name| Job::combined_id(it.job, name) == id)
+        });
+        jobs
+    }
+
+    pub(super) fn control_combined(
+        &self,
+        job: Job,
+        action: JobAction,
+        operator: &Operator,
+        sink: &mut dyn Sink,
+    ) -> Result<Job, Failure> {
+        if is_pool_verification(&job.id) {
+            self.verification.control_whole_pool(action, operator)?;
+        }
+        // A part that refuses does not keep the others from following.
+        let (parts, mut failures) = (self.parts(&job.id), Vec::new());
+        for part in &parts {
+            let done = self.job_control(
+                &part.volume,
+                JobChoice(Some(&part.id)),
+                action,
+                operator,
+                sink,
+            );
+            failures.extend(done.err().filter(|it| it.kind != FailureKind::NotFound));
+        }
+        let count = failures.len();
+        if let Some(first) = failures.into_iter().next() {
+            return Err(first.about(&format!(
+                "{count} of the job's {} parts are unchanged",
+                parts.len()
+            )));
+        }
+        Ok(match action {
+            JobAction::Cancel => Job {
+                state: JobStatus::Cancelled,
+                reason: None,
+                waits_for: None,
+                ..job
+            },
+            _ => {
+                let now = self.list_combined().into_iter().find(|it| it.id == job.id);
+                now.unwrap_or(job)
+            }
+        })
+    }
+
+    /// The client may leave at any time, and the job continues.
+    pub(super) fn wait_for_combined(
+        &self,
+        name: &JobName,
+        sink: &mut dyn Sink,
+    ) -> Result<JobEnd, Failure> {
+        let (parts, began) = (self.parts(&name.id), Instant::now());
+        let mut tell = began;
+        loop {
+            // On the keeper's thread, so that a daemon that stops ends the wait.
+            let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
+            let jobs = self.combine(
+                self.threads
+                    .run(move || async move { pool.jobs().list().await })?,
+            );
+            let mut is_heard = !sink.is_gone();
+            match jobs.iter().find(|it| it.id == name.id) {
+                Some(job) if job.state == JobStatus::Stalled => {
+                    return Ok(ended(job, JobOutcome::Stalled, job.reason.clone()));
+                }
+                Some(job) if looked_at >= tell => {
+                    tell = looked_at + TELL;
+                    is_heard &= sink.send(&Frame::Progress(Progress::from(job))).is_ok();
+                }
+                Some(_) => {}
+                None => {
+                    if let Some(end) = self.result_of(name, &parts, sink)? {
+                        return Ok(end);
+                    }
+                }
+            }
+            if !is_heard {
+                return Err(Failure::failed("the client is no longer waiting"));
+            }
+            let rest = (began.elapsed() / 100).max(looked_at.elapsed() * 10);
+            std::thread::sleep(rest.clamp(FIRST_LOOK, TELL));
+        }
+    }
+
+    /// What became of a job that is not listed, and had these `parts`. `None` while that is not known.
+    fn result_of(
+        &self,
+        name: &JobName,
+        parts: &[Job],
+        sink: &mut dyn Sink,
+    ) -> Result<Option<JobEnd>, Failure> {
+        if is_pool_verification(&name.id) {
+            return self.end_of_verification();
+        }
+        if let Some((kind, ids)) = self.requested(&name.volume, JobChoice(Some(&name.id))) {
+            return self.end_of_emptying(kind, &name.volume, &ids);
+        }
+        let Some(first) = parts.first() else {
+            let reason = "it had ended already; see 'ringfence job list --all'".to_owned();
+            return Ok(Some(end_of(
+                JobKind::Unknown,
+                &name.volume,
+                JobOutcome::Unknown,
+                Some(reason),
+            )));
+        };
+        let names = parts.iter().map(|it| JobName {
+            volume: it.volume.clone(),
+            id: it.id.clone(),
+        });
+        let mut ends = self.job_wait(&Vec::from_iter(names), sink)?.into_iter();
+        let done = end_of(first.job, &name.volume, JobOutcome::Done, None);
+        Ok(ends
+            .find(|it| it.outcome != JobOutcome::Done)
+            .or(Some(done)))
+    }
+
+    /// How the last combined job with this name ended. `None` if the name may be that of a volume.
+    pub(super) fn last_combined_end(
+        &self,
+        name: &str,
+        choice: JobChoice<'_>,
+    ) -> Result<Option<JobEnd>, Failure> {
+        if !self.may_mean_combined(name, choice) {
+            return Ok(None);
+        }
+        let end = if self.find_combined(name, choice).is_some() {
+            None
+        } else if let Some((kind, ids)) = self.requested(name, choice) {
+            self.end_of_emptying(kind, name, &ids)?
+        } else if name == Job::POOL {
+            self.end_of_verification()?
+        } else if lookup::device_info(&self.pool, &self.threads, name).is_ok() {
+            return Err(Failure::not_found(format!(
+                "no such job is in progress on device {name}"
+            )));
+        } else {
+            return Ok(None);
+        };
+        end.map(Some)
+            .ok_or_else(|| Failure::wrong_state(format!("the job of {name} has not finished")))
+    }
+
+    /// The last evacuation or replacement of a device, with the IDs of its parts.
+    fn requested(&self, device: &str, choice: JobChoice<'_>) -> Option<(JobKind, Vec<String>)> {
+        let mut known = lock(&self.combined).parts_of(device).into_iter();
+        known.rfind(|(kind, _)| {
+            is_requested(*kind) && choice.allows(*kind, &Job::combined_id(*kind, device))
+        })
+    }
+
+    fn end_of_verification(&self) -> Result<Option<JobEnd>, Failure> {
+        let run = self
+            .verification
+            .last_run()
+            .ok_or_else(|| Failure::not_found("no verification of the pool is known here"))?;
+        let outcome = match (run.ended, run.cancelled, &run.problem) {
+            (None, ..) => return Ok(None),
+            (_, true, _) => JobOutcome::Cancelled,
+            (_, _, Some(_)) => JobOutcome::Failed,
+            (_, _, None) => JobOutcome::Done,
+        };
+        Ok(Some(end_of(
+            JobKind::Verify,
+            Job::POOL,
+            outcome,
+            run.problem,
+        )))
+    }
+
+    /// The state of the device decides, because the daemon remembers the results of only so many parts.
+    fn end_of_emptying(
+        &self,
+        kind: JobKind,
+        name: &str,
+        ids: &[String],
+    ) -> Result<Option<JobEnd>, Failure> {
+        let end = |outcome, reason| Some(end_of(kind, name, outcome, reason));
+        let devices = lookup::device_infos(&self.pool, &self.threads)?;
+        if devices.is_empty() {
+            let reason = "the pool was exported; the job continues where the pool is imported";
+            return Ok(end(JobOutcome::Unknown, Some(reason.to_owned())));
+        }
+        let Some(device) = devices.iter().find(|it| it.name == name) else {
+            let jobs = block_on(self.pool.jobs().list());
+            return Ok(
+                match jobs.iter().any(|it| ids.contains(&it.id.to_string())) {
+                    true => end(
+                        JobOutcome::Unknown,
+                        Some("the device has another name now".to_owned()),
+                    ),
+                    false => end(JobOutcome::Done, None),
+                },
+            );
+        };
+        Ok(match device.closed {
+            Some(DeviceClosed::Emptied) => end(JobOutcome::Done, None),
+            // The jobs of a volume that is not served are not listed.
+            Some(DeviceClosed::Emptying) => {
+                self.pool.volumes_and_stores().iter().find_map(|volume| {
+                    let (fault, record) = (volume.fault()?, volume.record());
+                    record.extents().find(|it| it.device == device.uuid)?;
+                    end(
+                        JobOutcome::Stalled,
+                        Some(format!("{} is not served: {fault}", record.name)),
+                    )
+                })
+            }
+            // Something was left on it, or it was taken into use again.
+            None => {
+                let mut endings = ids
+                    .iter()
+                    .map(|id| Some(self.endings.of(id.parse().ok()?)?.ending));
+                match endings.find(|it| !matches!(it, Some(Ending::Done | Ending::VolumeDeleted))) {
+                    None if device.volumes.is_empty() => end(JobOutcome::Done, None),
+                    Some(Some(Ending::Failed(reason))) => end(JobOutcome::Failed, Some(reason)),
+                    _ => end(JobOutcome::Cancelled, None),
+                }
+            }
+        })
+    }
+}
