@@ -33,6 +33,9 @@ fn a_site_that_started_without_its_link_closes_later_and_serves_at_once_after_a_
     log_out(&a, guest);
     wait_until("its disks are gone", || !sees_disks(&a));
 
+    run(&b, "volume set db --protected");
+    assert!(refusal(&b, "replica rejoin db").contains("is protected"));
+    run(&b, "volume set db --protected off");
     run(&b, "replica rejoin db");
     assert_eq!(run(&a, "replica promote db")["group"]["role"], "primary");
 }

@@ -122,6 +122,9 @@ fn a_copy_that_was_carried_over_is_adopted_and_can_be_released() {
         log_out(site, guest);
     }
     assert!(refusal(&a, "replica create db --to b").contains("replica adopt"));
+    run(&b, "volume set db --protected");
+    assert!(refusal(&b, "replica adopt db --from a").contains("is protected"));
+    run(&b, "volume set db --protected off");
     run(&b, "replica adopt db --from a");
     run(&a, "replica create db --to b --every 1d");
     let group = run(&a, "replica sync db");
@@ -187,6 +190,11 @@ fn a_volume_that_has_left_its_group_is_not_touched_by_it_and_can_join_another() 
         .clear_unit_attentions(crate::snapshots::lun(number))
         .unwrap();
     fill(&mut guest, number, MIB, 7);
+    run(&b, "volume set db --protected");
+    assert!(
+        refusal(&b, &format!("replica promote db --force --at {first}")).contains("is protected")
+    );
+    run(&b, "volume set db --protected off");
     assert_eq!(
         promote(&b, &format!("db --force --at {first}"))["group"]["volumes"],
         json!(["db"])
