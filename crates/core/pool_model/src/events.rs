@@ -368,8 +368,8 @@ pub enum PoolEvent {
         /// The first ranges, in the addresses of the volumes and snapshots that read them.
         ranges: Vec<DamagedRange>,
     },
-    /// No copy has these blocks intact. Reading them fails until they are overwritten or accepted.
-    #[display("{volume}: {} are DAMAGED IN EVERY COPY: {}", HumanSize(*size_bytes), DamagedRange::list(ranges))]
+    /// No copy that is in use has these blocks intact. Reading them fails until they are overwritten or accepted.
+    #[display("{volume}: {} are DAMAGED IN EVERY COPY THAT IS IN USE: {}", HumanSize(*size_bytes), DamagedRange::list(ranges))]
     BlocksDamaged {
         /// The volume, snapshot store or slab that has the blocks.
         volume: String,

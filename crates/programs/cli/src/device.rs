@@ -290,7 +290,17 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
         DeviceCommand::ClearErrors(NameArgs { name }) => {
             let device = context.ask(commands::DeviceClearErrors { name })?;
             context.output.show(&device, |device| {
-                format!("the errors of device {} are cleared", device.name)
+                let stay = device.symptoms.iter().map(|it| {
+                    format!(
+                        "\nthis warning stays for as long as the disk reports it: {}",
+                        it.what
+                    )
+                });
+                format!(
+                    "the errors of device {} are cleared{}",
+                    device.name,
+                    String::from_iter(stay)
+                )
             })
         }
         DeviceCommand::Available(AvailableArgs { head }) => {

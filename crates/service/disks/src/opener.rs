@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::failure::{Failure, FailureKind};
+use api::model::DeviceCause;
 use host::secret;
 use iscsi_disk::{IscsiDisk, OpenError as NetworkError, Options};
 use links::Links;
@@ -101,13 +102,21 @@ impl Opener {
 
     /// Why a path could not be opened at the last attempt, and what to do. `None` if it could, or if it is a file that is not
     /// there.
-    pub fn why_not_opened(&self, path: &Path) -> Option<(FailureKind, String)> {
+    pub fn why_not_opened(&self, path: &Path) -> Option<(Option<DeviceCause>, String)> {
         let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, failure) = failures.iter().find(|(failed, _)| failed == path)?;
+        let cause = match (failure.kind, failure.code) {
+            (FailureKind::Unreachable, _) if crate::disk::lent(path).is_some() => {
+                Some(DeviceCause::Disconnected)
+            }
+            // No attempt to open a device ends with this code. The daemon notes it for a device that it must not try.
+            (_, api::failure::Code::WrongState) => Some(DeviceCause::LeftOut),
+            _ => None,
+        };
         match &failure.advice {
-            Some(advice) => Some((failure.kind, format!("{failure}; {advice}"))),
+            Some(advice) => Some((cause, format!("{failure}; {advice}"))),
             None if failure.kind == FailureKind::NotFound => None,
-            None => Some((failure.kind, failure.to_string())),
+            None => Some((cause, failure.to_string())),
         }
     }
 

@@ -57,10 +57,13 @@ struct Answer {
 impl Answer {
     fn after(last: Option<Self>, result: Result<Report, String>) -> Self {
         match result {
-            Ok(report) => Self {
-                report: Some(report),
-                failure: None,
-            },
+            Ok(mut report) => {
+                report.count_cable_errors(last.and_then(|last| last.report));
+                Self {
+                    report: Some(report),
+                    failure: None,
+                }
+            }
             Err(failure) => Self {
                 report: last.and_then(|last| last.report),
                 failure: Some(failure),
@@ -116,8 +119,13 @@ fn run(program: &Path, node: &Path, limit: Duration) -> Result<Report, String> {
     arguments.extend_from_slice(match name.contains("/nvme") {
         // The limits of the temperature.
         true => &["--capabilities"][..],
-        // The wear and the temperature limit of a SATA disk, and the uncorrected errors and pending defects of a SAS disk.
-        false => &["--log=ssd", "--log=devstat,5", "--log=error"][..],
+        // The wear and the temperature limit of a SATA disk, the errors and defects of a SAS disk, and the self-tests of both.
+        false => &[
+            "--log=ssd",
+            "--log=devstat,5",
+            "--log=error",
+            "--log=selftest",
+        ][..],
     });
     arguments.push(&name);
     match program::run_with(program, &arguments, &[], String::new(), limit) {

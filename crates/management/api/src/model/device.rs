@@ -109,6 +109,8 @@ pub enum DeviceCause {
     Unreadable,
     /// It is missing because its server cannot be reached.
     Disconnected,
+    /// It is missing because it was not named in `pool import`.
+    LeftOut,
     /// No other cause applies.
     #[serde(other)]
     Other,

@@ -58,6 +58,17 @@ pub struct Smart {
     pub pending_sectors: Option<u64>,
     /// Errors that the disk could not correct.
     pub media_errors: Option<u64>,
+    /// Sectors that a SATA disk could not read in its own last scan.
+    pub offline_uncorrectable_sectors: Option<u64>,
+    /// How often a SATA disk has found data damaged between its port and its medium.
+    pub end_to_end_errors: Option<u64>,
+    /// The self-tests of a SATA or SAS disk that have failed since its last good extended one.
+    pub failed_self_tests: Option<u64>,
+    /// The transfers that were damaged on a SATA disk's cable since the daemon of its server first read the disk.
+    pub new_cable_errors: Option<u64>,
+    /// The old-age attributes of a SATA disk that have reached their thresholds, by name.
+    #[serde(default)]
+    pub worn_attributes: Vec<String>,
     /// How long it has been switched on in total.
     pub power_on_hours: Option<u64>,
 }
@@ -65,8 +76,8 @@ pub struct Smart {
 /// A sign that a disk may fail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Symptom {
-    /// The kind of the problem in `health`: `disk-failing`, `disk-worn`, `disk-bad-sectors`, `disk-hot` or
-    /// `disk-checksum-errors`. Later versions may add kinds.
+    /// The kind of the problem in `health`: `disk-failing`, `disk-checksum-errors`, `disk-self-test`, `disk-bad-sectors`,
+    /// `disk-worn`, `disk-hot` or `disk-cable`. Later versions may add kinds.
     pub kind: String,
     /// What was observed.
     pub what: String,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::model::{Device, PhysicalDisk};
+use api::model::{Device, PhysicalDisk, Smart};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use volume_manager::config::DocumentKind;
@@ -47,17 +47,41 @@ pub(super) struct Defects {
     pub(super) pending_sectors: u64,
     pub(super) media_errors: u64,
     pub(super) wear_percent: u64,
+    pub(super) offline_uncorrectable_sectors: u64,
+    pub(super) end_to_end_errors: u64,
+    pub(super) failed_self_tests: u64,
+    pub(super) new_cable_errors: u64,
+    pub(super) worn_attributes: u64,
 }
 
 impl Defects {
     pub(super) fn of(disk: &PhysicalDisk) -> Option<Self> {
-        let smart = disk.smart.as_ref()?;
-        Some(Self {
-            reallocated_sectors: smart.reallocated_sectors.unwrap_or(0),
-            pending_sectors: smart.pending_sectors.unwrap_or(0),
-            media_errors: smart.media_errors.unwrap_or(0),
-            wear_percent: smart.wear_percent.unwrap_or(0),
-        })
+        let mut defects = Self::default();
+        defects.update(disk.smart.as_ref()?, |_, now| now);
+        Some(defects)
+    }
+
+    /// Lets `choose` decide between each number and the one that the disk reports, if it reports one.
+    fn update(&mut self, smart: &Smart, choose: fn(u64, u64) -> u64) {
+        for (own, now) in [
+            (&mut self.reallocated_sectors, smart.reallocated_sectors),
+            (&mut self.pending_sectors, smart.pending_sectors),
+            (&mut self.media_errors, smart.media_errors),
+            (&mut self.wear_percent, smart.wear_percent),
+            (
+                &mut self.offline_uncorrectable_sectors,
+                smart.offline_uncorrectable_sectors,
+            ),
+            (&mut self.end_to_end_errors, smart.end_to_end_errors),
+            (&mut self.failed_self_tests, smart.failed_self_tests),
+            (&mut self.new_cable_errors, smart.new_cable_errors),
+            (
+                &mut self.worn_attributes,
+                Some(smart.worn_attributes.len() as u64),
+            ),
+        ] {
+            *own = now.map_or(*own, |now| choose(*own, now));
+        }
     }
 }
 
@@ -88,6 +112,21 @@ impl Record {
             accepted,
             ..Self::default()
         }
+    }
+
+    /// Lowers each accepted value to the present one. Otherwise defects that have healed would hide as many new ones.
+    #[must_use]
+    pub fn lowered(mut self, disks: &[PhysicalDisk]) -> Self {
+        for disk in disks {
+            if let (Some(accepted), Some(smart)) =
+                (self.accepted.get_mut(identity(disk)), &disk.smart)
+            {
+                accepted.update(smart, u64::min);
+            }
+        }
+        self.accepted
+            .retain(|_, defects| *defects != Defects::default());
+        self
     }
 
     /// Whether it has damaged many blocks, and was still doing so `delay` after the first.

@@ -1,11 +1,13 @@
 //! The signs that a disk may fail, each with its advice.
 
-use api::model::{Device, DeviceRole, DeviceStatus, PhysicalDisk, Symptom};
+use api::model::{Device, DeviceRole, DeviceStatus, PhysicalDisk, Smart, Symptom};
 
 use super::errors::{Defects, Record};
 
 /// An SSD counts as worn when it has used this much of its rated endurance.
 const WORN_PERCENT: u64 = 90;
+/// A cable counts as bad after this many errors. A good one can have a few, for example when a neighbour is plugged in.
+const CABLE_ERRORS: u64 = 10;
 
 /// The symptoms of a device, the worst first and at most one of each kind. `held` says why automatic repair does not evacuate it.
 pub fn symptoms(device: &Device, record: &Record, held: Option<&str>) -> Vec<Symptom> {
@@ -42,19 +44,29 @@ pub fn symptoms(device: &Device, record: &Record, held: Option<&str>) -> Vec<Sym
             ),
         ),
         (
+            "disk-self-test",
+            of_disks(&|disk| self_tests(Defects::of(disk)?, record.accepted(disk))),
+            format!("{replace}; {clear} accepts the failed tests"),
+        ),
+        (
             "disk-bad-sectors",
             of_disks(&|disk| bad_sectors(Defects::of(disk)?, record.accepted(disk))),
             format!("if the numbers grow, {replace}; {clear} accepts the present numbers"),
         ),
         (
             "disk-worn",
-            of_disks(&|disk| worn(Defects::of(disk)?, record.accepted(disk))),
+            of_disks(&|disk| worn(disk.smart.as_ref()?, record.accepted(disk))),
             format!("{replace}; {clear} accepts the present wear"),
         ),
         (
             "disk-hot",
             of_disks(&hot),
             "check the server's fans and airflow".to_owned(),
+        ),
+        (
+            "disk-cable",
+            of_disks(&|disk| cable(Defects::of(disk)?, record.accepted(disk))),
+            format!("check its cable and its slot, and then run {clear}"),
         ),
     ];
     let symptom = |(kind, what, advice): (&str, Option<String>, String)| {
@@ -115,6 +127,16 @@ fn bad_sectors(now: Defects, accepted: Defects) -> Option<String> {
             accepted.pending_sectors,
         ),
         ("media errors", now.media_errors, accepted.media_errors),
+        (
+            "uncorrectable sectors",
+            now.offline_uncorrectable_sectors,
+            accepted.offline_uncorrectable_sectors,
+        ),
+        (
+            "end-to-end errors",
+            now.end_to_end_errors,
+            accepted.end_to_end_errors,
+        ),
     ];
     let grown = counts
         .into_iter()
@@ -126,10 +148,29 @@ fn bad_sectors(now: Defects, accepted: Defects) -> Option<String> {
     (!grown.is_empty()).then(|| format!("has defects ({})", grown.join("; ")))
 }
 
-fn worn(now: Defects, accepted: Defects) -> Option<String> {
-    let wear = now.wear_percent;
-    (wear >= WORN_PERCENT && wear > accepted.wear_percent)
-        .then(|| format!("has used {wear}% of its rated endurance"))
+fn self_tests(now: Defects, accepted: Defects) -> Option<String> {
+    let failed = now.failed_self_tests;
+    (failed > accepted.failed_self_tests).then(|| format!("has failed {failed} of its self-tests"))
+}
+
+fn worn(smart: &Smart, accepted: Defects) -> Option<String> {
+    let (wear, attributes) = (smart.wear_percent.unwrap_or(0), &smart.worn_attributes);
+    if wear >= WORN_PERCENT && wear > accepted.wear_percent {
+        return Some(format!("has used {wear}% of its rated endurance"));
+    }
+    (attributes.len() as u64 > accepted.worn_attributes).then(|| {
+        format!(
+            "has reached its maker's limit for {}",
+            attributes.join(", ")
+        )
+    })
+}
+
+fn cable(now: Defects, accepted: Defects) -> Option<String> {
+    let errors = now
+        .new_cable_errors
+        .saturating_sub(accepted.new_cable_errors);
+    (errors >= CABLE_ERRORS).then(|| format!("has had {errors} new errors on its cable"))
 }
 
 fn hot(disk: &PhysicalDisk) -> Option<String> {
@@ -178,6 +219,18 @@ mod tests {
             ),
             (json!({"failures": ["why"]}), &["disk-failing"][..]),
             (json!({"wear_percent": 90}), &["disk-worn"][..]),
+            (
+                json!({"worn_attributes": ["Start_Stop_Count"]}),
+                &["disk-worn"][..],
+            ),
+            (json!({"failed_self_tests": 1}), &["disk-self-test"][..]),
+            (json!({"end_to_end_errors": 1}), &["disk-bad-sectors"][..]),
+            (
+                json!({"offline_uncorrectable_sectors": 1}),
+                &["disk-bad-sectors"][..],
+            ),
+            (json!({"new_cable_errors": 9}), &[][..]),
+            (json!({"new_cable_errors": 10}), &["disk-cable"][..]),
             (json!({"reallocated_sectors": 1}), &["disk-bad-sectors"][..]),
             (json!({"pending_sectors": 1}), &["disk-bad-sectors"][..]),
             (
@@ -212,6 +265,20 @@ mod tests {
             grown.what,
             "disk sda (Big, serial number S1) has defects (reallocated sectors: 9, up from 8)"
         );
+    }
+
+    #[test]
+    fn the_accepted_number_falls_with_the_real_one() {
+        let pending = |sectors: Option<u64>| device("S1", json!({"pending_sectors": sectors}));
+        let record = Record::default().cleared(&pending(Some(24)).disks);
+        for unknown_or_more in [None, Some(30)] {
+            assert_eq!(
+                record.clone().lowered(&pending(unknown_or_more).disks),
+                record
+            );
+        }
+        let record = record.lowered(&pending(Some(0)).disks);
+        assert_eq!(kinds(&pending(Some(16)), &record), ["disk-bad-sectors"]);
     }
 
     #[test]

@@ -132,6 +132,9 @@ pub(super) fn rows(device: &Device) -> Vec<(&'static str, String)> {
 }
 
 fn summary(smart: &Smart) -> String {
+    let if_any = |count: Option<u64>, what: &str| {
+        count.filter(|it| *it > 0).map(|it| format!("{it} {what}"))
+    };
     let parts = [
         verdict(smart).map(str::to_owned),
         smart.wear_percent.map(|it| format!("{it}% worn")),
@@ -142,6 +145,10 @@ fn summary(smart: &Smart) -> String {
             .map(|it| format!("{it} reallocated")),
         smart.pending_sectors.map(|it| format!("{it} pending")),
         smart.media_errors.map(|it| format!("{it} media errors")),
+        if_any(smart.offline_uncorrectable_sectors, "uncorrectable sectors"),
+        if_any(smart.end_to_end_errors, "end-to-end errors"),
+        if_any(smart.failed_self_tests, "failed self-tests"),
+        if_any(smart.new_cable_errors, "new cable errors"),
         smart.power_on_hours.map(|it| format!("{it} hours on")),
         Some(format!("read at {:.0}", smart.read_at)),
     ];

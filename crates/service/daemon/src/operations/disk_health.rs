@@ -293,6 +293,11 @@ impl DiskHealthOps {
             for info in infos.iter().filter(|info| info.closed.is_some()) {
                 state.log.note_evacuation(info.uuid);
             }
+            for info in &infos {
+                let disks = self.facts_of(info.uuid).unwrap_or_default().disks;
+                let record = state.log.record(info.uuid).lowered(&disks);
+                state.log.set(info.uuid, record);
+            }
             infos
         };
         self.inquiries.retain(&infos);

@@ -20,10 +20,12 @@ const SSD_CELSIUS: i64 = 70;
 
 /// The bit of the NVMe Critical Warning field for the temperature.
 const NVME_TEMPERATURE: u64 = 1 << 1;
-/// The other bits of that field.
+/// The bit for degraded reliability. Many disks set it as soon as their rated endurance is used.
+const NVME_RELIABILITY: u64 = 1 << 2;
+/// All bits of that field but the temperature.
 const NVME_WARNINGS: [(u64, &str); 5] = [
     (1 << 0, "its spare space is below the threshold"),
-    (1 << 2, "its reliability is degraded"),
+    (NVME_RELIABILITY, "its reliability is degraded"),
     (1 << 3, "it has become read-only"),
     (1 << 4, "the backup of its volatile memory has failed"),
     (1 << 5, "its persistent memory region is unreliable"),
@@ -49,6 +51,19 @@ pub(super) struct Report {
     pub(super) model: Option<String>,
     pub(super) serial: Option<String>,
     pub(super) smart: Smart,
+    /// The errors on its cables in the disk's whole life.
+    cable_errors: Option<u64>,
+}
+
+impl Report {
+    /// Continues the count of the `last` report. Only new errors count, because a disk remembers those of every earlier cable.
+    pub(super) fn count_cable_errors(&mut self, last: Option<Self>) {
+        let last = last.filter(|last| last.serial == self.serial);
+        let before = last.and_then(|last| last.cable_errors.zip(last.smart.new_cable_errors));
+        self.smart.new_cable_errors = self
+            .cable_errors
+            .map(|now| before.map_or(0, |(total, new)| new + now.saturating_sub(total)));
+    }
 }
 
 /// Text from outside, without control characters and of limited length. `None` if nothing is left.
@@ -80,6 +95,7 @@ pub(super) fn parse(output: &str, read_at: Timestamp) -> Option<Result<Report, S
             model: text("model_name").or_else(|| text("scsi_model_name")),
             serial: text("serial_number"),
             smart,
+            cable_errors: count(&json, 199, &["CRC"]),
         })
     } else {
         Err(why_no_data(&json, status))
@@ -119,13 +135,28 @@ fn name_of(attribute: &Value) -> &str {
     attribute["name"].as_str().unwrap_or_default()
 }
 
+/// The raw value of an attribute. If smartctl knows that it has several parts, the string begins with the main one.
+fn raw_of(attribute: &Value) -> Option<u64> {
+    attribute["raw"]["string"]
+        .as_str()?
+        .split(' ')
+        .next()?
+        .parse()
+        .ok()
+}
+
+fn is_possible_count(count: &u64) -> bool {
+    *count < u64::from(u32::MAX)
+}
+
 /// The count in the ATA attribute `id`, if its name has one of `words`.
 fn count(json: &Value, id: u64, words: &[&str]) -> Option<u64> {
     let is_meant =
         |it: &&Value| it["id"] == id && words.iter().any(|word| name_of(it).contains(word));
-    // Some disks keep other numbers in the upper bytes of the raw value. The string begins with the count alone.
-    let raw = attributes(json).iter().find(is_meant)?["raw"]["string"].as_str()?;
-    raw.split(' ').next()?.parse().ok()
+    let attribute = attributes(json).iter().find(is_meant)?;
+    // Some disks pack several numbers into the raw value. So many real errors would have lowered the normalized value.
+    let is_packed = |raw: u64| raw > 0xffff && attribute["value"].as_u64() >= Some(100);
+    raw_of(attribute).filter(|raw| is_possible_count(raw) && !is_packed(*raw))
 }
 
 fn smart(json: &Value, read_at: Timestamp) -> Smart {
@@ -136,11 +167,18 @@ fn smart(json: &Value, read_at: Timestamp) -> Smart {
             json["scsi_error_counter_log"][kind]["total_uncorrected_errors"].as_u64()
         })
         .reduce(u64::saturating_add);
-    // A disk without a sensor reports 0 or 255.
+    // A disk without a sensor reports 0, 126, 128 or 255.
     let temperature_celsius = json["temperature"]["current"]
         .as_i64()
-        .filter(|it| *it != 0 && (-60..200).contains(it));
+        .filter(|it| *it != 0 && (-60..126).contains(it));
     let (failures, reports_temperature) = failures(json);
+    let end_to_end_errors = count(json, 184, &["End-to-End"]);
+    let has_own_warning = |it: &Value| {
+        name_of(it).contains("Temperature") || it["id"] == 184 && end_to_end_errors > Some(0)
+    };
+    let worn = attributes(json).iter().filter(|it| {
+        it["when_failed"] == "now" && it["flags"]["prefailure"] != true && !has_own_warning(it)
+    });
     Smart {
         read_at,
         passed: json["smart_status"]["passed"].as_bool(),
@@ -156,13 +194,43 @@ fn smart(json: &Value, read_at: Timestamp) -> Smart {
             .or(json["scsi_grown_defect_list"].as_u64()),
         pending_sectors: count(json, 197, &["Pending_Sector"])
             .or(json["scsi_pending_defects"]["count"].as_u64()),
-        media_errors: nvme["media_errors"].as_u64().or(uncorrected).or(count(
-            json,
-            187,
-            &["Uncorrect"],
-        )),
+        media_errors: nvme["media_errors"]
+            .as_u64()
+            .filter(is_possible_count)
+            .or(uncorrected)
+            .or(count(json, 187, &["Uncorrect"])),
+        offline_uncorrectable_sectors: count(json, 198, &["Uncorrect", "UNC"]),
+        end_to_end_errors,
+        failed_self_tests: failed_self_tests(json),
+        new_cable_errors: None,
+        worn_attributes: worn.filter_map(|it| clean(name_of(it))).collect(),
         power_on_hours: json["power_on_time"]["hours"].as_u64(),
     }
+}
+
+/// A failed self-test counts until an extended one succeeds, as in smartd.
+fn failed_self_tests(json: &Value) -> Option<u64> {
+    let ata = &json["ata_smart_self_test_log"]["standard"];
+    if ata.is_object() {
+        let count = |key: &str| ata[key].as_u64().unwrap_or(0);
+        return Some(count("error_count_total").saturating_sub(count("error_count_outdated")));
+    }
+    // The Self-Test Results log page of SPC-4 has the newest test first. The codes 2 and 6 are the extended tests.
+    let scsi = |number: u8| {
+        let test = &json[format!("scsi_self_test_{number}")];
+        test["code"]["value"]
+            .as_u64()
+            .zip(test["result"]["value"].as_u64())
+    };
+    scsi(0)?;
+    let recent = (0..20)
+        .map_while(scsi)
+        .take_while(|test| !matches!(test, (2 | 6, 0)));
+    Some(
+        recent
+            .filter(|(_, result)| (3..=7).contains(result))
+            .count() as u64,
+    )
 }
 
 /// The reasons that the disk gives for expecting to fail, and whether it warns of its temperature.
@@ -170,18 +238,22 @@ fn failures(json: &Value) -> (Vec<String>, bool) {
     let status = &json["smart_status"];
     let mut failures = Vec::new();
 
-    let bits = json["nvme_smart_health_information_log"]["critical_warning"]
-        .as_u64()
-        .unwrap_or(0);
+    let nvme = &json["nvme_smart_health_information_log"];
+    let bits = nvme["critical_warning"].as_u64().unwrap_or(0);
     let mut is_hot = bits & NVME_TEMPERATURE != 0;
-    let known = NVME_WARNINGS.iter().filter(|(bit, _)| bits & bit != 0);
+    let is_only_worn = bits & !NVME_TEMPERATURE == NVME_RELIABILITY
+        && nvme["percentage_used"].as_u64() >= Some(100)
+        && nvme["media_errors"] == 0;
+    let known = NVME_WARNINGS
+        .iter()
+        .filter(|(bit, _)| bits & bit != 0 && !is_only_worn);
     failures.extend(known.map(|(_, text)| (*text).to_owned()));
     if bits >> 6 != 0 {
         failures.push(format!("it reports the critical warning {bits:#04x}"));
     }
 
     // Something other than a failure explains a FAILED verdict.
-    let mut is_explained = false;
+    let mut is_explained = is_only_worn;
     let scsi = &status["scsi"];
     match scsi["asc"].as_u64().zip(scsi["ascq"].as_u64()) {
         Some((SCSI_WARNING, qualifier)) if SCSI_TEMPERATURE.contains(&qualifier) => is_hot = true,
@@ -215,10 +287,11 @@ fn failures(json: &Value) -> (Vec<String>, bool) {
 
 /// The temperature at which the disk is too hot. `None` for an NVMe disk that states no limit, because it warns by itself.
 fn temperature_limit(json: &Value) -> Option<i64> {
+    // Some SSDs state 40 °C, and exceed that in normal use.
     let stated = ["op_limit_max", "drive_trip"].into_iter().find_map(|key| {
         json["temperature"][key]
             .as_i64()
-            .filter(|limit| (40..200).contains(limit))
+            .filter(|limit| (50..200).contains(limit))
     });
     let usual = match json["rotation_rate"].as_u64() {
         Some(1..) => HARD_DISK_CELSIUS,
@@ -228,37 +301,67 @@ fn temperature_limit(json: &Value) -> Option<i64> {
 }
 
 fn wear_percent(json: &Value) -> Option<u64> {
-    // Page 7 of the ATA device statistics has the Percentage Used Endurance Indicator at offset 8.
-    let statistics = || {
-        let page = list(&json["ata_device_statistics"]["pages"])
-            .iter()
-            .find(|page| page["number"] == 7)?;
-        list(&page["table"])
-            .iter()
-            .find(|entry| entry["offset"] == 8)?["value"]
-            .as_u64()
-    };
-    let vendor = || {
-        // For an unknown disk, smartctl guesses the names.
-        json["in_smartctl_database"]
-            .as_bool()
-            .filter(|is_known| *is_known)?;
-        let named = |name: &&str| {
-            attributes(json)
-                .iter()
-                // Attribute 230 has such a name on some disks, and rises with wear.
-                .find(|it| name_of(it).starts_with(*name) && it["id"] != 230)
-        };
-        let left = LIFE_LEFT.iter().find_map(named)?["value"].as_u64()?;
-        Some(100_u64.saturating_sub(left))
-            .filter(|_| json["rotation_rate"].as_u64().is_none_or(|rate| rate == 0))
-    };
+    // Some hard disks fill in the statistic of SSDs.
+    if json["rotation_rate"].as_u64() > Some(0) {
+        return None;
+    }
     json["nvme_smart_health_information_log"]["percentage_used"]
         .as_u64()
         .or(json["scsi_percentage_used_endurance_indicator"].as_u64())
-        .or(json["endurance_used"]["current_percent"].as_u64())
-        .or_else(statistics)
-        .or_else(vendor)
+        // For an ATA disk, smartctl may have guessed this value.
+        .or(json["endurance_used"]["current_percent"]
+            .as_u64()
+            .filter(|_| attributes(json).is_empty()))
+        .or_else(|| ata_wear_percent(json))
+}
+
+/// Page 7 of the ATA device statistics has the Percentage Used Endurance Indicator at offset 8.
+fn endurance_statistic(json: &Value) -> Option<u64> {
+    let page = list(&json["ata_device_statistics"]["pages"])
+        .iter()
+        .find(|page| page["number"] == 7)?;
+    list(&page["table"])
+        .iter()
+        .find(|entry| entry["offset"] == 8)?["value"]
+        .as_u64()
+}
+
+/// The standard statistic decides, except in two cases in which the vendor's attribute shows that it is wrong.
+fn ata_wear_percent(json: &Value) -> Option<u64> {
+    let statistic = endurance_statistic(json);
+    let is_stuck = statistic == Some(255);
+    // For an unknown disk, smartctl guesses the names. Attribute 230 has such a name on some disks, and rises with wear.
+    let is_trusted = |it: &Value| {
+        it["id"] != 230 && (json["in_smartctl_database"] == true || is_stuck && it["id"] == 233)
+    };
+    let named = |name: &&str| {
+        attributes(json)
+            .iter()
+            .find(|it| name_of(it).starts_with(*name) && is_trusted(it))
+    };
+    let Some((attribute, mut left)) = LIFE_LEFT
+        .iter()
+        .find_map(named)
+        .and_then(|it| Some((it, it["value"].as_u64()?)))
+    else {
+        return statistic;
+    };
+    let raw = raw_of(attribute).filter(|raw| *raw <= 100 && name_of(attribute) == "SSD_Life_Left");
+    // Some of Phison's firmware has the life that is left in the raw value, and the wear in the normalized one.
+    if json["model_family"]
+        .as_str()
+        .is_some_and(|it| it.starts_with("Phison"))
+    {
+        left = left.max(raw.unwrap_or(0));
+    }
+    let used = Some(100_u64.saturating_sub(left));
+    match (left, raw) {
+        // The statistic of some disks begins again at 0 when it has reached 100.
+        (..=1, Some(..=1)) => statistic.max(used),
+        // That of others is 255 for all their life.
+        (11..=100, _) if is_stuck => used,
+        _ => statistic.or(used),
+    }
 }
 
 #[cfg(test)]
@@ -306,6 +409,7 @@ mod tests {
             pending_sectors: Some(8),
             media_errors: Some(12),
             power_on_hours: Some(9),
+            worn_attributes: vec!["Reported_Uncorrect".into()],
             ..Smart::default()
         };
         assert_eq!(report.smart, expected);
@@ -333,6 +437,129 @@ mod tests {
         json["ata_device_statistics"] =
             json!({"pages": [{"number": 7, "table": [{"offset": 8, "value": 14}]}]});
         assert_eq!(parsed(0, json).unwrap().smart.wear_percent, Some(14));
+    }
+
+    fn sata(table: &[Value], mut json: Value) -> Report {
+        json["smart_status"]["passed"] = true.into();
+        json["in_smartctl_database"] = true.into();
+        json["ata_smart_attributes"]["table"] = table.into();
+        parsed(0, json).unwrap()
+    }
+
+    #[test]
+    fn the_wear_statistic_is_compared_with_the_attribute() {
+        for (family, rotation_rate, statistic, name, value, raw, expected) in [
+            (
+                "Intel",
+                0,
+                Some(255),
+                "Media_Wearout_Indicator",
+                97,
+                "0",
+                Some(3),
+            ),
+            (
+                "Samsung",
+                0,
+                Some(255),
+                "Wear_Leveling_Count",
+                1,
+                "9000",
+                Some(255),
+            ),
+            ("Toshiba", 7200, Some(106), "Loaded_Hours", 50, "0", None),
+            ("Phison", 0, Some(0), "SSD_Life_Left", 0, "0", Some(100)),
+            ("Phison", 0, Some(0), "SSD_Life_Left", 0, "100", Some(0)),
+            ("Phison", 0, None, "SSD_Life_Left", 2, "98", Some(2)),
+            ("SK hynix", 0, None, "SSD_Life_Left", 2, "98", Some(98)),
+        ] {
+            let json = json!({
+                "model_family": family, "rotation_rate": rotation_rate, "endurance_used": {"current_percent": 77},
+                "ata_device_statistics": {"pages": [{"number": 7, "table": [{"offset": 8, "value": statistic}]}]},
+            });
+            let smart = sata(&[attribute(231, name, value, raw, "")], json).smart;
+            assert_eq!(smart.wear_percent, expected, "{family} {value} {raw}");
+        }
+    }
+
+    #[test]
+    fn impossible_values_are_dropped() {
+        for (value, raw, expected) in [
+            (100, "8590393344", None),
+            (100, "196608", None),
+            (1, "196608", Some(196_608)),
+        ] {
+            let table = [attribute(187, "Reported_Uncorrect", value, raw, "")];
+            assert_eq!(sata(&table, json!({})).smart.media_errors, expected);
+        }
+        for temperature in [
+            json!({"current": 128}),
+            json!({"current": 45, "op_limit_max": 40}),
+        ] {
+            let smart = sata(&[], json!({"temperature": temperature})).smart;
+            assert!(!smart.temperature_warning, "{temperature}");
+        }
+    }
+
+    #[test]
+    fn a_sick_disk_with_a_good_verdict_shows_its_defects() {
+        let table = [
+            attribute(4, "Start_Stop_Count", 1, "99999", "now"),
+            attribute(184, "End-to-End_Error", 1, "153", "now"),
+            attribute(198, "Offline_Uncorrectable", 100, "16", ""),
+        ];
+        let log = json!({"standard": {"error_count_total": 3, "error_count_outdated": 2}});
+        let smart = sata(&table, json!({"ata_smart_self_test_log": log})).smart;
+        assert_eq!(
+            [
+                smart.end_to_end_errors,
+                smart.offline_uncorrectable_sectors,
+                smart.failed_self_tests
+            ],
+            [153, 16, 1].map(Some)
+        );
+        assert_eq!(smart.worn_attributes, ["Start_Stop_Count"]);
+    }
+
+    #[test]
+    fn only_a_good_extended_self_test_outdates_a_failed_one() {
+        let mut json = json!({});
+        let (good_short, aborted, failed, good_extended) = ((1, 0), (2, 1), (1, 7), (2, 0));
+        for (number, (code, result)) in [good_short, aborted, failed, good_extended, failed]
+            .into_iter()
+            .enumerate()
+        {
+            json[format!("scsi_self_test_{number}")] =
+                json!({"code": {"value": code}, "result": {"value": result}});
+        }
+        assert_eq!(failed_self_tests(&json), Some(1));
+    }
+
+    #[test]
+    fn the_errors_of_earlier_cables_do_not_count() {
+        let mut last = None;
+        for (total, new) in [("500", 0), ("503", 3), ("520", 20)] {
+            let mut report = sata(
+                &[attribute(199, "UDMA_CRC_Error_Count", 200, total, "")],
+                json!({}),
+            );
+            report.count_cable_errors(last);
+            assert_eq!(report.smart.new_cable_errors, Some(new));
+            last = Some(report);
+        }
+    }
+
+    #[test]
+    fn an_nvme_disk_that_has_only_used_its_endurance_is_not_failing() {
+        for (used, media_errors, failures) in [(100, 0, 0), (99, 0, 1), (100, 1, 1)] {
+            let log = json!({"critical_warning": 4, "percentage_used": used, "media_errors": media_errors});
+            let json = json!({"smart_status": {"passed": false}, "nvme_smart_health_information_log": log});
+            assert_eq!(
+                parsed(8, json).unwrap().smart.failures.len(),
+                failures,
+                "{log}"
+            );
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use api::model::{Device, DeviceCause, DeviceStatus};
 
 use super::Finding;
 
-/// One finding for a slow device, one for an unreadable device, one for each symptom of its disks, and one for all other
+/// One finding for a slow device, one for an unreadable device, one for the symptoms of its disks, and one for all other
 /// warnings.
 pub(super) fn findings(device: &Device) -> Vec<Finding> {
     let name = &device.name;
@@ -37,9 +37,11 @@ pub(super) fn findings(device: &Device) -> Vec<Finding> {
     }
     found.extend((!risks.is_empty()).then(|| one("device-risk", &risks.join("; "))));
     // A device that is out of use has its own problem, and what is known about its disks is old.
-    if !matches!(device.state, DeviceStatus::Failed | DeviceStatus::Missing) {
-        let symptoms = device.symptoms.iter();
-        found.extend(symptoms.map(|it| one(&it.kind, &it.what).advise(it.advice.clone())));
+    if !matches!(device.state, DeviceStatus::Failed | DeviceStatus::Missing)
+        && let Some(worst) = device.symptoms.first()
+    {
+        let all = Vec::from_iter(device.symptoms.iter().map(|it| it.what.as_str()));
+        found.push(one(&worst.kind, &all.join("; ")).advise(worst.advice.clone()));
     }
     found
 }

@@ -356,3 +356,43 @@ fn the_advice_for_a_missing_device_fits_its_place() {
         );
     }
 }
+
+#[test]
+fn a_disk_with_several_symptoms_is_one_problem_with_the_advice_for_the_worst() {
+    let symptom = |kind: &str| api::model::Symptom {
+        kind: format!("disk-{kind}"),
+        what: kind.to_owned(),
+        advice: kind.to_owned(),
+    };
+    let found = super::device_warnings::findings(&Device {
+        symptoms: vec![symptom("failing"), symptom("bad-sectors")],
+        ..device(json!({}))
+    });
+    let what = "device d1: failing; bad-sectors".to_owned();
+    assert_eq!(
+        found,
+        [Finding::new("disk-failing", "d1", Level::Warning, what).advise("failing")]
+    );
+}
+
+#[test]
+fn the_cause_of_a_device_decides_and_not_its_words() {
+    use api::model::DeviceCause::{LeftOut, Slow};
+    let ids = |cause| {
+        let found = super::device_warnings::findings(&Device {
+            cause,
+            ..device(json!({"warnings": ["it is slow", "other words"]}))
+        });
+        Vec::from_iter(found.into_iter().map(|it| it.id))
+    };
+    assert_eq!(ids(None), ["device-risk:d1"]);
+    assert_eq!(ids(Some(Slow)), ["device-slow:d1", "device-risk:d1"]);
+    let advice = super::missing::advice(&Device {
+        cause: Some(LeftOut),
+        ..device(json!({}))
+    });
+    assert!(
+        advice.contains("device online d1 --path PATH") && !advice.contains("automatically"),
+        "{advice}"
+    );
+}

@@ -106,7 +106,8 @@ impl DeviceOps {
             let failure = Failure::refused(format!(
                 "it was not named in 'pool import', so it is used only after '{}'",
                 advice::command!("device online {} --path PATH", info.name)
-            ));
+            ))
+            .with_code(api::failure::Code::WrongState);
             self.opener.note(path, Some(&failure));
         }
         is_named

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use api::failure::FailureKind;
 use api::model::{Device, DeviceCause, DeviceLatency, DeviceStatus};
 use api::size::HumanSize;
 use block::{Below, Condition, Place, Room};
@@ -278,9 +277,9 @@ impl DeviceOps {
                 .into(),
                 None => device.path.clone(),
             };
-            if let Some((kind, reason)) = self.opener.why_not_opened(&place) {
+            if let Some((cause, reason)) = self.opener.why_not_opened(&place) {
                 device.reason = Some(reason);
-                device.cause = device.cause.filter(|_| kind == FailureKind::Unreachable);
+                device.cause = cause;
             }
         }
         device
