@@ -381,7 +381,7 @@ api::handles! { StandbyHandler (self, operator, sink):
     Support {} => Err(crate::support::not_passed_on()),
     Status {} => Ok(self.status()),
     Health {} => Ok(self.health_of_pool()),
-    Metrics { format } => self.metrics(format),
+    Metrics { format, .. } => self.metrics(format),
     HeadList {} => Ok(self.servers()),
     HeadSwitch { head } => self.view().ask(Ask::Switch(head)),
     MaintenanceShow { server, accept_pause } => self.maintenance(server, Action::Show, names_in(accept_pause.as_deref()), None, operator),

@@ -173,7 +173,7 @@ impl Handler for LockedHandler {
         match request {
             Request::Status(_) => Ok(status_without_pool(&self.state, health).into_answer()),
             Request::Health(_) => Ok(health.into_answer()),
-            Request::Metrics(commands::Metrics { format }) => {
+            Request::Metrics(commands::Metrics { format, .. }) => {
                 metrics_without_pool(Facts::default(), health, &self.log, format)
                     .map(Reply::into_answer)
             }

@@ -110,7 +110,7 @@ impl Handler for WitnessHandler {
         match request {
             Request::Status(_) => Ok(status_without_pool(&self.state, self.health()).into_answer()),
             Request::Health(_) => Ok(self.health().into_answer()),
-            Request::Metrics(commands::Metrics { format }) => {
+            Request::Metrics(commands::Metrics { format, .. }) => {
                 metrics_without_pool(Facts::default(), self.health(), &self.log, format)
                     .map(Reply::into_answer)
             }

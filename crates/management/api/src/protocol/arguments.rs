@@ -104,6 +104,16 @@ pub enum WhichKeys {
     All,
 }
 
+/// A part of the metrics that a large pool may want to leave out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum MetricsDetail {
+    /// The series of each initiator on each volume.
+    Initiators,
+    /// The buckets of the histograms. Their sums and counts stay.
+    Buckets,
+}
+
 /// The text format of the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]

@@ -16,7 +16,8 @@ use std::io::BufRead;
 
 pub use answer::{Answer, Reply, unexpected};
 pub use arguments::{
-    Growth, JobAction, JobName, LayoutName, MetricsFormat, QuorumLocation, Shape, WhichKeys,
+    Growth, JobAction, JobName, LayoutName, MetricsDetail, MetricsFormat, QuorumLocation, Shape,
+    WhichKeys,
 };
 pub use backup::{
     BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, BackupSite, BackupTenant, NewMember,

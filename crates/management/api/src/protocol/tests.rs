@@ -382,6 +382,7 @@ fn requests_survive_the_wire() {
         Request::Load(commands::Load {}),
         Request::Metrics(commands::Metrics {
             format: MetricsFormat::Openmetrics,
+            without: Vec::new(),
         }),
         Request::SessionList(commands::SessionList {}),
         Request::SessionDrop(commands::SessionDrop { id: u64::MAX }),

@@ -42,7 +42,12 @@ pub fn name_in(unit: Unit, name: &'static str, help: &'static str) -> Name {
 }
 
 /// Writes families. One without any value is left out.
-pub struct Families<'a>(pub DescriptorEncoder<'a>);
+pub struct Families<'a> {
+    /// Where they are written.
+    pub encoder: DescriptorEncoder<'a>,
+    /// If false, a histogram has only the bucket `+Inf`, which the formats require.
+    pub has_buckets: bool,
+}
 
 macro_rules! write_family {
     ($self:ident, $name:ident, $kind:ident, $values:ident, |$encoder:ident, $value:ident| $encode:expr) => {{
@@ -52,7 +57,9 @@ macro_rules! write_family {
         }
         let Name { name, unit, help } = $name;
         let kind = MetricType::$kind;
-        let mut family = $self.0.encode_descriptor(name, help, unit.as_ref(), kind)?;
+        let mut family = $self
+            .encoder
+            .encode_descriptor(name, help, unit.as_ref(), kind)?;
         for (labels, $value) in values {
             let mut $encoder = family.encode_family(&labels)?;
             $encode?;
@@ -90,6 +97,11 @@ impl Families<'_> {
         name: Name,
         values: impl IntoIterator<Item = (L, Latency)>,
     ) -> fmt::Result {
+        let has_buckets = self.has_buckets;
+        let buckets = |latency: &Latency| match has_buckets {
+            true => buckets(latency),
+            false => vec![(f64::INFINITY, latency.count())],
+        };
         write_family!(self, name, Histogram, values, |encoder, value| encoder
             .encode_histogram::<NoLabelSet>(
             seconds(value.sum_ns),

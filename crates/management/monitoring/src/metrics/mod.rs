@@ -16,7 +16,7 @@ use std::fmt;
 use api::failure::Failure;
 use api::health::{Health, Level};
 use api::model::{Job, JobStatus, MemberState, VolumeState};
-use api::protocol::MetricsFormat;
+use api::protocol::{MetricsDetail, MetricsFormat};
 use event_log::Fences;
 use families::{Families, name, name_in, seconds};
 use figures::{Kind, Operations};
@@ -50,8 +50,23 @@ impl Metrics {
     /// # Errors
     /// None: nothing that is written to memory fails.
     pub fn text(self, format: MetricsFormat) -> Result<String, Failure> {
+        self.text_without(format, Vec::new())
+    }
+
+    /// The same without some details.
+    ///
+    /// # Errors
+    /// As for [`Metrics::text`].
+    pub fn text_without(
+        self,
+        format: MetricsFormat,
+        without: Vec<MetricsDetail>,
+    ) -> Result<String, Failure> {
         let mut registry = Registry::with_prefix("ringfence");
-        registry.register_collector(Box::new(self));
+        registry.register_collector(Box::new(Scrape {
+            metrics: self,
+            without,
+        }));
         let mut text = String::new();
         let written = match format {
             MetricsFormat::Openmetrics => text::encode(&mut text, &registry),
@@ -66,24 +81,36 @@ impl Metrics {
     }
 }
 
-impl Collector for Metrics {
+#[derive(Debug)]
+struct Scrape {
+    metrics: Metrics,
+    without: Vec<MetricsDetail>,
+}
+
+impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut families = Families(encoder);
-        self.daemon(&mut families)?;
-        self.alerts(&mut families)?;
-        self.pool(&mut families)?;
-        self.space(&mut families)?;
-        self.repair(&mut families)?;
-        self.machines(&mut families)?;
-        self.volumes(&mut families)?;
-        self.checksums(&mut families)?;
-        self.replicas(&mut families)?;
-        self.limits(&mut families)?;
-        self.tenants(&mut families)?;
-        self.initiators(&mut families)?;
-        self.encryption(&mut families)?;
-        self.devices(&mut families)?;
-        self.disks(&mut families)
+        let Self { metrics, without } = self;
+        let mut families = Families {
+            encoder,
+            has_buckets: !without.contains(&MetricsDetail::Buckets),
+        };
+        metrics.daemon(&mut families)?;
+        metrics.alerts(&mut families)?;
+        metrics.pool(&mut families)?;
+        metrics.space(&mut families)?;
+        metrics.repair(&mut families)?;
+        metrics.machines(&mut families)?;
+        metrics.volumes(&mut families)?;
+        metrics.checksums(&mut families)?;
+        metrics.replicas(&mut families)?;
+        metrics.limits(&mut families)?;
+        metrics.tenants(&mut families)?;
+        if !without.contains(&MetricsDetail::Initiators) {
+            metrics.initiators(&mut families)?;
+        }
+        metrics.encryption(&mut families)?;
+        metrics.devices(&mut families)?;
+        metrics.disks(&mut families)
     }
 }
 

@@ -155,3 +155,19 @@ fn without_a_pool_there_are_no_figures_of_one() {
         assert!(!text.contains(&format!("ringfence_{part}")), "{text}");
     }
 }
+
+#[test]
+fn a_detail_is_left_out_and_all_other_lines_stay() {
+    use api::protocol::MetricsDetail::{Buckets, Initiators};
+    let all = metrics().text(MetricsFormat::Openmetrics).unwrap();
+    for (detail, sign) in [(Initiators, "ringfence_initiator_"), (Buckets, "_bucket{")] {
+        let fewer = metrics()
+            .text_without(MetricsFormat::Openmetrics, vec![detail])
+            .unwrap();
+        let kept = all
+            .lines()
+            .filter(|line| !line.contains(sign) || line.contains("+Inf"));
+        assert_eq!(Vec::from_iter(fewer.lines()), Vec::from_iter(kept));
+        assert!(fewer.len() < all.len());
+    }
+}

@@ -2,8 +2,9 @@
 
 use api::access::Caller;
 use api::commands;
-use api::protocol::{Answer, MetricsFormat, Request, unexpected};
-use axum::extract::{Extension, State};
+use api::failure::Failure;
+use api::protocol::{Answer, MetricsDetail, MetricsFormat, Request, unexpected};
+use axum::extract::{Extension, RawQuery, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 
@@ -14,11 +15,16 @@ use super::ask::Daemon;
 pub async fn metrics(
     State(daemon): State<Daemon>,
     Extension(caller): Extension<Caller>,
+    RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Response, Refusal> {
     let format = format(&headers);
+    let without = without(&query.unwrap_or_default())?;
     match daemon
-        .ask(Request::Metrics(commands::Metrics { format }), &caller)
+        .ask(
+            Request::Metrics(commands::Metrics { format, without }),
+            &caller,
+        )
         .await?
     {
         Answer::Metrics(text) => {
@@ -34,5 +40,36 @@ fn format(headers: &HeaderMap) -> MetricsFormat {
     match accepted.any(|value| value.contains("application/openmetrics-text")) {
         true => MetricsFormat::Openmetrics,
         false => MetricsFormat::Prometheus,
+    }
+}
+
+/// The parameter `without` is a list with commas, and Prometheus repeats it instead. Other parameters are ignored.
+fn without(query: &str) -> Result<Vec<MetricsDetail>, Failure> {
+    let invalid = || Failure::usage("the parameter 'without' takes 'initiators' and 'buckets'");
+    let pairs: Vec<(String, String)> = serde_urlencoded::from_str(query).map_err(|_| invalid())?;
+    pairs
+        .iter()
+        .filter(|(name, _)| name == "without")
+        .flat_map(|(_, list)| list.split(','))
+        .map(|word| serde_json::from_value(word.into()).map_err(|_| invalid()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_details_to_leave_out_are_listed_or_repeated() {
+        for query in [
+            "without=initiators%2Cbuckets",
+            "without=initiators&x&without=buckets",
+        ] {
+            assert_eq!(
+                without(query).unwrap(),
+                [MetricsDetail::Initiators, MetricsDetail::Buckets]
+            );
+        }
+        assert!(without("").unwrap().is_empty() && without("without=volumes").is_err());
     }
 }

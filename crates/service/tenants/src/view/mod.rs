@@ -138,7 +138,9 @@ impl View<'_> {
             Request::Overview(it) => self.overview(it.cursor.as_deref())?.into_answer(),
             Request::History(it) => self.history(it)?.into_answer(),
             Request::Load(_) => self.load().into_answer(),
-            Request::Metrics(metrics) => self.metrics(metrics.format)?.into_answer(),
+            Request::Metrics(metrics) => {
+                self.metrics(metrics.format, metrics.without)?.into_answer()
+            }
             Request::Events(events) => self.events(events, sink)?.into_answer(),
             Request::TenantList(_) => vec![self.own_tenant()?].into_answer(),
             Request::TenantShow(show) if show.name == name => self.own_tenant()?.into_answer(),

@@ -10,7 +10,7 @@ use api::model::{
     Writes,
 };
 use api::names::tenant;
-use api::protocol::{MetricsFormat, Sink};
+use api::protocol::{MetricsDetail, MetricsFormat, Sink};
 use jiff::Timestamp;
 use monitoring::health::Facts;
 use monitoring::metrics::Metrics;
@@ -296,7 +296,11 @@ impl View<'_> {
         self.sample().since(&before)
     }
 
-    pub(super) fn metrics(&self, format: MetricsFormat) -> Result<String, Failure> {
+    pub(super) fn metrics(
+        &self,
+        format: MetricsFormat,
+        without: Vec<MetricsDetail>,
+    ) -> Result<String, Failure> {
         let (own, volumes) = (self.own_tenant()?, self.volumes()?);
         Metrics {
             sample: self.sample(),
@@ -316,7 +320,7 @@ impl View<'_> {
                 ..Facts::default()
             },
         }
-        .text(format)
+        .text_without(format, without)
     }
 
     pub(super) fn events(

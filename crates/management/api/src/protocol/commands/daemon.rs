@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use crate::events::filter::Selection;
 use crate::model::{self};
-use crate::protocol::arguments::MetricsFormat;
+use crate::protocol::arguments::{MetricsDetail, MetricsFormat};
 use crate::protocol::command::commands;
 
 commands! { $
@@ -57,6 +57,9 @@ commands! { $
     Metrics {
         /// The text format.
         format: MetricsFormat,
+        /// What to leave out.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        without: Vec<MetricsDetail>,
     } -> String,
     role: Read, runs_on: AnyHead;
 

@@ -1,18 +1,22 @@
 //! Figures for a monitoring system.
 
 use api::failure::Failure;
-use api::protocol::MetricsFormat;
+use api::protocol::{MetricsDetail, MetricsFormat};
 use monitoring::metrics::Metrics;
 
 use super::HealthOps;
 use crate::operations::Operations;
 
 api::handles! { Operations (self, operator, sink):
-    Metrics { format } => self.health.metrics(format),
+    Metrics { format, without } => self.health.metrics(format, without),
 }
 
 impl HealthOps {
-    pub(super) fn metrics(&self, format: MetricsFormat) -> Result<String, Failure> {
+    pub(super) fn metrics(
+        &self,
+        format: MetricsFormat,
+        without: Vec<MetricsDetail>,
+    ) -> Result<String, Failure> {
         let (facts, health) = self.look()?;
         let metrics = Metrics {
             sample: self.sample()?,
@@ -27,6 +31,6 @@ impl HealthOps {
                 .filter(|it| it.via.is_some())
                 .count(),
         };
-        metrics.text(format)
+        metrics.text_without(format, without)
     }
 }
