@@ -91,6 +91,12 @@ pub fn all() -> Result<Vec<Step>> {
             unit_long,
         ),
         step(
+            "cycles",
+            Phase::Long,
+            "memory and work stay level over 20,000 snapshots, clones, logins and recovery points",
+            cycles,
+        ),
+        step(
             "sim",
             Phase::Long,
             "the optimized simulations: planted defects, histories that once failed, and new ones",
@@ -233,6 +239,18 @@ fn unit(_: &Step, settings: &Settings) -> Result<String> {
 fn unit_long(_: &Step, settings: &Settings) -> Result<String> {
     // The step `sim` runs the tests of the simulations.
     let options = ["--profile=simulation", "--exclude=simulation"];
+    cargo_test::run(&options, variables(settings.seed, true), LONG_LIMIT)
+}
+
+fn cycles(_: &Step, settings: &Settings) -> Result<String> {
+    let options = [
+        "--profile=simulation",
+        "--exclude=simulation",
+        "--tests",
+        "--",
+        "--ignored",
+        "replicas::long_run",
+    ];
     cargo_test::run(&options, variables(settings.seed, true), LONG_LIMIT)
 }
 

@@ -477,3 +477,31 @@ fn a_command_does_not_interrupt_the_question_of_a_starting_site() {
         asked.and(synced).unwrap();
     });
 }
+
+#[test]
+fn a_point_waits_for_a_place_at_the_receiver_and_a_promotion_does_not_wait_for_it() {
+    with_pair(async |pair| {
+        let (pool, clock) = (&pair.sites[B].pool, pair.world.clock());
+        pool.jobs().set_limit(Some(1)).await.unwrap();
+        let other = pool
+            .register_arrival(uuid::Uuid::nil(), &pool.volumes())
+            .unwrap();
+        for promotes in [false, true] {
+            let volume = pair.sites[A].pool.volume("v").unwrap();
+            volume
+                .write(0, vec![1 + u8::from(promotes); 4096].into())
+                .await
+                .unwrap();
+            let place = other.permit(0).await.unwrap();
+            let (mut sync, patience) = (Box::pin(pair.sync(A, 1)), Duration::from_secs(3));
+            assert!(clock.at_most(patience, &mut sync).await.is_none());
+            if promotes {
+                clock.at_most(patience, pair.force(B, None)).await.unwrap();
+            } else {
+                drop(place);
+            }
+            let synced = clock.at_most(patience, sync).await.unwrap();
+            assert_eq!(synced.is_err(), promotes, "{synced:?}");
+        }
+    });
+}

@@ -4,6 +4,7 @@ mod conflicts;
 mod guards;
 mod healing;
 mod interruptions;
+mod long_run;
 mod plans;
 
 use initiator::Session;

@@ -3,7 +3,8 @@
 //! It is a cache of the family's index. A page is built when it is first needed, and volumes that read the same entries share
 //! it. So opening a volume, a clone and a snapshot visit no chunk.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use arc_swap::{ArcSwapOption, Guard};
@@ -15,10 +16,17 @@ pub(super) const HOLE: u32 = 0;
 /// Set in a cell beside the place if the volume may write to the slot.
 pub(super) const OWNED: u32 = 1 << 31;
 
+/// A page takes memory in parts of this many cells, so that scattered chunks do not cost a whole page each.
+const PART_CELLS: usize = 64;
+const PARTS: usize = PAGE_CHUNKS as usize / PART_CELLS;
+
+type Part = Box<[AtomicU32; PART_CELLS]>;
+
 pub(super) struct FlatPage {
     /// The generation in which its volume changes it, and in which [`OWNED`] counts. A snapshot ends that for all pages at once.
     pub(super) generation: Option<u32>,
-    cells: Box<[AtomicU32]>,
+    /// A missing part has only holes.
+    parts: [OnceLock<Part>; PARTS],
 }
 
 impl FlatPage {
@@ -26,7 +34,7 @@ impl FlatPage {
     pub(super) fn new(generation: Option<u32>) -> FlatPage {
         FlatPage {
             generation,
-            cells: (0..PAGE_CHUNKS).map(|_| AtomicU32::new(HOLE)).collect(),
+            parts: Default::default(),
         }
     }
 
@@ -38,17 +46,28 @@ impl FlatPage {
 
     #[inline]
     pub(super) fn get(&self, chunk: u32) -> u32 {
-        self.cells[(chunk % PAGE_CHUNKS) as usize].load(SeqCst)
+        let part = self.parts[chunk as usize / PART_CELLS % PARTS].get();
+        part.map_or(HOLE, |cells| {
+            cells[chunk as usize % PART_CELLS].load(SeqCst)
+        })
     }
 
     /// The caller has the family's lock.
     pub(super) fn set(&self, chunk: u32, cell: u32) {
-        self.cells[(chunk % PAGE_CHUNKS) as usize].store(cell, SeqCst);
+        if self.get(chunk) != cell {
+            self.cell(chunk).store(cell, SeqCst);
+        }
     }
 
     /// Sets a cell of a page that no request can see yet.
     pub(super) fn fill(&mut self, chunk: u32, cell: u32) {
-        *self.cells[(chunk % PAGE_CHUNKS) as usize].get_mut() = cell;
+        self.cell(chunk).store(cell, Relaxed);
+    }
+
+    fn cell(&self, chunk: u32) -> &AtomicU32 {
+        let holes = || Box::new([const { AtomicU32::new(HOLE) }; PART_CELLS]);
+        let cells = self.parts[chunk as usize / PART_CELLS % PARTS].get_or_init(holes);
+        &cells[chunk as usize % PART_CELLS]
     }
 }
 
@@ -112,5 +131,29 @@ impl Flat {
                 page.store(None);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_with_one_chunk_takes_a_seventh_of_the_memory_of_its_cells() {
+        let (page, chunks) = (FlatPage::new(None), 5 * PAGE_CHUNKS..6 * PAGE_CHUNKS);
+        let cell_of = |chunk: u32| if chunk % PAGE_CHUNKS == 700 { 9 } else { HOLE };
+        chunks
+            .clone()
+            .for_each(|chunk| page.set(chunk, cell_of(chunk)));
+        assert!(
+            chunks
+                .clone()
+                .all(|chunk| page.get(chunk) == cell_of(chunk))
+        );
+        let parts = page.parts.iter().filter_map(OnceLock::get).count();
+        let bytes = size_of::<FlatPage>() + parts * PART_CELLS * 4;
+        assert!(bytes <= PAGE_CHUNKS as usize * 4 / 7, "{bytes}");
+        chunks.clone().for_each(|chunk| page.set(chunk, chunk));
+        assert!(chunks.clone().map(|chunk| page.get(chunk)).eq(chunks));
     }
 }

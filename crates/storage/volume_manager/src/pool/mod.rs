@@ -433,6 +433,9 @@ impl<D: BlockDevice> Pool<D> {
         for old in gone.iter().filter_map(|key| before.get(*key)) {
             if self.volume_with(old.uuid()).is_none() {
                 self.keeper.integrity.forget(old.uuid());
+                let count = self.keys_by_uuid.lock().len();
+                self.keeper
+                    .forget_deleted(count, |uuid| self.keys_by_uuid.lock().contains_key(&uuid));
                 let jobs = self.engine.jobs_of(old.uuid());
                 jobs.iter().for_each(job_engine::Job::leave);
             }

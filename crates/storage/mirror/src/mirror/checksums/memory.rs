@@ -1,10 +1,12 @@
 //! The memory that all volumes of a pool use for checksums: a cache of stored pages, and the changes that are not stored yet.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
+use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, UnitWeighter};
 
@@ -21,6 +23,9 @@ const OWN_BYTES: usize = 8 << 10;
 /// The leaves that all volumes write at a time, and the most and the least for one volume.
 const WRITING_LEAVES: usize = 2048;
 const BATCH_LEAVES: std::ops::RangeInclusive<usize> = 4..=1024;
+/// The cache is searched for the pages of closed tables when there is one such table for this many pages. So closing many
+/// volumes takes few searches.
+const PAGES_PER_CLOSED_TABLE: usize = 1024;
 
 /// A stored page of the table with some number.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,6 +55,8 @@ pub struct ChecksumMemory {
     writing_leaves: AtomicUsize,
     pub(super) pages_read: AtomicU64,
     tables: AtomicU64,
+    /// The tables that are gone, and may still have pages in the cache.
+    closed: Mutex<BTreeSet<u64>>,
 }
 
 /// What a [`ChecksumMemory`] holds.
@@ -101,6 +108,7 @@ impl Default for ChecksumMemory {
             writing_leaves: AtomicUsize::new(0),
             pages_read: AtomicU64::new(0),
             tables: AtomicU64::new(0),
+            closed: Mutex::default(),
         }
     }
 }
@@ -134,6 +142,19 @@ impl ChecksumMemory {
 
     pub(super) fn next_table(&self) -> u64 {
         self.tables.fetch_add(1, Relaxed)
+    }
+
+    /// Frees the cached pages of a table that is gone.
+    pub(super) fn close_table(&self, number: u64) {
+        let mut closed = self.closed.lock();
+        closed.insert(number);
+        if closed.len() * PAGES_PER_CLOSED_TABLE >= self.pages.len() {
+            self.pages
+                .retain(|(Key::Directory(table, _) | Key::Leaf(table, ..)), _| {
+                    !closed.contains(table)
+                });
+            closed.clear();
+        }
     }
 
     /// The pressure on a volume. `own_bytes` is asked for its changes only if the pool has many.

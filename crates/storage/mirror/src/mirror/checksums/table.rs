@@ -339,6 +339,7 @@ impl Drop for Table {
     fn drop(&mut self) {
         let own_bytes = self.state.get_mut().changed_bytes;
         self.memory.changed_bytes.fetch_sub(own_bytes, Relaxed);
+        self.memory.close_table(self.number);
     }
 }
 

@@ -52,6 +52,11 @@ impl<D: BlockDevice> Keeper<D> {
         self.running.load(Ordering::SeqCst)
     }
 
+    /// Frees the state of deleted volumes and stores. `count` is the number of those that exist.
+    pub(in crate::pool) fn forget_deleted(&self, count: usize, exists: impl Fn(Uuid) -> bool) {
+        self.state.forget_deleted(count, exists);
+    }
+
     /// Forgets everything about a pool that was exported or is about to be replaced. Only the `closing` flag is kept.
     pub(in crate::pool) fn forget_pool(&self) {
         self.state.clear();

@@ -183,7 +183,8 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         let (with_orphans, lacking_copies, to_merge) = {
             let found = &thin.memory().found;
-            let to_merge = found.to_merge.first().copied();
+            // The newest goes first. Otherwise the entries of the oldest would be rewritten for each branch of a line of clones.
+            let to_merge = found.to_merge.last().copied();
             (
                 found.with_orphans.clone(),
                 found.lacking_copies.clone(),

@@ -54,6 +54,12 @@ pub(super) struct ChangeLocks {
 }
 
 impl ChangeLocks {
+    /// Whether a task holds one of them, or waits for one.
+    fn are_in_use(&self) -> bool {
+        let locks = [&self.plexes, &self.keys, &self.snapshots];
+        locks.into_iter().any(|lock| Arc::strong_count(lock) > 1)
+    }
+
     /// Held while the plexes change, or are attached or detached.
     pub(super) fn plexes(&self) -> Arc<async_lock::Mutex<()>> {
         self.plexes.clone()
@@ -108,6 +114,20 @@ pub(super) struct State {
 impl State {
     pub(super) fn volume(&self, volume: Uuid) -> MappedMutexGuard<'_, VolumeKeeper> {
         MutexGuard::map(self.volumes.lock(), |all| all.entry(volume).or_default())
+    }
+
+    /// Forgets the volumes that do not exist, once they are an eighth of the `count` that do. Removing each entry with its volume
+    /// would not be enough, because a task that is still ending brings the entry back.
+    pub(super) fn forget_deleted(&self, count: usize, exists: impl Fn(Uuid) -> bool) {
+        let mut volumes = self.volumes.lock();
+        if volumes.len() > count + count / 8 {
+            let deleted =
+                volumes.extract_if(.., |uuid, it| !exists(*uuid) && !it.locks.are_in_use());
+            let deleted = Vec::from_iter(deleted);
+            // Their reserved space is dropped outside the lock.
+            drop(volumes);
+            drop(deleted);
+        }
     }
 
     pub(super) fn for_each_volume(&self, change: impl FnMut(&mut VolumeKeeper)) {

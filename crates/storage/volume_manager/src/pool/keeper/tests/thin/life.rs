@@ -483,3 +483,89 @@ fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
         assert_eq!(pool.thin().surveys(), before.1);
     });
 }
+
+#[test]
+fn deleted_ancestors_do_not_each_rewrite_the_oldest_entries() {
+    let world = SimWorld::seeded(5006);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[64]).await;
+        put(
+            &pool.volume_create(thin("v0", 8, 1, &[])).await.unwrap(),
+            0..70,
+            100,
+        )
+        .await;
+        let slabs = pool.thin().slabs();
+        let full = slabs.iter().find(|it| it.free_slots == 0).unwrap().number;
+        for step in 1..=8 {
+            let old = format!("v{}", step - 1);
+            take_snapshot(&pool, &old, "s", 0).await;
+            let clone = clone_of(&pool, &old, "s", &format!("v{step}")).await;
+            put(&clone, 70 + step..71 + step, step).await;
+            pool.snapshots()
+                .delete(&names(&[&old]), "s", false)
+                .await
+                .unwrap();
+        }
+        for step in 0..8 {
+            pool.volume_delete(&format!("v{step}")).await.unwrap();
+        }
+        let (mut owners, deadline) = (
+            std::collections::BTreeSet::new(),
+            world.time() + Duration::from_secs(20),
+        );
+        while config(&pool).await.branches.len() > 1 {
+            assert!(world.time() < deadline, "the branches were not merged");
+            let slabs = pool.thin().slabs().into_iter();
+            owners.extend(
+                slabs
+                    .filter(|it| it.number == full)
+                    .flat_map(|it| it.branches),
+            );
+            world.clock().sleep(Duration::from_millis(2)).await;
+        }
+        assert!(
+            owners.len() <= 3,
+            "the oldest entries passed through {owners:?}"
+        );
+        let last = pool.volume("v8").unwrap();
+        assert_holds(&last, 0..70, 100).await;
+        for step in 1..=8 {
+            assert_holds(&last, 70 + step..71 + step, step).await;
+        }
+    });
+}
+
+#[test]
+fn deleted_volumes_and_stores_leave_no_records_and_no_checksums_in_memory() {
+    let world = SimWorld::seeded(5007);
+    world.run(async {
+        let (pool, _) = thin_pool(&world, &[256, 256]).await;
+        let (mut records, mut cached) = (Vec::new(), Vec::new());
+        for _ in 0..4 {
+            let mirror = CreateVolume {
+                checksums: Some(true),
+                ..request("v", 1, 2, &[])
+            };
+            let volume = pool.volume_create(mirror).await.unwrap();
+            take_snapshot(&pool, "v", "s", 0).await;
+            put(&volume, 0..1, 1).await;
+            pool.snapshots()
+                .delete(&names(&["v"]), "s", false)
+                .await
+                .unwrap();
+            world.clock().sleep(Duration::from_secs(2)).await;
+            records.push(Arc::downgrade(&volume.record()));
+            let memory = volume.mirror().checksum_memory().clone();
+            assert!(memory.usage().cached_bytes > 0);
+            drop(volume);
+            pool.volume_delete("v").await.unwrap();
+            world.clock().sleep(Duration::from_secs(2)).await;
+            cached.push(memory.usage().cached_bytes);
+        }
+        assert_eq!(cached, [0; 4]);
+        // The last volume may be remembered until the next deletion.
+        let references = Vec::from_iter(records.iter().map(|it| it.strong_count()));
+        assert_eq!(references[..3], [0; 3]);
+    });
+}
