@@ -1,6 +1,6 @@
 //! Promotions that the other site learns of late, and conflicts that end badly.
 
-use super::{empty_site, pair, problems, promote, run, sees_disks, sites, write};
+use super::{empty_site, pair, problems, promote, refusal, run, sees_disks, sites, write};
 use crate::common::{Daemon, wait_until};
 use crate::snapshots::{PORTAL, connect, daemon, log_out, lun};
 
