@@ -111,6 +111,11 @@ impl VerifyOps {
         })
     }
 
+    /// Has the schedules read again at once.
+    pub(super) fn plan_again(&self) {
+        self.pool_schedule.plan_again();
+    }
+
     fn volume_verify(
         &self,
         name: &str,

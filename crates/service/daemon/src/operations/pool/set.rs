@@ -30,7 +30,7 @@ api::handles! { Operations (self, operator, sink):
         let space = SpaceSettings::read(overcommit.as_deref(), warn_at.as_deref(), give_up_snapshots)?;
         let checksums = ChecksumChanges::read(checksums, checksum_cache_bytes, verify_every.as_deref())?;
         let pool = self.whole_pool.set(repair_after.as_deref(), space, require_encryption, checksums, dirty_limit_bytes, operator);
-        self.verification.pool_schedule.plan_again();
+        self.verification.plan_again();
         pool
     },
     PoolRepairSuspend {} => self.whole_pool.repair_suspend(operator),

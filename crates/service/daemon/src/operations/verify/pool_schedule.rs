@@ -67,7 +67,7 @@ fn first_turn(uuid: Uuid, period: SignedDuration, since: Timestamp) -> Timestamp
 
 impl PoolSchedule {
     /// Has the settings read again at once.
-    pub(in crate::operations) fn plan_again(&self) {
+    pub(super) fn plan_again(&self) {
         lock(&self.0).planned_at = None;
     }
 

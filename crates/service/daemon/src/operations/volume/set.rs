@@ -35,7 +35,7 @@ api::handles! { Operations (self, operator, sink):
             false => Some(self.volumes.volume_change(&name, changes, operator)?),
         };
         if verify_every.is_some() {
-            self.verification.pool_schedule.plan_again();
+            self.verification.plan_again();
         }
         match changed.filter(|_| labels.is_empty()) {
             Some(volume) => Ok(volume),
