@@ -1,12 +1,13 @@
 //! What the check of a pool that is not served finds.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The length of the sectors in which the kernel's messages count.
 pub const SECTOR_BYTES: u64 = 512;
 
 /// The result of `pool check`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PoolCheck {
     /// The pool's UUID.
     pub pool: String,
@@ -29,7 +30,7 @@ pub struct PoolCheck {
 }
 
 /// Something that is wrong with the maps.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Finding {
     /// How bad it is.
     pub kind: FindingKind,
@@ -44,7 +45,7 @@ pub struct Finding {
 }
 
 /// The kinds of findings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FindingKind {
     /// A copy of a header or of a table's sector is damaged, and another copy is intact.
@@ -57,8 +58,8 @@ pub enum FindingKind {
     Contradiction,
 }
 
-/// A sector of [`SECTOR_BYTES`].
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+/// A sector of 512 bytes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 pub struct DeviceSector {
     /// The device's name. In a question it may also be its path.
     pub device: String,
@@ -67,7 +68,7 @@ pub struct DeviceSector {
 }
 
 /// What a sector of a device holds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SectorUse {
     /// The sector.
     #[serde(flatten)]
@@ -83,7 +84,7 @@ pub struct SectorUse {
 }
 
 /// The kinds of sectors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SectorContent {
     /// Nothing that anybody reads.
@@ -107,7 +108,7 @@ pub enum SectorContent {
 }
 
 /// A volume or snapshot that reads a sector.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Affected {
     /// `VOLUME` or `VOLUME@SNAPSHOT`.
     pub name: String,

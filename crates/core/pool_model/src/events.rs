@@ -96,7 +96,7 @@ pub enum PoolEvent {
         volume: String,
     },
     /// A job began.
-    #[display("{volume}: {job}{}{} began", if to.is_empty() { "" } else { " to " }, to.join(", "))]
+    #[display("{volume}: {}{}{} began", job.word(), if to.is_empty() { "" } else { " to " }, to.join(", "))]
     JobStarted {
         /// The volume.
         volume: String,
@@ -113,7 +113,7 @@ pub enum PoolEvent {
         to: Vec<String>,
     },
     /// A job is done and has taken effect.
-    #[display("{volume}: {job} done")]
+    #[display("{volume}: {} done", job.word())]
     JobDone {
         /// The volume.
         volume: String,
@@ -124,7 +124,7 @@ pub enum PoolEvent {
         job: JobName,
     },
     /// A job cannot go on by itself.
-    #[display("{volume}: {job} STALLED: {reason}")]
+    #[display("{volume}: {} STALLED: {reason}", job.word())]
     JobStalled {
         /// The volume.
         volume: String,
@@ -137,7 +137,7 @@ pub enum PoolEvent {
         reason: String,
     },
     /// An operator stopped a job for a while.
-    #[display("{volume}: {job} paused")]
+    #[display("{volume}: {} paused", job.word())]
     JobPaused {
         /// The volume.
         volume: String,
@@ -148,7 +148,7 @@ pub enum PoolEvent {
         job: JobName,
     },
     /// A job goes on: an operator said so, or what stalled it has gone.
-    #[display("{volume}: {job} goes on")]
+    #[display("{volume}: {} goes on", job.word())]
     JobResumed {
         /// The volume.
         volume: String,
@@ -159,7 +159,7 @@ pub enum PoolEvent {
         job: JobName,
     },
     /// A job was given up; the volume is as before.
-    #[display("{volume}: {job} cancelled")]
+    #[display("{volume}: {} cancelled", job.word())]
     JobCancelled {
         /// The volume.
         volume: String,
@@ -173,7 +173,7 @@ pub enum PoolEvent {
         job: JobName,
     },
     /// A job failed, and is not tried again.
-    #[display("{volume}: {job} FAILED: {reason}")]
+    #[display("{volume}: {} FAILED: {reason}", job.word())]
     JobFailed {
         /// The volume.
         volume: String,

@@ -39,6 +39,14 @@ pub enum JobName {
 }
 
 impl JobName {
+    /// The word that people read. JSON keeps the released name `add-mirror`.
+    pub fn word(self) -> String {
+        match self {
+            Self::AddMirror => "add-copy".to_owned(),
+            other => other.to_string(),
+        }
+    }
+
     /// Whether the job fills new copies of its volume. A volume has at most one such job.
     pub fn moves_data(self) -> bool {
         use JobName::{AddMirror, Evacuate, Migrate, Repair, Replace};

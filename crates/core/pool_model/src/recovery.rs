@@ -1,9 +1,10 @@
 //! What the recovery of a pool finds.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A version of the configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecoveryVersion {
     /// Number of the commit.
     pub sequence: u64,
@@ -12,7 +13,7 @@ pub struct RecoveryVersion {
 }
 
 /// A volume in a recovery.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecoveryVolume {
     /// Its name.
     #[serde(rename = "volume")]
@@ -24,7 +25,7 @@ pub struct RecoveryVolume {
 }
 
 /// What a server has of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Surviving {
     /// A copy that has missed no write, as far as the server knows.
@@ -36,7 +37,7 @@ pub enum Surviving {
 }
 
 /// A volume in the recovery on a server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SurvivingVolume {
     /// Its name.
     pub volume: String,

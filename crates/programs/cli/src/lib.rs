@@ -14,6 +14,7 @@ mod groups;
 mod habits;
 pub mod head;
 pub mod health;
+mod hints;
 pub mod job;
 pub mod keys;
 mod limits;
@@ -32,6 +33,7 @@ pub mod replica;
 pub mod server;
 mod server_table;
 pub mod session;
+mod short_help;
 mod single;
 pub mod site;
 pub mod snapshot;
@@ -79,7 +81,7 @@ Then open the web UI at http://localhost:3263, or continue here:
   ringfence volume create shared --size 20G
   ringfence grant shared iqn.2026-11.com.example:vm1 rw
 
-'ringfence COMMAND --help' explains a command. The manual begins at docs/operators/start.md.
+'ringfence COMMAND --help' explains a command, and -h only its usual options. The manual begins at docs/operators/start.md.
 
 Exit codes: 0 success, 1 failed, 2 usage error, 3 race lost, 4 no daemon, 5 no such object, 6 refused in the current state \
 (in use, already exists, no space), 7 the state directory or device belongs to another daemon."
@@ -96,7 +98,8 @@ pub struct Cli {
 impl Cli {
     /// The commands as people use them: grouped in the help, and with the names that they know from other tools.
     fn definition() -> clap::Command {
-        groups::with_groups(habits::with_habits(Self::command()))
+        let command = short_help::with_short_help(Self::command(), "ringfence");
+        groups::with_groups(habits::with_habits(command))
     }
 
     /// The global options and one command, which is all that a correct command line needs.
@@ -123,7 +126,8 @@ impl Cli {
             return Ok(cli);
         }
         let mut command = Self::definition();
-        let mut matches = command.try_get_matches_from_mut(arguments)?;
+        let matches = command.try_get_matches_from_mut(&arguments);
+        let mut matches = matches.map_err(|error| hints::with_hint(error, &command, &arguments))?;
         Self::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
     }
 }

@@ -14,7 +14,7 @@ use super::output::table;
 pub enum SessionCommand {
     /// List the logged-in initiators with their addresses and portals
     List,
-    /// End a session. The initiator can log in again; 'ringfence grant ... none' blocks its access to the data
+    /// End a session. The initiator can log in again; 'ringfence grant VOLUME INITIATOR none' blocks its access to the data
     Drop(DropArgs),
 }
 

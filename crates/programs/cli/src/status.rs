@@ -76,25 +76,39 @@ fn writes(writes: StatusWrites) -> String {
     }
 }
 
-/// What the line of health leaves out: the other incidents, and below each incident the consequences that its text does not name.
-fn other_problems(health: &Health) -> String {
+/// A problem, its time and its advice, each on a line of its own.
+fn lines(heading: &str, indent: &str, problem: &Problem) -> String {
+    let since = problem.since.strftime("%Y-%m-%d %H:%M UTC");
+    let mut text = format!(
+        "{indent}{heading}: {}\n{indent}  since {since}\n",
+        problem.what
+    );
+    if let Some(advice) = &problem.advice {
+        text += &format!("{indent}  {advice}\n");
+    }
+    text
+}
+
+/// The incidents, and below each one the consequences that its text does not name.
+pub(crate) fn problems(health: &Health) -> String {
     const CONSEQUENCES_MAX: usize = 8;
-    let line = |problem: &Problem| format!("{}: {problem}\n", problem.level);
+    if health.problems.is_empty() {
+        return format!("{}\n", health.line);
+    }
+    let alone = |problem: &Problem| lines(&problem.level.to_string(), "", problem);
     // An older daemon reports no incidents.
     if health.incidents.is_empty() {
-        return health.problems.iter().skip(1).map(line).collect();
+        return health.problems.iter().map(alone).collect();
     }
     let (causes, mut text) = (health.causes(), String::new());
-    for (position, incident) in health.incidents.iter().enumerate() {
-        if position > 0 {
-            text += &line(&incident.cause);
-        }
+    for incident in &health.incidents {
+        text += &alone(&incident.cause);
         let is_listed = |it: &&Problem| {
             causes.get(&it.id) == Some(&incident.cause.id) && !is_volume_effect(&it.id)
         };
         let listed: Vec<&Problem> = health.problems.iter().filter(is_listed).collect();
         for problem in listed.iter().take(CONSEQUENCES_MAX) {
-            text += &format!("  as a result: {problem}\n");
+            text += &lines("as a result", "  ", problem);
         }
         if listed.len() > CONSEQUENCES_MAX {
             text += &format!(
@@ -109,9 +123,7 @@ fn other_problems(health: &Health) -> String {
 fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
     let mut head = String::new();
     if let Some(health) = &status.health {
-        // What 'ringfence health' says; the others, which it only counts, follow.
-        let line = health.line.trim_end_matches(" 'ringfence status'");
-        head = format!("{line}\n{}\n", other_problems(health));
+        head = problems(health) + "\n";
     }
     let mut tables = String::new();
     let servers = Server::list(&status.heads, &status.machines);
@@ -134,7 +146,10 @@ fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
         ("Target", status.target_name.clone()),
         (
             "I/O",
-            format!("{}, {} reactors", status.io, status.reactors),
+            match status.reactors {
+                1 => format!("{}, 1 reactor", status.io),
+                count => format!("{}, {count} reactors", status.io),
+            },
         ),
         ("Writes", writes(status.writes)),
     ];

@@ -1,5 +1,7 @@
 //! What the command line accepts, and what `--help` says (as snapshots, so that a change is seen).
 
+mod advised;
+mod json_reference;
 mod reference;
 mod released;
 mod words;
@@ -57,11 +59,12 @@ fn collect(command: &mut clap::Command, parent: &str, pages: &mut Vec<String>) {
     }
 }
 
-/// `docs/cli.md` says what each command prints with `--json`. There "`volume create`, `show`" is `volume show` too.
+/// `docs/json.md` says what each command prints with `--json`. There "`volume create`, `show`" is `volume show` too.
 #[test]
 fn the_documentation_has_every_command() {
-    let page = include_str!("../../../../docs/cli.md");
-    let (_, table) = page.split_once("## Commands and their JSON").unwrap();
+    let page = include_str!("../../../../docs/json.md");
+    let (_, table) = page.split_once("\n## Commands\n").unwrap();
+    let (table, _) = table.split_once("\n## ").unwrap();
     let rows = table.lines().filter(|line| line.starts_with("| `"));
     let mut told = Vec::new();
     for row in rows {
@@ -83,7 +86,7 @@ fn the_documentation_has_every_command() {
         }
         let name = format!("{parent}{}", command.get_name());
         let is_group = command.has_subcommands();
-        assert!(is_group || told.contains(&name), "docs/cli.md: {name}");
+        assert!(is_group || told.contains(&name), "docs/json.md: {name}");
         for sub in command.get_subcommands() {
             check(sub, &format!("{name} "), told);
         }

@@ -46,7 +46,7 @@ pub enum NodeError {
     },
     /// No node answers.
     #[error(
-        "no node answers at {path} ({error}); start one with `ringfence node --domain-disk ...`"
+        "no node answers at {path} ({error}); start one with `ringfence node --domain-disk DISK --listen ADDRESS:PORT`"
     )]
     NoNode {
         /// Its socket.

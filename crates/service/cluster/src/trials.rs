@@ -76,9 +76,9 @@ fn problem(server: &KnownServer, reserved: bool) -> Option<String> {
         .err()?,
     };
     Some(format!(
-        "nothing would prove that {} is off ({why}); see '{}'",
+        "nothing would prove that {} is off ({why}); set a fence method with '{}'",
         server.name,
-        advice::command!("server fence-by {}", server.name)
+        advice::command!("server fence-by {} METHOD", server.name)
     ))
 }
 

@@ -67,7 +67,7 @@ impl Tenants {
                 warnings.push(format!(
                     "the backup has no secrets for the CHAP accounts {} of {what}: add them with '{}'",
                     chap_left_out.join(", "),
-                    advice::command!("--tenant {} chap add", name)
+                    advice::command!("--tenant {} chap add USER --secret-file FILE", name)
                 ));
             }
         }
@@ -96,7 +96,7 @@ impl Tenants {
             }
         }
         if !names.is_empty() {
-            warnings.push("a backup has no tokens: give each tenant new ones with 'ringfence --tenant NAME token add'".to_owned());
+            warnings.push("a backup has no tokens: give each tenant new ones with 'ringfence --tenant NAME token add TOKEN --role ROLE'".to_owned());
         }
         Ok(warnings)
     }

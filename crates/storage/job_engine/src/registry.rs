@@ -403,7 +403,9 @@ impl Registry {
                 None => counts.push((kind, 1)),
             }
         }
-        let counts = counts.iter().map(|(kind, count)| format!("{count} {kind}"));
+        let counts = counts
+            .iter()
+            .map(|(kind, count)| format!("{count} {}", kind.word()));
         format!(
             "a place (limit {}; running: {})",
             self.places.limit(),

@@ -105,7 +105,7 @@ pub struct Invitation {
 }
 
 /// What the recovery of a pool on one of its servers does.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ServerRecovery {
     /// The pool's identity.
     pub pool: String,

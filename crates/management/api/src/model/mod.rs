@@ -1,4 +1,4 @@
-//! The objects that the daemon reports, as printed by `--json`. `docs/cli.md` documents their fields. Fields are only ever
+//! The objects that the daemon reports, as printed by `--json`. `docs/json.md` documents their fields. Fields are only ever
 //! added.
 
 mod address;

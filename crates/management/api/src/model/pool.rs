@@ -88,7 +88,7 @@ pub struct VerificationRun {
 }
 
 /// What `pool recover` would continue with, and what would be missing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PoolRecovery {
     /// The UUID of the pool.
     pub pool: String,
@@ -107,7 +107,7 @@ pub struct PoolRecovery {
 }
 
 /// A device that was not given.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MissingDevice {
     /// Its name.
     pub device: String,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::words::words;
@@ -29,7 +30,7 @@ words! {
 }
 
 /// A server or a witness.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Server {
     /// Its name.
     pub name: String,
@@ -47,7 +48,7 @@ pub struct Server {
 }
 
 /// Whether a server would take over, and how it is fenced.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Failover {
     /// See [`Head::automatic`].
     pub automatic: bool,
@@ -66,7 +67,7 @@ pub struct Failover {
 }
 
 /// What a server or a witness contributes to a pool of local disks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct LocalDisks {
     /// See [`Machine::reason`].
     pub reason: Option<String>,

@@ -8,8 +8,8 @@ use crate::groups::GROUPS;
 const INTRODUCTION: &str = "\
 # Command reference
 
-This page is generated from the program. `ringfence COMMAND --help` also shows examples. [Exit codes and JSON](cli.md) have
-their own page.
+This page is generated from the program. `ringfence COMMAND --help` also shows examples. [Exit codes](cli.md) and
+[JSON output](json.md) have their own pages.
 
 ";
 

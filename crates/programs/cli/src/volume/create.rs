@@ -163,7 +163,7 @@ fn notes_of(is_zeroing: bool, was_zeroed: bool, warnings: &[String]) -> String {
     zeroing.into_iter().chain(warnings).collect()
 }
 
-fn in_words(volume: &Volume) -> String {
+fn in_words(volume: &Volume, are_copies_chosen: bool) -> String {
     let (name, is_view) = (
         &volume.name,
         volume.origin.as_ref().is_some_and(|origin| origin.view),
@@ -175,7 +175,15 @@ fn in_words(volume: &Volume) -> String {
         ),
         false => String::new(),
     };
-    let notes = notes(volume);
+    let mut notes = notes(volume);
+    // A tenant sees no copies, and cannot add one.
+    let is_tenant = volume.keys_on.is_empty();
+    if volume.mirrors == 1 && !(is_view || is_tenant || are_copies_chosen) {
+        notes += &format!(
+            "\nit has one copy, which does not survive the loss of its device; add one on another device with: {}",
+            advice::command!("volume add-copy {}", name)
+        );
+    }
     let access = if is_view { "ro" } else { "rw" };
     let grant = advice::command!("grant {} INITIATOR {}", name, access);
     format!(
@@ -192,6 +200,7 @@ pub(super) fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         args.size.or(args.capacity).unwrap_or(0),
         args.block_size.unwrap_or(512),
     );
+    let are_copies_chosen = request.shape.mirrors.is_some();
     request.identity = args
         .naa
         .zip(args.serial)
@@ -230,11 +239,15 @@ pub(super) fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         (None, Some(path)) => {
             let volume = import::run(context, path, &args.import, request, args.block_size)?;
             // One line, because it follows the lines of progress.
-            return context.output.line(&volume, || in_words(&volume));
+            return context
+                .output
+                .line(&volume, || in_words(&volume, are_copies_chosen));
         }
         (None, None) => context.ask(request)?,
     };
-    context.output.show(&volume, in_words)
+    context
+        .output
+        .show(&volume, |it| in_words(it, are_copies_chosen))
 }
 
 #[cfg(test)]

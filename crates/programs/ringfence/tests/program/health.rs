@@ -53,7 +53,11 @@ fn one_line_and_the_exit_status_of_a_plugin() {
         1,
         "{told}"
     );
-    assert!(text.starts_with(&line), "{text}");
+    let shown = Vec::from_iter(text.lines().map(str::trim));
+    assert_eq!(
+        format!("{}, {}: {}", shown[0], shown[1], shown[2]),
+        line.trim_end()
+    );
     assert!(!text.contains("\nWARNING: "), "{text}");
 
     // It is known since when, whoever asks, and that the daemon was killed.

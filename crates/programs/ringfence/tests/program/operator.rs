@@ -279,3 +279,22 @@ fn the_log_is_searched_with_and_without_a_daemon() {
         }
     }
 }
+
+#[test]
+fn a_new_volume_with_one_copy_says_how_to_get_two() {
+    let daemon = Daemon::start();
+    daemon.add_device("d1", "64M");
+    daemon.add_device("d2", "64M");
+    let printed = |line: &str| {
+        let output = daemon.run(&Vec::from_iter(line.split(' ')));
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let answer = printed("volume create db --size 1M");
+    let (_, advised) = answer
+        .split_once("on another device with: ringfence ")
+        .unwrap();
+    printed(advised.trim());
+    assert_eq!(daemon.json(&["volume", "show", "db"])["mirrors"], 2);
+    assert!(!printed("volume create log --size 1M --copies 1").contains("one copy"));
+}

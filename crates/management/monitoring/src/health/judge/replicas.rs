@@ -129,8 +129,8 @@ fn late(group: &ReplicaGroup) -> Option<Finding> {
             )
         }
         (_, None) => format!(
-            "a transfer is running; if transfers take this long as a rule, change --rate or --every with '{}'",
-            advice::command!("replica set {}", name)
+            "a transfer is running; if transfers take this long as a rule, raise its --rate, or send less often with '{}'",
+            advice::command!("replica set {} --every TIME", name)
         ),
         (_, Some(_)) => "the transfer continues by itself when the cause is gone".to_owned(),
     };

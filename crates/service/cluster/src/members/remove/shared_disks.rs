@@ -35,7 +35,7 @@ impl Members {
             self.fence(&server).map_err(|why| {
                 Failure::refused(format!("{name} is not fenced: {why}")).advise(format!(
                     "set a fence agent ('{}'); or make sure that it is off and stays off, then add --dead",
-                    advice::command!("server fence-by {}", name)
+                    advice::command!("server fence-by {} METHOD", name)
                 ))
             })?;
         }

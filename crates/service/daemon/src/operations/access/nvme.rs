@@ -108,8 +108,7 @@ impl AccessOps {
             "authentication is required now, and these NVMe hosts would lose their disks at the next restart or failover: {}",
             first_few(hosts.iter().map(String::as_str))
         );
-        let advice =
-            "give each an account ('ringfence chap add NQN'), and connect it again with its secret";
+        let advice = "give each an account ('ringfence chap add NQN --secret-file FILE'), and connect it again with its secret";
         (!hosts.is_empty())
             .then(|| Finding::new("nvme-unauthenticated", "", Level::Warning, what).advise(advice))
     }
