@@ -29,7 +29,7 @@ fn schemas() -> BTreeMap<String, Value> {
     }
     add! {
         api::alert::Alert, Alias, AvailableDisk, api::credentials::ChapUser, Connection, Device, Domain,
-        PoolVerification, api::failure::Failure, Fence, GrantInForce,
+        Largest, PoolVerification, api::failure::Failure, Fence, GrantInForce,
         Grants, Invitation, JobEnd, Keys, KeysRecovery, Load, Maintenance, NotVerified, Pool, PoolAddress, check::PoolCheck,
         PoolRecovery, Progress, Promotion, RaceVerdict, Rejoined, ReplicaGroup, Restore, Schedule, Server, ServerRecovery, Session,
         SiteInvitation, Sites, Snapshot, SnapshotChanges, Status, Tenant, Token, Verified, Volume, VolumeMap

@@ -60,7 +60,7 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotRename { name, new_name, volumes, domain } => {
         let volumes = self.snapshots.chosen_with(&name, volumes, domain)?;
-        self.replicas.check_not_point(&volumes, &name)?;
+        self.replicas.check_renaming(&volumes, &name, &new_name)?;
         self.snapshots.snapshot_rename(&volumes, &name, &new_name, operator)
     },
     SnapshotRollback { name, volumes, domain, no_undo, accept_damage, dry_run } => {

@@ -34,21 +34,28 @@ pub(in crate::operations) fn check_not_replica(
 }
 
 impl ReplicaOps {
-    /// Refuses the snapshots of recovery points, which their groups find by name.
-    pub(in crate::operations) fn check_not_point(
+    /// Groups find their recovery points by name, so no snapshot may lose or get such a name.
+    pub(in crate::operations) fn check_renaming(
         &self,
         volumes: &[String],
         snapshot: &str,
+        new_name: &str,
     ) -> Result<(), Failure> {
         let groups = self.replicator.groups();
+        let points = Vec::from_iter(groups.iter().flat_map(|it| &it.points));
+        // A point that is being made is not in its group yet.
+        let is_point =
+            |name: &str| name.starts_with("replica-") || points.iter().any(|it| it.name == name);
         for volume in volumes {
             let record = lookup::volume(&self.pool, volume)?.record();
             let is_replicated = record.replica.is_some() || self.group_with(&record).is_some();
-            let mut points = groups.iter().flat_map(|it| &it.points);
-            // A point that is being made is not in its group yet.
-            if is_replicated
-                && (snapshot.starts_with("replica-") || points.any(|it| it.name == snapshot))
-            {
+            if is_replicated && is_point(new_name) {
+                return Err(Failure::usage(format!(
+                    "names like {new_name} are for the recovery points of volume {volume}"
+                ))
+                .advise("choose another name"));
+            }
+            if is_replicated && is_point(snapshot) {
                 let clone = advice::command!("volume create NAME --from {}@{}", volume, snapshot);
                 return Err(Failure::wrong_state(format!(
                     "snapshot {volume}@{snapshot} is a recovery point, and keeps its name"
