@@ -103,7 +103,7 @@ impl Handler for WithSupport {
         let mut file = collect(&self.handler, operator, PATIENCE);
         file.add("system", Ok(host::system::describe()));
         file.add("options", Ok(json!(self.options)));
-        file.add("log", Ok(json!(daemon_process::logging::recent_lines())));
+        file.add("log", Ok(json!(daemon_process::recent_log::lines())));
         fit(&mut file, MAX_BYTES);
         Ok(file.into_answer())
     }

@@ -5,6 +5,7 @@ mod log_writer;
 pub mod logging;
 pub mod notify;
 pub mod patience;
+pub mod recent_log;
 pub mod restart;
 pub mod signals;
 pub mod state_dir;

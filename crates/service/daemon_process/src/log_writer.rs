@@ -17,26 +17,6 @@ const PATIENCE: Duration = Duration::from_millis(100);
 /// The most lines that are queued. Later ones are counted and dropped.
 const MOST_LINES: usize = 10_000;
 
-/// How many of the latest lines are kept for the support file, and how much of each.
-const RECENT_LINES: usize = 2000;
-const RECENT_LINE_BYTES: usize = 2000;
-
-static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
-
-/// The latest lines that this process has logged, oldest first.
-pub fn recent_lines() -> Vec<String> {
-    RECENT.lock().iter().cloned().collect()
-}
-
-fn remember(line: &[u8]) {
-    let line = String::from_utf8_lossy(&line[..line.len().min(RECENT_LINE_BYTES)]);
-    let mut recent = RECENT.lock();
-    if recent.len() == RECENT_LINES {
-        recent.pop_front();
-    }
-    recent.push_back(line.trim_end().to_owned());
-}
-
 #[derive(Default)]
 struct State {
     lines: VecDeque<Vec<u8>>,
@@ -94,7 +74,6 @@ fn write_lines(shared: &Shared, mut output: impl Write) {
 
 impl Write for &LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        remember(line);
         let Some(shared) = &self.0 else {
             return io::stderr().write(line);
         };

@@ -14,8 +14,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::log_writer::LogWriter;
-pub use super::log_writer::recent_lines;
-use super::restart;
+use super::{recent_log, restart};
 
 /// The crates that `RUST_LOG` selects with the name `ringfence`.
 const PROGRAM: [&str; 14] = [
@@ -71,6 +70,11 @@ pub fn start() {
         ),
     };
     let writer = std::sync::Arc::new(LogWriter::start(std::io::stderr()));
+    // At `debug` and `trace`, the HTTP library logs the URLs and headers of webhooks. The support file must not have those.
+    let recent = tracing_subscriber::fmt::layer()
+        .fmt_fields(fields())
+        .with_ansi(false)
+        .with_writer((|| recent_log::Writer).with_max_level(tracing::Level::INFO));
     // It fails when there is a subscriber already, which then serves as well.
     let _ = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
@@ -80,6 +84,7 @@ pub fn start() {
         // Telling of it would end the thread that logs when the terminal has gone.
         .log_internal_errors(false)
         .finish()
+        .with(recent)
         .with(filter)
         .try_init();
     if let Some(error) = wrong {

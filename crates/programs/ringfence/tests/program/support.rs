@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
 use crate::alerts::{Receiver, http};
-use crate::common::{Daemon, await_events, held_address, text};
+use crate::common::{Daemon, await_events, held_address, text, wait_until};
 use crate::credentials::private_file;
 use crate::tenants::run;
 
@@ -94,6 +94,12 @@ fn the_support_file_has_no_kind_of_secret() {
     let (storage, mut daemon) = (storage(&mut secrets), Daemon::without_process());
     start_with_full_log(&mut daemon, "--http 127.0.0.1:0");
     daemon.add_device("d1", "256M");
+    daemon.signal(rustix::process::Signal::HUP);
+    wait_until("a line in the log", || {
+        run(&daemon, "support -")["sections"]["log"]
+            .to_string()
+            .contains("SIGHUP")
+    });
     add_failing_programs(&daemon);
     run(&daemon, "tenant create acme --quota 16M");
     let disk = format!(
@@ -141,7 +147,6 @@ fn the_support_file_has_no_kind_of_secret() {
         ("devices", "iscsi://"),
         ("alerts", "X-Key"),
         ("events", "cannot do action=off password=... plug=vm2"),
-        ("log", "INFO"),
     ] {
         let content = file["sections"][section].to_string();
         assert!(content.contains(expected), "{section}: {content}");
