@@ -13,6 +13,18 @@
 //! runs.
 //!
 //! **Unsafe code** is only in the module `sys`, which owns every operation that the kernel can still write to.
+//!
+//! # Which thread does the work
+//!
+//! - A new connection goes to the reactor with the fewest, and stays there. All reactors share the files. An operation goes to
+//!   the ring of the thread that starts it.
+//! - Before a data reactor sleeps, it polls for work for 50 µs, or for 150 µs if a single operation is at a device. While it
+//!   polls, it yields its processor if the thread that it waits for seems to need it.
+//! - A reactor reads data in the page cache itself. It also writes there itself, unless the device has mirrored volumes. Such a
+//!   device has a *writer thread* for the writes that would block, because the reactor has to detect a hung device.
+//! - Up to 16 threads per device run all operations on FUSE and network file systems, which block even the submission to
+//!   io_uring. They also run the flushes and deallocations of mirrored devices, which would use up the ring's own few threads.
+//!   With epoll, they run all file operations.
 
 mod backend;
 mod config;

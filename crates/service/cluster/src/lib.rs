@@ -8,6 +8,24 @@
 //!
 //! Only the devices decide which server may write. On shared disks, reservations and fence agents [fence](fences) a server
 //! (`docs/decisions/0012-heads.md`). On [local disks](local_disks), the lenders do.
+//!
+//! # Rules
+//!
+//! - A daemon that shares its pool starts as a standby. It reads the marks on the devices until it has to take over. Then it
+//!   opens the pool, and continues like any other start.
+//! - No code leads from serving back to standing by. A server that loses a device to another server restarts in the same
+//!   process. Commands wait meanwhile, as long as the file `restarting` exists.
+//! - Requests travel over the portals or the links (`route.rs`). They never decide which server may write.
+//! - The active server compares each standby's proof with the volumes, and only then reports that failover is automatic.
+//! - A witness never opens the pool. It only lends one file.
+//!
+//! # Where things are
+//!
+//! - `standby`: watching the devices, proving that a takeover would work, and taking over.
+//! - `active`: the record and the notice, the verdicts on proofs, switches, maintenance and pool addresses.
+//! - `members`: joining, removal and requests; handing the pool over when the network fails.
+//! - `local_disks`: invitations, checks of the links, the disks of other servers, and the recovery on one server.
+//! - `addresses`: putting pool addresses on interfaces, announcing them and trying them.
 
 pub mod active;
 pub mod addresses;

@@ -1,4 +1,4 @@
-//! The three reactors that serve no connection. Decision 2 gives the reasons.
+//! The three reactors that serve no connection. Decision 19 gives the reasons.
 //!
 //! | reactor | runs |
 //! | --- | --- |
@@ -9,6 +9,9 @@
 //! **The keeper and all operations that change devices, copies, snapshots or jobs share the background reactor.** Their code
 //! relies on that: nothing of the other runs between two of its awaits. The control reactor may change only grants and documents
 //! in the pool, which it does under the pool's lock.
+//!
+//! A write under a snapshot and a read of an unfilled clone wait for the background reactor. No guest's data passes the control
+//! reactor.
 
 use std::sync::Arc;
 use std::time::Duration;

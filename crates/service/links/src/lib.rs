@@ -6,6 +6,11 @@
 //!
 //! A head writes to a disk only through the lender of the disk's machine, also if that is its own. The lender lets only the head
 //! with the highest [`Ballot`] write. See `docs/decisions/0014-machines.md`.
+//!
+//! To the volume manager, a lent disk is a `BlockDevice` that names its server.
+//!
+//! One thread accepts connections at each link address. Each connection has a thread for its handshake and its request. The
+//! connection of a disk then moves to a data reactor, at both ends. Other threads connect to servers.
 
 mod address;
 mod callbacks;

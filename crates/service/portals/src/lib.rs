@@ -5,6 +5,11 @@
 //! detached. Both protocols share the list of sessions, the places for connections that have not logged in, and the lease.
 //!
 //! A standby runs only the [`forwarder`]. Its guests reach the active server through tunnels, and are served like all others.
+//!
+//! The active server treats a tunnel like a socket, but lets it expire. `registry/turns.rs` and `paths.rs` order a guest's
+//! writes when it changes its path (decision 26).
+//!
+//! Every response goes through `leased.rs`, which checks the server's lease.
 
 mod discovery;
 mod forwarded;

@@ -2,6 +2,16 @@
 //!
 //! The pool stores each tenant, and enforces its quota. This crate puts the stored tenants in force at the portals, the limiters,
 //! the tokens and the event log. It also has the [view] through which a tenant uses the API.
+//!
+//! A tenant's volumes, domains and schedules are ordinary ones with the name `TENANT/NAME`. Three places keep tenants apart:
+//!
+//! - Each tenant has a `TargetNode` in `logical_unit`. A session belongs to one node, and finds LUNs, copy sources and the
+//!   targets of resets only there.
+//! - The view refuses every request and answer that it does not list.
+//! - The pool checks the quota under its lock, before the commit that takes the space.
+//!
+//! A command waits for its rate limits before the gate, so no drain waits for it. It is also *set aside*: it counts neither in
+//! the command window nor in the connection's buffers. A PREEMPT of the same session can therefore pass it.
 
 #![forbid(unsafe_code)]
 

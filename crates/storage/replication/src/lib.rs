@@ -13,6 +13,13 @@
 //! | `roles`, `promotion` | how a site stops and begins to serve |
 //! | `standing` | what the sites learn about each other |
 //! | `manage`, `change`, `deleted` | creating, changing and removing groups; the volumes that replace deleted ones |
+//!
+//! # Rules
+//!
+//! - A group is a document at both sites. A replica is an ordinary volume with a mark in its record, and gets no logical unit.
+//! - One commit changes the document and all volumes of a group. That is how a recovery point is completed, and how a site
+//!   begins or stops to serve.
+//! - The other site is not trusted. The module `receive` is all that it can reach.
 #![forbid(unsafe_code)]
 
 mod attachments;

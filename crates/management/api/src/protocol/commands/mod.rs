@@ -1,4 +1,13 @@
 //! Every command, defined once. See [`Command`] for the form of a definition.
+//!
+//! `runs_on` says which servers carry a command out:
+//!
+//! - `Serving`: the active server, which replies only while it holds its lease. A standby of shared disks refuses the command.
+//!   A standby of local disks passes it to the active server.
+//! - `AnyHead`: the same, but a standby runs it too.
+//! - `ThisHead`: any server. The reply describes that server, so it requires no lease.
+//!
+//! A witness runs only `status`, `health`, `events`, `support`, the metrics, `server address` and `server leave`.
 
 mod access;
 mod credentials;

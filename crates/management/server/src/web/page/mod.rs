@@ -2,6 +2,14 @@
 //!
 //! It has no more rights than whoever opens it, and asks the API alone. What the daemon tells is put there as text
 //! (`files/dom.js`), and the policy below lets the browser run and load nothing else than these files.
+//!
+//! It needs no build step and no library. Its types are JSDoc comments, which TypeScript checks against the OpenAPI document
+//! (`testing/web`).
+//!
+//! - `store.js` holds the state, and asks `/overview` for changes every second.
+//! - A view is a function from that state to elements, and `dom.js` applies the difference. A view asks for other answers with
+//!   `use`, which repeats the request after each event.
+//! - Every change is an `Action` in `actions`: its explanation, fields, command line and request. `dialog.js` presents it.
 
 use axum::Router;
 use axum::http::{HeaderName, header};
