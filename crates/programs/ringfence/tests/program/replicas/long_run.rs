@@ -65,7 +65,7 @@ fn memory_and_work_stay_level() {
     run(&a, "volume create t0 --size 1M --thin");
     run(&a, "replica create db --to b --every 1d");
     await_first_point(&a, "db");
-    run(&b, "replica set db --keep 1m");
+    run(&b, "replica set db --keep none");
     let quarters = [0, 1, 2, 3].map(|part| {
         (part * quarter..(part + 1) * quarter).for_each(|number| cycle(&a, number));
         [&a, &b].map(|site| (heap_kib(site), device_bytes(site)))
