@@ -11,7 +11,7 @@ const HEADING: &str = "\n## Objects\n";
 
 /// To bring the page up to date, run this test with `UPDATE_DOCS=1`.
 #[test]
-fn the_objects_are_current() {
+fn the_json_reference_is_current() {
     tools::generated::assert_current("docs/json.md", |page| {
         let (commands, _) = page.split_once(HEADING).unwrap();
         let sections = String::from_iter(schemas().iter().map(|(name, it)| section(name, it)));
