@@ -42,33 +42,29 @@ impl Event {
         })
     }
 
-    /// Whether it is an event that older clients cannot read. A stream has it only if the request asks for it.
+    /// Whether it is an event that older clients cannot read. A stream has it only if the request asks for it. A new kind
+    /// is listed only in [`Event::revision`].
     pub fn needs_all_jobs(&self) -> bool {
+        if self.revision() > 0 {
+            return true;
+        }
         let Self::Pool(told) = self else {
             return matches!(
                 self,
-                Self::Service(
-                    ServiceEvent::JobLimitSet { .. }
-                        | ServiceEvent::DirtyLimitSet { .. }
-                        | ServiceEvent::VolumeProtectionSet { .. }
-                        | ServiceEvent::PoolVerifyRequested { .. }
-                        | ServiceEvent::PoolVerified { .. }
-                        | ServiceEvent::AliasSet { .. }
-                        | ServiceEvent::TokenExpires { .. }
-                ) | Self::Schedule(
-                    ScheduleEvent::SnapshotHeld { .. } | ScheduleEvent::SnapshotReleased { .. }
-                ) | Self::Device(
-                    DeviceEvent::DeviceUnhealthy { .. }
-                        | DeviceEvent::DeviceAutoEvacuated { .. }
-                        | DeviceEvent::DeviceErrorsCleared { .. }
-                ) | Self::Head(
-                    super::HeadEvent::MaintenanceBegun { .. }
-                        | super::HeadEvent::MaintenanceReady { .. }
-                        | super::HeadEvent::MaintenanceEnded { .. }
-                ) | Self::SanitizeCancelled { .. }
-                    | Self::RecordDiscarded { .. }
-                    | Self::Device(DeviceEvent::DeviceRenamed { .. })
-                    | Self::Schedule(ScheduleEvent::SnapshotRenamed { .. })
+                Self::Service(ServiceEvent::JobLimitSet { .. } | ServiceEvent::AliasSet { .. })
+                    | Self::Schedule(
+                        ScheduleEvent::SnapshotHeld { .. } | ScheduleEvent::SnapshotReleased { .. }
+                    )
+                    | Self::Device(
+                        DeviceEvent::DeviceUnhealthy { .. }
+                            | DeviceEvent::DeviceAutoEvacuated { .. }
+                            | DeviceEvent::DeviceErrorsCleared { .. }
+                    )
+                    | Self::Head(
+                        super::HeadEvent::MaintenanceBegun { .. }
+                            | super::HeadEvent::MaintenanceReady { .. }
+                            | super::HeadEvent::MaintenanceEnded { .. }
+                    )
                     | Self::Space(_)
                     | Self::Checksums(_)
                     | Self::Encryption(_)
@@ -85,13 +81,7 @@ impl Event {
             PoolEvent::JobFailed { .. }
             | PoolEvent::BlocksRepaired { .. }
             | PoolEvent::BlocksDamaged { .. }
-            | PoolEvent::MetadataRepaired { .. }
             | PoolEvent::ChecksumsLost { .. }
-            | PoolEvent::ChecksumsSkipped { .. }
-            | PoolEvent::MapRepaired { .. }
-            | PoolEvent::SlabSectorsGivenUp { .. }
-            | PoolEvent::BlocksGivenUp { .. }
-            | PoolEvent::BlocksSettled { .. }
             | PoolEvent::SlabDamaged { .. }
             | PoolEvent::SlabRepaired { .. }
             | PoolEvent::SlabGivenUp { .. } => true,

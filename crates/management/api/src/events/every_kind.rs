@@ -23,7 +23,7 @@ fn a_kind_of_a_newer_version_is_no_event() {
     assert!(unknown.lines().all(|line| read(line).is_err()));
 }
 
-/// A client of 00fb285 gives up at a kind that it does not know, so `Event::needs_all_jobs` must list each new one.
+/// A client of 00fb285 gives up at a kind that it does not know, so `Event::revision` must list each new one.
 #[test]
 fn older_clients_get_only_the_kinds_that_they_know() {
     let sent = entries()
