@@ -74,7 +74,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("csi", "api client scsi"),
     ("fence_agent", "api client fencing node tls"),
     ("images", "initiator iscsi iscsi_disk scsi"),
-    ("node", "fencing"),
+    ("node", "fencing scsi"),
     ("ringfence", "api cli daemon disks fence_agent host initiator iscsi nvme scsi"),
 ];
 

@@ -111,6 +111,12 @@ pub struct NodeArgs {
 pub enum NodeCommand {
     /// Show the members that the node sees, its group, its view and the last verdict
     Status,
+    /// Check whether this Linux guest would survive a failover and can be fenced
+    ///
+    /// It reads the paths, timeouts, multipath settings and keys of each ringfence volume, changes nothing, and prints each
+    /// correction. Run it as root. It needs neither a fence domain nor a running node. It exits with 1 if an answer is "no" or
+    /// "unknown".
+    Check,
 }
 
 fn parse_peer(text: &str) -> Result<(String, SocketAddr), String> {

@@ -44,6 +44,19 @@ pub enum NodeError {
         /// The system's error.
         error: io::Error,
     },
+    /// `check` has found nothing to check.
+    #[error(
+        "this guest has no ringfence volume; connect it first, or check on the hypervisor if that makes the connection"
+    )]
+    NoVolume,
+    /// `check` has printed problems.
+    #[error("{failed} of {all} disks did not pass the check")]
+    CheckFailed {
+        /// How many disks have the answer "no" or "unknown".
+        failed: usize,
+        /// How many disks were checked.
+        all: usize,
+    },
     /// No node answers.
     #[error(
         "no node answers at {path} ({error}); start one with `ringfence node --domain-disk DISK --listen ADDRESS:PORT`"

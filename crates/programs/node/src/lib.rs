@@ -8,6 +8,7 @@
 //! If the process dies, its peers race to fence the member, and its watchdog resets the guest.
 
 pub mod args;
+mod check;
 mod disk;
 mod error;
 mod hooks;
@@ -39,6 +40,7 @@ pub use status::{StatusReport, print_status};
 pub fn run_arguments(arguments: &NodeArgs, json: bool) -> Result<(), NodeError> {
     match &arguments.command {
         Some(NodeCommand::Status) => print_status(&arguments.socket, json),
+        Some(NodeCommand::Check) => check::print_check(json),
         None => run(arguments),
     }
 }

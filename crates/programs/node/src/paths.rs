@@ -98,18 +98,24 @@ impl Paths {
 
 /// Whether the Device Identification page of a disk in sysfs names the volume.
 fn is_scsi_path(disk: &Path, naa: &str) -> bool {
+    designators(disk)
+        .iter()
+        .any(|(kind, identifier)| UNIT_IDENTIFIERS.contains(kind) && hex::encode(identifier) == naa)
+}
+
+/// The designators in that page, each after its ASSOCIATION and DESIGNATOR TYPE.
+pub fn designators(disk: &Path) -> Vec<(u8, Vec<u8>)> {
+    let mut found = Vec::new();
     let page = fs::read(disk.join("device/vpd_pg83")).unwrap_or_default();
     let mut rest = page.get(4..).unwrap_or_default();
     while let [_, kind, _, length, after @ ..] = rest {
         let Some((identifier, next)) = after.split_at_checked(usize::from(*length)) else {
             break;
         };
-        if UNIT_IDENTIFIERS.contains(&(kind & 0x3f)) && hex::encode(identifier) == naa {
-            return true;
-        }
+        found.push((kind & 0x3f, identifier.to_vec()));
         rest = next;
     }
-    false
+    found
 }
 
 /// Whether a disk in sysfs is the volume's NVMe namespace. Its NGUID is the NAA identifier, padded with zeroes.

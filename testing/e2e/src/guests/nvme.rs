@@ -387,6 +387,15 @@ pub(super) fn node(lab: &mut Lab) -> Result<()> {
             && keys["registrations"][0]["key"] != "0x0000000000000007",
         "{keys}"
     );
+    // The check passes once the I/O timeout is above this guest's long keep-alive time.
+    let check = |timeout_s: u32| {
+        format!(
+            "echo {timeout_s}000 | tee /sys/class/block/nvme*/queue/io_timeout && ringfence-node check --json"
+        )
+    };
+    let refused = guest.ok(&format!("! ({})", check(30)))?;
+    ensure!(refused.contains("late-write"), "{refused}");
+    guest.ok(&check(120))?;
     daemon.cli_ok(&["fence", "hosts", "one"])?;
     ensure!(!guest.can_write(&path)?, "the fenced member writes");
     guest.wait_until(

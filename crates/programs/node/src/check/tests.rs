@@ -1,0 +1,258 @@
+//! Guests that follow the manual, in a copy of sysfs, and one mistake at a time.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use scsi::pr::{FullStatus, TransportId, encode_full_status};
+
+use super::verdict::Answer::{Conditional, No, Unknown, Yes};
+use super::*;
+
+const KEY: u64 = 0xa1;
+const WRITE_EXCLUSIVE: Option<(u8, u8)> = Some((0, 1));
+const REGISTRANTS_ONLY: Option<(u8, u8)> = Some((0, 5));
+
+struct Fake {
+    root: tempfile::TempDir,
+    maps: &'static str,
+    map_key: &'static str,
+    scsi_keys: Vec<FullStatus>,
+    report: Vec<u8>,
+}
+
+impl Guest for Fake {
+    fn sysfs(&self) -> &Path {
+        self.root.path()
+    }
+
+    fn multipathd(&self, arguments: &[&str]) -> io::Result<String> {
+        Ok(match arguments {
+            ["show", "maps", ..] => format!("mpathab,off,manual\n{}\n", self.maps),
+            ["show", "config"] => {
+                "defaults {\n\tmax_polling_interval 8\n\tpolling_interval 2\n}\n".into()
+            }
+            _ => self.map_key.into(),
+        })
+    }
+
+    fn keys(&self, disk: &str, namespace: Option<u32>) -> io::Result<Vec<u8>> {
+        match (disk, namespace) {
+            ("sd1" | "sd2", None) => Ok(encode_full_status(1, &self.scsi_keys)),
+            ("nvme0n1", Some(7)) => Ok(self.report.clone()),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+}
+
+impl Fake {
+    /// A guest that has only another vendor's disk.
+    fn new() -> Self {
+        let guest = Self {
+            root: tempfile::tempdir().unwrap(),
+            maps: "mpatha,150 chk,immediate",
+            map_key: "0xa1\n",
+            scsi_keys: Vec::new(),
+            report: Vec::new(),
+        };
+        guest.set("block/sda/device", "vendor=ATA model=disk");
+        guest
+    }
+
+    /// It has a registered path to each of two servers.
+    fn iscsi() -> Self {
+        let mut guest = Self::new();
+        for (session, port) in [(1, 1u16), (2, 1001)] {
+            let block = format!("block/sd{session}");
+            guest.set(
+                &format!("{block}/holders/dm-0/dm"),
+                "uuid=mpath-3 name=mpatha",
+            );
+            let device = guest.sysfs().join(format!(
+                "devices/host2/session{session}/target2:0:0/2:0:0:0"
+            ));
+            fs::create_dir_all(&device).unwrap();
+            let [high, low] = port.to_be_bytes();
+            fs::write(
+                device.join("vpd_pg83"),
+                [0, 0x83, 0, 8, 0x51, 0x94, 0, 4, 0, 0, high, low],
+            )
+            .unwrap();
+            symlink(device, guest.sysfs().join(format!("class/{block}/device"))).unwrap();
+            guest.set(
+                &format!("{block}/device"),
+                "vendor=RINGFNCE wwid=naa.3 state=running",
+            );
+            guest.set(
+                &format!("iscsi_session/session{session}"),
+                "initiatorname=iqn.2026-11.test:VM1 recovery_tmo=1",
+            );
+            guest.set(
+                &format!("iscsi_connection/connection{session}:0"),
+                "recv_tmo=1 ping_tmo=2",
+            );
+            guest.scsi_keys.push(FullStatus {
+                key: KEY,
+                all_tg_pt: false,
+                holder: REGISTRANTS_ONLY.filter(|_| session == 1),
+                relative_target_port: port,
+                transport_id: TransportId {
+                    name: "iqn.2026-11.test:vm1".into(),
+                    isid: Some([0, 0x02, 0x3d, 0, 0, session]),
+                },
+            });
+        }
+        guest
+    }
+
+    /// The same over NVMe.
+    fn nvme() -> Self {
+        let (mut guest, host) = (Self::new(), uuid::Uuid::from_u128(0x1234));
+        guest.set("block/nvme0n1", "wwid=uuid.1 nsid=7 device/model=ringfence");
+        for (block, state) in [
+            ("block/nvme0c0n1", "optimized"),
+            ("block/nvme0c1n1", "non-optimized"),
+        ] {
+            guest.set(block, &format!("wwid=uuid.1 nsid=7 ana_state={state} queue/io_timeout=30000 device/hostid={host}"));
+            guest.set(&format!("{block}/device"), "model=ringfence transport=tcp state=live kato=5 reconnect_delay=1 ctrl_loss_tmo=off fast_io_fail_tmo=off");
+        }
+        let (mut header, mut entry) = ([0; 64], [0; 64]);
+        // RTYPE is write exclusive for registrants only, and the one registrant holds the reservation.
+        (header[4], header[5], entry[2]) = (3, 1, 1);
+        entry[8..16].copy_from_slice(&KEY.to_le_bytes());
+        entry[16..32].copy_from_slice(host.as_bytes());
+        guest.report = [header, entry].concat();
+        guest
+    }
+
+    fn set(&self, folder: &str, attributes: &str) {
+        for (name, value) in attributes.split(' ').filter_map(|it| it.split_once('=')) {
+            let path = self.sysfs().join("class").join(folder).join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("{value}\n")).unwrap();
+        }
+    }
+
+    fn remove(&self, folder: &str) {
+        fs::remove_dir_all(self.sysfs().join("class").join(folder)).unwrap();
+    }
+
+    /// Leaves one iSCSI path without multipath, and sets attributes of its session.
+    fn single_path(&self, attributes: &str) {
+        self.remove("block/sd2");
+        self.remove("block/sd1/holders");
+        self.set("iscsi_session/session1", attributes);
+    }
+
+    fn verdicts(&self) -> Vec<Verdict> {
+        facts::disks(self).iter().map(Verdict::of).collect()
+    }
+}
+
+/// The answers for a failover and for a fence, the codes of all findings, and the change that causes them.
+type Case = (Answer, Answer, &'static str, fn(&mut Fake));
+
+fn assert_cases(new: fn() -> Fake, cases: &[Case]) {
+    for (row, &(failover, fencing, codes, change)) in cases.iter().enumerate() {
+        let mut guest = new();
+        change(&mut guest);
+        let verdicts = guest.verdicts();
+        let [verdict] = &verdicts[..] else {
+            panic!("row {row}: {verdicts:?}")
+        };
+        let mut found: Vec<&str> = verdict.findings.iter().map(|it| it.code).collect();
+        found.dedup();
+        assert_eq!(
+            (
+                verdict.survives_failover,
+                verdict.can_be_fenced,
+                found.join(" ").as_str()
+            ),
+            (failover, fencing, codes),
+            "row {row}: {verdict}"
+        );
+        let passes = matches!((failover, fencing), (Yes | Conditional, Yes | Conditional));
+        assert_eq!(outcome(&verdicts).is_ok(), passes, "row {row}");
+    }
+}
+
+#[test]
+fn iscsi_paths_and_timeouts_are_judged() {
+    #[rustfmt::skip]
+    let cases: &[Case] = &[
+        (Yes, Yes, "", |_| {}),
+        (Yes, Yes, "", |it| it.maps = "mpatha,on,immediate"),
+        (Yes, Yes, "", |it| it.maps = "mpatha,15 chk,immediate"),
+        (No, Yes, "gives-up-early", |it| it.maps = "mpatha,14 chk,immediate"),
+        (No, Yes, "no-failback gives-up-early", |it| it.maps = "mpatha,-,manual"),
+        (Unknown, Yes, "multipathd-unreadable", |it| it.maps = ""),
+        (No, Yes, "late-write", |it| it.set("iscsi_connection/connection2:0", "ping_tmo=1")),
+        (Yes, Yes, "slow-failover", |it| it.set("iscsi_connection/connection2:0", "recv_tmo=0 ping_tmo=0")),
+        (No, Yes, "stays-on-dead-path", |it| it.set("iscsi_session/session1", "recovery_tmo=off")),
+        (No, Yes, "path-down one-server", |it| it.set("block/sd1/device", "state=transport-offline")),
+        (No, Yes, "path-not-joined gives-up-early", |it| it.remove("block/sd2/holders")),
+        (Conditional, Yes, "one-server", |it| it.single_path("recovery_tmo=120")),
+        (No, Yes, "gives-up-early one-server", |it| it.single_path("recovery_tmo=5")),
+        (Unknown, Unknown, "path-unreadable", |it| it.remove("iscsi_session")),
+    ];
+    assert_cases(Fake::iscsi, cases);
+}
+
+#[test]
+fn the_key_of_each_iscsi_path_is_judged() {
+    #[rustfmt::skip]
+    let cases: &[Case] = &[
+        (No, Yes, "path-without-key", |it| it.scsi_keys.truncate(1)),
+        (No, Yes, "path-without-key", |it| it.scsi_keys[1].relative_target_port = 1002),
+        (Yes, Yes, "", |it| it.scsi_keys[1].relative_target_port = 1),
+        (Yes, Yes, "", |it| { it.scsi_keys.truncate(1); it.scsi_keys[0].transport_id.isid = None }),
+        (Yes, No, "different-keys", |it| it.scsi_keys[1].key += 1),
+        (No, Yes, "one-path-reserved", |it| it.scsi_keys[0].holder = WRITE_EXCLUSIVE),
+        (Yes, Conditional, "no-reservation", |it| it.scsi_keys[0].holder = None),
+        (Yes, Conditional, "no-reservation", |it| it.scsi_keys.clear()),
+        (Yes, No, "no-key", |it| it.scsi_keys.iter_mut().for_each(|key| key.transport_id.name.push('0'))),
+        (No, Conditional, "path-without-key shared-key", |it| it.scsi_keys[1].transport_id.name.push('0')),
+        (Yes, Yes, "key-unknown-to-multipathd", |it| it.map_key = "none\n"),
+    ];
+    assert_cases(Fake::iscsi, cases);
+}
+
+#[test]
+fn nvme_paths_timeouts_and_keys_are_judged() {
+    const PATH: &str = "block/nvme0c1n1";
+    #[rustfmt::skip]
+    let cases: &[Case] = &[
+        (Yes, Yes, "", |_| {}),
+        (Yes, Yes, "slow-failover", |it| it.set(PATH, "device/reconnect_delay=10 device/ctrl_loss_tmo=600")),
+        (No, Yes, "gives-up-early", |it| it.set(PATH, "device/ctrl_loss_tmo=10")),
+        (No, Yes, "gives-up-early", |it| it.set(PATH, "device/fast_io_fail_tmo=0")),
+        (No, Yes, "late-write", |it| it.set(PATH, "device/kato=2")),
+        (No, Yes, "late-write", |it| it.set(PATH, "queue/io_timeout=5000")),
+        (No, Yes, "path-down one-server", |it| it.set(PATH, "device/state=connecting")),
+        (Conditional, Yes, "one-server", |it| it.set(PATH, "ana_state=optimized")),
+        (No, Yes, "path-without-key", |it| it.set(PATH, &format!("device/hostid={}", uuid::Uuid::nil()))),
+        (Unknown, Unknown, "keys-unreadable", |it| it.report.truncate(64)),
+    ];
+    assert_cases(Fake::nvme, cases);
+}
+
+#[test]
+fn a_guest_without_a_volume_does_not_pass() {
+    assert!(matches!(
+        outcome(&Fake::new().verdicts()),
+        Err(NodeError::NoVolume)
+    ));
+}
+
+#[test]
+fn a_mistake_of_all_paths_is_printed_once_with_its_correction() {
+    let mut guest = Fake::iscsi();
+    guest.maps = "mpatha,off,immediate";
+    let expected = "\
+/dev/mapper/mpatha (sd1, sd2)
+  survives a failover: NO
+    - I/O fails after 1 s without a server. It must wait at least 30 s.
+      Set 'no_path_retry 150' in /etc/multipath.conf, and run 'multipathd reconfigure'.
+  can be fenced: yes
+";
+    assert_eq!(guest.verdicts()[0].to_string(), expected);
+}

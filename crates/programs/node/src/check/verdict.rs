@@ -1,0 +1,362 @@
+//! The rules of the manual's pages for Linux guests, applied to the facts of one disk.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::Serialize;
+
+use super::facts::{
+    Controller, Disk, DiskPath, Owner, PORTS_PER_SERVER, Registration, Reservation, Session,
+    Transport,
+};
+
+/// How long a guest must be able to wait. A failover usually takes under 10 s, and stuck I/O can delay a switch by 15 s more.
+const FAILOVER_S: u32 = 30;
+/// A guest must wait this long before it repeats a write on another path (decision 26).
+const SILENT_PATH_S: u32 = 3;
+/// The same rule for NVMe's keep-alive time.
+const KEEP_ALIVE_S: u32 = 5;
+
+/// The answer to one of the two questions, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Answer {
+    Yes,
+    /// It depends on something that only the server knows.
+    Conditional,
+    Unknown,
+    No,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Question {
+    Failover,
+    Fencing,
+}
+
+use Answer::{Conditional, No, Unknown, Yes};
+use Question::{Failover, Fencing};
+
+/// One fact that deserves attention.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    question: Question,
+    /// The best answer that this fact allows. With `Yes`, the finding is only advice.
+    answer: Answer,
+    pub code: &'static str,
+    text: String,
+    correction: &'static str,
+}
+
+/// The result for one disk.
+#[derive(Debug, Serialize)]
+pub struct Verdict {
+    device: String,
+    paths: Vec<String>,
+    pub survives_failover: Answer,
+    pub can_be_fenced: Answer,
+    pub findings: Vec<Finding>,
+}
+
+impl Verdict {
+    pub fn of(disk: &Disk) -> Self {
+        let mut verdict = Self {
+            device: disk.device.clone(),
+            paths: disk.paths.iter().map(|path| path.name.clone()).collect(),
+            survives_failover: Yes,
+            can_be_fenced: Yes,
+            findings: Vec::new(),
+        };
+        verdict.check_paths(disk);
+        verdict.check_map(disk);
+        for path in &disk.paths {
+            match &path.transport {
+                Ok(Transport::Iscsi(session)) => verdict.check_session(disk, path, session),
+                Ok(Transport::Nvme(controller)) => verdict.check_controller(disk, controller),
+                Err(error) => {
+                    for question in [Failover, Fencing] {
+                        verdict.add((question, Unknown, "path-unreadable"),
+                            format!("The settings of {} cannot be read: {error}.", path.name),
+                            "If a hypervisor passes this disk through, check the connection on the hypervisor.");
+                    }
+                }
+            }
+        }
+        if disk.paths.iter().all(|path| path.transport.is_ok()) {
+            verdict.check_servers(disk);
+            match &disk.keys {
+                Ok(keys) => verdict.check_keys(disk, keys),
+                // A path without a key would fail after a failover, so neither question can be answered.
+                Err(error) => {
+                    for question in [Failover, Fencing] {
+                        verdict.add(
+                            (question, Unknown, "keys-unreadable"),
+                            format!("The keys cannot be read: {error}."),
+                            "Run this check as root, while the volume is served.",
+                        );
+                    }
+                }
+            }
+        }
+        verdict
+    }
+
+    /// Adds a finding, unless another path has given the same one.
+    fn add(
+        &mut self,
+        (question, answer, code): (Question, Answer, &'static str),
+        text: impl Into<String>,
+        correction: &'static str,
+    ) {
+        let worst = match question {
+            Failover => &mut self.survives_failover,
+            Fencing => &mut self.can_be_fenced,
+        };
+        *worst = answer.max(*worst);
+        let finding = Finding {
+            question,
+            answer,
+            code,
+            text: text.into(),
+            correction,
+        };
+        if !self.findings.contains(&finding) {
+            self.findings.push(finding);
+        }
+    }
+
+    fn check_paths(&mut self, disk: &Disk) {
+        for path in &disk.paths {
+            if !path.is_up {
+                let answer = if reaches_two_servers(disk) { Yes } else { No };
+                self.add(
+                    (Failover, answer, "path-down"),
+                    format!("The path {} is down.", path.name),
+                    "Check its network and its server, or disconnect it if that portal is gone.",
+                );
+            }
+            if !path.is_joined && disk.paths.len() > 1 {
+                self.add((Failover, No, "path-not-joined"),
+                    format!("The path {} is not part of a multipath device.", path.name),
+                    match path.transport {
+                        Ok(Transport::Nvme(_)) => "Boot with nvme_core.multipath=Y.",
+                        _ => "Start multipathd, check its blacklist, and use the device in /dev/mapper.",
+                    });
+            }
+        }
+    }
+
+    fn check_servers(&mut self, disk: &Disk) {
+        if !reaches_two_servers(disk) {
+            self.add(
+                (Failover, Conditional, "one-server"),
+                "No working path is known to lead to a second server.",
+                "Make sure that this guest uses a pool address, or connect it to each server.",
+            );
+        }
+    }
+
+    fn check_map(&mut self, disk: &Disk) {
+        match &disk.map {
+            Some(Err(error)) => self.add((Failover, Unknown, "multipathd-unreadable"),
+                format!("multipathd cannot be asked: {error}."),
+                "Start multipathd, because failed paths do not return without it. Run this check as root."),
+            Some(Ok(map)) if !map.fails_back && reaches_two_servers(disk) => self.add((Failover, Yes, "no-failback"),
+                "After a switch, this guest may stay on a slower, forwarded path.",
+                "Set 'failback immediate' in /etc/multipath.conf, and run 'multipathd reconfigure'."),
+            _ => {}
+        }
+    }
+
+    fn check_wait(&mut self, wait_s: u32, correction: &'static str) {
+        if wait_s < FAILOVER_S {
+            self.add((Failover, No, "gives-up-early"),
+                format!("I/O fails after {wait_s} s without a server. It must wait at least {FAILOVER_S} s."),
+                correction);
+        }
+    }
+
+    fn check_session(&mut self, disk: &Disk, path: &DiskPath, session: &Session) {
+        const PINGS: &str = "Set node.conn[0].timeo.noop_out_interval to 1 and noop_out_timeout to 2 \
+                             with 'iscsiadm -m node -o update', and log in again.";
+        // All paths fail during a failover, because a standby only forwards to the active server.
+        match disk.map.as_ref().filter(|_| path.is_joined) {
+            Some(Ok(map)) => self.check_wait(session.recovery_s.saturating_add(map.queueing_s),
+                "Set 'no_path_retry 150' in /etc/multipath.conf, and run 'multipathd reconfigure'."),
+            Some(Err(_)) => {}
+            None => self.check_wait(session.recovery_s,
+                "Set node.session.timeo.replacement_timeout to 120 with 'iscsiadm -m node -o update', and log in again. \
+                 If multipathd runs, blacklist this disk, because multipathd shortens that time."),
+        }
+        let silent_s = session.ping_timeout_s.saturating_add(session.recovery_s);
+        if session.ping_interval_s == 0 || session.ping_timeout_s == 0 {
+            self.add(
+                (Failover, Yes, "slow-failover"),
+                "Pings are off, so this guest notices a dead server only when a command times out.",
+                PINGS,
+            );
+        } else if disk.paths.len() > 1 && silent_s < SILENT_PATH_S {
+            self.add((Failover, No, "late-write"),
+                format!("A silent path is given up after {silent_s} s, so a delayed write could overwrite a newer one."),
+                "Set node.conn[0].timeo.noop_out_timeout to 3 with 'iscsiadm -m node -o update', and log in again.");
+        }
+        if path.is_joined && disk.paths.len() > 1 && session.recovery_s > FAILOVER_S {
+            self.add((Failover, No, "stays-on-dead-path"),
+                format!("I/O waits on a dead path for over {FAILOVER_S} s before it uses another."),
+                "Set 'fast_io_fail_tmo 1' in /etc/multipath.conf, and run 'multipathd reconfigure'.");
+        }
+    }
+
+    fn check_controller(&mut self, disk: &Disk, controller: &Controller) {
+        let Controller {
+            keep_alive_s,
+            io_timeout_s,
+            reconnect_delay_s,
+            ..
+        } = *controller;
+        self.check_wait(
+            controller.give_up_s,
+            "Connect again with '--ctrl-loss-tmo -1', and leave fast_io_fail_tmo off.",
+        );
+        if keep_alive_s >= io_timeout_s || disk.paths.len() > 1 && keep_alive_s < KEEP_ALIVE_S {
+            self.add((Failover, No, "late-write"),
+                format!("With a keep-alive time of {keep_alive_s} s and an I/O timeout of {io_timeout_s} s, \
+                     a delayed write could overwrite a newer one."),
+                "Connect again with '--keep-alive-tmo 5', and keep nvme_core.io_timeout at 30 or more.");
+        }
+        if reconnect_delay_s > 1 {
+            self.add(
+                (Failover, Yes, "slow-failover"),
+                format!("This guest waits {reconnect_delay_s} s before each attempt to reconnect."),
+                "Connect again with '--reconnect-delay 1'.",
+            );
+        }
+    }
+
+    fn check_keys(&mut self, disk: &Disk, keys: &[Registration]) {
+        const REGISTER: &str = "Register one key on all paths: run the cluster's unfencing, or \
+                                'mpathpersist --out --register-ignore --param-sark=KEY' on the multipath device.";
+        let key_of = |path: &DiskPath| keys.iter().find(|it| belongs_to(&it.owner, path));
+        let own: Vec<&Registration> = disk.paths.iter().filter_map(key_of).collect();
+        let is_reserved = keys.iter().any(|it| it.holds.is_some());
+        if !is_reserved {
+            self.add((Fencing, Conditional, "no-reservation"),
+                "The volume has no reservation, so removing a key does not stop this guest's writes.",
+                "Start the cluster's fencing, or make sure that a fence domain has this volume. A mailbox or an SBD disk needs neither.");
+        }
+        let Some(first) = own.first() else {
+            if is_reserved {
+                self.add((Fencing, No, "no-key"),
+                    "The volume is reserved, and this guest has no key. It is fenced already, or has not joined its cluster.",
+                    "If it was fenced, reboot it. Then start its cluster software.");
+            }
+            return;
+        };
+        for path in disk.paths.iter().filter(|path| key_of(path).is_none()) {
+            self.add(
+                (Failover, No, "path-without-key"),
+                format!(
+                    "The path {} has no key, so a reservation refuses its writes.",
+                    path.name
+                ),
+                REGISTER,
+            );
+        }
+        if own.iter().any(|it| it.key != first.key) {
+            self.add((Fencing, No, "different-keys"),
+                "The paths have different keys, so preempting one key leaves a path that can write.", REGISTER);
+        }
+        if own
+            .iter()
+            .any(|it| it.holds == Some(Reservation::HolderOnly))
+            && own.iter().any(|it| it.holds.is_none())
+        {
+            self.add(
+                (Failover, No, "one-path-reserved"),
+                "The reservation allows only one of this guest's paths to write.",
+                "Reserve with type 5, write exclusive for registrants only.",
+            );
+        }
+        if keys
+            .iter()
+            .any(|it| it.key == first.key && !is_same_guest(&it.owner, &first.owner))
+        {
+            self.add(
+                (Fencing, Conditional, "shared-key"),
+                format!(
+                    "Another initiator has this guest's key {:#x}, so a preempt fences both.",
+                    first.key
+                ),
+                "Give each guest its own key. One guest may use the same key over iSCSI and NVMe.",
+            );
+        }
+        if matches!(&disk.map, Some(Ok(map)) if !map.has_key) {
+            self.add((Failover, Yes, "key-unknown-to-multipathd"),
+                "multipathd does not know the key, so it does not register new paths.",
+                "Unless ringfence-node registers them, set 'reservation_key file' in /etc/multipath.conf, and register with mpathpersist.");
+        }
+    }
+}
+
+/// Whether the working paths lead to more than one server. A guest cannot recognize a pool address.
+fn reaches_two_servers(disk: &Disk) -> bool {
+    let working = disk.paths.iter().filter(|path| path.is_up);
+    let servers = working.filter_map(|path| match path.transport.as_ref().ok()? {
+        Transport::Iscsi(session) => Some(session.target_port / PORTS_PER_SERVER),
+        Transport::Nvme(controller) => Some(controller.is_forwarded.into()),
+    });
+    servers.collect::<BTreeSet<u16>>().len() > 1
+}
+
+/// Whether a registration applies to a path.
+fn belongs_to(owner: &Owner, path: &DiskPath) -> bool {
+    match (owner, &path.transport) {
+        (Owner::Host(id), Ok(Transport::Nvme(controller))) => *id == controller.host_id,
+        (
+            Owner::Initiator {
+                name,
+                isid,
+                target_port,
+            },
+            Ok(Transport::Iscsi(session)),
+        ) => {
+            // open-iscsi ends an ISID with the session's number. A session inherits the key of the same portal on another server.
+            let position = session.target_port % PORTS_PER_SERVER;
+            *name == session.initiator
+                && isid.is_none_or(|isid| isid[3..] == session.number.to_be_bytes()[1..])
+                && target_port.is_none_or(|port| port % PORTS_PER_SERVER == position)
+        }
+        _ => false,
+    }
+}
+
+fn is_same_guest(one: &Owner, other: &Owner) -> bool {
+    match (one, other) {
+        (Owner::Host(one), Owner::Host(other)) => one == other,
+        (Owner::Initiator { name, .. }, Owner::Initiator { name: other, .. }) => name == other,
+        _ => false,
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{} ({})", self.device, self.paths.join(", "))?;
+        for (question, title, answer) in [
+            (Failover, "survives a failover", self.survives_failover),
+            (Fencing, "can be fenced", self.can_be_fenced),
+        ] {
+            let answer = match answer {
+                Yes => "yes",
+                Conditional => "it depends",
+                Unknown => "UNKNOWN",
+                No => "NO",
+            };
+            writeln!(f, "  {title}: {answer}")?;
+            for finding in self.findings.iter().filter(|it| it.question == question) {
+                writeln!(f, "    - {}\n      {}", finding.text, finding.correction)?;
+            }
+        }
+        Ok(())
+    }
+}
