@@ -106,6 +106,7 @@ pub fn run(data: &[u8]) {
         keep_alive_ms: 1,
         keep_alive_max_ms: 25_000,
         queues_max: 4,
+        capsule_data_bytes: nvme::IO_CAPSULE_DATA_BYTES,
     };
     let mut parsers = Parsers {
         controller: Controller::new(settings),

@@ -59,7 +59,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("cluster", "api block credentials daemon_process disks event_log fencing host iscsi_name links logical_unit \
         monitoring portals reactor reservation stonith volume_manager"),
     ("credentials", "api host iscsi monitoring"),
-    ("daemon", "api block client cluster credentials daemon_process disks event_log fencing host iscsi iscsi_name portals links \
+    ("daemon", "api block buffers client cluster credentials daemon_process disks event_log fencing host iscsi iscsi_name portals links \
         logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls volume_manager"),
     ("daemon_process", "api host reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),

@@ -7,12 +7,15 @@
 //! A buffer holds up its whole page: what is kept for longer than a command is made by [`zeroed`].
 
 #[allow(unsafe_code)]
+mod heap;
+#[allow(unsafe_code)]
 mod page;
 
 use std::cell::RefCell;
 
 use bytes::BytesMut;
 
+pub use heap::Trimmer;
 use page::{PAGE_BYTES, Page};
 
 /// What the address of each buffer is a multiple of.
@@ -78,7 +81,10 @@ pub fn zeroed(length_bytes: usize) -> BytesMut {
 /// With any length and contents.
 fn take(capacity_bytes: usize) -> BytesMut {
     let cut = PAGES.with_borrow_mut(|pages| pages.cut(capacity_bytes));
-    cut.unwrap_or_else(|| aligned(BytesMut::with_capacity(capacity_bytes + ALIGNMENT_BYTES)))
+    cut.unwrap_or_else(|| {
+        heap::note_allocation(capacity_bytes);
+        aligned(BytesMut::with_capacity(capacity_bytes + ALIGNMENT_BYTES))
+    })
 }
 
 /// An empty buffer with room for `capacity_bytes`, and at most [`ALIGNMENT_BYTES`] more. It is aligned until it grows beyond

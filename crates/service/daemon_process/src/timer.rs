@@ -44,6 +44,8 @@ pub enum Task {
     History,
     /// Measures the speed of jobs.
     JobRates,
+    /// Returns free memory to the system.
+    Memory,
 }
 
 /// When a task runs next. [`Timer::wake`] makes it run sooner.

@@ -18,6 +18,7 @@ mod heard;
 mod inherit;
 mod iscsi_portal;
 mod leased;
+mod memory;
 mod nvme_portal;
 pub mod open_files;
 mod paths;
@@ -159,6 +160,7 @@ pub struct Service<D: BlockDevice> {
     observer: Arc<dyn SessionObserver>,
     tenants: Mutex<Arc<tenants::Tenants>>,
     registry: Registry,
+    memory: Arc<memory::SessionMemory>,
     forwarding: Mutex<Arc<Forwarding>>,
     guests: paths::Guests<D>,
     subsystem: Arc<nvme_portal::Subsystem<D>>,
@@ -194,6 +196,7 @@ impl<D: BlockDevice> Service<D> {
             observer: config.observer,
             tenants: Mutex::default(),
             registry: Registry::new(config.sessions_max),
+            memory: memory::SessionMemory::of_this_process(),
             forwarding: Mutex::default(),
             guests: paths::Guests::default(),
             subsystem,

@@ -45,6 +45,18 @@ pub fn run(cluster: &mut Cluster) -> Result<()> {
     software.reset_without_node(cluster)
 }
 
+/// `ringfence-node check` refuses a guest that would give up during a failover, and accepts it with the default timeout.
+fn check_both_ways(guest: &mut crate::vm::guest::Guest) -> Result<()> {
+    let check = |timeout_s: u32| {
+        format!(
+            "echo {timeout_s} | tee /sys/class/iscsi_session/*/recovery_tmo && ringfence-node check --json"
+        )
+    };
+    let refused = guest.ok(&format!("! ({})", check(20)))?;
+    ensure!(refused.contains("gives-up-early"), "{refused}");
+    guest.wait_until(&format!("({})", check(120)), 60, "ringfence-node check")
+}
+
 impl Software for Node {
     fn start(&self, cluster: &mut Cluster, index: usize) -> Result<()> {
         self.start_with(cluster, index, HOOKS)
@@ -96,6 +108,7 @@ impl Node {
         self.boot_watched(cluster)?;
         let name = cluster.guests[WATCHED].name.clone();
         cluster.say(&format!("{name}: a member, with a watchdog"));
+        check_both_ways(&mut cluster.guests[WATCHED])?;
         let head = cluster.storage.serving()?;
         head.cli_ok(&["fence", domain::NAME, &name])?;
         let console = cluster.guests[WATCHED].wait_reset(RESET)?;

@@ -18,6 +18,8 @@ use crate::pdu::{self, DataOut, RejectReason};
 const RESERVE_PART: usize = 4;
 /// The reserves end when the tasks have this many times the budget.
 const BUDGETS_MAX: usize = 8;
+/// Shorter data is a parameter list, such as that of a PREEMPT. It never waits for the budget.
+const BLOCK_BYTES: u32 = 512;
 
 impl Connection {
     /// Asks for the data of a command: the first `wanted_bytes` of it, or all if there is less. R2Ts are sent as the
@@ -162,6 +164,11 @@ impl Connection {
             Stage::Delivered | Stage::Waiting | Stage::Executing => {}
             Stage::Accepted | Stage::Gathering if task.unsolicited.is_some() => {}
             Stage::Accepted | Stage::Gathering if task.received >= task.goal => self.deliver(itt),
+            Stage::Accepted if task.goal < BLOCK_BYTES => {
+                task.stage = Stage::Gathering;
+                self.charge(itt);
+                self.send_r2ts(itt);
+            }
             Stage::Accepted => {
                 task.stage = Stage::Waiting;
                 let arrival = task.arrival;

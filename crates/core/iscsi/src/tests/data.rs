@@ -279,6 +279,19 @@ fn data_in_is_cut_as_agreed_and_carries_the_status() {
 }
 
 #[test]
+fn the_keys_of_a_fence_do_not_wait_for_the_budget() {
+    const KEYS_BYTES: u32 = 24;
+    let config = Config {
+        data_budget_bytes: 8192,
+        ..target_config()
+    };
+    let mut raw = Raw::logged_in(config, "InitialR2T=Yes ImmediateData=No");
+    assert_eq!(solicited(&mut raw, 1, 1, 8000).len(), 1);
+    assert!(solicited(&mut raw, 2, 2, 8000).is_empty());
+    assert_eq!(solicited(&mut raw, 3, 3, KEYS_BYTES).len(), 1);
+}
+
+#[test]
 fn an_ordered_write_does_not_wait_for_the_budget_of_later_ones() {
     let config = Config {
         data_budget_bytes: 8192,

@@ -105,7 +105,7 @@ impl Controller {
         put(
             data,
             1792,
-            ((64 + crate::IO_CAPSULE_DATA_BYTES) as u32 / 16).to_le_bytes(),
+            ((64 + self.settings.capsule_data_bytes) as u32 / 16).to_le_bytes(),
         ); // IOCCSZ
         data[1796] = 1; // IORCSZ
         data[1803] = 1; // MSDBD

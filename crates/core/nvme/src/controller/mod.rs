@@ -60,6 +60,8 @@ pub struct Settings {
     pub keep_alive_ms: u32,
     /// The most I/O queues, at least one.
     pub queues_max: u16,
+    /// How much data the host is told to put into a capsule, at most [`IO_CAPSULE_DATA_BYTES`](crate::IO_CAPSULE_DATA_BYTES).
+    pub capsule_data_bytes: usize,
     /// The longest keep-alive time that the host may set.
     pub keep_alive_max_ms: u32,
 }

@@ -5,11 +5,14 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use initiator::nvme_host::{Host, commands};
 use initiator::{Config, Session};
+use scsi::Lun;
 use tools::daemon::TARGET_NAME;
 use tools::process::through;
 
 use crate::common::{Daemon, await_events, events, many_connections, wait_for};
+use crate::nvme_commands::{OPTIONS, VM1, host, write};
 
 const HTTP: [&str; 4] = ["--portal", "127.0.0.1:0", "--http", "127.0.0.1:0"];
 
@@ -127,6 +130,60 @@ fn sessions_leave_file_descriptors_for_operators_and_devices() {
     assert!(has_metrics(&daemon));
     sessions.pop();
     wait_for("room for a session", || login(255));
+}
+
+#[test]
+fn sessions_beyond_the_memory_budget_work_with_small_buffers() {
+    const IDENTIFY_CONTROLLER: u32 = 1;
+    const IOCCSZ: usize = 1792;
+    const BLOCKS: u32 = 2048;
+    let mut daemon = Daemon::without_process();
+    // Half of 2 GiB is the room for 16 iSCSI sessions.
+    daemon.start_with(through(
+        "sh",
+        &["-c", r#"ulimit -d 2097152 && exec "$@""#, "sh"],
+        &daemon.serve(&[&OPTIONS[..], &["--reactors", "2"]].concat()),
+    ));
+    daemon.add_device("d1", "64M");
+    daemon.json(&["volume", "create", "v", "--size", "4M"]);
+    daemon.json(&["grant", "v", "*", "rw"]);
+    let capsule_kib = |host: &mut Host| {
+        let identify = commands::identify(0, IDENTIFY_CONTROLLER);
+        let data = host.admin.execute(identify, &[]).unwrap().data;
+        u16::from_le_bytes([data[IOCCSZ], data[IOCCSZ + 1]]) / 64
+    };
+    let log_in = |number: u8| {
+        let target_name = TARGET_NAME.to_owned();
+        let kind = iscsi::initiator::Session::Normal { target_name };
+        let config = Config::new("iqn.x:a", [0x80, 0, 0, 0, 0, number], kind);
+        Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap()
+    };
+    let burst_kib =
+        |session: &Session| session.parameters().unwrap().first_burst_length_bytes >> 10;
+
+    let mut sessions: Vec<Session> = (0..17).map(log_in).collect();
+    assert_eq!(
+        [burst_kib(&sessions[0]), burst_kib(&sessions[16])],
+        [256, 8]
+    );
+    let mut small = host(&daemon, VM1);
+    assert_eq!(capsule_kib(&mut small), 8);
+
+    let mut data: Vec<u8> = (0..BLOCKS * 512).map(|at| (at % 251) as u8).collect();
+    assert_eq!(write(&mut small.io, 0, &data), nvme::Status::SUCCESS);
+    let mut session = crate::write_cache::log_in(&daemon);
+    assert!(session.read(Lun::default(), 0, BLOCKS, 512).unwrap() == data);
+    data.reverse();
+    session
+        .write(Lun::default(), 0, data.clone().into(), 512, false)
+        .unwrap();
+    let read = small.io.execute(commands::read(1, 0, BLOCKS), &[]);
+    assert!(read.unwrap().data == data);
+
+    sessions.clear();
+    wait_for("full buffers for a new guest", || {
+        (capsule_kib(&mut host(&daemon, VM1)) == 128).then_some(())
+    });
 }
 
 #[test]

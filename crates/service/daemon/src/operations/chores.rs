@@ -63,6 +63,14 @@ impl Operations {
         self.replicas.start()?;
         self.verification.start_verifying()?;
         self.health.start_history()?;
+        let (mut trimmer, period) = (
+            buffers::Trimmer::default(),
+            Next::After(Duration::from_secs(10)),
+        );
+        self.timer.add(Task::Memory, period, move |_| {
+            trimmer.tick();
+            period
+        })?;
         self.disk_health.start()?;
         self.chores.start()
     }

@@ -30,7 +30,7 @@ use crate::registry::challenge::Predecessor;
 use crate::signal::Signal;
 use crate::tasks::{Beside, Budgets, Sending, any};
 use crate::withheld::Withheld;
-use crate::{Place, PortalInfo, Service};
+use crate::{Place, PortalInfo, Service, memory};
 
 /// Room for one reception, in bytes.
 const RECEIVE_BYTES: usize = 64 * 1024;
@@ -162,7 +162,7 @@ pub(crate) async fn serve<D: BlockDevice>(
     place: Place,
 ) {
     let peer = incoming.peer_addr();
-    let Some((config, logins)) = service.config_for(portal, peer) else {
+    let Some((mut config, logins)) = service.config_for(portal, peer) else {
         return;
     };
     let mut seed = [0; 32];
@@ -179,6 +179,15 @@ pub(crate) async fn serve<D: BlockDevice>(
             return;
         }
     };
+    let budgets = Budgets::new(OUTGOING_LIMIT_BYTES);
+    // The room stays reserved until this function returns, when the session's commands have ended.
+    let full_buffers = service.memory.reserve(memory::ISCSI_SESSION_BYTES);
+    if full_buffers.is_none() {
+        let config = Arc::make_mut(&mut config);
+        config.first_burst_length_bytes = memory::SMALL_COMMAND_BYTES as u32;
+        config.data_budget_bytes = memory::SMALL_TRANSFERS_BYTES;
+        budgets.use_small_buffers();
+    }
     let machine = Machine::new(config, seed, Instant::now());
     let connection = Rc::new(Connection {
         service,
@@ -200,7 +209,7 @@ pub(crate) async fn serve<D: BlockDevice>(
         pinged: Cell::new(None),
         is_qemu: Cell::new(false),
         starting: Cell::new(false),
-        budgets: Budgets::new(OUTGOING_LIMIT_BYTES),
+        budgets,
         received: Cell::new(Instant::now()),
         sending: Cell::new(false),
         send_began: Cell::new(Instant::now()),

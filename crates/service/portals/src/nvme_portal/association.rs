@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use reservation::{InitiatorPort, Nexus};
 
 use super::Subsystem;
+use crate::memory::FullBuffers;
 use crate::pending_logins::Expected;
 
 /// How long a controller may be idle while it has no keep-alive time (NVMe Base 2.1, 3.5.2 and 3.1.3.3).
@@ -63,6 +64,8 @@ pub(super) struct Association<D: BlockDevice> {
     /// The address of the admin queue.
     pub(super) peer: IpAddr,
     pub(super) is_discovery: bool,
+    /// `None` if its I/O queues have small buffers.
+    pub(super) full_buffers: Option<FullBuffers>,
     pub(super) controller: Mutex<Controller>,
     /// The controller's setting, for the I/O queues.
     pub(super) takes_delays: AtomicBool,
@@ -102,6 +105,7 @@ impl<D: BlockDevice> Association<D> {
         settings: Settings,
         peer: IpAddr,
         expected: Expected,
+        full_buffers: Option<FullBuffers>,
     ) -> Self {
         Self {
             id: settings.id,
@@ -110,6 +114,7 @@ impl<D: BlockDevice> Association<D> {
             host,
             peer,
             is_discovery: settings.is_discovery,
+            full_buffers,
             controller: Mutex::new(Controller::new(settings)),
             takes_delays: AtomicBool::new(false),
             backoff: Mutex::default(),

@@ -17,6 +17,7 @@ use nvme::{Command, Completion, Status};
 
 use super::association::{Association, host_of};
 use super::connection::{Connection, End, IoQueue, Member};
+use crate::memory;
 use crate::{NvmeSession, RefusedLogin, SessionInfo};
 
 use crate::tenants::Tenants;
@@ -262,17 +263,38 @@ impl<D: BlockDevice> Connection<D> {
             return Err(Refusal::passing("there are too many discovery controllers"));
         }
         let new = subsystem.associate(self.portal, random, |id| {
+            let queues = if is_discovery {
+                0
+            } else {
+                subsystem.queues_max
+            };
+            let full_buffers = self
+                .service
+                .memory
+                .reserve(u64::from(queues) * memory::NVME_QUEUE_BYTES);
             let settings = Settings {
                 id,
                 host_id: connect.host_id,
                 is_discovery,
                 keep_alive_ms: connect.keep_alive_ms,
                 queues_max: subsystem.queues_max,
+                capsule_data_bytes: match full_buffers {
+                    Some(_) => nvme::IO_CAPSULE_DATA_BYTES,
+                    None => memory::SMALL_COMMAND_BYTES,
+                },
                 keep_alive_max_ms: subsystem.keep_alive_max_ms,
             };
             let peer = self.stream.peer_addr().ip();
             let expected = self.service.pending_logins.expect_from(peer);
-            Association::new(node, host, self.portal.id, settings, peer, expected)
+            Association::new(
+                node,
+                host,
+                self.portal.id,
+                settings,
+                peer,
+                expected,
+                full_buffers,
+            )
         });
         Ok((
             new.ok_or_else(|| Refusal::passing("the portal has too many controllers"))?,
@@ -389,6 +411,9 @@ impl<D: BlockDevice> Connection<D> {
         if !association.add_queue(epoch, queue, &session) {
             registry.leave_queue(tenant);
             return Err("the controller was reset or has ended".to_owned());
+        }
+        if association.full_buffers.is_none() {
+            self.budgets.use_small_buffers();
         }
         Ok(Member::Io(IoQueue {
             association,

@@ -21,7 +21,6 @@ use scsi::sam::TaskAttribute;
 use super::connection::{Connection, IoQueue, Member, Waiting};
 use super::subsystem::Predecessor;
 use crate::paths::PathChange;
-use crate::tasks::Budgets;
 
 /// A task that waits for data from the host.
 pub(super) enum Pending<D: BlockDevice> {
@@ -273,6 +272,7 @@ impl<D: BlockDevice> Connection<D> {
         match change.is_none()
             && predecessors.is_empty()
             && then.is_empty()
+            && self.budgets.allows_batch(&task)
             && !self.may_be_late(queue, &task)
         {
             true => self
@@ -343,7 +343,7 @@ impl<D: BlockDevice> Connection<D> {
                 Box::pin(task.wait_behind(&data, predecessor.out_of_the_way(&task))).await;
             }
             let output_bytes = || this.output_bytes();
-            let mut share = match is_limited || Budgets::counts(&task) {
+            let mut share = match is_limited || this.budgets.counts(&task) {
                 true => {
                     Box::pin(
                         this.budgets

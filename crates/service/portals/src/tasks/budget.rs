@@ -11,6 +11,8 @@ use block::BlockDevice;
 use event_listener::Event;
 use logical_unit::Task;
 
+use crate::memory::{SMALL_COMMAND_BYTES, SMALL_TRANSFERS_BYTES};
+
 /// A volume that has less than this may start another command although the limit is reached.
 const RESERVE_BYTES: usize = 2 << 20;
 /// The reserves end when all commands together have this many times the limit.
@@ -80,6 +82,8 @@ impl Drop for Counted<'_> {
 /// One limit. The output that the connection has not sent counts against it too.
 pub(crate) struct Budget {
     limit_bytes: usize,
+    /// The connection has [small buffers](crate::memory). That lowers the limit, but as many volumes as before get a reserve.
+    is_small: Cell<bool>,
     total: Rc<Total>,
     /// By LUN.
     volumes: RefCell<BTreeMap<u16, Rc<Volume>>>,
@@ -89,6 +93,7 @@ impl Budget {
     fn new(limit_bytes: usize) -> Self {
         Self {
             limit_bytes,
+            is_small: Cell::new(false),
             total: Rc::default(),
             volumes: RefCell::default(),
         }
@@ -101,10 +106,14 @@ impl Budget {
     fn share(&self, volume: &Rc<Volume>, bytes: usize, output_bytes: usize) -> Option<Share> {
         // An initiator may expect more than any command returns.
         let (bytes, total_bytes) = (bytes.min(self.limit_bytes), self.total.bytes.get());
+        let limit_bytes = match self.is_small.get() {
+            true => SMALL_TRANSFERS_BYTES,
+            false => self.limit_bytes,
+        };
         let has_reserve = volume.bytes.get() < RESERVE_BYTES
-            && output_bytes < self.limit_bytes
+            && output_bytes < limit_bytes
             && total_bytes < LIMITS_MAX * self.limit_bytes;
-        let fits = total_bytes + output_bytes + bytes <= self.limit_bytes;
+        let fits = total_bytes + output_bytes + bytes <= limit_bytes;
         (fits || has_reserve || self.total.is_closed.get()).then(|| {
             self.total.bytes.set(total_bytes + bytes);
             volume.bytes.set(volume.bytes.get() + bytes);
@@ -163,6 +172,12 @@ impl Budgets {
         }
     }
 
+    /// Lowers the limits. Call it before the first command.
+    pub(crate) fn use_small_buffers(&self) {
+        self.transfers.is_small.set(true);
+        self.released.is_small.set(true);
+    }
+
     /// The connection has sent output.
     pub(crate) fn output_sent(&self) {
         self.transfers.total.wake();
@@ -177,8 +192,15 @@ impl Budgets {
     }
 
     /// Whether a task without a rate limit needs [`Budgets::wait`].
-    pub(crate) fn counts<D: BlockDevice>(task: &Task<D>) -> bool {
-        task.data_in_bytes() > SMALL_READ_BYTES as u64
+    pub(crate) fn counts<D: BlockDevice>(&self, task: &Task<D>) -> bool {
+        task.data_in_bytes() > SMALL_READ_BYTES as u64 || !self.allows_batch(task)
+    }
+
+    /// Whether a task may join a batch, which reads without taking a share.
+    pub(crate) fn allows_batch<D: BlockDevice>(&self, task: &Task<D>) -> bool {
+        !self.transfers.is_small.get()
+            || task.data_in_bytes() <= SMALL_COMMAND_BYTES as u64
+            || task.is_fence_or_inquiry()
     }
 
     /// Waits for the rate limits if the task `is_limited`, and then for memory. Commands on reservations wait for neither.
@@ -256,6 +278,18 @@ mod tests {
         let all: Vec<_> = (0..100).map(|lun| fill(&budget, lun, MIB, 0)).collect();
         assert_eq!([all[0].len(), all[1].len(), all[24].len()], [16, 2, 2]);
         assert_eq!(all.iter().map(Vec::len).sum::<usize>(), 64);
+    }
+
+    #[test]
+    fn small_buffers_run_fewer_transfers_but_shut_out_no_volume() {
+        let budgets = Budgets::new(16 * MIB);
+        budgets.use_small_buffers();
+        let all: Vec<_> = (0..20)
+            .map(|lun| fill(&budgets.transfers, lun, MIB, 0))
+            .collect();
+        assert!(all.iter().all(|running| running.len() == 2));
+        assert_eq!(fill(&budgets.transfers, 20, 32 * MIB, 0).len(), 1);
+        assert!(fill(&budgets.transfers, 21, MIB, 2 * MIB).is_empty());
     }
 
     #[test]

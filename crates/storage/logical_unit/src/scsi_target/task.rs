@@ -190,7 +190,7 @@ impl<D: BlockDevice> Task<D> {
     }
 
     /// Whether it is a command on reservations, or one of the inquiries that initiators send before such a command.
-    pub(crate) fn is_fence_or_inquiry(&self) -> bool {
+    pub fn is_fence_or_inquiry(&self) -> bool {
         matches!(
             self.cdb,
             Cdb::PersistentReserveIn(_)

@@ -13,7 +13,6 @@ use scsi::sam::TaskManagementResponse;
 use super::Connection;
 use crate::iscsi_portal::convert;
 use crate::paths::PathChange;
-use crate::tasks::Budgets;
 use crate::withheld;
 
 impl<D: BlockDevice> Connection<D> {
@@ -81,7 +80,7 @@ impl<D: BlockDevice> Connection<D> {
     /// Runs a command, with [`Connection::run_batch`] at the latest.
     pub(super) fn run(self: &Rc<Self>, task: Task<D>, data: BytesMut) {
         let change = self.path_change(&task);
-        if self.has_predecessors() || change.is_some() {
+        if self.has_predecessors() || change.is_some() || !self.budgets.allows_batch(&task) {
             task.begin(self.received.get());
             return self.start(task, data, change);
         }
@@ -123,7 +122,7 @@ impl<D: BlockDevice> Connection<D> {
                 Box::pin(task.wait_behind(&data, predecessor.out_of_the_way(&task))).await;
             }
             let output_bytes = || this.machine.borrow().transmit_pending_bytes();
-            let mut share = match is_limited || Budgets::counts(&task) {
+            let mut share = match is_limited || this.budgets.counts(&task) {
                 true => {
                     Box::pin(
                         this.budgets
