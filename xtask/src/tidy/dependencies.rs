@@ -44,6 +44,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("pool_device", "block figures pool_model"),
     ("private_region", "block page_store pool_config pool_device reservation"),
     ("replication", "block fencing iscsi_name pool_device reservation volume_manager"),
+    ("upkeep", "block job_engine page_store pool_config pool_device pool_model private_region volume volume_manager"),
     ("volume", "block buffers job_engine mirror page_store pool_config pool_device private_region thin_table"),
     ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
         reservation thin_table volume"),
@@ -60,7 +61,7 @@ const ALLOWED: &[(&str, &str)] = &[
         monitoring portals reactor reservation stonith volume_manager"),
     ("credentials", "api host iscsi monitoring"),
     ("daemon", "api block buffers client cluster credentials daemon_process disks event_log fencing host iscsi iscsi_name portals links \
-        logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls volume_manager"),
+        logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls upkeep volume_manager"),
     ("daemon_process", "api host reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("portals", "api block buffers host iscsi iscsi_name links logical_unit nvme reactor reservation scsi volume_manager"),

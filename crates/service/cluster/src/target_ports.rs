@@ -15,6 +15,7 @@ use disks::disk::Disk;
 use serde::{Deserialize, Serialize};
 use volume_manager::Pool;
 use volume_manager::config::DocumentKind;
+use volume_manager::pool::devices;
 
 pub use self::standbys::{Offered, Served};
 
@@ -73,7 +74,7 @@ impl TargetPorts {
     /// # Errors
     /// In words; what was stored before stays.
     pub async fn keep(&self, pool: &Pool<Disk>) -> Result<(), String> {
-        if pool.devices().states().await.is_empty() {
+        if devices::states(pool).await.is_empty() {
             return Ok(());
         }
         let kept = pool.documents_of(KIND).store(NAME, self).await;

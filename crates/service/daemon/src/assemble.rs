@@ -16,6 +16,7 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use portals::{PortalInfo, Service, ServiceConfig, open_files};
 use volume_manager::Pool;
+use volume_manager::pool::servers;
 
 use crate::operations::Operations;
 use crate::target_name;
@@ -90,7 +91,7 @@ pub fn all(
         is_understood: Box::new(move || features_of.may_write(volume_manager::Feature::Nvme)),
     };
     listening.close_inherited();
-    let addresses = Addresses::new(pool.servers().lease()).map_err(|error| {
+    let addresses = Addresses::new(servers::lease(&pool)).map_err(|error| {
         Failure::failed(format!(
             "cannot start a thread for the pool addresses: {error}"
         ))
@@ -108,7 +109,7 @@ pub fn all(
         open_files_max: open_files::raise(),
         sessions_max: open_files::for_sessions(open_files::raise()),
         observer: Arc::clone(&units.audit) as Arc<_>,
-        lease: pool.servers().lease(),
+        lease: servers::lease(&pool),
         nvme,
     });
 

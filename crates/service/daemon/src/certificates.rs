@@ -17,6 +17,7 @@ use tls::Identity;
 use tls::validity::Certificate;
 use volume_manager::Pool;
 use volume_manager::config::DocumentKind;
+use volume_manager::pool::devices;
 
 /// Kind and name of the document in which the pool keeps what is refused. A daemon that does not know it leaves it alone.
 const KIND: DocumentKind<BTreeSet<String>> = DocumentKind::new("certificates");
@@ -170,7 +171,7 @@ impl Certificates {
         entry: String,
         refuse: bool,
     ) -> Result<bool, String> {
-        if pool.devices().states().await.is_empty() {
+        if devices::states(pool).await.is_empty() {
             return Err("there is no pool to store the list in: add a device first".to_owned());
         }
         self.follow(pool).await;

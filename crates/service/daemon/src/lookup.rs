@@ -7,7 +7,7 @@ use disks::disk::Disk;
 use logical_unit::Target;
 use portals::Service;
 use uuid::Uuid;
-use volume_manager::pool::SnapshotError;
+use volume_manager::pool::{SnapshotError, devices};
 use volume_manager::{Access, DeviceInfo, Pool, Volume};
 
 use crate::explain::explain;
@@ -39,7 +39,7 @@ pub fn volume_name(pool: &Pool<Disk>, uuid: Uuid) -> String {
 /// All devices of the pool.
 pub fn device_infos(pool: &Arc<Pool<Disk>>, threads: &Threads) -> Result<Vec<DeviceInfo>, Failure> {
     let pool = Arc::clone(pool);
-    threads.run(move || async move { pool.devices().list().await })
+    threads.run(move || async move { devices::list(&pool).await })
 }
 
 /// The device `name`.
@@ -51,7 +51,7 @@ pub fn device_info(
     let pool = Arc::clone(pool);
     let name = name.to_owned();
     threads
-        .run(move || async move { pool.devices().get(&name).await })?
+        .run(move || async move { devices::get(&pool, &name).await })?
         .map_err(|error| explain(&error))
 }
 

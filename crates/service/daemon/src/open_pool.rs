@@ -17,6 +17,7 @@ use disks::opener::Opener;
 use event_log::writer::EventLog;
 use reactor::Handle;
 use uuid::Uuid;
+use volume_manager::pool::devices;
 use volume_manager::standby::identify;
 use volume_manager::{DeviceSource, Pool, PoolError, Server};
 
@@ -237,10 +238,7 @@ fn settle(
     let pool = Arc::new(pool);
     let asked = Arc::clone(&pool);
     let known =
-        disks::on_reactor::on_reactor(
-            control,
-            move || async move { asked.devices().list().await },
-        )?;
+        disks::on_reactor::on_reactor(control, move || async move { devices::list(&asked).await })?;
     for device in opened.iter().filter(|device| device.entry.unsettled) {
         let path = device.entry.path.as_path();
         let belongs = known

@@ -14,6 +14,7 @@ use serde_json::json;
 use server::agent_port::Server as ApiServer;
 use server::control::Server;
 use volume_manager::Pool;
+use volume_manager::pool::servers;
 
 use super::assemble::Assembled;
 use super::listeners::Listeners;
@@ -191,7 +192,7 @@ impl<'a> Running<'a> {
     fn stop(self, reason: &str, heir: u64) -> Result<Server, Failure> {
         let (this_server, operations) = (self.this_server, &self.operations);
         tracing::info!(reason, "stopping");
-        operations.pool.servers().leave_to(heir);
+        servers::leave_to(&operations.pool, heir);
 
         let server = self.listeners.close();
         if let Some(api) = &self.api {
@@ -235,7 +236,7 @@ fn close(background: &Handle, pool: Arc<Pool<Disk>>) -> Result<(), Failure> {
         let closed = reactor::timeout(CLOSE_PATIENCE, pool.close()).await;
         if let Ok(Ok(())) = closed {
             // Without it others wait until the mark stands still.
-            let _ = reactor::timeout(LEAVE_PATIENCE, pool.servers().leave()).await;
+            let _ = reactor::timeout(LEAVE_PATIENCE, servers::leave(&pool)).await;
         }
         closed
     })?;

@@ -17,6 +17,7 @@ use disks::on_reactor::on_reactor;
 use logical_unit::{RemoveError, Target};
 use reactor::Handle;
 use volume_manager::Pool;
+use volume_manager::pool::devices;
 
 use super::locks::Locks;
 use crate::audit::Audit;
@@ -330,7 +331,7 @@ impl Serving {
             return Ok(());
         };
         let (record, map) = (unit.volume().record(), unit.volume().map());
-        let mut devices = self.pool.devices().list().await;
+        let mut devices = devices::list(&self.pool).await;
         devices.retain(|device| map.devices().contains(&device.uuid));
         if devices.iter().any(|device| device.abandoned > 0) {
             devices.retain(|device| device.abandoned > 0);
@@ -379,7 +380,7 @@ mod tests {
         };
         let opened = control.spawn(move || async move {
             let pool = Pool::open(Vec::new(), Uuid::from_u128(1), reactor::clock()).await?;
-            pool.devices().add("d0", source).await?;
+            volume_manager::pool::devices::add(&pool, "d0", source).await?;
             Ok::<_, volume_manager::PoolError>(Arc::new(pool))
         });
         let pool = opened.wait().unwrap().unwrap();
@@ -496,7 +497,7 @@ mod tests {
                 extents: Vec::new(),
                 body: b"{}".to_vec(),
             };
-            serving.pool.documents().put(of_a_later_version).await
+            volume_manager::pool::documents::put(&serving.pool, of_a_later_version).await
         });
         let volume = serving.pool.volume_at(LUN).unwrap();
         load_domains(&serving).unwrap_err();
@@ -505,7 +506,7 @@ mod tests {
         assert!(serving.bring_in_line(&volume).is_err());
         assert!(serving.target.logical_unit(LUN).is_none());
         silently(&serving, |serving| async move {
-            serving.pool.documents().remove(Uuid::from_u128(7)).await
+            volume_manager::pool::documents::remove(&serving.pool, Uuid::from_u128(7)).await
         });
         load_domains(&serving).unwrap();
         assert_eq!(serving.bring_in_line(&volume), Ok(Done::Served));

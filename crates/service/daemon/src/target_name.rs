@@ -6,6 +6,7 @@ use api::failure::Failure;
 use disks::disk::Disk;
 use event_log::writer::EventLog;
 use volume_manager::Pool;
+use volume_manager::pool::{devices, documents};
 
 /// The document is of the same kind as that of the target's ports. A daemon that does not know it leaves it alone.
 const KIND: &str = cluster::target_ports::KIND.kind;
@@ -79,7 +80,7 @@ fn default_target_name() -> String {
 
 /// The name that the pool was served by last; `None` when it does not tell.
 pub async fn remembered(pool: &Pool<Disk>) -> Option<String> {
-    let document = pool.documents().get(KIND, NAME).await?;
+    let document = documents::get(pool, KIND, NAME).await?;
     let name = String::from_utf8(document.body).ok()?;
     iscsi_name::normal(&name).ok()
 }
@@ -89,11 +90,10 @@ pub async fn remembered(pool: &Pool<Disk>) -> Option<String> {
 /// # Errors
 /// In words; what was remembered before stays.
 pub async fn remember(pool: &Pool<Disk>, name: &str) -> Result<(), String> {
-    if pool.devices().states().await.is_empty() {
+    if devices::states(pool).await.is_empty() {
         return Ok(());
     }
-    pool.documents()
-        .keep(KIND, NAME, name.as_bytes().to_vec())
+    documents::keep(pool, KIND, NAME, name.as_bytes().to_vec())
         .await
         .map_err(|error| error.to_string())
 }

@@ -21,6 +21,7 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use reactor::{Config, Handle, Runtime, StartError};
 use volume_manager::Pool;
+use volume_manager::pool::servers;
 
 /// The addresses of the three reactors.
 #[derive(Clone)]
@@ -82,14 +83,14 @@ impl Threads {
     /// Writes the marks of `pool` until the reactors stop.
     pub fn start_heartbeat(&self, pool: &Arc<Pool<Disk>>) {
         let pool = Arc::clone(pool);
-        let beating = move || async move { pool.servers().run_heartbeat().await };
+        let beating = move || async move { servers::run_heartbeat(&pool).await };
         drop(self.heartbeat.spawn(beating));
     }
 
     /// Runs the keeper of `pool` until the reactors stop.
     pub fn start_keeper(&self, pool: &Arc<Pool<Disk>>) {
         let pool = Arc::clone(pool);
-        let keeping = move || async move { pool.keep().await };
+        let keeping = move || async move { upkeep::keep(&pool).await };
         drop(self.background.spawn(keeping));
     }
 }
@@ -128,7 +129,9 @@ mod tests {
             );
             let pool = opening.await.unwrap();
             for (name, source) in sources {
-                pool.devices().add(name, source).await.unwrap();
+                volume_manager::pool::devices::add(&pool, name, source)
+                    .await
+                    .unwrap();
             }
             Arc::new(pool)
         });
@@ -153,7 +156,7 @@ mod tests {
         let pool = pool(state.path(), &threads);
         threads.start_keeper(&pool);
         let _blocked = [&threads.control, &threads.background].map(block);
-        let (lease, since) = (pool.servers().lease(), reactor::now());
+        let (lease, since) = (volume_manager::pool::servers::lease(&pool), reactor::now());
         lease.limit(true);
         // Only a mark that is written after `since` can make the lease last until then.
         let later = since + Duration::from_secs(3);
@@ -188,7 +191,9 @@ mod tests {
                 ..CreateVolume::default()
             };
             pool.volume_create(request).await.unwrap();
-            pool.jobs().add_mirror("v", &[], None).await.unwrap();
+            volume_manager::pool::jobs::add_mirror(&pool, "v", &[], None)
+                .await
+                .unwrap();
         });
         started.wait().unwrap();
         assert_eq!(told.recv().unwrap().as_deref(), Some("background-0"));

@@ -110,6 +110,7 @@ fn filter(text: &str) -> Result<Targets, String> {
                 if first == "volume_manager" && !named.contains("::") {
                     let level = &named[first.len()..];
                     directives.extend(BELOW_VOLUME_MANAGER.map(|name| format!("{name}{level}")));
+                    directives.push(format!("upkeep{level}"));
                 }
                 if first == "volume" && !named.contains("::") {
                     directives.push(named.replacen(first, "mirror", 1));

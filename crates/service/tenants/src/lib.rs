@@ -38,6 +38,7 @@ use parking_lot::Mutex;
 use portals::Service;
 use uuid::Uuid;
 use volume_manager::config::TenantRecord;
+use volume_manager::pool::{documents, tenants};
 use volume_manager::{Pool, PoolError};
 
 use crate::access::Access;
@@ -127,8 +128,8 @@ impl Tenants {
         let (has_pool, tenants, documents) = self.on_pool(async |pool| {
             Ok((
                 pool.uuid().await.is_some(),
-                pool.tenants().list().await?,
-                pool.documents().list(access::KIND.kind).await,
+                tenants::list(&pool).await?,
+                documents::list(&pool, access::KIND.kind).await,
             ))
         })?;
         let documents: BTreeMap<_, _> = documents
@@ -256,7 +257,7 @@ impl Tenants {
     /// # Errors
     /// It is.
     pub fn check_room(&self) -> Result<(), Failure> {
-        match self.on_pool(async |pool| Ok(pool.tenants().has_room().await))? {
+        match self.on_pool(async |pool| Ok(tenants::has_room(&pool).await))? {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot add anything, because the pool's configuration is half full")
                 .with_code(Code::NoSpace)
@@ -269,7 +270,7 @@ impl Tenants {
     /// # Errors
     /// The pool's configuration is three quarters full.
     pub fn check_room_for_key(&self) -> Result<(), Failure> {
-        match self.on_pool(async |pool| Ok(pool.tenants().has_room_for_keys().await))? {
+        match self.on_pool(async |pool| Ok(tenants::has_room_for_keys(&pool).await))? {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot use new idempotency keys, because the pool's configuration is nearly full")
                 .with_code(Code::NoSpace)
@@ -288,7 +289,7 @@ impl Tenants {
         let usage = if all.is_empty() {
             BTreeMap::new()
         } else {
-            self.parts.pool.tenants().usage()
+            tenants::usage(&self.parts.pool)
         };
         all.iter()
             .map(|(name, stored)| self.describe(name, stored, usage.get(name)))
@@ -303,7 +304,7 @@ impl Tenants {
         Ok(self.describe(
             name,
             &self.get(name)?,
-            Some(&self.parts.pool.tenants().usage_of(name)),
+            Some(&tenants::usage_of(&self.parts.pool, name)),
         ))
     }
 

@@ -9,6 +9,7 @@ use api::health::Level;
 use api::names::tenant;
 use monitoring::health::Finding;
 use volume_manager::config::{DeviceRole, MAX_PLEXES, TenantRecord};
+use volume_manager::pool::{devices, servers};
 use volume_manager::{DeviceInfo, VolumeRecord};
 
 use crate::Tenants;
@@ -27,7 +28,7 @@ pub(crate) fn copies_min(copies: usize) -> Result<Option<usize>, Failure> {
 impl Tenants {
     /// The devices that store data, by name.
     fn data_devices(&self) -> Result<BTreeMap<String, DeviceInfo>, Failure> {
-        let all = self.on_pool(async |pool| Ok(pool.devices().list_without_volumes().await))?;
+        let all = self.on_pool(async |pool| Ok(devices::list_without_volumes(&pool).await))?;
         Ok(all
             .into_iter()
             .filter(|it| it.role == DeviceRole::Data)
@@ -36,7 +37,7 @@ impl Tenants {
     }
 
     fn most_copies(&self, on: Vec<String>) -> Result<usize, Failure> {
-        self.on_pool(async move |pool| Ok(pool.servers().most_copies(&on).await))
+        self.on_pool(async move |pool| Ok(servers::most_copies(&pool, &on).await))
     }
 
     /// Refuses rules with which the tenant could create no volume.
@@ -136,7 +137,7 @@ impl Tenants {
             advice::command!("tenant set {} --on DEVICE,...", name)
         );
         let on = rules.on.clone();
-        let usual = self.on_pool(async move |pool| Ok(pool.servers().default_mirrors(&on).await));
+        let usual = self.on_pool(async move |pool| Ok(servers::default_mirrors(&pool, &on).await));
         if !rules.on.is_empty() && most < copies.max(usual.ok()?) {
             let what = format!(
                 "tenant {name} cannot create its volumes, because too few of its devices can be used"

@@ -6,7 +6,7 @@ use block::BlockDevice;
 use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume_manager::config::{Basis, ReplicaRecord};
-use volume_manager::pool::GroupChange;
+use volume_manager::pool::{GroupChange, documents, replicas, snapshots};
 use volume_manager::{PoolError, VolumeRecord};
 
 use crate::error::{ReplicaError, Result};
@@ -245,9 +245,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ungroup(record)
         };
         self.store_with(&group, &kept, &leave).await?;
-        self.pool.documents().remove(group.document).await?;
+        documents::remove(&self.pool, group.document).await?;
         self.remember(&group.name, None);
-        self.pool.replicas().free_aside(group.document).await;
+        replicas::free_aside(&self.pool, group.document).await;
         Ok(())
     }
 
@@ -316,16 +316,15 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             });
             Ok(())
         };
-        self.pool
-            .replicas()
-            .change(
-                &volumes,
-                GroupChange {
-                    edit: &offer,
-                    document: None,
-                },
-            )
-            .await?;
+        replicas::change(
+            &self.pool,
+            &volumes,
+            GroupChange {
+                edit: &offer,
+                document: None,
+            },
+        )
+        .await?;
         self.services
             .follow(vec![volumes[0].uuid()])
             .await
@@ -361,7 +360,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     "delete it",
                 ));
             };
-            Box::pin(self.pool.snapshots().roll_back(
+            Box::pin(snapshots::roll_back(
+                &self.pool,
                 std::slice::from_ref(&record.name),
                 snapshot,
                 None,
@@ -374,16 +374,15 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             (record.replica, record.grants, record.prefix_grants) = Default::default();
             Ok(())
         };
-        self.pool
-            .replicas()
-            .change(
-                &volumes,
-                GroupChange {
-                    edit: &serve,
-                    document: None,
-                },
-            )
-            .await?;
+        replicas::change(
+            &self.pool,
+            &volumes,
+            GroupChange {
+                edit: &serve,
+                document: None,
+            },
+        )
+        .await?;
         self.services
             .follow(vec![record.uuid])
             .await

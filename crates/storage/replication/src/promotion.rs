@@ -10,6 +10,7 @@ use block::BlockDevice;
 use iscsi_name::Grantee;
 use reservation::State;
 use uuid::Uuid;
+use volume_manager::pool::snapshots;
 use volume_manager::{Access, VolumeRecord};
 
 use self::plan::{Opening, to_roll_back};
@@ -144,7 +145,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             let names = to_roll_back(&volumes, point);
             if !names.is_empty() {
                 // A thick volume refuses its guests until it has the data of the point.
-                Box::pin(self.pool.snapshots().roll_back(&names, &point.name, None)).await?;
+                Box::pin(snapshots::roll_back(&self.pool, &names, &point.name, None)).await?;
             }
             Box::pin(self.restore_names(group, &volumes, point.uuid)).await?;
         }

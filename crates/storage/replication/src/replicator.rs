@@ -10,7 +10,7 @@ use event_listener::Event;
 use uuid::Uuid;
 use volume_manager::config::{DocumentRecord, SnapshotRecord};
 use volume_manager::job_engine::{Job, JobGuard};
-use volume_manager::pool::{GroupChange, NewSnapshot};
+use volume_manager::pool::{GroupChange, NewSnapshot, documents, replicas, snapshots};
 use volume_manager::{Pool, PoolError, Volume, VolumeRecord};
 
 use crate::error::{ReplicaError, Result};
@@ -197,7 +197,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// # Errors
     /// The pool cannot tell them, or one of them is not understood.
     pub async fn refresh(&self) -> Result<()> {
-        let documents = self.pool.documents().list_settled(GROUPS.kind).await?;
+        let documents = documents::list_settled(&self.pool, GROUPS.kind).await?;
         let groups = documents
             .iter()
             .map(|document| Ok((document.name.clone(), Arc::new(decode(document)?))));
@@ -310,11 +310,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
     /// The document of a group, as it is durable.
     pub(crate) async fn load(&self, name: &str) -> Result<Option<Group>> {
-        let found = self
-            .pool
-            .documents()
-            .find(GROUPS.kind, |it| it.name == name)
-            .await?;
+        let found = documents::find(&self.pool, GROUPS.kind, |it| it.name == name).await?;
         let group = found.first().map(decode).transpose()?;
         self.remember(name, group.as_ref());
         Ok(group)
@@ -350,10 +346,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         edit: Edit<'_>,
     ) -> Result<()> {
         let document = Some(&encode(group)?);
-        self.pool
-            .replicas()
-            .change(volumes, GroupChange { edit, document })
-            .await?;
+        replicas::change(&self.pool, volumes, GroupChange { edit, document }).await?;
         self.remember(&group.name, Some(group));
         Ok(())
     }
@@ -372,10 +365,14 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ..NewSnapshot::default()
         };
         let document = Some(&encode(group)?);
-        self.pool
-            .replicas()
-            .take_point(volumes, point.uuid, &new, GroupChange { edit, document })
-            .await?;
+        replicas::take_point(
+            &self.pool,
+            volumes,
+            point.uuid,
+            &new,
+            GroupChange { edit, document },
+        )
+        .await?;
         self.remember(&group.name, Some(group));
         Ok(())
     }
@@ -448,10 +445,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             }
         }
         if !names.is_empty() {
-            self.pool
-                .snapshots()
-                .delete(&names, &point.name, false)
-                .await?;
+            snapshots::delete(&self.pool, &names, &point.name, false).await?;
         }
         Ok(true)
     }

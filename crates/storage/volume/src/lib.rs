@@ -9,6 +9,9 @@
 //! | [`thin`] | keeps the data of a thin volume in slabs |
 //! | [`Mirror`] | keeps the data in one copy or in several, on the devices |
 //!
+//! A layer costs one atomic load while it has nothing to do. It keeps its data in a *store*: a hidden volume, which is found by
+//! its owner and its kind. A slab is a store that many thin volumes share.
+//!
 //! Futures of the data path may be dropped only at the end of the process.
 #![forbid(unsafe_code)]
 

@@ -5,7 +5,7 @@ use pool_config::DocumentKind;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::pool::{Pool, PoolError};
+use crate::pool::{Pool, PoolError, documents};
 
 /// The documents of one [kind](DocumentKind) in a pool.
 pub struct Documents<'a, D: BlockDevice, T> {
@@ -19,14 +19,14 @@ impl<D: BlockDevice, T: Serialize + DeserializeOwned> Documents<'_, D, T> {
     /// # Errors
     /// As for [`DocumentKind::decode`].
     pub async fn load(&self, name: &str) -> serde_json::Result<Option<T>> {
-        let document = self.pool.documents().get(self.kind.kind, name).await;
+        let document = documents::get(self.pool, self.kind.kind, name).await;
         document.map(|it| self.kind.decode(&it)).transpose()
     }
 
     /// Stores a document in one commit, unless it has this content already. It is durable at `Ok`.
     ///
     /// # Errors
-    /// As for [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put).
+    /// As for `put`.
     pub async fn store(&self, name: &str, content: &T) -> Result<(), PoolError> {
         if self.kind.is_removed_by(content) {
             return self.remove(name).await;
@@ -34,16 +34,16 @@ impl<D: BlockDevice, T: Serialize + DeserializeOwned> Documents<'_, D, T> {
         let body = serde_json::to_vec(content).map_err(|error| PoolError::InvalidDocument {
             problem: error.to_string(),
         })?;
-        self.pool.documents().keep(self.kind.kind, name, body).await
+        documents::keep(self.pool, self.kind.kind, name, body).await
     }
 
     /// Removes a document, if there is one.
     ///
     /// # Errors
-    /// As for [`DocumentRecords::remove`](crate::pool::parts::DocumentRecords::remove).
+    /// As for `remove`.
     pub async fn remove(&self, name: &str) -> Result<(), PoolError> {
-        match self.pool.documents().get(self.kind.kind, name).await {
-            Some(document) => self.pool.documents().remove(document.uuid).await,
+        match documents::get(self.pool, self.kind.kind, name).await {
+            Some(document) => documents::remove(self.pool, document.uuid).await,
             None => Ok(()),
         }
     }

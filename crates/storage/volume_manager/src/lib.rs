@@ -2,7 +2,7 @@
 //!
 //! A [`Pool`] is a set of [`Device`]s. Each device has a label, a copy of the configuration, and extents. A [`Volume`] has data
 //! on some of those extents, and a [`PrivateRegion`] with its registrations, which no data command can address. The crates below
-//! this one implement those parts, and this crate exports them too.
+//! this one implement those parts, and this crate exports them too. The background work is in the crate `upkeep`.
 //!
 //! All I/O is asynchronous and goes through [`block::BlockDevice`]. It needs no particular runtime, and its futures need not be
 //! `Send`. Threads may share the handles.
@@ -18,6 +18,13 @@ mod format_doc;
 pub mod pool;
 pub mod standby;
 
+// The tests run a pool with its keeper, and reach into the pool. A dependency on `upkeep` would bring a second `Pool` type.
+#[cfg(test)]
+extern crate self as volume_manager;
+#[cfg(test)]
+#[path = "../../upkeep/src/lib.rs"]
+mod upkeep;
+
 #[cfg(test)]
 use repeatable_clock as _;
 
@@ -30,7 +37,7 @@ pub use device::Device;
 pub use error::VolumeError;
 pub use lease::Lease;
 pub use mark::Server;
-pub use pool::keeper::Head;
+pub use pool::servers::Head;
 pub use pool::{
     CreateVolume, DeviceClosed, DeviceInfo, DeviceSource, Feature, LayoutRequest, Pool, PoolError,
     PoolErrorKind, PoolInfo, Recovery, VolumeIdentity, VolumeSettings,

@@ -16,15 +16,12 @@
 
 mod wait;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use block::{BlockDevice, Clock, IO_ALIGNMENT_BYTES, aligned_buffer};
-use uuid::Uuid;
-
 use page_store::Replica;
 use page_store::verdict::majority;
 use pool_config::ConfigStore;
@@ -33,9 +30,11 @@ use pool_device::label::{Label, LabelError};
 use pool_device::lease::{LEASE, LEASE_IS_OVER};
 use pool_device::mark::{MARK_OFFSET_BYTES, Mark, Server};
 use pool_device::notice::{NOTICE_BYTES, NOTICE_OFFSET_BYTES, Notice};
+use uuid::Uuid;
 
-pub use self::wait::Unfit;
-use self::wait::{Rehearsal, Turns, Wait};
+use wait::{Rehearsal, Turns, Wait};
+
+pub use wait::Unfit;
 
 /// How long the mark of the active server must stay unchanged. It is longer than its lease by any clock.
 pub const STILL: Duration = LEASE.saturating_add(Duration::from_secs(1));

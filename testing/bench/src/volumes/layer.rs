@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, anyhow};
 use block::{BlockDevice, aligned_buffer};
 use bytes::{Bytes, BytesMut};
 use reactor::{Caching, FileDevice, OpenOptions, spawn_local};
+use volume_manager::pool::devices;
 use volume_manager::translate::Area;
 use volume_manager::{CreateVolume, DeviceSource, Pool, Volume};
 
@@ -228,10 +229,7 @@ impl Subjects {
             let device = Arc::new(file(&path, DEVICE_BYTES, caching)?);
             let file = Arc::clone(&device);
             let path = path.display().to_string();
-            let added = pool
-                .devices()
-                .add(name, DeviceSource { path, device })
-                .await?;
+            let added = devices::add(&pool, name, DeviceSource { path, device }).await?;
             files.push((added.uuid, file));
         }
         let linear = create(&pool, "linear", &["d1"], 1).await?;

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use fencing::{FenceCause, FencedMember, Method};
 use reservation::{InitiatorPort, Key, Nexus, Registrant};
+use volume_manager::pool::filling;
 
 use super::check::{self, MEMBERS};
 use super::life::{Cluster, Life, Overwrite, SLOTS, VOLUME_BYTES};
@@ -90,11 +91,11 @@ async fn apply(
         {
             let (range, name) = (life.plan.slot(slot), volume.record().name.clone());
             if range.end > volume.capacity_bytes() {
-                Box::pin(
-                    site.pool
-                        .filling()
-                        .grow(&name, VOLUME_BYTES + VOLUME_BYTES / 4),
-                )
+                Box::pin(filling::grow(
+                    &site.pool,
+                    &name,
+                    VOLUME_BYTES + VOLUME_BYTES / 4,
+                ))
                 .await?;
             }
             let (volume, length) = (site.pool.volume(&name)?, range.end - range.start);

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use replication::{Promotion, ReplicaError, Role};
+use volume_manager::pool::snapshots;
 
 use super::check::{self, MEMBERS};
 use super::life::{Forced, GROUP, Life, YEAR_MS};
@@ -129,9 +130,12 @@ async fn lose_points(life: &Life, site: &Site) -> Result<(), ReplicaError> {
         life.attempt(
             site,
             "lose a point",
-            site.pool
-                .snapshots()
-                .delete(std::slice::from_ref(&record.name), &snapshot.name, false),
+            snapshots::delete(
+                &site.pool,
+                std::slice::from_ref(&record.name),
+                &snapshot.name,
+                false,
+            ),
         )
         .await?;
     }

@@ -10,6 +10,7 @@ use replication::{
     Settings, Subject,
 };
 use volume_manager::CreateVolume;
+use volume_manager::pool::{devices, jobs, replicas, snapshots};
 
 use super::life::{GROUP, MIB, Plan, YEAR_MS};
 use super::site::Site;
@@ -359,12 +360,12 @@ fn a_promoted_point_has_its_names_even_if_the_point_before_a_rename_is_gone() {
             held: Some(true),
             ..Default::default()
         };
-        Box::pin(
-            pair.sites[B]
-                .pool
-                .snapshots()
-                .keep(&["v".to_owned()], &points[0].name, &hold),
-        )
+        Box::pin(snapshots::keep(
+            &pair.sites[B].pool,
+            &["v".to_owned()],
+            &points[0].name,
+            &hold,
+        ))
         .await
         .unwrap();
         pair.keep(0).await;
@@ -448,14 +449,12 @@ fn a_mailbox_whose_lun_is_taken_keeps_the_room_that_was_set_aside() {
             is_mailbox: true,
             ..CreateVolume::default()
         };
-        let setting_aside = pool
-            .replicas()
-            .set_aside(site.group().document, &mailbox, None);
+        let setting_aside = replicas::set_aside(pool, site.group().document, &mailbox, None);
         Box::pin(setting_aside).await.unwrap().unwrap();
-        let before = pool.devices().list_without_volumes().await[0].free_bytes;
+        let before = devices::list_without_volumes(pool).await[0].free_bytes;
         mailbox.lun = Some(site.volumes()[0].lun());
         assert!(Box::pin(pool.volume_create(mailbox)).await.is_err());
-        assert!(pool.devices().list_without_volumes().await[0].free_bytes <= before);
+        assert!(devices::list_without_volumes(pool).await[0].free_bytes <= before);
     });
 }
 
@@ -482,7 +481,7 @@ fn a_command_does_not_interrupt_the_question_of_a_starting_site() {
 fn a_point_waits_for_a_place_at_the_receiver_and_a_promotion_does_not_wait_for_it() {
     with_pair(async |pair| {
         let (pool, clock) = (&pair.sites[B].pool, pair.world.clock());
-        pool.jobs().set_limit(Some(1)).await.unwrap();
+        jobs::set_limit(pool, Some(1)).await.unwrap();
         let other = pool
             .register_arrival(uuid::Uuid::nil(), &pool.volumes())
             .unwrap();

@@ -12,7 +12,8 @@ use futures_lite::future::or;
 use replication::{Group, Happening, Lack, Replicator, Services, SiteFacts};
 use uuid::Uuid;
 use volume_manager::config::DocumentKind;
-use volume_manager::pool::thin::ThinSizes;
+use volume_manager::pool::thin::{self, ThinSizes};
+use volume_manager::pool::{devices, documents};
 use volume_manager::{CreateVolume, Pool, Volume};
 
 use super::Plant;
@@ -71,12 +72,15 @@ impl Site {
             "the opening",
             Pool::open(sources, boot_id(1), world.clock()).await,
         ));
-        pool.thin().set_sizes(ThinSizes {
-            chunk_bytes: 64 << 10,
-            least_slab_bytes: 4 * MIB,
-            most_slab_bytes: 4 * MIB,
-            least_spare_bytes: 0,
-        });
+        thin::set_sizes(
+            &pool,
+            ThinSizes {
+                chunk_bytes: 64 << 10,
+                least_slab_bytes: 4 * MIB,
+                most_slab_bytes: 4 * MIB,
+                least_spare_bytes: 0,
+            },
+        );
         let daemon = Daemon {
             world: world.clone(),
             pool: pool.clone(),
@@ -94,11 +98,11 @@ impl Site {
             devices,
             has_crashed: OnceCell::new(),
         });
-        site.spawn(async move { pool.keep().await });
+        site.spawn(async move { upkeep::keep(&pool).await });
         for (disk, source) in blank.into_iter().enumerate() {
             must(
                 "adding a disk",
-                site.pool.devices().add(&format!("d{disk}"), source).await,
+                devices::add(&site.pool, &format!("d{disk}"), source).await,
             );
         }
         let daemon = site.replicator.services();
@@ -173,9 +177,7 @@ impl Daemon {
         let document = DOMAINS
             .encode(domain.uuid, GROUP, &domain)
             .map_err(|error| error.to_string())?;
-        self.pool
-            .documents()
-            .put(document)
+        documents::put(&self.pool, document)
             .await
             .map_err(|error| error.to_string())?;
         self.running.replace(Some(domain));

@@ -5,6 +5,7 @@ use std::ops::Range;
 use block::simulation::{SimDevice, SimWorld};
 use bytes::Bytes;
 use volume_manager::pool::check::PoolCheck;
+use volume_manager::pool::snapshots;
 use volume_manager::volume::SnapshotReadError;
 use volume_manager::{Volume, VolumeError};
 
@@ -247,7 +248,7 @@ fn compare(life: &Life, number: u32, data: &[u8]) -> Result<Option<Vec<Value>>, 
 
 /// Reads a snapshot. It may be lost only in a full pool, or to a block without a good copy, and then it stays lost.
 pub async fn snapshot(life: &Life, number: u32, name: &str) {
-    let Ok((volume, record)) = life.pool.snapshots().get(&name_of(number), name) else {
+    let Ok((volume, record)) = snapshots::get(&life.pool, &name_of(number), name) else {
         violation(&format!("the snapshot v{number}@{name} is gone"));
     };
     let read = async |part: Range<u64>| {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use block::simulation::{SimDevice, Stop};
 use volume_manager::Volume;
+use volume_manager::pool::{devices, thin};
 
 use super::check;
 use super::faults::{curable_weakness, weakness};
@@ -142,9 +143,7 @@ pub async fn after_damage(life: &Life) {
 }
 
 pub async fn free_bytes(life: &Life) -> u64 {
-    life.pool
-        .devices()
-        .list()
+    devices::list(&life.pool)
         .await
         .iter()
         .map(|device| device.free_bytes)
@@ -176,7 +175,7 @@ fn chunks_with_readers(life: &Life) -> u64 {
 /// Waits until the keeper has freed all other slots, both in its memory and on the disks.
 async fn slots_are_at_most(life: &Life, what: &str, most: u64) {
     let obstacle = async || {
-        let slabs = life.pool.thin().slabs();
+        let slabs = thin::slabs(&life.pool);
         let used: u64 = slabs
             .iter()
             .map(|slab| u64::from(slab.slots - slab.free_slots))

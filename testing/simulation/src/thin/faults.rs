@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use block::simulation::{Effect, Fault, Operations};
 use futures_lite::future::or;
+use volume_manager::pool::devices;
 
 use super::life::{Life, source};
 use super::plan::Hardship;
@@ -106,7 +107,7 @@ pub async fn fail_disks(life: Rc<Life>) {
             // The pool may refuse, if a copy has just fallen behind.
             _ => (
                 "device fail",
-                drop(life.pool.devices().fail(&format!("d{disk}")).await),
+                drop(devices::fail(&life.pool, &format!("d{disk}")).await),
             ),
         };
         count(&life, kind, disk);
@@ -121,7 +122,7 @@ async fn repair(life: &Life) {
         return;
     };
     if life.model.borrow().failed_disk.is_none() {
-        let device = life.pool.devices().get(&format!("d{disk}")).await;
+        let device = devices::get(&life.pool, &format!("d{disk}")).await;
         if device.is_ok_and(|it| it.failed.is_none()) {
             return;
         }
@@ -137,14 +138,11 @@ async fn repair(life: &Life) {
         life.world.clock().sleep(Duration::from_secs(1)).await;
     }
     let obstacle = async || {
-        for device in life.pool.devices().list().await {
+        for device in devices::list(&life.pool).await {
             if device.name == format!("d{disk}")
                 && (device.failed.is_some() || !device.online || !device.present)
-                && let Err(error) = life
-                    .pool
-                    .devices()
-                    .online(&device.name, source(&life.world, disk))
-                    .await
+                && let Err(error) =
+                    devices::online(&life.pool, &device.name, source(&life.world, disk)).await
             {
                 return Some(error.to_string());
             }
@@ -193,7 +191,7 @@ pub async fn fail_writes(life: Rc<Life>) {
         else {
             continue;
         };
-        let devices = life.pool.devices().list().await;
+        let devices = devices::list(&life.pool).await;
         let name = devices
             .iter()
             .find(|device| device.uuid == extent.device)

@@ -10,8 +10,8 @@ use futures_lite::future::or;
 use random::Random;
 use volume_manager::config::{GiveUpSnapshots, Overcommit};
 use volume_manager::label::Areas;
-use volume_manager::pool::SmallLogs;
-use volume_manager::pool::thin::ThinSizes;
+use volume_manager::pool::thin::{self, ThinSizes};
+use volume_manager::pool::{SmallLogs, capacity, devices, servers};
 use volume_manager::volume::checksums::probes::break_rule;
 use volume_manager::{CreateVolume, DeviceSource, Pool};
 
@@ -118,20 +118,23 @@ async fn open(
     ));
     stage.pool.get_or_init(|| pool.clone());
     auditor.note_opening();
-    pool.thin().set_sizes(ThinSizes {
-        chunk_bytes: (history.plan.chunk_sectors * SECTOR) as u32,
-        least_slab_bytes: history.plan.slab_bytes,
-        most_slab_bytes: history.plan.slab_bytes,
-        least_spare_bytes: 0,
-    });
+    thin::set_sizes(
+        &pool,
+        ThinSizes {
+            chunk_bytes: (history.plan.chunk_sectors * SECTOR) as u32,
+            least_slab_bytes: history.plan.slab_bytes,
+            most_slab_bytes: history.plan.slab_bytes,
+            least_spare_bytes: 0,
+        },
+    );
     if let Some(logs) = history.plan.logs {
         logs.apply(&pool);
     }
     let keeper = pool.clone();
-    drop(spawn(async move { keeper.keep().await }));
+    drop(spawn(async move { upkeep::keep(&keeper).await }));
     if history.plan.has_heartbeat {
         let pool = pool.clone();
-        drop(spawn(async move { pool.servers().run_heartbeat().await }));
+        drop(spawn(async move { servers::run_heartbeat(&pool).await }));
     }
     (Life::new((stage, auditor), world, pool, model), watching)
 }
@@ -142,11 +145,7 @@ async fn first_life(history: &Rc<History>, world: &SimWorld) -> Crash {
     for disk in 0..plan.disks {
         world.add(DISK_BYTES, plan.alignment_bytes);
         world.swap(disk, POISONED.clone());
-        let added = life
-            .pool
-            .devices()
-            .add(&format!("d{disk}"), source(world, disk))
-            .await;
+        let added = devices::add(&life.pool, &format!("d{disk}"), source(world, disk)).await;
         history
             .devices
             .borrow_mut()
@@ -154,14 +153,13 @@ async fn first_life(history: &Rc<History>, world: &SimWorld) -> Crash {
     }
     must(
         "allowing overcommit",
-        life.pool
-            .capacity()
-            .set(
-                Some(Overcommit::Unlimited),
-                None,
-                Some(GiveUpSnapshots::Any),
-            )
-            .await,
+        capacity::set(
+            &life.pool,
+            Some(Overcommit::Unlimited),
+            None,
+            Some(GiveUpSnapshots::Any),
+        )
+        .await,
     );
     let free_bytes = ending::free_bytes(&life).await;
     life.model.borrow_mut().empty_free_bytes = free_bytes;
@@ -186,7 +184,7 @@ async fn first_life(history: &Rc<History>, world: &SimWorld) -> Crash {
 
 /// Leaves a few MiB of each disk free.
 async fn fill_pool(life: &Life) {
-    for device in life.pool.devices().list().await {
+    for device in devices::list(&life.pool).await {
         let ballast = CreateVolume {
             name: format!("ballast-{}", device.name),
             size_bytes: (device.free_bytes / MIB - life.chance(7..12)) * MIB,

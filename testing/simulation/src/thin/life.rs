@@ -11,6 +11,7 @@ use block::SECTOR_BYTES;
 use block::simulation::{SimDevice, SimWorld};
 use damage::{Auditor, Ledger};
 use volume_manager::config::SnapshotState;
+use volume_manager::pool::{devices, thin};
 use volume_manager::{DeviceSource, Pool, Volume};
 
 use super::plan::{Hardship, Plan};
@@ -241,8 +242,8 @@ impl Life {
         if !self.model.borrow().has_evacuated {
             return;
         }
-        for device in self.pool.devices().list_without_volumes().await {
-            if device.closed.is_some() && self.pool.devices().reopen(&device.name).await.is_ok() {
+        for device in devices::list_without_volumes(&self.pool).await {
+            if device.closed.is_some() && devices::reopen(&self.pool, &device.name).await.is_ok() {
                 self.count("reopen");
             }
         }
@@ -353,7 +354,7 @@ impl Life {
                 describe(&volume)
             );
         }
-        let map = self.pool.thin().map();
+        let map = thin::map(&self.pool);
         for slab in map.slabs() {
             trace!("{slab:?}, orphans {:?}", map.orphans(slab.number));
         }

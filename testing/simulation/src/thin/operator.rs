@@ -3,8 +3,10 @@
 use std::rc::Rc;
 
 use volume_manager::config::Reader;
-use volume_manager::pool::jobs::{JobControl, Migrate, WhichPlex};
-use volume_manager::pool::{Convert, KeepSnapshot, NewClone, NewSnapshot};
+use volume_manager::pool::jobs::{self, JobControl, Migrate, WhichPlex};
+use volume_manager::pool::{
+    Convert, KeepSnapshot, NewClone, NewSnapshot, block_checksums, moves, snapshots,
+};
 use volume_manager::{BlockSize, CreateVolume, PoolError, PoolErrorKind, Writes};
 
 use super::check;
@@ -220,7 +222,7 @@ impl<'a> Operator<'a> {
             .for_each(|member| member.begin_snapshot(&new.name, id));
         let names: Vec<String> = group.iter().map(|member| member.name.clone()).collect();
         let is_taken = self
-            .try_command("snapshot", life.pool.snapshots().create(&names, &new))
+            .try_command("snapshot", snapshots::create(&life.pool, &names, &new))
             .await;
         for member in &group {
             life.note(member.number, |shadow, now| {
@@ -254,7 +256,7 @@ impl<'a> Operator<'a> {
         if self
             .command(
                 "hold",
-                self.life.pool.snapshots().keep(&names, snapshot, &keep),
+                snapshots::keep(&self.life.pool, &names, snapshot, &keep),
             )
             .await
         {
@@ -292,15 +294,14 @@ impl<'a> Operator<'a> {
                 .map(|it| (it.must_exist, it.is_held) = (false, false))
         });
         let delete = async {
-            let snapshots = life.pool.snapshots();
-            if snapshots.get(&self.name, name)?.1.held {
+            if snapshots::get(&life.pool, &self.name, name)?.1.held {
                 let release = KeepSnapshot {
                     held: Some(false),
                     ..KeepSnapshot::default()
                 };
-                snapshots.keep(&names, name, &release).await?;
+                snapshots::keep(&life.pool, &names, name, &release).await?;
             }
-            snapshots.delete(&names, name, false).await
+            snapshots::delete(&life.pool, &names, name, false).await
         };
         let is_deleted = self.try_command("delete snapshot", delete).await;
         life.note(self.number, |shadow, _| {
@@ -360,7 +361,7 @@ impl<'a> Operator<'a> {
             reader: Reader::Clone,
         };
         let is_created = clone
-            .command("clone", life.pool.snapshots().create_clone(request, &new))
+            .command("clone", snapshots::create_clone(&life.pool, request, &new))
             .await;
         if is_created
             && life
@@ -393,9 +394,7 @@ impl<'a> Operator<'a> {
         let is_done = self
             .command(
                 "rollback",
-                life.pool
-                    .snapshots()
-                    .roll_back(&names, &snapshot, undo.as_ref()),
+                snapshots::roll_back(&life.pool, &names, &snapshot, undo.as_ref()),
             )
             .await;
         let is_used = || {
@@ -439,7 +438,7 @@ impl<'a> Operator<'a> {
 
     /// Turns checksums on or off, or runs a job that reads all data.
     async fn tend_checksums(&self) {
-        let (life, name, jobs) = (self.life, &self.name, self.life.pool.jobs());
+        let (life, name) = (self.life, &self.name);
         let Some(record) = life.volume(self.number).map(|volume| volume.record()) else {
             return;
         };
@@ -447,26 +446,32 @@ impl<'a> Operator<'a> {
         let device = format!("d{}", life.chance(0..life.plan.disks as u64));
         match life.chance(0..12) {
             _ if record.checksums.is_none() => {
-                self.command("checksums on", life.pool.checksums().set(name, true))
+                self.command("checksums on", block_checksums::set(&life.pool, name, true))
                     .await
             }
             0 => {
-                self.command("checksums off", life.pool.checksums().set(name, false))
-                    .await
+                self.command(
+                    "checksums off",
+                    block_checksums::set(&life.pool, name, false),
+                )
+                .await
             }
             1..=2 if has_choice && life.plan.is_about_checksums() => {
                 life.model.borrow_mut().has_evacuated = true;
-                self.command("evacuate", life.pool.devices().evacuate(&device, None))
+                self.command("evacuate", jobs::evacuate(&life.pool, &device, None))
                     .await
             }
             3..=4 if has_choice => {
-                self.command("add copy", jobs.add_mirror(name, &[], None))
-                    .await
+                self.command(
+                    "add copy",
+                    jobs::add_mirror(&self.life.pool, name, &[], None),
+                )
+                .await
             }
             5..=6 if has_choice => {
                 self.command(
                     "remove copy",
-                    jobs.remove_mirror_with(name, WhichPlex::Any, true),
+                    jobs::remove_mirror_with(&self.life.pool, name, WhichPlex::Any, true),
                 )
                 .await
             }
@@ -476,13 +481,13 @@ impl<'a> Operator<'a> {
 
     /// Returns whether the verification has ended.
     pub async fn verify(&self, repair: bool) -> bool {
-        self.command("verify", self.life.pool.jobs().verify(&self.name, repair))
+        self.command("verify", jobs::verify(&self.life.pool, &self.name, repair))
             .await
     }
 
     /// Jobs change no data, so the model only learns that chunks may move.
     async fn start_job(&self) {
-        let (life, name, jobs) = (self.life, &self.name, self.life.pool.jobs());
+        let (life, name) = (self.life, &self.name);
         let Some(record) = life.volume(self.number).map(|volume| volume.record()) else {
             return;
         };
@@ -497,20 +502,26 @@ impl<'a> Operator<'a> {
         let may_change_copies = life.plan.hardship == Hardship::None;
         match life.chance(0..8) {
             0 if record.origin.is_none() => {
-                self.command("cancel", jobs.control(name, JobControl::Cancel))
-                    .await
+                self.command(
+                    "cancel",
+                    jobs::control(&self.life.pool, name, JobControl::Cancel),
+                )
+                .await
             }
             1 if may_change_copies
                 && (record.plexes.len() == 1
                     || life.plan.is_about_checksums() && life.rarely(2)) =>
             {
-                self.command("add copy", jobs.add_mirror(name, &[], None))
-                    .await
+                self.command(
+                    "add copy",
+                    jobs::add_mirror(&self.life.pool, name, &[], None),
+                )
+                .await
             }
             1 if may_change_copies => {
                 self.command(
                     "remove copy",
-                    jobs.remove_mirror_with(name, WhichPlex::Any, true),
+                    jobs::remove_mirror_with(&self.life.pool, name, WhichPlex::Any, true),
                 )
                 .await
             }
@@ -525,7 +536,8 @@ impl<'a> Operator<'a> {
                     keys_to,
                     ..Migrate::default()
                 };
-                self.command("migrate", jobs.migrate(name, request)).await
+                self.command("migrate", jobs::migrate(&self.life.pool, name, request))
+                    .await
             }
             _ => {
                 let (id, thin) = (life.id(), record.thin.is_none());
@@ -546,7 +558,7 @@ impl<'a> Operator<'a> {
                     Convert::Thick
                 };
                 let is_started = self
-                    .command(kind, life.pool.moves().convert(name, to, None))
+                    .command(kind, moves::convert(&life.pool, name, to, None))
                     .await;
                 life.note(self.number, |shadow, now| {
                     shadow.ownership.end_threat(id, now)

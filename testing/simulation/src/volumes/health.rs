@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use block::simulation::{SimDevice, SimWorld};
 use volume_manager::page_store::ReplicaHealth;
+use volume_manager::pool::devices;
 use volume_manager::{Pool, Volume};
 
 use crate::volumes::owners::{Owners, locate};
@@ -36,7 +37,7 @@ pub async fn unhealthy(pool: &Pool<SimDevice>) -> Option<String> {
 
 /// The first thing without which the pool could lose one thing less than it should; jobs may be under way.
 pub async fn weak(pool: &Pool<SimDevice>) -> Option<String> {
-    for info in pool.devices().list().await {
+    for info in devices::list(pool).await {
         let whole = info.present && info.online && info.config_current;
         if !whole || info.failed.is_some() || info.abandoned > 0 {
             return Some(format!("{info:?}"));

@@ -8,6 +8,7 @@ use block::aligned_buffer;
 use block::simulation::{Effect, Fault, Operations, SimWorld, Stop, spawn};
 use futures_lite::future::or;
 use random::Random;
+use volume_manager::pool::{devices, filling, servers};
 use volume_manager::volume::checksums::probes::break_rule;
 use volume_manager::{DeviceSource, Pool};
 
@@ -125,7 +126,7 @@ impl History {
                     path: path_of(disk),
                     device: world.device(disk),
                 };
-                if let Err(error) = pool.devices().add(&format!("d{disk}"), source).await {
+                if let Err(error) = devices::add(&pool, &format!("d{disk}"), source).await {
                     violation(&format!("device d{disk} is refused: {error}"));
                 }
             }
@@ -189,13 +190,13 @@ impl History {
                     at_once_bytes: 0,
                     chunk_bytes: 4096 << random.below(9),
                 };
-                opened.pool.filling().set_sizes(sizes);
+                filling::set_sizes(&opened.pool, sizes);
             }
             let keeper = opened.pool.clone();
-            drop(spawn(async move { keeper.keep().await }));
+            drop(spawn(async move { upkeep::keep(&keeper).await }));
             if plan.counters {
                 let pool = opened.pool.clone();
-                drop(spawn(async move { pool.servers().run_heartbeat().await }));
+                drop(spawn(async move { servers::run_heartbeat(&pool).await }));
             }
             verify::check(&opened.pool, &mut model, &counters).await;
             verify::check(&opened.pool, &mut model, &counters).await;
@@ -340,13 +341,13 @@ fn look(life: &Life, random: &mut Random, boot: u64) {
                 // Clients of a plex in trouble wait for the keeper; without trouble nobody does.
                 let waiting = model.trouble.is_some().then(|| {
                     let keeper = opened.pool.clone();
-                    spawn(async move { keeper.keep().await })
+                    spawn(async move { upkeep::keep(&keeper).await })
                 });
                 verify::check(&opened.pool, &mut model, &life.counters).await;
                 if waiting.is_none() && random.one_in(2) {
                     // The keeper begins to repair, and nothing of it shows.
                     let keeper = opened.pool.clone();
-                    let keeper = spawn(async move { keeper.keep().await });
+                    let keeper = spawn(async move { upkeep::keep(&keeper).await });
                     let most = [3_000, 300_000, 10_000_000][random.below(3) as usize];
                     world
                         .clock()

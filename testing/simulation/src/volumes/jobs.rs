@@ -2,8 +2,8 @@
 
 use random::Random;
 use volume_manager::PoolError;
-use volume_manager::pool::LayoutRequest;
-use volume_manager::pool::jobs::{JobControl, Migrate, WhichPlex};
+use volume_manager::pool::jobs::{self, JobControl, Migrate, WhichPlex};
+use volume_manager::pool::{LayoutRequest, devices};
 
 use crate::volumes::operator::went_well;
 use crate::volumes::state::Life;
@@ -54,7 +54,7 @@ async fn add_mirror(life: &Life) {
         Vec::new()
     };
     let _active = life.begin("add mirror", 0);
-    let result = life.pool.jobs().add_mirror(&name, &on, rate).await;
+    let result = jobs::add_mirror(&life.pool, &name, &on, rate).await;
     let _ = went_well(life, "add mirror", result);
 }
 
@@ -81,7 +81,7 @@ async fn remove_ill(life: &Life) {
     let _active = life.begin("remove ill mirror", 0);
     life.owners.lock().refresh(&life.pool);
     let which = WhichPlex::On(device);
-    let result = life.pool.jobs().remove_mirror(&name, which).await;
+    let result = jobs::remove_mirror(&life.pool, &name, which).await;
     let _ = went_well(life, "remove ill mirror", result);
 }
 
@@ -93,7 +93,7 @@ async fn remove_mirror(life: &Life) {
         _ => WhichPlex::Position(life.below(3) as usize),
     };
     life.owners.lock().refresh(&life.pool);
-    let result = life.pool.jobs().remove_mirror(&name, which).await;
+    let result = jobs::remove_mirror(&life.pool, &name, which).await;
     let _ = went_well(life, "remove mirror", result);
 }
 
@@ -128,7 +128,7 @@ async fn migrate(life: &Life) {
     };
     let _active = life.begin("migrate", 0);
     life.owners.lock().refresh(&life.pool);
-    let result = life.pool.jobs().migrate(&name, request).await;
+    let result = jobs::migrate(&life.pool, &name, request).await;
     let _ = went_well(life, "migrate", result);
 }
 
@@ -138,19 +138,19 @@ async fn evacuate(life: &Life) {
     };
     let rate = rate(&mut life.random.borrow_mut());
     let _active = life.begin("evacuate", 0);
-    let result = life.pool.devices().evacuate(&device, rate).await;
+    let result = jobs::evacuate(&life.pool, &device, rate).await;
     let _ = went_well(life, "evacuate", result);
 }
 
 /// Takes a device into use that was evacuated, perhaps.
 async fn reopen(life: &Life) {
-    let devices = life.pool.devices().list().await;
+    let devices = devices::list(&life.pool).await;
     let mut closed = devices.into_iter().filter(|info| info.closed.is_some());
     let Some(info) = closed.next() else {
         return;
     };
     let _active = life.begin("device online", 0);
-    let result = life.pool.devices().reopen(&info.name).await;
+    let result = devices::reopen(&life.pool, &info.name).await;
     let _ = went_well(life, "device online", result);
 }
 
@@ -164,7 +164,7 @@ async fn replace(life: &Life) {
     let _active = life.begin("replace", 0);
     // An earlier job may have it leave already: then it does, whatever becomes of this one.
     let first = life.model.borrow_mut().leaving.insert(old.clone());
-    let result = life.pool.devices().replace(old, new, rate).await;
+    let result = jobs::replace(&life.pool, old, new, rate).await;
     if let Err(true) = went_well(life, "replace", result)
         && first
     {
@@ -185,7 +185,7 @@ async fn control(life: &Life) {
     };
     let _active = life.begin(kind, 0);
     life.owners.lock().refresh(&life.pool);
-    let result = life.pool.jobs().control(&name, control).await;
+    let result = jobs::control(&life.pool, &name, control).await;
     let _ = went_well(life, kind, result);
 }
 
@@ -193,7 +193,7 @@ async fn verify(life: &Life) {
     let Some(name) = name(life) else { return };
     let _active = life.begin("verify", 0);
     let repair = life.one_in(2);
-    let result = life.pool.jobs().verify(&name, repair).await;
+    let result = jobs::verify(&life.pool, &name, repair).await;
     if let Ok(verified) = went_well(life, "verify", result)
         && life.model.borrow().trouble.is_none()
         && !verified.mismatches.is_empty()
@@ -207,7 +207,7 @@ pub async fn resume_all(life: &Life) {
     for volume in life.pool.volumes() {
         let name = volume.record().name.clone();
         for control in [JobControl::Resume, JobControl::Rate(None)] {
-            let _: Result<_, PoolError> = life.pool.jobs().control(&name, control).await;
+            let _: Result<_, PoolError> = jobs::control(&life.pool, &name, control).await;
         }
     }
 }
@@ -219,7 +219,7 @@ pub async fn cancel_all(life: &Life) {
         // The queued jobs come first, because they would begin as soon as the current one is gone.
         let queued = Vec::from_iter(volume.record().waiting_jobs().map(|it| Some(it.job.uuid)));
         for id in queued.into_iter().chain([None]) {
-            let cancel = life.pool.jobs().control_of(&name, id, JobControl::Cancel);
+            let cancel = jobs::control_of(&life.pool, &name, id, JobControl::Cancel);
             let _: Result<_, PoolError> = cancel.await;
         }
     }

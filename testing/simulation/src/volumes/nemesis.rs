@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use block::simulation::{Effect, Fault, Operations, SimDevice};
 use uuid::Uuid;
+use volume_manager::pool::devices;
 use volume_manager::{DeviceSource, Volume, VolumeRecord};
 
 use crate::volumes::health::{unhealthy, weak};
@@ -92,7 +93,7 @@ async fn begin(life: &Life) {
         let health = region.health_now().await;
         members.insert(volume.uuid(), health.map_or(0, |health| health.len()));
     }
-    let devices = life.pool.devices().list().await;
+    let devices = devices::list(&life.pool).await;
     let Some(info) = life.random.borrow_mut().pick(&devices).cloned() else {
         return;
     };
@@ -207,7 +208,7 @@ async fn begin(life: &Life) {
     match (ill, fault) {
         (Ill::Failed, _) => {
             let _active = life.begin("device fail", 0);
-            match life.pool.devices().fail(&info.name).await {
+            match devices::fail(&life.pool, &info.name).await {
                 Ok(()) => life.done("device fail"),
                 Err(error) => {
                     trace!("  device fail refused: {error}");
@@ -265,14 +266,14 @@ async fn bring_online(life: &Life) {
         return;
     };
     notice(life, disk).await;
-    for info in life.pool.devices().list().await {
+    for info in devices::list(&life.pool).await {
         let away = info.failed.is_some() || !info.online || !info.present;
         if away && life.owners.lock().disk_of(info.uuid) == Some(disk) {
             let source = DeviceSource {
                 path: path_of(disk),
                 device: life.world.device(disk),
             };
-            let result = life.pool.devices().online(&info.name, source).await;
+            let result = devices::online(&life.pool, &info.name, source).await;
             if result.is_ok() {
                 reopened(life);
             }
@@ -299,11 +300,11 @@ async fn notice(life: &Life, disk: usize) {
     }
     flush_all_on(life, disk).await;
     let on_it = |device| life.owners.lock().disk_of(device) == Some(disk);
-    let devices = life.pool.devices().list().await;
+    let devices = devices::list(&life.pool).await;
     match devices.iter().find(|info| on_it(info.uuid)) {
         Some(info) if info.online && info.failed.is_none() => {
             // Whatever else needs it: nothing comes through this opening any more, and only a failed one is opened anew.
-            let failed = life.pool.devices().fail_forced(&info.name).await;
+            let failed = devices::fail_forced(&life.pool, &info.name).await;
             trace!("  device fail of {}: {failed:?}", info.name);
         }
         Some(_) => {}

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use random::Random;
 use volume_manager::config::{Access, BlockSize, Persist, Writes};
-use volume_manager::pool::{LayoutRequest, PoolErrorKind};
+use volume_manager::pool::{LayoutRequest, PoolErrorKind, devices};
 use volume_manager::{CreateVolume, DeviceSource, PoolError, VolumeSettings};
 
 use crate::volumes::jobs::job;
@@ -337,7 +337,7 @@ async fn device_add(life: &Life) {
         .borrow_mut()
         .pending
         .insert(id, Pending::DeviceAdd(name.clone(), disk));
-    let result = life.pool.devices().add(&name, source).await;
+    let result = devices::add(&life.pool, &name, source).await;
     let added = went_well(life, "device add", result);
     let mut model = life.model.borrow_mut();
     settled(&mut model, id, &added);
@@ -373,7 +373,7 @@ async fn device_remove(life: &Life) {
         .borrow_mut()
         .pending
         .insert(id, Pending::DeviceRemove(name.clone()));
-    let result = life.pool.devices().remove(&name).await;
+    let result = devices::remove(&life.pool, &name).await;
     let removed = went_well(life, "device remove", result);
     let mut model = life.model.borrow_mut();
     settled(&mut model, id, &removed);

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use volume_manager::config::Writes;
 use volume_manager::counter::{DIVERGED, ROLLED_BACK};
 use volume_manager::pool::keeper::{PoolEvent, PoolEvents};
+use volume_manager::pool::{devices, filling};
 use volume_manager::{DeviceSource, Head, Pool, Server, Volume};
 
 use crate::volumes::between;
@@ -152,7 +153,7 @@ pub async fn open_where(
         .iter()
         .filter(|volume| volume.fault().is_none())
     {
-        if let Err(refusal) = pool.filling().load(volume).await {
+        if let Err(refusal) = filling::load(&pool, volume).await {
             violation(&format!(
                 "the map of {} is lost: {}",
                 volume.record().name,
@@ -216,7 +217,7 @@ fn may_be_away(model: &Model) -> bool {
 
 async fn devices(pool: &Pool<SimDevice>, model: &mut Model, owners: &Mutex<Owners>) {
     let mut found = std::collections::BTreeMap::new();
-    for info in pool.devices().list().await {
+    for info in devices::list(pool).await {
         let disk = info
             .path
             .rsplit_once("/disk")

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use block::BlockDevice;
 use serde_json::Value;
 use uuid::Uuid;
+use volume_manager::pool::documents;
 use volume_manager::{DeviceSource, Pool};
 
 use crate::common::{Daemon, wait_for};
@@ -17,9 +18,8 @@ async fn replace<D: BlockDevice>(sources: Vec<DeviceSource<D>>, body: &[u8]) -> 
     let pool = Pool::open(sources, Uuid::from_u128(1), reactor::clock())
         .await
         .unwrap();
-    let before = pool.documents().get("heads", "heads").await;
-    pool.documents()
-        .keep("heads", "heads", body.to_vec())
+    let before = documents::get(&pool, "heads", "heads").await;
+    documents::keep(&pool, "heads", "heads", body.to_vec())
         .await
         .unwrap();
     pool.close().await.unwrap();

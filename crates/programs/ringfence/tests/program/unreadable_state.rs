@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 
 use uuid::Uuid;
+use volume_manager::pool::documents;
 use volume_manager::{DeviceSource, Pool};
 
 use crate::alerts::problems;
@@ -92,10 +93,9 @@ fn damage(daemon: &mut Daemon, kind: &'static str) {
             .unwrap();
         let name = match kind {
             "target" => "ports".to_owned(),
-            _ => pool.documents().list(kind).await.remove(0).name,
+            _ => documents::list(&pool, kind).await.remove(0).name,
         };
-        pool.documents()
-            .keep(kind, &name, b"7".to_vec())
+        documents::keep(&pool, kind, &name, b"7".to_vec())
             .await
             .unwrap();
         pool.close().await.unwrap();

@@ -8,6 +8,7 @@ use api::failure::Failure;
 use disks::disk::{Address, address};
 use iscsi_name::is_nqn;
 use volume_manager::Feature;
+use volume_manager::pool::servers;
 
 use crate::active::ActiveServer;
 use crate::proof::{Sender, feature_list, missing_features};
@@ -92,7 +93,7 @@ impl ActiveServer {
         let Some((twin, _)) = twin else {
             return Ok(None);
         };
-        let unreserved = self.pool.servers().unreserved();
+        let unreserved = servers::unreserved(&self.pool);
         let matters = self.device_states()?.iter().any(|device| {
             let is_lun = matches!(
                 address(Path::new(&device.path)),

@@ -9,7 +9,7 @@ use api::model::{ChapSource, Head, HeadCause, HeadState, Machine, RiskCause, Ses
 use disks::disk::lent;
 use fencing::Method;
 use monitoring::health::Sharing;
-use volume_manager::pool::DeviceState;
+use volume_manager::pool::{DeviceState, forecast, servers};
 
 use super::SILENT;
 use crate::active::ActiveServer;
@@ -32,13 +32,13 @@ pub(crate) fn unknown(server: &str) -> Failure {
 impl ActiveServer {
     fn by_disks(&self, devices: &[DeviceState]) -> ByDisks {
         let paths = devices.iter().map(|info| info.path.as_str());
-        ByDisks::of(paths, !self.pool.servers().unreserved().is_empty())
+        ByDisks::of(paths, !servers::unreserved(&self.pool).is_empty())
     }
 
     /// What the proofs of standbys are judged against.
     pub(crate) fn serving_facts(&self) -> Result<Serving, Failure> {
         let (devices, secret) = (self.device_states()?, self.secret());
-        let (lease, now) = (self.pool.servers().lease(), reactor::now());
+        let (lease, now) = (servers::lease(&self.pool), reactor::now());
         let signed = devices.iter().map(|device| device.uuid);
         let lacks_any = !self.record.lock().withheld(self.key()).is_empty();
         Ok(Serving {
@@ -71,7 +71,7 @@ impl ActiveServer {
             serving.paused.clone(),
         );
         let forecast =
-            self.run(move || async move { pool.forecasts().except(&asked, &paused).await })?;
+            self.run(move || async move { forecast::except(&pool, &asked, &paused).await })?;
         let mut verdict = proof::judge(says, age, serving, &reached, &forecast);
         if let Some(collision) = self.collision(says)? {
             verdict.automatic = false;
@@ -214,7 +214,7 @@ impl ActiveServer {
         let tried = tried.filter_map(|heard| {
             Some(heard.says.tried_seconds? * 1000 + heard.at.elapsed().as_millis() as u64) // of a run
         });
-        let serving = self.pool.servers().lease().is_in_force(reactor::now());
+        let serving = servers::lease(&self.pool).is_in_force(reactor::now());
         let problems = match serving {
             true => self.without_address(),
             false => vec![CUT_OFF.to_owned()],
@@ -250,7 +250,7 @@ impl ActiveServer {
             return Ok(Vec::new());
         };
         let pool = Arc::clone(&self.pool);
-        let states = self.run(move || async move { pool.servers().states().await })?;
+        let states = self.run(move || async move { servers::states(&pool).await })?;
         let has_standby = self
             .server_list()?
             .iter()

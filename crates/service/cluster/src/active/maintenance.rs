@@ -12,6 +12,7 @@ use api::model::{Maintenance, MaintenanceState};
 use daemon_process::timer::{Next, Task};
 use jiff::Timestamp;
 use monitoring::health::Finding;
+use volume_manager::pool::repair;
 
 use super::{SILENT, unknown};
 use crate::active::ActiveServer;
@@ -283,9 +284,7 @@ impl ActiveServer {
                 .zip(stored)
                 .is_some_and(|(at, it)| at.machine == it.server)
         });
-        self.pool
-            .repairs()
-            .wait_for_maintenance(devices.iter().map(|it| it.uuid).collect());
+        repair::wait_for_maintenance(&self.pool, devices.iter().map(|it| it.uuid).collect());
         Ok(devices.iter().all(|it| it.present))
     }
 

@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use portals::Service;
 use reactor::Handle;
 use uuid::Uuid;
-use volume_manager::pool::DeviceState;
+use volume_manager::pool::{DeviceState, devices, servers};
 use volume_manager::{DeviceInfo, Pool};
 
 pub use self::addresses::WantedAddress;
@@ -257,7 +257,7 @@ impl ActiveServer {
     /// cannot store them.
     pub fn look_whose_devices(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
-        let lost = self.run(move || async move { pool.servers().not_taken_any_more().await })?;
+        let lost = self.run(move || async move { servers::not_taken_any_more(&pool).await })?;
         if !lost.is_empty() {
             self.opener.shared_pool().lost(&lost.join(", "));
         }
@@ -271,7 +271,7 @@ impl ActiveServer {
             self.timer.wake(daemon_process::timer::Task::Carrier);
         }
         let devices = self.device_states()?;
-        let unreserved = self.pool.servers().unreserved();
+        let unreserved = servers::unreserved(&self.pool);
         let connections = self.connections_to_pool();
         let notice = Notice {
             server: self.name.clone(),
@@ -298,7 +298,7 @@ impl ActiveServer {
         };
         let pool = Arc::clone(&self.pool);
         // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.
-        let telling = move || async move { pool.servers().tell_heads(notice.encode()).await };
+        let telling = move || async move { servers::tell_heads(&pool, notice.encode()).await };
         let told = on_reactor(&self.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
     }
@@ -362,7 +362,7 @@ impl ActiveServer {
     /// Who is to serve when this daemon stops, by its key; 0 for whoever comes first. Where only one that was named may open the
     /// pool without switching this computer off, one is named.
     pub fn heir(&self) -> u64 {
-        if !self.is_shared() || self.pool.servers().unreserved().is_empty() {
+        if !self.is_shared() || servers::unreserved(&self.pool).is_empty() {
             return 0;
         }
         let listed = self.server_list().unwrap_or_default();
@@ -405,12 +405,12 @@ impl ActiveServer {
     /// The devices, with their volumes.
     pub(crate) fn device_infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
         let pool = Arc::clone(&self.pool);
-        self.run(move || async move { pool.devices().list().await })
+        self.run(move || async move { devices::list(&pool).await })
     }
 
     pub(crate) fn device_info(&self, name: &str) -> Result<DeviceInfo, Failure> {
         let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
-        self.run(move || async move { pool.devices().get(&name).await })?
+        self.run(move || async move { devices::get(&pool, &name).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -418,7 +418,7 @@ impl ActiveServer {
     pub(crate) fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
         let pool = Arc::clone(&self.pool);
         on_reactor(&self.control, move || async move {
-            pool.devices().states().await
+            devices::states(&pool).await
         })
     }
 }
@@ -432,7 +432,7 @@ pub(crate) fn methods_of(servers: &[KnownServer], key: u64) -> Vec<Method> {
 /// Whether what this server knows may be answered: another one may serve by now, and have unfenced whom this one takes for
 /// fenced.
 pub fn still_serves(pool: &Pool<Disk>) -> Result<(), Failure> {
-    let (lease, limit) = (pool.servers().lease(), Instant::now() + ANSWER_PATIENCE);
+    let (lease, limit) = (servers::lease(pool), Instant::now() + ANSWER_PATIENCE);
     while !lease.is_in_force(reactor::now()) {
         if Instant::now() > limit {
             return Err(Failure::refused(

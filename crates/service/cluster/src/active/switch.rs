@@ -6,6 +6,7 @@ use api::events::{Event, HeadEvent, Operator};
 use api::failure::Failure;
 use api::model::{Head, HeadState};
 use daemon_process::signals::Order;
+use volume_manager::pool::servers;
 
 use super::LOOK_AGAIN;
 use super::list::unknown;
@@ -70,7 +71,7 @@ impl ActiveServer {
     /// Waits for a good proof that the standby makes after this call: one that names a later heartbeat. Gives the standby's key,
     /// or why it cannot serve.
     fn await_proof(&self, name: &str) -> Result<Result<u64, String>, Failure> {
-        let ((_, next_counter), begun) = (self.pool.servers().last_sign(), Instant::now());
+        let ((_, next_counter), begun) = (servers::last_sign(&self.pool), Instant::now());
         let mut judged = None;
         let mut why = format!(
             "it has sent no new proof for {} s",

@@ -22,6 +22,7 @@ use api::events::{Event, HeadEvent};
 use api::failure::Failure;
 use api::head_line::VALID;
 use daemon_process::timer::{Next, Task};
+use volume_manager::pool::servers;
 
 use crate::addresses;
 use crate::members::Members;
@@ -117,7 +118,7 @@ impl Members {
         outage.unreached_since = None;
         // A server without its lease cannot leave in order. The others take over from it anyway.
         let lasts = outage.since.get_or_insert_with(Instant::now).elapsed();
-        if lasts < HAND_OVER_AFTER || !self.pool.servers().lease().is_in_force(reactor::now()) {
+        if lasts < HAND_OVER_AFTER || !servers::lease(&self.pool).is_in_force(reactor::now()) {
             return Ok(false);
         }
         let excused = if lasts < OLD_PROOFS_COUNT {

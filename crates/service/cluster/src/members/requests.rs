@@ -9,6 +9,7 @@ use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Failure, FailureKind};
 use portals::{HeadConnection, HeadRequests};
 use serde_json::Value;
+use volume_manager::pool::servers;
 
 pub use self::over_links::Requests;
 use super::known_as;
@@ -85,7 +86,7 @@ impl Members {
             .active
             .run(move || async move { pool.uuid().await })
             .ok()??;
-        let (opening, counter) = self.pool.servers().last_sign();
+        let (opening, counter) = servers::last_sign(&self.pool);
         let devices = self.active.device_states().ok()?.len() as u64;
         Some(Now {
             pool: uuid,

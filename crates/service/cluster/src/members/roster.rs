@@ -15,6 +15,7 @@ use disks::disk::lent;
 use disks::explain::explain;
 use event_listener::Listener;
 use links::{Peer, Roster, WITNESS_PATH};
+use volume_manager::pool::{devices, servers};
 use volume_manager::{DeviceSource, Feature};
 
 use crate::local_disks::invitation::MOST_LINKS;
@@ -77,7 +78,7 @@ impl Members {
     /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This
     /// has a thread of its own, which waits for nothing but the lease.
     fn watch_majority(&self) -> std::io::Result<()> {
-        let (lease, timer) = (self.pool.servers().lease(), self.timer.clone());
+        let (lease, timer) = (servers::lease(&self.pool), self.timer.clone());
         let watch = move || {
             while !timer.has_stopped() {
                 let loss = lease.next_loss();
@@ -162,7 +163,7 @@ impl Members {
         let pool = Arc::clone(&self.pool);
         let devices = self
             .active
-            .run(move || async move { pool.devices().list_without_volumes().await })?;
+            .run(move || async move { devices::list_without_volumes(&pool).await })?;
         rests.retain(|_, rest| rest.since.elapsed() < 2 * LONGEST_REST);
         let mut is_missing = false;
         let mut locked = BTreeSet::new();
@@ -245,7 +246,7 @@ impl Members {
         };
         let added = self
             .active
-            .run(move || async move { pool.devices().witness_add(source).await })?;
+            .run(move || async move { devices::witness_add(&pool, source).await })?;
         drop(list);
         let device = added.map_err(|error| explain(&error))?.name;
         self.log.record(Event::WitnessAdded { device, path });

@@ -9,6 +9,7 @@ use api::failure::Failure;
 use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use volume_manager::mark::Mark;
+use volume_manager::pool::servers;
 use volume_manager::standby::Takeover;
 use volume_manager::{DeviceSource, Head as PoolHead, Pool};
 
@@ -163,7 +164,7 @@ impl Standby {
                 }
                 // Without the record, this server would not know which servers were removed, or what the others understand.
                 Err(error) => {
-                    pool.servers().leave().await;
+                    servers::leave(&pool).await;
                     Err(format!("{error}; {}", Unreadable::ADVICE))
                 }
             }

@@ -8,6 +8,7 @@ use fencing::coordinator::{Action, CommitOutcome, Input, Revoked};
 use fencing::{Domain, Survey};
 use logical_unit::FenceOrder;
 use uuid::Uuid;
+use volume_manager::pool::documents;
 use volume_manager::{PoolError, PoolErrorKind};
 
 use super::running::Running;
@@ -130,7 +131,7 @@ async fn commit(domains: &Arc<Domains>, running: &Arc<Running>, domain: Domain) 
         Err(reason) => return CommitOutcome::Failed(reason),
     };
     if planted::keeps(planted::Rule::StoredDomain)
-        && let Err(error) = domains.pool.documents().put(record).await
+        && let Err(error) = documents::put(&domains.pool, record).await
     {
         tracing::error!(domain = domain.name, %error, "the domain could not be written");
         return outcome(&error);

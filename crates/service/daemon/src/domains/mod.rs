@@ -40,6 +40,7 @@ use running::Item;
 pub use running::Running;
 use uuid::Uuid;
 use volume_manager::config::{DocumentKind, DocumentRecord};
+use volume_manager::pool::documents;
 use volume_manager::{Pool, PoolError, Volume as PoolVolume};
 
 use crate::audit::Audit;
@@ -104,7 +105,7 @@ impl Domains {
     /// When one cannot be understood: who is fenced in it is not known then, and nothing may be served.
     pub async fn load(&self) -> Result<(), Failure> {
         let mut table = BTreeMap::new();
-        for document in self.pool.documents().list(KIND).await {
+        for document in documents::list(&self.pool, KIND).await {
             let domain = parse(&document)?;
             self.recall_fencers(&domain);
             table.insert(domain.uuid, Running::new(domain, document.extents));
@@ -192,7 +193,7 @@ impl Domains {
     /// could be decided meanwhile.
     pub async fn take_up(self: &Arc<Self>, ended: &Arc<Running>) -> Result<(), Failure> {
         let documents = loop {
-            match self.pool.documents().list_settled(KIND).await {
+            match documents::list_settled(&self.pool, KIND).await {
                 Ok(documents) => break documents,
                 Err(error) => {
                     let domain = ended.domain().name.clone();

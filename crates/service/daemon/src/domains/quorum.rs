@@ -6,6 +6,7 @@ use api::commands;
 use api::protocol::{Answer, Request, unexpected};
 use fencing::quorum::{QUORUM_LIMIT_MS, QuorumAnswer, QuorumAsk, QuorumRegister};
 use fencing::{QuorumPlace, QuorumReply, QuorumRequest, Verdict};
+use volume_manager::pool::quorum;
 
 use super::Domains;
 use super::methods::blocking;
@@ -82,7 +83,7 @@ async fn on_device(
     running: &Running,
     wanted: &QuorumRequest,
 ) -> Result<QuorumReply, String> {
-    let bytes = domains.pool.quorum_regions().read(running.uuid).await;
+    let bytes = quorum::read(&domains.pool, running.uuid).await;
     let bytes = bytes.map_err(|error| error.to_string())?;
     let register = if bytes.is_empty() {
         QuorumRegister::default()
@@ -93,11 +94,7 @@ async fn on_device(
     let (reply, next) = register.apply(wanted);
     if next != register && planted::keeps(planted::Rule::StoredQuorum) {
         let bytes = serde_json::to_vec(&next).map_err(|error| error.to_string())?;
-        let written = domains
-            .pool
-            .quorum_regions()
-            .write(running.uuid, &bytes)
-            .await;
+        let written = quorum::write(&domains.pool, running.uuid, &bytes).await;
         written.map_err(|error| error.to_string())?;
     }
     Ok(reply)

@@ -12,6 +12,7 @@ use api::time::seconds_text;
 use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
 use volume_manager::config::{self, ChecksumSettings};
+use volume_manager::pool::{block_checksums, verify_schedule};
 use volume_manager::volume::checksums::{DEFAULT_CACHE_BYTES, MIN_CACHE_BYTES};
 use volume_manager::{Feature, Pool, Volume, VolumeRecord};
 
@@ -129,7 +130,7 @@ impl ChecksumOps {
     pub(super) fn settings(&self) -> Result<ChecksumSettings, Failure> {
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.checksums().settings().await })
+            .run(move || async move { block_checksums::settings(&pool).await })
     }
 
     /// Whether all servers of the pool know checksums.
@@ -153,7 +154,7 @@ impl ChecksumOps {
     ) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.checksums().configure(change).await })?
+            .run(move || async move { block_checksums::configure(&pool, change).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -227,7 +228,7 @@ impl ChecksumOps {
     fn switch(&self, name: &str, on: bool) -> Result<(), Failure> {
         let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
-            .run(move || async move { pool.checksums().set(&name, on).await })?
+            .run(move || async move { block_checksums::set(&pool, &name, on).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -277,7 +278,7 @@ impl ChecksumOps {
             let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
             let skipped = self
                 .threads
-                .run(move || async move { pool.checksums().add_to_mirror(&owned).await })?;
+                .run(move || async move { block_checksums::add_to_mirror(&pool, &owned).await })?;
             match skipped.map_err(|error| {
                 explain(&error).about(&format!("the checksums of volume {name}"))
             })? {
@@ -296,7 +297,7 @@ impl ChecksumOps {
         }
         let change = move || async move {
             let change = |part: &mut config::PoolVerifyRecord| part.is_exempt = is_exempt;
-            pool.integrity().change_schedule(&volume, change).await
+            verify_schedule::change_schedule(&pool, &volume, change).await
         };
         self.threads.run(change)?.map_err(|error| explain(&error))
     }

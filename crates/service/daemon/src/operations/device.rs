@@ -30,7 +30,8 @@ use disks::place;
 use links::Links;
 use tenants::Tenants;
 use volume_manager::config::DocumentRecord;
-use volume_manager::pool::jobs::{JobError, Loss};
+use volume_manager::pool::devices;
+use volume_manager::pool::jobs::{self, JobError, Loss};
 use volume_manager::{DeviceInfo, DeviceSource, Feature, Pool, PoolError};
 
 use self::chores::forget_gone;
@@ -275,7 +276,7 @@ impl DeviceOps {
         {
             let (pool, name) = (Arc::clone(&self.pool), dead.name.clone());
             self.threads
-                .run(move || async move { pool.devices().release(&name).await })?
+                .run(move || async move { devices::release(&pool, &name).await })?
                 .map_err(|error| explain(&error))?;
         }
         Ok(())
@@ -321,9 +322,9 @@ impl DeviceOps {
         list.put(entry).map_err(|error| unwritten(&error))?;
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
-        let added = self
-            .threads
-            .run(move || async move { pool.devices().add_with(&owned, source, how.force).await })?;
+        let added = self.threads.run(move || async move {
+            devices::add_with(&pool, &owned, source, how.force).await
+        })?;
         match added {
             Ok(_) => {
                 if others.is_empty()
@@ -366,10 +367,7 @@ impl DeviceOps {
         let entries = self.device_entries()?;
         let pool = Arc::clone(&self.pool);
         let (infos, conditions) = self.threads.run(move || async move {
-            (
-                pool.devices().list().await,
-                pool.devices().conditions().await,
-            )
+            (devices::list(&pool).await, devices::conditions(&pool).await)
         })?;
         self.disk_health.refresh(&infos)?;
         let devices = infos.into_iter().map(|info| {
@@ -384,7 +382,7 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         let conditions = self
             .threads
-            .run(move || async move { pool.devices().conditions().await })?;
+            .run(move || async move { devices::conditions(&pool).await })?;
         self.disk_health.refresh(std::slice::from_ref(&info))?;
         let condition = conditions.get(&info.uuid);
         Ok(self.describe(&self.device_entries()?, info, condition))
@@ -414,7 +412,7 @@ impl DeviceOps {
         let list = self.lock_list();
         let (pool, old, new) = (Arc::clone(&self.pool), name.to_owned(), new_name.to_owned());
         self.threads
-            .run(move || async move { pool.devices().rename(&old, &new).await })?
+            .run(move || async move { devices::rename(&pool, &old, &new).await })?
             .map_err(|error| explain(&error))?;
         let renamed = DeviceEvent::DeviceRenamed {
             device: name.to_owned(),
@@ -445,7 +443,7 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         let owned = name.to_owned();
         let removed = self.threads.run(move || async move {
-            pool.devices().remove_despite(&owned, ends_with_pool).await
+            devices::remove_despite(&pool, &owned, ends_with_pool).await
         })?;
         if let Err(error) = removed {
             list.settle(&path).map_err(|error| unwritten(&error))?;
@@ -475,7 +473,7 @@ impl DeviceOps {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let begun = self
             .threads
-            .run(move || async move { pool.devices().evacuate(&owned, rate).await })?;
+            .run(move || async move { jobs::evacuate(&pool, &owned, rate).await })?;
         self.volumes.begun(begun)
     }
 
@@ -497,7 +495,7 @@ impl DeviceOps {
         let (owned, with) = (old.to_owned(), new.to_owned());
         let begun = self
             .threads
-            .run(move || async move { pool.devices().replace(&owned, &with, rate).await })?;
+            .run(move || async move { jobs::replace(&pool, &owned, &with, rate).await })?;
         // The next volume of a tenant must know the new device. The chores try again after a failure.
         if let Err(failure) = self.tenants.follow() {
             tracing::warn!(%failure, "the tenants cannot be read");
@@ -513,7 +511,7 @@ impl DeviceOps {
         );
         for loss in self
             .threads
-            .run(move || async move { pool.devices().losses_without(device).await })?
+            .run(move || async move { devices::losses_without(&pool, device).await })?
         {
             match loss {
                 Loss::Data { volume, .. } => impact.data.push(volume),
@@ -537,8 +535,8 @@ impl DeviceOps {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let failed = self.threads.run(move || async move {
             match force {
-                true => pool.devices().fail_forced(&owned).await.map(drop),
-                false => pool.devices().fail(&owned).await,
+                true => devices::fail_forced(&pool, &owned).await.map(drop),
+                false => devices::fail(&pool, &owned).await,
             }
         })?;
         failed.map_err(|error| match &error {
@@ -595,7 +593,7 @@ impl DeviceOps {
             if info.closed.is_some() {
                 let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
                 self.threads
-                    .run(move || async move { pool.devices().reopen(&owned).await })?
+                    .run(move || async move { devices::reopen(&pool, &owned).await })?
                     .map_err(|error| explain(&error))?;
             }
             // One that was missing may have been taken back a moment before somebody asked for it.
@@ -603,7 +601,7 @@ impl DeviceOps {
         }
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
-            .run(move || async move { pool.devices().release(&owned).await })?
+            .run(move || async move { devices::release(&pool, &owned).await })?
             .map_err(|error| explain(&error))?;
         let as_before = list.get(&before).cloned().unwrap_or_default();
         // The entry at the old path may be of another disk, which has that name now.
@@ -638,7 +636,7 @@ impl DeviceOps {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let taken = self
             .threads
-            .run(move || async move { pool.devices().online(&owned, source).await })?;
+            .run(move || async move { devices::online(&pool, &owned, source).await })?;
         match taken {
             Ok(_) => {
                 list.settle(&path).map_err(|error| unwritten(&error))?;

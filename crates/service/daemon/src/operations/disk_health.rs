@@ -19,7 +19,7 @@ use links::Links;
 use monitoring::disk_health::{DOCUMENT, DOCUMENT_NAME, DeviceLog, Evacuation, Records, symptoms};
 use uuid::Uuid;
 use volume_manager::config::DeviceRole;
-use volume_manager::pool::DisksBelow;
+use volume_manager::pool::{DisksBelow, devices, jobs, placement, repair};
 use volume_manager::{DeviceInfo, Pool};
 
 use self::inquiries::Inquiries;
@@ -153,7 +153,7 @@ impl DiskHealthOps {
         }));
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.devices().set_disks(disks).await })
+            .run(move || async move { placement::set_disks(&pool, disks).await })
     }
 
     /// Adds the health of its disks to the description of a device.
@@ -178,7 +178,7 @@ impl DiskHealthOps {
         let _counting = lock(&self.counting);
         let (pool, known) = (Arc::clone(&self.pool), lock(&self.state).pool);
         let (uuid, loaded, usage) = self.threads.run(move || async move {
-            let usage = pool.devices().usage().await;
+            let usage = devices::usage(&pool).await;
             let uuid = pool.uuid().await;
             let loaded = match uuid == known {
                 true => None,
@@ -273,7 +273,7 @@ impl DiskHealthOps {
     fn infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.devices().list_without_volumes().await })
+            .run(move || async move { devices::list_without_volumes(&pool).await })
     }
 
     /// One round of the periodic task.
@@ -347,7 +347,7 @@ impl DiskHealthOps {
         let repair = match has_suspects {
             true => self
                 .threads
-                .run(move || async move { pool.repairs().status().await })?,
+                .run(move || async move { repair::status(&pool).await })?,
             false => None,
         };
         if let Some((delay, repair)) =
@@ -391,7 +391,7 @@ impl DiskHealthOps {
         let _shared = self.locks.shared()?;
         let (pool, name) = (Arc::clone(&self.pool), info.name.clone());
         self.threads
-            .run(move || async move { pool.devices().evacuate(&name, None).await })?
+            .run(move || async move { jobs::evacuate(&pool, &name, None).await })?
             .map_err(|error| explain(&error))?;
         let checksum_errors = {
             let mut state = lock(&self.state);

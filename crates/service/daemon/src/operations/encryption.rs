@@ -19,6 +19,7 @@ use disks::facts::{DiskFacts, Smart};
 use links::Links;
 use monitoring::health::Finding;
 use uuid::Uuid;
+use volume_manager::pool::{devices, repair};
 use volume_manager::{DeviceInfo, Feature, Pool};
 
 use super::lock;
@@ -201,7 +202,7 @@ impl EncryptionOps {
         let pool = Arc::clone(&self.pool);
         if !self
             .threads
-            .run(move || async move { pool.devices().witness_needed().await })?
+            .run(move || async move { devices::witness_needed(&pool).await })?
             || self.allows_tiebreaker()?
         {
             return Ok(None);
@@ -249,9 +250,7 @@ impl EncryptionOps {
     fn change_locked<T>(&self, change: impl FnOnce(&mut BTreeMap<Uuid, String>) -> T) -> T {
         let mut locked = lock(&self.locked);
         let result = change(&mut locked);
-        self.pool
-            .repairs()
-            .wait_for_locked(locked.keys().copied().collect());
+        repair::wait_for_locked(&self.pool, locked.keys().copied().collect());
         result
     }
 

@@ -29,6 +29,9 @@ use monitoring::history::History;
 use portals::Service;
 use rustix::time::{ClockId, clock_gettime};
 use tenants::Tenants;
+use volume_manager::pool::{
+    block_checksums, devices, integrity, maps, placement, region_logs, snapshots, thin,
+};
 use volume_manager::{DeviceInfo, Pool};
 
 use self::unwell_volumes::UnwellVolumes;
@@ -289,8 +292,8 @@ impl HealthOps {
         let pool = Arc::clone(&self.pool);
         let (infos, conditions) = self.threads.run(move || async move {
             (
-                pool.devices().list_without_volumes().await,
-                pool.devices().conditions().await,
+                devices::list_without_volumes(&pool).await,
+                devices::conditions(&pool).await,
             )
         })?;
         let volumes = self.unwell_volumes(unwell, &infos)?;
@@ -304,11 +307,11 @@ impl HealthOps {
         let facts = self.facts(devices, volumes)?;
         let mut findings = judge(&facts, Timestamp::now());
         findings.extend(self.verification.difference_findings());
-        let single_maps = self.pool.maps().without_duplicate().into_iter();
+        let single_maps = maps::without_duplicate(&self.pool).into_iter();
         findings.extend(
             single_maps.map(|(store, reason)| monitoring::health::single_map(&store, &reason)),
         );
-        let old_logs = self.pool.region_logs().unconverted().into_iter();
+        let old_logs = region_logs::unconverted(&self.pool).into_iter();
         findings
             .extend(old_logs.map(|(volume, reason)| monitoring::health::old_log(&volume, &reason)));
         findings.extend(self.verification.verification_findings(Timestamp::now()));
@@ -341,7 +344,7 @@ impl HealthOps {
     /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.
     fn pool_space_finding(&self, pool: &api::model::Pool) -> Option<Finding> {
         let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
-        (is_low && self.pool.snapshots().exist()).then(|| {
+        (is_low && snapshots::exist(&self.pool)).then(|| {
             let what = format!(
                 "the pool has only {} of {} free, and snapshots are lost when their snapshot stores cannot grow",
                 HumanSize(pool.free_bytes),
@@ -368,20 +371,20 @@ impl HealthOps {
         let manager = Arc::clone(&self.pool);
         let on_two_servers = self
             .threads
-            .run(move || async move { manager.thin().on_two_servers().await })?;
+            .run(move || async move { thin::on_two_servers(&manager).await })?;
         let manager = Arc::clone(&self.pool);
         let shared_disks = self
             .threads
-            .run(move || async move { manager.devices().shared_disks().await })?;
+            .run(move || async move { placement::shared_disks(&manager).await })?;
         let manager = Arc::clone(&self.pool);
         let schedules = self.schedules.schedule_list();
         let facts = Facts {
             more_jobs: self.jobs.jobs_beside(&volumes),
             volumes,
-            dirty_bytes: Some(self.pool.region_logs().dirty_bytes()),
+            dirty_bytes: Some(region_logs::dirty_bytes(&self.pool)),
             checksums: Some(ChecksumFigures {
-                found: self.pool.integrity().counters(),
-                memory: self.pool.checksums().memory_use(),
+                found: integrity::counters(&self.pool),
+                memory: block_checksums::memory_use(&self.pool),
             }),
             tenants: Vec::new(),
             replicas: self.replicas.replica_list(),

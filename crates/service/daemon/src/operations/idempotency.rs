@@ -14,6 +14,7 @@ use reactor::Handle;
 use receipts::{Before, Conflicts, Found, Identity, Ledger, Subject};
 use uuid::Uuid;
 use volume_manager::config::{DocumentKind, DocumentRecord};
+use volume_manager::pool::{documents, snapshots};
 use volume_manager::{Feature, Pool};
 
 use super::Operations;
@@ -69,7 +70,7 @@ impl Receipts {
         wanted: impl Fn(&DocumentRecord) -> bool + Send + 'static,
     ) -> Result<Vec<DocumentRecord>, Failure> {
         let pool = Arc::clone(&self.pool);
-        let finding = move || async move { pool.documents().find(KIND.kind, wanted).await };
+        let finding = move || async move { documents::find(&pool, KIND.kind, wanted).await };
         on_reactor(&self.control, finding)?.map_err(|error| explain(&error))
     }
 
@@ -242,7 +243,7 @@ impl Operations {
             }
             Some(Subject::Snapshot { volumes, name }) => volumes
                 .iter()
-                .any(|volume| self.pool.snapshots().get(volume, name).is_ok()),
+                .any(|volume| snapshots::get(&self.pool, volume, name).is_ok()),
             _ => volume.is_some(),
         };
         Before {

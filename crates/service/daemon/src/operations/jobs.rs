@@ -19,7 +19,7 @@ use monitoring::job_rates::{Rates, eta_s};
 use uuid::Uuid;
 use volume_manager::Pool;
 use volume_manager::config::StoreKind;
-use volume_manager::pool::jobs::{DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
+use volume_manager::pool::jobs::{self, DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
 
 use super::verify::VerifyOps;
 use super::{Operations, lock};
@@ -53,7 +53,7 @@ api::handles! { Operations (self, operator, sink):
 /// The pool's limit of jobs.
 pub(super) fn limit_of<D: block::BlockDevice>(pool: &volume_manager::Pool<D>) -> JobLimit {
     JobLimit {
-        limit: u16::try_from(pool.jobs().limit()).unwrap_or(u16::MAX),
+        limit: u16::try_from(jobs::limit(pool)).unwrap_or(u16::MAX),
     }
 }
 
@@ -94,7 +94,7 @@ impl JobOps {
     }
 
     fn job_list(&self, show: Option<JobScope>) -> Result<Vec<Job>, Failure> {
-        let infos = block_on(self.pool.jobs().list());
+        let infos = block_on(jobs::list(&self.pool));
         let Some(show) = show else {
             return Ok(self.describe_jobs(infos));
         };
@@ -128,7 +128,7 @@ impl JobOps {
     pub(super) fn jobs_beside(&self, volumes: &[Volume]) -> Vec<Job> {
         let shown = volumes.iter().filter_map(|it| Some(&it.job.as_ref()?.id));
         let shown: BTreeSet<&String> = shown.collect();
-        let mut jobs = self.with_rates(block_on(self.pool.jobs().known()));
+        let mut jobs = self.with_rates(block_on(jobs::known(&self.pool)));
         jobs.retain(|job| !shown.contains(&job.id));
         jobs
     }
@@ -152,7 +152,7 @@ impl JobOps {
         must_be_clear: bool,
     ) -> Result<Job, Failure> {
         let found = [lookup::volume_or_store(&self.pool, volume)?];
-        let jobs = self.with_rates(block_on(self.pool.jobs().of_volumes(&found)));
+        let jobs = self.with_rates(block_on(jobs::of_volumes(&self.pool, &found)));
         choice
             .among(jobs, must_be_clear)?
             .ok_or_else(|| no_job(volume, choice))
@@ -184,13 +184,11 @@ impl JobOps {
             std::sync::mpsc::channel(),
         );
         drop(self.threads.background.spawn(move || async move {
-            drop(report.send(pool.jobs().control_of(&name, Some(id), control).await));
+            drop(report.send(jobs::control_of(&pool, &name, Some(id), control).await));
         }));
         // A cancellation verifies what the job has filled, and continues without its client.
         let verification = || {
-            self.pool
-                .jobs()
-                .verification_of(&found)
+            jobs::verification_of(&self.pool, &found)
                 .filter(|it| control == JobControl::Cancel && it.id() != id)
         };
         let info = super::progress::wait_for_job(&result, sink, volume, verification)
@@ -220,7 +218,7 @@ impl JobOps {
         JobLimit::check(limit)?;
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.jobs().set_limit(chosen_limit(limit)).await })?
+            .run(move || async move { jobs::set_limit(&pool, chosen_limit(limit)).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit
@@ -245,7 +243,7 @@ impl JobOps {
             let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
             let jobs = self.with_rates(
                 self.threads
-                    .run(move || async move { pool.jobs().list().await })?,
+                    .run(move || async move { jobs::list(&pool).await })?,
             );
             let states = last.iter_mut().zip(&mut ends).zip(&mut gone);
             for (name, ((last, end), gone)) in names.iter().zip(states) {
@@ -376,7 +374,7 @@ impl JobOps {
         let pool = Arc::clone(&self.pool);
         let jobs = self
             .threads
-            .run(move || async move { pool.jobs().known().await });
+            .run(move || async move { jobs::known(&pool).await });
         // The reactor is gone only at the end of the daemon.
         let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.rates);

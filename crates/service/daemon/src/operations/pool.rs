@@ -22,6 +22,7 @@ use links::Links;
 use portals::Service;
 use tenants::Tenants;
 use volume_manager::DeviceSource;
+use volume_manager::pool::region_logs;
 
 use super::Operations;
 use super::checksums::ChecksumOps;
@@ -197,7 +198,7 @@ impl PoolOps {
             repair: self.repair()?,
             require_encryption: self.encryption.is_required()?,
             checksums: Some(self.checksums.describe()?),
-            dirty_limit_bytes: Some(self.pool.region_logs().limit_bytes()),
+            dirty_limit_bytes: Some(region_logs::limit_bytes(&self.pool)),
             space: self.space.look()?,
         })
     }

@@ -18,7 +18,7 @@ use logical_unit::Target;
 use portals::Service;
 use volume_manager::config::{Reader, SnapshotRecord};
 use volume_manager::pool::keeper::PoolEvent;
-use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError};
+use volume_manager::pool::{NewClone, NewSnapshot, SnapshotError, integrity, snapshots};
 use volume_manager::volume::{SnapshotReadError, SnapshotUsage};
 use volume_manager::{Pool, Volume};
 
@@ -71,7 +71,7 @@ api::handles! { Operations (self, operator, sink):
         }
         if no_undo && !accept_damage {
             for volume in &volumes {
-                super::volume::damage::check_rollback(&self.pool.integrity().damage_of(&*lookup::volume(&self.pool, volume)?), volume, &name)?;
+                super::volume::damage::check_rollback(&integrity::damage_of(&self.pool, &*lookup::volume(&self.pool, volume)?), volume, &name)?;
             }
         }
         match dry_run {
@@ -82,7 +82,7 @@ api::handles! { Operations (self, operator, sink):
     SnapshotClone { volume, name, new, view, no_reserve } => {
         super::access::names::check_new(new.grants.keys().chain(new.prefix_grants.keys()))?;
         let mut new = with_prefixes(*new);
-        if let Some(copies) = self.pool.snapshots().thin_copies(&volume).filter(|_| !view && new.thin != Some(false)) {
+        if let Some(copies) = snapshots::thin_copies(&self.pool, &volume).filter(|_| !view && new.thin != Some(false)) {
             let copies = copies.max(self.tenants.least_copies_for(&new.name));
             (new.thin, new.shape.mirrors) = (Some(true), new.shape.mirrors.or(Some(copies)));
         }
@@ -181,7 +181,7 @@ impl SnapshotOps {
     ) -> Result<Vec<String>, Failure> {
         let is_domain = domain.is_some();
         let mut volumes = self.chosen(volumes, domain)?;
-        let has_it = |volume: &String| self.pool.snapshots().get(volume, snapshot).is_ok();
+        let has_it = |volume: &String| snapshots::get(&self.pool, volume, snapshot).is_ok();
         if is_domain && volumes.iter().any(has_it) {
             volumes.retain(has_it);
         }
@@ -217,7 +217,7 @@ impl SnapshotOps {
         };
         let (pool, names) = (Arc::clone(&self.pool), volumes.clone());
         self.threads
-            .run(move || async move { pool.snapshots().create(&names, &new).await })?
+            .run(move || async move { snapshots::create(&pool, &names, &new).await })?
             .map_err(|error| explain(&error))?;
         for volume in &volumes {
             self.audit.log().record(Event::SnapshotCreated {
@@ -257,7 +257,7 @@ impl SnapshotOps {
         self.check_not_held(&volumes, &name)?;
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
         self.threads
-            .run(move || async move { pool.snapshots().delete(&names, &snapshot, force).await })?
+            .run(move || async move { snapshots::delete(&pool, &names, &snapshot, force).await })?
             .map_err(|error| explain(&error))?;
         for volume in volumes {
             self.audit.log().record(Event::SnapshotDeleted {
@@ -282,7 +282,7 @@ impl SnapshotOps {
             .locks
             .change_volumes(volumes.iter().map(String::as_str))?;
         for volume in volumes {
-            let found = self.pool.snapshots().get(volume, name);
+            let found = snapshots::get(&self.pool, volume, name);
             // The next increment finds the file of its base by this name.
             if found.is_ok_and(|(_, it)| it.last_sent) {
                 let release = advice::command!("snapshot release {}@{}", volume, name);
@@ -297,7 +297,7 @@ impl SnapshotOps {
         let (pool, names) = (Arc::clone(&self.pool), volumes.to_vec());
         let (old, new) = (name.to_owned(), new_name.to_owned());
         self.threads
-            .run(move || async move { pool.snapshots().rename(&names, &old, &new).await })?
+            .run(move || async move { snapshots::rename(&pool, &names, &old, &new).await })?
             .map_err(|error| explain(&error))?;
         for volume in volumes {
             let renamed = ScheduleEvent::SnapshotRenamed {
@@ -324,9 +324,7 @@ impl SnapshotOps {
         );
         self.threads
             .run(move || async move {
-                pool.snapshots()
-                    .check_rollback(&names, &name, with_undo)
-                    .await
+                snapshots::check_rollback(&pool, &names, &name, with_undo).await
             })?
             .map_err(|error| explain(&error))?;
         volumes.iter().try_for_each(|volume| {
@@ -365,9 +363,7 @@ impl SnapshotOps {
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.clone(), name.clone());
         self.threads
             .run(move || async move {
-                pool.snapshots()
-                    .roll_back(&names, &snapshot, new.as_ref())
-                    .await
+                snapshots::roll_back(&pool, &names, &snapshot, new.as_ref()).await
             })?
             .map_err(|error| explain(&error))?;
         drop(closed);
@@ -493,10 +489,7 @@ impl SnapshotOps {
         volume: &str,
         name: &str,
     ) -> Result<(Arc<Volume<Disk>>, SnapshotRecord), Failure> {
-        self.pool
-            .snapshots()
-            .get(volume, name)
-            .map_err(|error| explain(&error))
+        snapshots::get(&self.pool, volume, name).map_err(|error| explain(&error))
     }
 
     /// The snapshots with a name that some volumes have.
@@ -540,7 +533,7 @@ impl SnapshotOps {
                 usages.insert(uuid, usage);
             }
             match has_thin {
-                true => (usages, pool.snapshots().sharing_clones().await),
+                true => (usages, snapshots::sharing_clones(&pool).await),
                 false => (usages, Ok(BTreeMap::new())),
             }
         })?;
@@ -560,7 +553,7 @@ impl SnapshotOps {
         for (snapshot, it) in all.iter_mut().zip(listed.iter()) {
             let ranges = damage
                 .entry(it.volume.uuid())
-                .or_insert_with(|| self.pool.integrity().damage_of(&it.volume));
+                .or_insert_with(|| integrity::damage_of(&self.pool, &it.volume));
             let is_damaged = ranges
                 .iter()
                 .any(|range| range.snapshot.as_ref() == Some(&snapshot.name));

@@ -13,7 +13,7 @@ use disks::disk::Disk;
 use logical_unit::Target;
 use monitoring::space::SpaceWatch;
 use volume_manager::config::{DEFAULT_WARN_AT_PERCENT, Overcommit};
-use volume_manager::pool::Overcommitted;
+use volume_manager::pool::{Overcommitted, capacity, thin};
 use volume_manager::{CreateVolume, Pool, PoolError};
 
 use super::{Operations, lock};
@@ -111,7 +111,7 @@ impl SpaceOps {
         let pool = Arc::downgrade(&self.pool);
         self.target.watch_shortages(move |group| {
             pool.upgrade()
-                .is_some_and(|pool| pool.thin().is_short(group))
+                .is_some_and(|pool| thin::is_short(&pool, group))
         });
         let this = Arc::clone(self);
         self.timer
@@ -130,7 +130,7 @@ impl SpaceOps {
         let pool = Arc::clone(&self.pool);
         let report = self
             .threads
-            .run(move || async move { pool.capacity().report().await })?;
+            .run(move || async move { capacity::report(&pool).await })?;
         let Some(report) = report.map_err(|error| explain(&error))? else {
             return Ok(None);
         };
@@ -191,13 +191,13 @@ impl SpaceOps {
         let pool = Arc::clone(&self.pool);
         self.threads
             .run(move || async move {
-                pool.capacity()
-                    .set(
-                        settings.overcommit,
-                        settings.warn_at_percent,
-                        settings.give_up_snapshots.map(Into::into),
-                    )
-                    .await
+                capacity::set(
+                    &pool,
+                    settings.overcommit,
+                    settings.warn_at_percent,
+                    settings.give_up_snapshots.map(Into::into),
+                )
+                .await
             })?
             .map_err(|error| explain(&error))?;
         let space = self.of_pool()?;
@@ -228,7 +228,7 @@ impl SpaceOps {
         let pool = Arc::clone(&self.pool);
         let report = self
             .threads
-            .run(move || async move { pool.capacity().report().await })?;
+            .run(move || async move { capacity::report(&pool).await })?;
         let stored = report
             .map_err(|error| explain(&error))?
             .and_then(|it| it.give_up_snapshots);

@@ -161,7 +161,9 @@ impl TenantOps {
         let held = self.serving.hold_named(old)?;
         let (pool, name, owner) = (Arc::clone(&self.pool), old.to_owned(), tenant.to_owned());
         self.threads
-            .run(move || async move { pool.tenants().check_assignable(&name, &owner).await })?
+            .run(move || async move {
+                volume_manager::pool::tenants::check_assignable(&pool, &name, &owner).await
+            })?
             .map_err(|error| explain(&error))?;
         self.check_unattached(old)?;
         // A guest may have begun to use it since that check.
@@ -185,9 +187,7 @@ impl TenantOps {
             self.volumes.luns_held(&new),
         );
         let assigned = self.threads.run(move || async move {
-            pool.tenants()
-                .assign(&names[0], &names[1], &luns_held)
-                .await
+            volume_manager::pool::tenants::assign(&pool, &names[0], &names[1], &luns_held).await
         })?;
         let served = held.bring_in_line();
         assigned.map_err(|error| explain(&error))?;

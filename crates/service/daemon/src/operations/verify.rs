@@ -18,8 +18,8 @@ use jiff::Timestamp;
 use monitoring::health::Differences;
 use volume_manager::config::PoolVerifyRecord;
 use volume_manager::job_engine::{Job, Settings, Stopped};
-use volume_manager::pool::PoolError;
 use volume_manager::pool::jobs::{self, Verification, VerifyOptions};
+use volume_manager::pool::{PoolError, thin, verify_schedule};
 use volume_manager::{Pool, Volume, VolumeRecord};
 
 use self::pool_schedule::PoolSchedule;
@@ -167,7 +167,7 @@ impl VerifyOps {
             Some(device) => {
                 let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
                 let found = self.threads.run(move || async move {
-                    pool.jobs().device_to_believe(&name, &device).await
+                    jobs::device_to_believe(&pool, &name, &device).await
                 })?;
                 Some(found.map_err(|error| explain(&error))?)
             }
@@ -296,7 +296,7 @@ impl VerifyOps {
         };
         let record = part.record();
         // The slabs have times of their own, and count their own repairs.
-        let is_in_slabs = run.skips_slabs && !self.pool.thin().slabs_read_by(&record).is_empty();
+        let is_in_slabs = run.skips_slabs && !thin::slabs_read_by(&self.pool, &record).is_empty();
         if !is_comparable(&record) || (is_in_slabs && record.pool_verify.repaired_bytes == 0) {
             return Ok(());
         }
@@ -307,7 +307,9 @@ impl VerifyOps {
         };
         let (_shared, pool) = (self.locks.shared()?, Arc::clone(&self.pool));
         self.threads
-            .run(move || async move { pool.integrity().change_schedule(&part, change).await })?
+            .run(
+                move || async move { verify_schedule::change_schedule(&pool, &part, change).await },
+            )?
             .map_err(|error| explain(&error))
     }
 
@@ -398,7 +400,7 @@ pub(super) fn last_verified(pool: &Pool<Disk>, record: &VolumeRecord) -> Option<
             .max(it.pool_verify.last_ms)
             .max(of_own_schedule)
     };
-    let slabs = pool.thin().slabs_read_by(record);
+    let slabs = thin::slabs_read_by(pool, record);
     let of_slabs = slabs.iter().map(|slab| last_ms(&slab.record())).min();
     Timestamp::from_millisecond(last_ms(record).max(of_slabs.flatten())?).ok()
 }

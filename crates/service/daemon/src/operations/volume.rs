@@ -28,7 +28,9 @@ use monitoring::job_endings::Endings;
 use portals::Service;
 use tenants::Tenants;
 use uuid::Uuid;
-use volume_manager::pool::{NewClone, ZeroedFirst};
+use volume_manager::pool::{
+    NewClone, ZeroedFirst, filling, placement, servers, snapshots, transfers,
+};
 use volume_manager::{CreateVolume, Persist, Pool, PoolError, Volume as PoolVolume};
 
 use self::layout::layout_of;
@@ -275,7 +277,7 @@ impl VolumeOps {
             let (pool, on) = (Arc::clone(&self.pool), request.on.clone());
             let usual = self
                 .threads
-                .run(move || async move { pool.servers().default_mirrors(&on).await })?;
+                .run(move || async move { servers::default_mirrors(&pool, &on).await })?;
             request.mirrors = least.max(usual);
         } else if request.mirrors < least && least > 1 {
             return Err(Failure::usage(format!(
@@ -293,19 +295,13 @@ impl VolumeOps {
         let asked = request.clone();
         let creating = move || async move {
             match content {
-                Content::Zeroes => pool
-                    .filling()
-                    .create(request)
+                Content::Zeroes => filling::create(&pool, request)
                     .await
                     .map(|(volume, reason)| (volume, None, reason)),
-                Content::Clone(new) => pool
-                    .snapshots()
-                    .create_clone(request, &new)
+                Content::Clone(new) => snapshots::create_clone(&pool, request, &new)
                     .await
                     .map(|volume| (volume, None, None)),
-                Content::Transfer => pool
-                    .transfers()
-                    .create(request)
+                Content::Transfer => transfers::create(&pool, request)
                     .await
                     .map(|(volume, id)| (volume, Some(id), None)),
             }
@@ -387,7 +383,7 @@ impl VolumeOps {
         let view = self.view(std::slice::from_ref(volume))?;
         let (pool, one) = (Arc::clone(&self.pool), Arc::clone(volume));
         let (shortage, of_disks) = self.threads.run(move || async move {
-            let of_disks = pool.devices().placement_warnings(&one.record()).await;
+            let of_disks = placement::placement_warnings(&pool, &one.record()).await;
             (pool.keys_shortage_of(&one).await, of_disks)
         })?;
         let shortage = shortage.filter(|shortage| shortage.full.is_some());
@@ -468,10 +464,7 @@ impl VolumeOps {
             let changed = format!("the snapshots of volume {name} have changed; list them again");
             return Err(Failure::refused(changed).with_code(Code::TryAgain));
         }
-        let deletable = self
-            .pool
-            .snapshots()
-            .check_deletion(&record, with_snapshots);
+        let deletable = snapshots::check_deletion(&self.pool, &record, with_snapshots);
         deletable.map_err(|error| explain(&error.into()))?;
         let used = self.access.who_uses(volume);
         if !force && let Some(failure) = used.refusal(name) {
@@ -612,7 +605,7 @@ impl VolumeOps {
         let owned = name.to_owned();
         let zeroed_first = self
             .threads
-            .run(move || async move { pool.filling().grow(&owned, size_bytes).await })?
+            .run(move || async move { filling::grow(&pool, &owned, size_bytes).await })?
             .map_err(|error| explain(&error))?;
         // It may have been reopened meanwhile.
         let volume = lookup::volume(&self.pool, name)?;

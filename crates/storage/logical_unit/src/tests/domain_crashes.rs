@@ -3,6 +3,7 @@
 use block::simulation::SimWorld;
 use reservation::{Key, Registrant, Reservation, ReservationType, State};
 use volume_manager::config::DocumentRecord;
+use volume_manager::pool::{devices, documents};
 
 use super::domains::{order, policy};
 use super::*;
@@ -23,7 +24,7 @@ fn document(fenced: bool, proven: bool) -> DocumentRecord {
 }
 
 async fn is_fenced(pool: &Pool<TestDevice>) -> bool {
-    let documents = pool.documents().list("domain").await;
+    let documents = documents::list(pool, "domain").await;
     documents
         .first()
         .is_some_and(|document| document.body[0] == 1)
@@ -112,8 +113,7 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
                 path: format!("/disk{disk}"),
                 device: TestDevice::simulated(&world, disk),
             };
-            pool.devices()
-                .add(&format!("d{disk}"), source)
+            devices::add(&pool, &format!("d{disk}"), source)
                 .await
                 .unwrap();
         }
@@ -127,17 +127,17 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
             let region = volume.private_region().unwrap();
             region.commit(&before()).await.unwrap();
         }
-        pool.documents().put(document(false, false)).await.unwrap();
+        documents::put(&pool, document(false, false)).await.unwrap();
         let target = serve(&pool).await;
         world.record();
         // The decision, the fence, the note that it is proven.
-        pool.documents().put(document(true, false)).await.unwrap();
+        documents::put(&pool, document(true, false)).await.unwrap();
         world.mark(1);
         let volumes: Vec<_> = pool.volumes().iter().map(|volume| volume.uuid()).collect();
         let results = target.fence_all(&volumes, &order(&["a"], &["b"])).await;
         assert!(results.iter().all(|(_, result)| result.is_ok()));
         world.mark(2);
-        pool.documents().put(document(true, true)).await.unwrap();
+        documents::put(&pool, document(true, true)).await.unwrap();
         world.mark(3);
     });
     let (mut points, mut halfway) = (0, 0);
@@ -192,7 +192,7 @@ fn a_volume_with_destroyed_keys_does_not_prevent_a_fence_on_the_others() {
             path: "/disk0".into(),
             device: TestDevice::simulated(&world, 0),
         };
-        pool.devices().add("d0", source).await.unwrap();
+        devices::add(&pool, "d0", source).await.unwrap();
         for name in ["v0", "v1"] {
             let request = CreateVolume {
                 name: name.into(),

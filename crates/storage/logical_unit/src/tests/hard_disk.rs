@@ -11,6 +11,7 @@ use scsi::copy::OperatingParameters;
 use scsi::lba_status::{self, ProvisioningStatus};
 use scsi::unmap::{self, UnmapBlockDescriptor};
 use scsi::vpd::{BlockLimits, LogicalBlockProvisioning};
+use volume_manager::pool::{devices, filling, jobs};
 
 use super::copying::{copy, list};
 use super::*;
@@ -38,7 +39,7 @@ async fn large_world_on(device: TestDevice) -> World {
         at_once_bytes: u64::MAX,
         ..Default::default()
     };
-    world.pool.filling().set_sizes(sizes);
+    filling::set_sizes(&world.pool, sizes);
     world.pool.volume_grow("v0", SIZE_BYTES).await.unwrap();
     world.target.capacity_changed(0);
     world
@@ -304,8 +305,10 @@ fn initiators_are_told_when_a_new_copy_ends_deallocation() {
                 path: "hard".into(),
                 device: Arc::new(hard_disk(256 << 20)),
             };
-            world.pool.devices().add("d1", source).await.unwrap();
-            world.pool.jobs().add_mirror("v0", &[], None).await.unwrap();
+            devices::add(&world.pool, "d1", source).await.unwrap();
+            jobs::add_mirror(&world.pool, "v0", &[], None)
+                .await
+                .unwrap();
             let unit = world.target.logical_unit(0).unwrap();
             assert!(!unit.is_current());
             let (cdb, list) = unmap_of(0, 128);

@@ -54,7 +54,7 @@ use scsi::cdb::Cdb;
 use scsi::sam::TaskAttribute;
 use scsi::sense::AdditionalSense;
 use scsi::{Sense, Status};
-use volume_manager::pool::{CreateVolume, DeviceSource};
+use volume_manager::pool::{CreateVolume, DeviceSource, devices};
 use volume_manager::{Access, BlockSize, Pool};
 
 use crate::*;
@@ -181,7 +181,7 @@ impl World {
             path: "memory".into(),
             device: device.clone(),
         };
-        pool.devices().add("d0", source).await.unwrap();
+        devices::add(&pool, "d0", source).await.unwrap();
         let events = Arc::new(Recorder::default());
         let config = TargetConfig {
             name: "iqn.2026-11.dev.ringfence:test".into(),

@@ -1,6 +1,7 @@
 //! A crash at any moment of a SANITIZE: nobody ever sees a medium that is sanitized in part.
 
 use block::simulation::SimWorld;
+use volume_manager::pool::devices;
 
 use scsi::cdb::{Sanitize, SanitizeAction};
 use scsi::sanitize::OverwriteParameters;
@@ -17,7 +18,7 @@ const BOOT: uuid::Uuid = uuid::Uuid::from_u128(1);
 pub async fn create(world: &SimWorld) -> Pool<TestDevice> {
     world.add(48 << 20, 4096);
     let pool = Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap();
-    pool.devices().add("d", disk(world)).await.unwrap();
+    devices::add(&pool, "d", disk(world)).await.unwrap();
     let request = CreateVolume {
         name: "v".into(),
         size_bytes: BLOCKS * 512,

@@ -8,7 +8,7 @@ use scsi::cdb::{
     WriteAtomic16, WriteSame,
 };
 use volume_manager::PoolError;
-use volume_manager::pool::{NewSnapshot, SnapshotError};
+use volume_manager::pool::{NewSnapshot, SnapshotError, snapshots};
 
 use super::reserving::{pr, register};
 use super::*;
@@ -30,7 +30,7 @@ impl World {
     /// Runs the keeper only as long as `work`. Without it no old data is saved, and first writes wait.
     pub(super) async fn with_keeper<T>(&self, work: impl Future<Output = T>) -> T {
         let keeping = async {
-            self.pool.keep().await;
+            upkeep::keep(&self.pool).await;
             unreachable!("the keeper has ended")
         };
         or(work, keeping).await
@@ -41,7 +41,7 @@ impl World {
             name: "s".into(),
             ..NewSnapshot::default()
         };
-        self.with_keeper(self.pool.snapshots().create(&["v0".into()], &new))
+        self.with_keeper(snapshots::create(&self.pool, &["v0".into()], &new))
             .await
     }
 }
@@ -155,10 +155,7 @@ fn sanitize_and_snapshots_exclude_each_other() {
             a.fails(ERASE, &[]).await,
             AdditionalSense::COMMAND_SEQUENCE_ERROR
         );
-        world
-            .pool
-            .snapshots()
-            .delete(&["v0".into()], "s", false)
+        snapshots::delete(&world.pool, &["v0".into()], "s", false)
             .await
             .unwrap();
         a.good(ERASE, &[]).await;
@@ -203,12 +200,12 @@ fn during_a_rollback_data_is_not_ready_and_fences_work() {
             ..NewSnapshot::default()
         };
         world
-            .with_keeper(
-                world
-                    .pool
-                    .snapshots()
-                    .roll_back(&["v0".into()], "s", Some(&undo)),
-            )
+            .with_keeper(snapshots::roll_back(
+                &world.pool,
+                &["v0".into()],
+                "s",
+                Some(&undo),
+            ))
             .await
             .unwrap();
         assert_eq!(

@@ -2,6 +2,7 @@
 
 use block::BlockDevice;
 use volume_manager::HumanSize;
+use volume_manager::pool::{devices, replicas, snapshots};
 
 use super::Promotion;
 use super::plan::to_roll_back;
@@ -58,12 +59,12 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             if let (None, [oldest, .., last]) = (record.thin, &group.points[..])
                 && let Some(bytes) = changed_bytes(&volume, Some(oldest.uuid), last.uuid).await
             {
-                let in_store = self.pool.snapshots().status(&volume).free_bytes;
+                let in_store = snapshots::status(&self.pool, &volume).free_bytes;
                 needed_bytes +=
                     bytes.saturating_sub(in_store.unwrap_or(0)) * record.plexes.len() as u64;
             }
         }
-        let devices = self.pool.devices().list_without_volumes().await;
+        let devices = devices::list_without_volumes(&self.pool).await;
         let usable = devices
             .iter()
             .filter(|it| it.present && it.failed.is_none());
@@ -100,6 +101,6 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 let _ = self.set_aside(&group, shared, &self.volumes(&group)).await;
             }
         }
-        self.pool.replicas().end_setting_aside().await;
+        replicas::end_setting_aside(&self.pool).await;
     }
 }

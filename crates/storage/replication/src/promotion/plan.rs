@@ -10,6 +10,7 @@ use fencing::{Domain, QuorumPlace};
 use iscsi_name::Grantee;
 use pool_device::fresh_uuid::fresh_uuid;
 use volume_manager::config::{Basis, ReplicaRecord};
+use volume_manager::pool::{replicas, snapshots};
 use volume_manager::{Access, CreateVolume, Feature, PoolError, VolumeIdentity, VolumeRecord};
 
 use super::{Promoted, Promotion};
@@ -195,11 +196,12 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         if let Some(point) = &point {
             let names = to_roll_back(&volumes, point);
             if !names.is_empty() {
-                Box::pin(
-                    self.pool
-                        .snapshots()
-                        .check_rollback(&names, &point.name, false),
-                )
+                Box::pin(snapshots::check_rollback(
+                    &self.pool,
+                    &names,
+                    &point.name,
+                    false,
+                ))
                 .await?;
             }
         }
@@ -230,7 +232,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     .replica
                     .as_ref()
                     .is_some_and(|it| it.is_served_elsewhere);
-            match (self.pool.replicas().loss_of(&volume), snapshot.loss()) {
+            match (replicas::loss_of(&self.pool, &volume), snapshot.loss()) {
                 _ if is_served_elsewhere => lost.push(format!(
                     "volume {name} has left the group, and site {} still has it (if that site is lost, run '{}' and roll it back)",
                     group.site,
@@ -275,7 +277,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             )
         })?;
         // The other site has chosen that UUID, and a document with it would replace the one that has it.
-        if self.pool.replicas().is_taken(domain.uuid).await? {
+        if replicas::is_taken(&self.pool, domain.uuid).await? {
             return Err(ReplicaError::refused(
                 format!("this site has fence domain {} already", domain.name),
                 "delete it first",
@@ -320,12 +322,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ..CreateVolume::default()
         };
         let region = loop {
-            match self
-                .pool
-                .replicas()
-                .set_aside(group.document, &mailbox, quorum)
-                .await
-            {
+            match replicas::set_aside(&self.pool, group.document, &mailbox, quorum).await {
                 Ok(region) => break region,
                 Err(error) if mailbox.mirrors > 1 && may_fit_with_fewer_copies(&error) => {
                     mailbox.mirrors -= 1

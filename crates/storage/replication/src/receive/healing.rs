@@ -7,6 +7,7 @@ use block::join::boxed;
 use block::{BlockDevice, aligned_buffer};
 use uuid::Uuid;
 use volume_manager::config::{Arriving, Basis, ReplicaRecord};
+use volume_manager::pool::{block_checksums, integrity};
 use volume_manager::{DamagedRange, Volume, VolumeError, VolumeRecord};
 
 use crate::error::Result;
@@ -63,7 +64,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         if !planted::keeps(planted::Rule::HealedReplica) {
             return Vec::new();
         }
-        let (record, mut ranges) = (volume.record(), self.pool.integrity().damage_of(volume));
+        let (record, mut ranges) = (volume.record(), integrity::damage_of(&self.pool, volume));
         ranges.retain(|it| it.snapshot.is_none() && it.volume == record.name);
         ranges
     }
@@ -133,7 +134,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             if wanted.has_checksums && record.checksums.is_none() {
                 // The mark comes first, and stays through crashes and dropped points until a point is complete.
                 self.store_with(group, one, &mark).await?;
-                if let Err(error) = boxed(self.pool.checksums().set(&record.name, true)).await {
+                if let Err(error) =
+                    boxed(block_checksums::set(&self.pool, &record.name, true)).await
+                {
                     // The group lists it as a difference, and the next round tries again.
                     tracing::warn!(volume = record.name, %error, "the replica gets no checksums");
                 }
@@ -157,7 +160,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 Basis::Point(uuid) if it.arriving.is_none() => group.point(uuid),
                 _ => None,
             });
-            for range in self.pool.integrity().damage_of(&volume) {
+            for range in integrity::damage_of(&self.pool, &volume) {
                 if range.volume == record.name {
                     names.extend(range.snapshot.or_else(|| present.map(|it| it.name.clone())));
                 }

@@ -5,6 +5,7 @@ mod round;
 mod volumes;
 
 use block::BlockDevice;
+use volume_manager::pool::replicas;
 
 use crate::error::{Cause, NO_GROUP, ReplicaError, Result};
 use crate::group::{Group, GroupId, Role, Settings, Standing};
@@ -276,7 +277,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     }
 
     async fn check_room(&self, more_bytes: usize) -> Result<()> {
-        match self.pool.replicas().has_room(more_bytes).await {
+        match replicas::has_room(&self.pool, more_bytes).await {
             true => Ok(()),
             false => Err(ReplicaError::refused(
                 "the configuration of the receiving pool is three quarters full",

@@ -19,7 +19,9 @@ use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume_manager::config::{Arriving, Basis, ReplicaRecord};
 use volume_manager::job_engine::{InFlight, Permit, in_background, run_pieces};
-use volume_manager::pool::{Arrival, GroupChange, IncomingChunk, KeepSnapshot, SnapshotError};
+use volume_manager::pool::{
+    Arrival, GroupChange, IncomingChunk, KeepSnapshot, SnapshotError, replicas, snapshots,
+};
 use volume_manager::volume::Layer;
 use volume_manager::volume::damage::MarksDamage;
 use volume_manager::volume::layer::Admission;
@@ -192,7 +194,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             plans.insert(record.uuid, (plan, expected));
         }
         for (snapshot, names) in &rollbacks {
-            Box::pin(self.pool.snapshots().roll_back(names, snapshot, None)).await?;
+            Box::pin(snapshots::roll_back(&self.pool, names, snapshot, None)).await?;
         }
         let note = |record: &mut VolumeRecord| {
             let (plan, expected) = &plans[&record.uuid];
@@ -282,12 +284,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 is_compared: it.is_compared,
             });
         }
-        match self
-            .pool
-            .snapshots()
-            .admit_incoming(&chunks, total_bytes)
-            .await
-        {
+        match snapshots::admit_incoming(&self.pool, &chunks, total_bytes).await {
             Ok(()) => Ok(Reply::Done),
             Err(
                 error @ (PoolError::NoSpace { .. }
@@ -323,7 +320,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             edit: &edit,
             document: None,
         };
-        Ok(self.pool.replicas().change(&volumes, change).await?)
+        Ok(replicas::change(&self.pool, &volumes, change).await?)
     }
 
     pub(super) async fn write(
@@ -429,10 +426,13 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 held: Some(true),
                 ..KeepSnapshot::default()
             };
-            self.pool
-                .snapshots()
-                .keep(std::slice::from_ref(&record.name), &point.name, &hold)
-                .await?;
+            snapshots::keep(
+                &self.pool,
+                std::slice::from_ref(&record.name),
+                &point.name,
+                &hold,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -493,16 +493,15 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             let done_bytes = positions[&record.uuid];
             arriving_of(record, round.point).map(|it| it.done_bytes = it.done_bytes.max(done_bytes))
         };
-        self.pool
-            .replicas()
-            .change(
-                &volumes,
-                GroupChange {
-                    edit: &edit,
-                    document: None,
-                },
-            )
-            .await?;
+        replicas::change(
+            &self.pool,
+            &volumes,
+            GroupChange {
+                edit: &edit,
+                document: None,
+            },
+        )
+        .await?;
         Ok(Reply::Done)
     }
 

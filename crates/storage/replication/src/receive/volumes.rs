@@ -6,6 +6,7 @@ use std::sync::Arc;
 use block::BlockDevice;
 use uuid::Uuid;
 use volume_manager::config::{Basis, ReplicaRecord};
+use volume_manager::pool::{filling, replicas};
 use volume_manager::{Feature, HumanSize, PoolError, Volume, VolumeRecord};
 
 use super::Caller;
@@ -69,7 +70,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 existing.insert(wanted.uuid, offered);
             }
             if let Some(volume) = existing.get(&wanted.uuid)
-                && let Some(why) = self.pool.replicas().loss_of(volume)
+                && let Some(why) = replicas::loss_of(&self.pool, volume)
             {
                 let name = &volume.record().name;
                 return Err(ReplicaError::refused(
@@ -109,11 +110,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 )));
             }
             if record.capacity_bytes() < wanted.capacity_bytes {
-                Box::pin(
-                    self.pool
-                        .filling()
-                        .grow(&record.name, wanted.capacity_bytes),
-                )
+                Box::pin(filling::grow(
+                    &self.pool,
+                    &record.name,
+                    wanted.capacity_bytes,
+                ))
                 .await
                 .map_err(|error| does_not_fit(wanted, error))?;
             }
@@ -179,7 +180,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     .is_some_and(|replica| replica.site == site)
             {
                 used_bytes =
-                    used_bytes.saturating_add(self.pool.replicas().used_bytes(&volume).await);
+                    used_bytes.saturating_add(replicas::used_bytes(&self.pool, &volume).await);
             }
         }
         used_bytes
@@ -285,7 +286,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     async fn new_replica(&self, group: &Group, wanted: &VolumeManifest) -> Result<Arc<Volume<D>>> {
         self.free_name(group, &wanted.name).await?;
         self.check_room(0).await?;
-        if self.pool.replicas().is_taken(wanted.uuid).await? {
+        if replicas::is_taken(&self.pool, wanted.uuid).await? {
             return Err(ReplicaError::invalid(format!(
                 "the identity of volume {}",
                 wanted.name

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use block::BlockDevice;
 use uuid::Uuid;
+use volume_manager::pool::servers;
 
 use self::transfer::Transfer;
 use crate::domain::{Mailbox, SharedDomain};
@@ -285,13 +286,7 @@ pub(crate) fn unexpected(reply: &Reply) -> ReplicaError {
 impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
     pub(crate) async fn call(&self, group: &Group, ask: Ask, frames: Vec<Frame>) -> Result<Reply> {
         // A server that has lost its pool may have read data that the next one has changed.
-        if !self
-            .replicator
-            .pool
-            .servers()
-            .lease()
-            .is_in_force(self.replicator.clock.now())
-        {
+        if !servers::lease(&self.replicator.pool).is_in_force(self.replicator.clock.now()) {
             return Err(ReplicaError::Busy(
                 "this server does not reach a majority of its devices".into(),
             ));

@@ -15,6 +15,7 @@ use futures_util::{StreamExt, stream};
 use uuid::Uuid;
 use volume_manager::config::Basis;
 use volume_manager::job_engine::{InFlight, Job, Permit, in_background, run_pieces};
+use volume_manager::pool::transfers;
 use volume_manager::volume::damage::Salvaged;
 
 use super::batches::{Batch, Batches, Piece, Source, Work};
@@ -141,7 +142,7 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
                 break;
             }
         }
-        let job = this.pool.transfers().register_send(first_changed);
+        let job = transfers::register_send(&this.pool, first_changed);
         *link.slot.job.lock() = Some(job.clone());
         let _listed = job.leave_on_drop();
         job.set_progress(0, total_bytes);

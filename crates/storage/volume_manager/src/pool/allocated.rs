@@ -1,10 +1,10 @@
 //! How much space a volume takes on sparse files and thin disks.
 
 use block::BlockDevice;
-
-use super::Pool;
 use pool_config::Plex;
 use volume::Volume;
+
+use super::Pool;
 
 impl<D: BlockDevice> Pool<D> {
     /// How many bytes of one copy are allocated on its devices. `None` if no complete copy answers. It queries every run, which

@@ -12,40 +12,45 @@
 //! | name, settings, grants, a job's pause and rate | none: [`Pool::change_settings`] |
 //!
 //! The pool's own lock is taken last, and is held only for a commit.
+//!
+//! A commit with an unknown outcome is resolved by the next change. A growth that returned an error is undone. Every other change
+//! stands. The daemon compares its logical units with the pool every few seconds, so it cannot miss a change.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_lock::MutexGuardArc;
+use block::BlockDevice;
+use pool_config::{Change, Extent, VolumeRecord};
+use volume::{Layout, Volume};
 
 use super::jobs::JobError;
 use super::keeper::PendingFree;
 use super::lock::PoolGuard;
-use super::{Inner, Pool, PoolError};
-use block::BlockDevice;
-use pool_config::{Change, Extent, VolumeRecord};
-use volume::{Layout, Volume};
+use super::{Inner, Pool, PoolError, capacity, integrity, region_logs, thin};
 
 /// The delay between two attempts to learn the outcome of a commit.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The exclusive right to change one aspect of a volume. Operations that need it are its methods.
-pub(in crate::pool) struct VolumeChange<'a, D, Of> {
-    pub(in crate::pool) pool: &'a Pool<D>,
-    pub(in crate::pool) volume: Arc<Volume<D>>,
+pub struct VolumeChange<'a, D, Of> {
+    pub(super) pool: &'a Pool<D>,
+    pub(super) volume: Arc<Volume<D>>,
     _lock: MutexGuardArc<()>,
     _of: Of,
 }
 
 /// The lock of the replicas of the keys. It is held from reading the members to committing the record. With a member list older
 /// than the record, new members would look like leftovers.
-pub(in crate::pool) struct Keys;
+pub struct Keys;
 /// The lock of the plexes and the job.
-pub(in crate::pool) struct Plexes;
+pub struct Plexes;
 
-pub(in crate::pool) type KeysChange<'a, D> = VolumeChange<'a, D, Keys>;
-pub(in crate::pool) type PlexesChange<'a, D> = VolumeChange<'a, D, Plexes>;
+/// The right to change the replicas of a volume's keys.
+pub type KeysChange<'a, D> = VolumeChange<'a, D, Keys>;
+/// The right to change the plexes and the job of a volume.
+pub type PlexesChange<'a, D> = VolumeChange<'a, D, Plexes>;
 
 impl<D, Of> Deref for VolumeChange<'_, D, Of> {
     type Target = Arc<Volume<D>>;
@@ -56,9 +61,9 @@ impl<D, Of> Deref for VolumeChange<'_, D, Of> {
 }
 
 /// A new record of a volume, derived from the current one. [`Pool::commit`] publishes it.
-pub(in crate::pool) struct Edit<D> {
-    pub(in crate::pool) volume: Arc<Volume<D>>,
-    pub(in crate::pool) record: VolumeRecord,
+pub(super) struct Edit<D> {
+    pub(super) volume: Arc<Volume<D>>,
+    pub(super) record: VolumeRecord,
     /// `None` if the layout does not change.
     layout: Option<Layout<D>>,
 }
@@ -69,7 +74,7 @@ impl<D: BlockDevice, Of> VolumeChange<'_, D, Of> {
     /// # Errors
     /// An error of `change` changes nothing. After any other error the outcome may be unknown; [`VolumeChange::known_record`]
     /// waits for it.
-    pub(in crate::pool) async fn commit(
+    pub async fn commit(
         &self,
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,
     ) -> Result<(), PoolError> {
@@ -77,14 +82,14 @@ impl<D: BlockDevice, Of> VolumeChange<'_, D, Of> {
     }
 
     /// Waits until the outcome of a failed change is known, and returns the current record.
-    pub(in crate::pool) async fn known_record(&self) -> Arc<VolumeRecord> {
+    pub async fn known_record(&self) -> Arc<VolumeRecord> {
         self.pool.known_record(&self.volume).await
     }
 }
 
 impl<D: BlockDevice> Pool<D> {
     /// Locks a volume's keys and plexes.
-    pub(in crate::pool) async fn change(
+    pub(super) async fn change(
         &self,
         volume: &Arc<Volume<D>>,
     ) -> (KeysChange<'_, D>, PlexesChange<'_, D>) {
@@ -93,7 +98,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Locks the replicas of a volume's keys. They may hang, so detaching a plex does not need this lock.
-    pub(in crate::pool) async fn change_keys(&self, volume: &Arc<Volume<D>>) -> KeysChange<'_, D> {
+    pub async fn change_keys(&self, volume: &Arc<Volume<D>>) -> KeysChange<'_, D> {
         let lock = self.keeper.keys_change(volume.uuid());
         VolumeChange {
             pool: self,
@@ -104,10 +109,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Locks a volume's plexes and its job.
-    pub(in crate::pool) async fn change_plexes(
-        &self,
-        volume: &Arc<Volume<D>>,
-    ) -> PlexesChange<'_, D> {
+    pub async fn change_plexes(&self, volume: &Arc<Volume<D>>) -> PlexesChange<'_, D> {
         let lock = self.keeper.plexes_change(volume.uuid());
         VolumeChange {
             pool: self,
@@ -122,7 +124,7 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// As for [`VolumeChange::commit`].
-    pub(in crate::pool) async fn change_settings(
+    pub async fn change_settings(
         &self,
         volume: &Arc<Volume<D>>,
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,
@@ -150,14 +152,14 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`] while the outcome cannot be determined.
-    pub(in crate::pool) async fn settled(&self) -> Result<PoolGuard<'_, D>, PoolError> {
+    pub async fn settled(&self) -> Result<PoolGuard<'_, D>, PoolError> {
         let mut inner = self.inner.lock().await;
         self.settle(&mut inner).await?;
         Ok(inner)
     }
 
     /// As [`Pool::settled`], ahead of the keeper and of other commands. It is for grants, settings and documents.
-    pub(in crate::pool) async fn settled_first(&self) -> Result<PoolGuard<'_, D>, PoolError> {
+    pub(super) async fn settled_first(&self) -> Result<PoolGuard<'_, D>, PoolError> {
         let mut inner = self.inner.lock_first().await;
         self.settle(&mut inner).await?;
         Ok(inner)
@@ -167,7 +169,7 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// The error of `change`. [`PoolError::NoSuchVolume`] or [`JobError::Changed`] when `volume` was deleted or reopened.
-    pub(in crate::pool) fn edit(
+    pub(super) fn edit(
         &self,
         inner: &Inner<D>,
         volume: &Arc<Volume<D>>,
@@ -185,8 +187,8 @@ impl<D: BlockDevice> Pool<D> {
         let mut record = before.clone();
         change(&mut record)?;
         record.renew_attachments(before);
-        self.region_logs().follow_change(before, &mut record);
-        self.integrity().note_new_job(volume, before, &record);
+        region_logs::follow_change(self, before, &mut record);
+        integrity::note_new_job(self, volume, before, &record);
         let layout = if same_places(before, &record) || volume.fault().is_some() {
             None
         } else {
@@ -205,7 +207,7 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// [`PoolError`]. Nothing has changed, or the outcome is unknown until [`Pool::settle`] updates the volumes.
-    pub(in crate::pool) async fn commit(
+    pub(super) async fn commit(
         &self,
         inner: &mut Inner<D>,
         mut edits: Vec<Edit<D>>,
@@ -220,7 +222,7 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(());
         }
         self.check_first_use(inner, &changes)?;
-        self.capacity().check_commit(inner, &changes)?;
+        capacity::check_commit(self, inner, &changes)?;
         let mut freed = Vec::new();
         for Edit { volume, record, .. } in &edits {
             let gone = gone(&volume.record(), record);
@@ -231,7 +233,7 @@ impl<D: BlockDevice> Pool<D> {
         let of_thin = super::thin::ThinChanges::of(inner.config()?, &changes);
         let committed = inner.commit(changes).await;
         if committed.is_ok() {
-            self.thin().follow_commit(inner.config()?, &of_thin);
+            thin::follow_commit(self, inner.config()?, &of_thin);
             for edit in edits {
                 edit.volume.adopt(edit.record, edit.layout);
             }
@@ -246,14 +248,14 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Whether `volume` is the object that currently serves its LUN. The caller holds the pool's lock.
-    pub(in crate::pool) fn is_current(&self, volume: &Arc<Volume<D>>) -> bool {
+    pub fn is_current(&self, volume: &Arc<Volume<D>>) -> bool {
         let volumes = self.volumes.load();
         let current = volumes.get(volume.key());
         current.is_some_and(|current| Arc::ptr_eq(current, volume))
     }
 
     /// Waits until the outcome of the last change is known, and returns the volume's record.
-    pub(in crate::pool) async fn known_record(&self, volume: &Volume<D>) -> Arc<VolumeRecord> {
+    pub(super) async fn known_record(&self, volume: &Volume<D>) -> Arc<VolumeRecord> {
         loop {
             let mut inner = self.inner.lock().await;
             let settled = self.settle(&mut inner).await;
@@ -289,7 +291,7 @@ fn gone(before: &VolumeRecord, after: &VolumeRecord) -> Vec<Extent> {
 }
 
 /// The extents of a volume, each once: two plexes may share some.
-pub(in crate::pool) fn extents_of(record: &VolumeRecord) -> Vec<Extent> {
+pub(super) fn extents_of(record: &VolumeRecord) -> Vec<Extent> {
     let mut extents: Vec<Extent> = record.extents().copied().collect();
     extents.sort_by_key(|extent| (extent.device, extent.offset_bytes));
     extents.dedup();

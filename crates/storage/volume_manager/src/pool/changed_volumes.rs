@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use parking_lot::Mutex;
+use pool_config::VolumeKey;
 use uuid::Uuid;
+use volume::Volume;
 
 use super::Pool;
-use pool_config::VolumeKey;
-use volume::Volume;
 
 /// The LUNs whose volumes or stores may have changed, for one reader. See [`Pool::watch_volumes`].
 #[derive(Debug)]

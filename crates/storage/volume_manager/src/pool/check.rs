@@ -11,16 +11,17 @@ use block::{BlockDevice, Clock};
 use page_store::StoreError;
 use pool_config::{Config, ConfigError, ConfigStore};
 use pool_device::device::Device;
-pub use pool_model::check::{DeviceSector, PoolCheck};
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::keeper::check_no_other_server;
 use super::labels::{Labelled, config_replica, read_label_as_it_is};
+use super::servers::check_no_other_server;
 use super::verdict::{pool_of, unusable};
 use super::{DeviceSource, PoolError, consistency};
 use maps::Maps;
 use slab::SlabReader;
+
+pub use pool_model::check::{DeviceSector, PoolCheck};
 
 /// Why a pool cannot be checked. Damaged tables are findings, and not errors.
 #[derive(Debug, Error)]

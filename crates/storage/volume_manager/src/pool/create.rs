@@ -3,25 +3,12 @@
 //! The extents, the name and the LUN are reserved under the pool's lock. Without the lock, the extents are zeroed and the
 //! private region is created. One commit under the lock then creates the volume.
 
-mod aside;
 mod place;
-mod plexes;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::change::Edit;
-use super::grants::prefix_grants;
-use super::open::{keys_replicas, map_of};
-use super::placement::{check_layout, keys_wanted};
-use super::places::take_space_of_logs;
-use super::space::Reserved;
-use super::volumes::{LUNS, check_size, padding_of};
-use super::zeroing::zero;
-use super::{CreateVolume, Feature, Inner, Pool, PoolError, VolumeIdentity};
 use block::BlockDevice;
 use pool_config::{
     Change, ChecksumsRecord, Extent, MAX_PLEXES, OriginRecord, Reader, Source, StoreKind,
@@ -29,15 +16,27 @@ use pool_config::{
 };
 use pool_device::fresh_uuid::fresh_uuid;
 use private_region::PrivateRegion;
+use uuid::Uuid;
 use volume::activities::Transfer;
 use volume::checksums::{Content, format_checksums};
 use volume::regions::RegionTracker;
 use volume::{Layout, Volume, region_bytes_for};
 
-pub(super) use aside::Aside;
+use super::change::Edit;
+use super::devices::take_space_of_logs;
+use super::grants::prefix_grants;
+use super::open::{keys_replicas, map_of};
+use super::placement::{check_layout, keys_wanted};
+use super::space::Reserved;
+use super::volumes::{LUNS, check_size, padding_of};
+use super::zeroing::zero;
+use super::{
+    CreateVolume, Feature, Inner, Pool, PoolError, VolumeIdentity, block_checksums, capacity,
+    filling, region_logs, tenants, thin,
+};
 use place::place;
-pub(super) use place::{has_room_beside, place_ahead};
-pub(super) use plexes::place_plexes;
+
+pub(super) use place::{has_room_beside, place_ahead, place_plexes};
 
 /// Most plexes that a volume is created with, so that there is room for those of a job.
 pub(super) const MAX_MIRRORS: usize = MAX_PLEXES / 2;
@@ -77,12 +76,12 @@ pub(super) enum Purpose {
     Fork(Source),
 }
 
-type OriginOf<'a, D> = &'a dyn Fn(&Inner<D>, &VolumeRecord) -> Option<OriginRecord>;
+pub(super) type OriginOf<'a, D> = &'a dyn Fn(&Inner<D>, &VolumeRecord) -> Option<OriginRecord>;
 
 /// A volume that is being created.
-struct Draft {
-    record: VolumeRecord,
-    reserved: Reserved,
+pub(super) struct Draft {
+    pub(super) record: VolumeRecord,
+    pub(super) reserved: Reserved,
 }
 
 impl<D: BlockDevice> Pool<D> {
@@ -91,7 +90,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; there is no such volume then.
     pub async fn volume_create(&self, request: CreateVolume) -> Result<Arc<Volume<D>>, PoolError> {
-        Ok(self.filling().create(request).await?.0)
+        Ok(filling::create(self, request).await?.0)
     }
 
     /// Creates a volume or a store. Whatever has to read as zeroes is zeroed first.
@@ -117,10 +116,9 @@ impl<D: BlockDevice> Pool<D> {
             _ => None,
         };
         if let Some(source) = source {
-            self.thin()
-                .shape_like(inner.config()?, source, &mut request);
+            thin::shape_like(inner.config()?, source, &mut request);
         }
-        request.checksums = Some(self.checksums().of_new(&inner, &request, &purpose)?);
+        request.checksums = Some(block_checksums::of_new(self, &inner, &request, &purpose)?);
         let (wanted, given) = (request.lun, request.identity.clone());
         let (luns_held, is_urgent) = (request.luns_held.clone(), request.is_urgent);
         let Draft {
@@ -139,7 +137,7 @@ impl<D: BlockDevice> Pool<D> {
                 }
                 let _spare = key
                     .is_slab()
-                    .then(|| self.thin().hold_spare(&inner))
+                    .then(|| thin::hold_spare(self, &inner))
                     .transpose()?;
                 draft(&mut inner, request, key)?
             }
@@ -156,7 +154,7 @@ impl<D: BlockDevice> Pool<D> {
                 }
                 self.draft(&mut inner, request).or_else(|error| {
                     if is_counted && matches!(error, PoolError::NoSpace { .. }) {
-                        self.tenants().check_requested_quota(&inner, &name, bytes)?;
+                        tenants::check_requested_quota(self, &inner, &name, bytes)?;
                     }
                     Err(error)
                 })?
@@ -168,10 +166,10 @@ impl<D: BlockDevice> Pool<D> {
             Purpose::Reader(_, origin) => record.origin = Some(origin.clone()),
             Purpose::Import(_) => record.incomplete = true,
         }
-        self.region_logs().lay_out(&mut record);
+        region_logs::lay_out(self, &mut record);
         // Check before any time is spent on zeroing.
-        self.tenants().check_quota(&inner, &record)?;
-        self.capacity().check(&inner, &[&record])?;
+        tenants::check_quota(self, &inner, &record)?;
+        capacity::check(&inner, &[&record])?;
         let is_thick = record.thin.is_none();
         if is_thick && record.origin.is_none() {
             record.origin = origin_of(&inner, &record);
@@ -218,15 +216,13 @@ impl<D: BlockDevice> Pool<D> {
         // Another volume may have been created with this identity meanwhile.
         check_identity(&inner, given.as_ref())?;
         let edits = self.edits_beside(&inner, &purpose, &mut record)?;
-        self.tenants().check_quota(&inner, &record)?;
+        tenants::check_quota(self, &inner, &record)?;
         let mut pool = inner.config()?.pool.clone();
         if wanted.is_none() && record.tenancy.is_none() {
             pool.next_lun = (key.lun + 1) % LUNS;
         }
         let of_tenant = super::tenants::give_lun(inner.config()?, &mut record, wanted, &luns_held)?;
-        let branch = self
-            .thin()
-            .give_branch(&inner, &mut pool, &mut record, source)?;
+        let branch = thin::give_branch(&inner, &mut pool, &mut record, source)?;
         let mut changes = vec![Change::Pool(pool), Change::Volume(Box::new(record.clone()))];
         changes.extend(branch.map(Change::Branch));
         changes.extend(of_tenant);
@@ -238,7 +234,7 @@ impl<D: BlockDevice> Pool<D> {
         let volume = Arc::new(
             Volume::new(record, layout, private_region, self.clock.clone())
                 .with_reports(self.keeper.reports())
-                .with_thin(&self.thin().map()),
+                .with_thin(&thin::map(self)),
         );
         volume
             .origin()
@@ -265,7 +261,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         match purpose {
             Purpose::Store(store) if store.kind == StoreKind::Slab => {
-                record.placement = self.thin().placement_of(inner.config()?, store.owner);
+                record.placement = thin::placement_of(inner.config()?, store.owner);
                 Ok(Vec::new())
             }
             Purpose::Store(store) => {
@@ -324,7 +320,7 @@ impl<D: BlockDevice> Pool<D> {
             let name = request.name.clone();
             let draft = check_request(&request)
                 .and_then(|()| check_beside(&drafts, request.identity.as_ref()))
-                .and_then(|()| self.checksums().of_new(&inner, &request, &Purpose::Plain))
+                .and_then(|()| block_checksums::of_new(self, &inner, &request, &Purpose::Plain))
                 .and_then(|has_checksums| {
                     request.checksums = Some(has_checksums);
                     self.draft(&mut inner, request)
@@ -342,7 +338,11 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Builds the record of a new volume, and reserves its extents.
-    fn draft(&self, inner: &mut Inner<D>, request: CreateVolume) -> Result<Draft, PoolError> {
+    pub(super) fn draft(
+        &self,
+        inner: &mut Inner<D>,
+        request: CreateVolume,
+    ) -> Result<Draft, PoolError> {
         self.check_volume_name(inner, &request.name)?;
         if !request.prefix_grants.is_empty() {
             self.check_prefix_grants()?;
@@ -373,7 +373,7 @@ impl<D: BlockDevice> Pool<D> {
         let thin = request.thin.then_some(request.chunk_bytes);
         let mut draft = draft(inner, request, VolumeKey::volume(lun))?;
         if let Some(chunk_bytes) = thin {
-            self.thin().mark(&mut draft.record, chunk_bytes);
+            thin::mark(self, &mut draft.record, chunk_bytes);
         }
         if draft.record.has_foreign_identity() {
             self.require(Feature::Imports, "identities from other storage")?;

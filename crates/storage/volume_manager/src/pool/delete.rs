@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::change::{Edit, extents_of};
-use super::zeroing::discard;
-use super::{Inner, Pool, PoolError};
 use block::BlockDevice;
 use job_engine::Outcome;
 use pool_config::{Change, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
+
+use super::change::{Edit, extents_of};
+use super::zeroing::discard;
+use super::{Inner, Pool, PoolError, filling, snapshots};
 
 impl<D: BlockDevice> Pool<D> {
     /// Deletes a volume, whatever its layout and job. The caller has stopped serving it. New operations fail, those in flight
@@ -64,7 +65,7 @@ impl<D: BlockDevice> Pool<D> {
             .volume_with(uuid)
             .ok_or_else(|| PoolError::NoSuchVolume { name: name.into() })?;
         let record = volume.record();
-        self.snapshots().check_deletion(&record, snapshots)?;
+        snapshots::check_deletion(self, &record, snapshots)?;
         let edits = Vec::from_iter(self.release_source(&inner, &record)?);
         let doomed: Vec<Arc<Volume<D>>> = [vec![volume.clone()], self.stores_of(&volume)].concat();
         let extents: Vec<_> = doomed
@@ -92,7 +93,7 @@ impl<D: BlockDevice> Pool<D> {
             .filter(|extent| inner.is_usable(extent.device));
         let mut extents = inner.on_devices(usable);
         drop(inner);
-        self.filling().forget(&record);
+        filling::forget(self, &record);
         if !volume.is_store() {
             jobs.iter().for_each(|job| job.end(Outcome::VolumeDeleted));
         }

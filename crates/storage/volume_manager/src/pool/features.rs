@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use block::BlockDevice;
-
-use super::{Inner, Pool, PoolError};
 use pool_config::{Change, DocumentRecord, NEED_KIND, VolumeRecord};
+
+use super::{Inner, Pool, PoolError, documents};
 
 /// Something stored in a pool that an older version would refuse, ignore or leave out of date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -299,25 +299,21 @@ impl<D: BlockDevice> Pool<D> {
     /// Records whether the pool as a whole needs `feature`. While it does, a version without that feature refuses to open it.
     ///
     /// # Errors
-    /// As for [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put).
+    /// As for `put`.
     pub async fn set_needed(&self, feature: Feature, is_needed: bool) -> Result<(), PoolError> {
         match (
             is_needed,
-            self.documents().get(NEED_KIND, feature.need()).await,
+            documents::get(self, NEED_KIND, feature.need()).await,
         ) {
-            (true, None) => {
-                self.documents()
-                    .keep(NEED_KIND, feature.need(), Vec::new())
-                    .await
-            }
-            (false, Some(document)) => self.documents().remove(document.uuid).await,
+            (true, None) => documents::keep(self, NEED_KIND, feature.need(), Vec::new()).await,
+            (false, Some(document)) => documents::remove(self, document.uuid).await,
             (true, Some(_)) | (false, None) => Ok(()),
         }
     }
 
     /// Whether [`Pool::set_needed`] has recorded that the pool needs `feature`.
     pub async fn is_needed(&self, feature: Feature) -> bool {
-        let document = self.documents().get(NEED_KIND, feature.need()).await;
+        let document = documents::get(self, NEED_KIND, feature.need()).await;
         document.is_some()
     }
 

@@ -12,15 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use block::BlockDevice;
-use uuid::Uuid;
-
-use super::VolumeTable;
-use super::open::can_remake_keys;
-use crate::pool::parts::Forecasts;
 use page_store::verdict::would_open;
 use pool_config::VolumeKey;
+use uuid::Uuid;
 use volume::Volume;
 use volume::regions::Devices;
+
+use super::open::can_remake_keys;
+use super::table::VolumeTable;
+use super::{Pool, servers, thin};
 
 /// For how many different sets of devices the results are kept.
 const KEPT: usize = 16;
@@ -81,112 +81,112 @@ impl<D> Default for Latest<D> {
     }
 }
 
-impl<D: BlockDevice> Forecasts<'_, D> {
-    /// What a server would serve if it reached these devices and could write to them.
-    pub async fn with(self, reached: &BTreeSet<Uuid>) -> Forecast {
-        self.except(reached, &[]).await
-    }
+/// What a server would serve if it reached these devices and could write to them.
+pub async fn with<D: BlockDevice>(pool: &Pool<D>, reached: &BTreeSet<Uuid>) -> Forecast {
+    except(pool, reached, &[]).await
+}
 
-    /// The same, without regard to the volumes with the names `paused`, and to their stores.
-    pub async fn except(self, reached: &BTreeSet<Uuid>, paused: &[String]) -> Forecast {
-        self.counting(reached, paused).await.0
-    }
+/// The same, without regard to the volumes with the names `paused`, and to their stores.
+pub async fn except<D: BlockDevice>(
+    pool: &Pool<D>,
+    reached: &BTreeSet<Uuid>,
+    paused: &[String],
+) -> Forecast {
+    counting(pool, reached, paused).await.0
+}
 
-    /// The forecast, and how many volumes were judged for it.
-    pub(super) async fn counting(
-        self,
-        reached: &BTreeSet<Uuid>,
-        paused: &[String],
-    ) -> (Forecast, usize) {
-        let Some((devices, sequence)) = self.opens_with(reached).await else {
-            return (Forecast::default(), 0);
+/// The forecast, and how many volumes were judged for it.
+pub(super) async fn counting<D: BlockDevice>(
+    pool: &Pool<D>,
+    reached: &BTreeSet<Uuid>,
+    paused: &[String],
+) -> (Forecast, usize) {
+    let Some((devices, sequence)) = opens_with(pool, reached).await else {
+        return (Forecast::default(), 0);
+    };
+    let mut kept = pool.forecasts.0.lock().await;
+    let table = pool.volumes.load_full();
+    let awake: BTreeSet<VolumeKey> = pool.awake_volumes().iter().map(|v| v.key()).collect();
+    kept.retain(|old| old.sequence == sequence && old.table.as_ptr() == Arc::as_ptr(&table));
+    let known = kept
+        .iter()
+        .position(|old| old.devices.iter().eq(devices.keys()));
+    let (mut lacks, mut stopped, keys): (_, Stopped, Vec<VolumeKey>) =
+        match known.map(|at| kept.remove(at)) {
+            Some(old) => (
+                old.lacks,
+                old.stopped,
+                old.awake.union(&awake).copied().collect(),
+            ),
+            None => (
+                BTreeMap::new(),
+                Stopped::default(),
+                table.values().map(|v| v.key()).collect(),
+            ),
         };
-        let mut kept = self.pool.forecasts.0.lock().await;
-        let table = self.pool.volumes.load_full();
-        let awake: BTreeSet<VolumeKey> =
-            self.pool.awake_volumes().iter().map(|v| v.key()).collect();
-        kept.retain(|old| old.sequence == sequence && old.table.as_ptr() == Arc::as_ptr(&table));
-        let known = kept
+    for volume in keys.iter().filter_map(|key| table.get(*key)) {
+        match lack(volume, &devices).await {
+            Some(lack) => lacks.insert(volume.key(), lack),
+            None => lacks.remove(&volume.key()),
+        };
+    }
+    if !lacks.keys().eq(&stopped.lost) {
+        let lost = lacks.keys().copied().collect();
+        let volumes = thin::volumes_that_read(pool, &lost).await;
+        stopped = Stopped { lost, volumes };
+    }
+    let is_served = |key: &&VolumeKey| table.get(**key).is_some_and(|it| it.fault().is_none());
+    let mut unserved = lacks.clone();
+    unserved.retain(|key, _| !key.is_slab());
+    unserved.extend(
+        stopped
+            .volumes
             .iter()
-            .position(|old| old.devices.iter().eq(devices.keys()));
-        let (mut lacks, mut stopped, keys): (_, Stopped, Vec<VolumeKey>) =
-            match known.map(|at| kept.remove(at)) {
-                Some(old) => (
-                    old.lacks,
-                    old.stopped,
-                    old.awake.union(&awake).copied().collect(),
-                ),
-                None => (
-                    BTreeMap::new(),
-                    Stopped::default(),
-                    table.values().map(|v| v.key()).collect(),
-                ),
-            };
-        for volume in keys.iter().filter_map(|key| table.get(*key)) {
-            match lack(volume, &devices).await {
-                Some(lack) => lacks.insert(volume.key(), lack),
-                None => lacks.remove(&volume.key()),
-            };
+            .filter(is_served)
+            .map(|key| (*key, Lack::Data)),
+    );
+    for volume in paused.iter().filter_map(|name| pool.volume(name).ok()) {
+        unserved.remove(&volume.key());
+        for store in pool.stores_of(&volume) {
+            unserved.remove(&store.key());
         }
-        if !lacks.keys().eq(&stopped.lost) {
-            let lost = lacks.keys().copied().collect();
-            let volumes = self.pool.thin().volumes_that_read(&lost).await;
-            stopped = Stopped { lost, volumes };
-        }
-        let is_served = |key: &&VolumeKey| table.get(**key).is_some_and(|it| it.fault().is_none());
-        let mut unserved = lacks.clone();
-        unserved.retain(|key, _| !key.is_slab());
-        unserved.extend(
-            stopped
-                .volumes
-                .iter()
-                .filter(is_served)
-                .map(|key| (*key, Lack::Data)),
-        );
-        for volume in paused.iter().filter_map(|name| self.pool.volume(name).ok()) {
-            unserved.remove(&volume.key());
-            for store in self.pool.stores_of(&volume) {
-                unserved.remove(&store.key());
-            }
-        }
-        let named = |(key, lack): (&VolumeKey, &Lack)| {
-            Some((table.get(*key)?.record().name.clone(), *lack))
-        };
-        let forecast = Forecast {
-            opens: true,
-            unserved: unserved.len(),
-            examples: unserved.iter().filter_map(named).take(NAMED).collect(),
-        };
-        if kept.len() >= KEPT {
-            kept.remove(0);
-        }
-        kept.push(Judged {
-            devices: devices.into_keys().collect(),
-            sequence,
-            table: Arc::downgrade(&table),
-            awake,
-            lacks,
-            stopped,
-        });
-        (forecast, keys.len())
     }
+    let named =
+        |(key, lack): (&VolumeKey, &Lack)| Some((table.get(*key)?.record().name.clone(), *lack));
+    let forecast = Forecast {
+        opens: true,
+        unserved: unserved.len(),
+        examples: unserved.iter().filter_map(named).take(NAMED).collect(),
+    };
+    if kept.len() >= KEPT {
+        kept.remove(0);
+    }
+    kept.push(Judged {
+        devices: devices.into_keys().collect(),
+        sequence,
+        table: Arc::downgrade(&table),
+        awake,
+        lacks,
+        stopped,
+    });
+    (forecast, keys.len())
+}
 
-    /// If the pool would open: the devices that would be used, and the sequence of the configuration.
-    async fn opens_with(self, reached: &BTreeSet<Uuid>) -> Option<(Devices<D>, u64)> {
-        let inner = self.pool.inner.lock().await;
-        let store = inner.config.as_ref()?;
-        let mut used = inner.devices.clone();
-        used.retain(|uuid, device| {
-            let record = store.config().devices.get(uuid);
-            reached.contains(uuid)
-                && device.is_online()
-                && record.is_some_and(|it| it.failed.is_none())
-        });
-        let is_there = |device: Uuid| used.contains_key(&device);
-        let opens = self.pool.servers().lease().would_hold(is_there)
-            && would_open(&store.health(), is_there);
-        opens.then(|| (used, store.sequence()))
-    }
+/// If the pool would open: the devices that would be used, and the sequence of the configuration.
+async fn opens_with<D: BlockDevice>(
+    pool: &Pool<D>,
+    reached: &BTreeSet<Uuid>,
+) -> Option<(Devices<D>, u64)> {
+    let inner = pool.inner.lock().await;
+    let store = inner.config.as_ref()?;
+    let mut used = inner.devices.clone();
+    used.retain(|uuid, device| {
+        let record = store.config().devices.get(uuid);
+        reached.contains(uuid) && device.is_online() && record.is_some_and(|it| it.failed.is_none())
+    });
+    let is_there = |device: Uuid| used.contains_key(&device);
+    let opens = servers::lease(pool).would_hold(is_there) && would_open(&store.health(), is_there);
+    opens.then(|| (used, store.sequence()))
 }
 
 /// What a volume would lack with only these devices. A volume that is not served now has nothing to lose.

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Feature, Pool, PoolError};
 use block::BlockDevice;
 use iscsi_name::Grantee;
 use pool_config::Access;
+
+use super::{Feature, Pool, PoolError};
 
 /// The stored form of a grantee. iSCSI names are compared without case, NQNs and names of domains with case.
 fn normal(grantee: &str) -> Result<String, PoolError> {

@@ -8,18 +8,18 @@ mod extents;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use uuid::Uuid;
-
-use super::filling::{Growth, ZeroedFirst};
-use super::volumes::{check_size, padding_of};
-use super::zeroing::zero;
-use super::{Pool, PoolError};
 use block::BlockDevice;
 use block::join::boxed;
+use parking_lot::Mutex;
 use pool_config::{Extent, StoreKind, VolumeRecord};
 use pool_device::device::Device;
+use uuid::Uuid;
 use volume::checksums::Content;
+
+use super::filling::{self, Growth};
+use super::volumes::{check_size, padding_of};
+use super::zeroing::zero;
+use super::{Pool, PoolError, ZeroedFirst, block_checksums, capacity, tenants, thin};
 
 pub(super) use extents::{column_target, grow};
 
@@ -58,7 +58,7 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError`]; the volume is as before then.
     pub async fn volume_grow(&self, name: &str, size_bytes: u64) -> Result<(), PoolError> {
-        self.filling().grow(name, size_bytes).await.map(drop)
+        filling::grow(self, name, size_bytes).await.map(drop)
     }
 
     /// Refuses a volume whose size an operator cannot change.
@@ -130,7 +130,7 @@ impl<D: BlockDevice> Pool<D> {
                 });
             }
             if before.thin.is_some() {
-                let grown = self.thin().grow(&mut inner, &volume, capacity_bytes).await;
+                let grown = thin::grow(self, &mut inner, &volume, capacity_bytes).await;
                 return grown.map(|()| None);
             }
             if size_bytes == before.size_bytes {
@@ -144,8 +144,8 @@ impl<D: BlockDevice> Pool<D> {
                     .await
                     .map(|()| None);
             }
-            self.tenants().check_growth(&inner, &before, size_bytes)?;
-            self.capacity().check_growth(&inner, &before, size_bytes)?;
+            tenants::check_growth(&inner, &before, size_bytes)?;
+            capacity::check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
             // A detached plex may grow on a missing device, because its new part is stale.
             for extent in &grown.zero {
@@ -161,9 +161,7 @@ impl<D: BlockDevice> Pool<D> {
             drop(inner);
             let growth = match may_defer && !is_quick {
                 true => {
-                    self.filling()
-                        .plan_growth(&volume, &grown.record, grown.zero.clone())
-                        .await
+                    filling::plan_growth(self, &volume, &grown.record, grown.zero.clone()).await
                 }
                 false => Growth::at_once(grown.zero.clone()),
             };
@@ -176,10 +174,13 @@ impl<D: BlockDevice> Pool<D> {
                     true => Content::Zeroes,
                     false => Content::Unused,
                 };
-                done = boxed(
-                    self.checksums()
-                        .grow(&volume, &grown.record, &devices, content),
-                )
+                done = boxed(block_checksums::grow(
+                    self,
+                    &volume,
+                    &grown.record,
+                    &devices,
+                    content,
+                ))
                 .await;
             }
             // From here on no plex is detached, attached or retired. Zeroing takes too long to hold this lock.
@@ -203,7 +204,7 @@ impl<D: BlockDevice> Pool<D> {
                 grown.reserved.freed();
                 continue;
             }
-            if let Err(error) = self.tenants().check_growth(&inner, &now, size_bytes) {
+            if let Err(error) = tenants::check_growth(&inner, &now, size_bytes) {
                 grown.reserved.freed();
                 return Err(error);
             }
@@ -220,7 +221,7 @@ impl<D: BlockDevice> Pool<D> {
             if growth.begins_job() {
                 volume.origin().set_creating(true);
                 drop(inner);
-                self.filling().start(&volume).await;
+                filling::start(self, &volume).await;
             }
             return Ok(growth.reason);
         }

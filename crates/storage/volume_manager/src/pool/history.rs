@@ -14,18 +14,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use uuid::Uuid;
-
-use super::devices::PATIENCE;
-use super::labels::{Labelled, config_replica};
-use super::verdict::OfferedDevice;
-use super::{Pool, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_config::{ConfigStore, ConfigVersion};
 use pool_device::counter::{Counters, DIVERGED, Histories, Slots, histories};
 use pool_device::device::{Device, FailureCause, diverged, rolled_back};
 use pool_device::error::VolumeError;
+use uuid::Uuid;
+
+use super::devices::PATIENCE;
+use super::labels::{Labelled, config_replica};
+use super::verdict::OfferedDevice;
+use super::{Pool, PoolError};
 
 /// What an opening found in the counters.
 #[derive(Default)]

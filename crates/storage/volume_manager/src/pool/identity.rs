@@ -1,9 +1,9 @@
 //! The identifiers by which initiators know a volume.
 
+use pool_config::VolumeRecord;
 use uuid::Uuid;
 
 use super::PoolError;
-use pool_config::VolumeRecord;
 
 /// Most characters of a serial number (VPD page 80h); those of new volumes have 32.
 const SERIAL_MAX: usize = 64;

@@ -20,14 +20,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use super::devices::PATIENCE;
-use super::{DeviceSource, Pool, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_config::Change;
 use pool_device::device::Device;
+use uuid::Uuid;
+
+use super::devices::PATIENCE;
+use super::{DeviceSource, Pool, PoolError, thin};
 
 /// How often devices with operations in flight are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -111,7 +111,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         self.update_volumes(|volumes| *volumes = Default::default());
         self.keeper.forget_pool();
-        self.thin().forget_pool();
+        thin::forget_pool(self);
         let devices = std::mem::take(&mut *inner).devices;
         for device in devices.values() {
             // A task of the keeper or a grow may still hold the device, and must start nothing more on it.

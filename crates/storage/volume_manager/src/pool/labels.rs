@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use block::{BlockDevice, Clock};
+use page_store::Replica;
+use pool_device::device::Device;
+use pool_device::label::{Label, LabelError};
 use uuid::Uuid;
 
 use super::DeviceSource;
 use super::devices::PATIENCE;
 use super::verdict::{LabelReport, OfferedDevice};
-use block::{BlockDevice, Clock};
-use page_store::Replica;
-use pool_device::device::Device;
-use pool_device::label::{Label, LabelError};
 
 /// A device that has a label.
 pub(super) struct Labelled<D> {

@@ -11,22 +11,22 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use async_lock::{Mutex, MutexGuard};
+use block::BlockDevice;
 use event_listener::{Event, EventListener};
+use pool_config::{ConfigStore, DeviceRecord};
+use pool_device::device::Device;
 use uuid::Uuid;
 
 use super::Inner;
-use block::BlockDevice;
-use pool_config::{ConfigStore, DeviceRecord};
-use pool_device::device::Device;
 
 /// The devices of the pool, as the last holder of the lock left them.
-pub(super) struct PublishedDevices<D> {
+pub struct PublishedDevices<D> {
     /// `None` while there is no pool.
     pub(super) pool: Option<Uuid>,
     /// The devices that are open.
-    pub(super) devices: BTreeMap<Uuid, Arc<Device<D>>>,
+    pub devices: BTreeMap<Uuid, Arc<Device<D>>>,
     /// The records of all devices, including the missing ones.
-    pub(super) records: BTreeMap<Uuid, DeviceRecord>,
+    pub records: BTreeMap<Uuid, DeviceRecord>,
 }
 
 /// See the [module](self).
@@ -41,7 +41,7 @@ pub(super) struct PoolLock<D> {
 }
 
 /// The pool's lock, held.
-pub(super) struct PoolGuard<'a, D: BlockDevice> {
+pub struct PoolGuard<'a, D: BlockDevice> {
     lock: &'a PoolLock<D>,
     may_have_changed: bool,
     inner: MutexGuard<'a, Inner<D>>,

@@ -3,63 +3,86 @@
 //! Every change is one commit of the configuration, which is on every device and is opened by quorum. Its preconditions are
 //! made durable first, such as a new volume's private region or a label. Its consequences come afterwards, such as freeing
 //! space or erasing a label, and a crash may lose them without harm.
+//!
+//! [`Pool`] has the records, their lock and commits ([`change`]), the free space, the devices and the table of volumes. Each
+//! other subject is a module of functions that take the pool, as in `snapshots::create(&pool, ..)`.
+//!
+//! | module | subject |
+//! | --- | --- |
+//! | [`devices`], `history` | devices that are added, removed, fail and return; reverted disks; the tiebreaker |
+//! | [`servers`], [`config_copies`] | the heartbeat and the lease; which servers hold copies, and which devices vote |
+//! | [`placement`], `space`, [`capacity`] | where extents go; what is used, shared, promised and free |
+//! | [`snapshots`], [`transfers`], [`replicas`] | snapshots, rollbacks and clones; receiving images and recovery points |
+//! | [`filling`], [`maps`] | the maps of clones and of space that is not zeroed yet; their duplicates, and those of tables |
+//! | [`block_checksums`], [`integrity`] | turning checksums on and off; acting on the damage that they find |
+//! | [`thin`], [`moves`] | branches and slabs; the records of conversions and relocations |
+//! | [`jobs`], [`repair`] | queuing, starting, finishing and cancelling long work; which lost copies are rebuilt |
+//! | [`tenants`], [`documents`], [`quorum`] | quotas; the records and regions whose content belongs to other crates |
+//! | [`plan`], [`forecast`] | placing the volumes of a backup; what a standby could serve |
+//! | `features`, `consistency` | which features all servers understand; the rules between records |
+//! | [`keeper`] | what the pool shares with its background work |
+//!
+//! # Rules
+//!
+//! - **Stored state is not trusted until it is validated.** If there is no majority, an operator chooses a copy: with
+//!   [`recover_keys`] for keys, and with [`Recovery`] for the configuration.
+//! - **A bit or record that forbids something is durable before it is acted on.** One that allows something again is written only
+//!   after the data that it describes has been flushed.
+//! - **A pool has one clock**, which is passed in when the pool is opened. A timeout counts as a hang only for the device that was
+//!   waited for ([`Device::within`]). [`Clock::at_most`] blames no device.
 
 mod allocated;
-mod block_checksums;
-mod capacity;
-mod change;
+pub mod block_checksums;
+pub mod capacity;
+pub mod change;
 mod changed_volumes;
 pub mod check;
+pub mod config_copies;
 mod consistency;
 mod create;
 mod delete;
-mod devices;
-mod documents;
+pub mod devices;
+pub mod documents;
 mod error;
-mod error_kind;
 mod features;
-mod filling;
-mod forecast;
+pub mod filling;
+pub mod forecast;
 mod grants;
 mod grow;
 mod history;
 mod identity;
 mod import;
-mod integrity;
+pub mod integrity;
 pub mod jobs;
 pub mod keeper;
 mod labels;
-mod lock;
+pub mod lock;
 mod luns;
-mod machines;
-mod maps;
+pub mod maps;
 mod model;
-mod moves;
+pub mod moves;
 mod names;
-mod open;
-pub mod parts;
-mod placement;
-mod places;
+pub mod open;
+pub mod placement;
 pub mod plan;
-pub(crate) mod quorum;
-mod recover_keys;
+pub mod quorum;
+pub mod recover_keys;
 mod recover_pool;
-mod region_logs;
+pub mod region_logs;
 pub mod repair;
-mod replicas;
+pub mod replicas;
+pub mod servers;
 mod shrink;
-mod snapshots;
+pub mod snapshots;
 mod space;
-mod stores;
+pub mod stores;
 mod table;
-mod tenant_assignment;
-mod tenant_devices;
-mod tenants;
+pub mod tenants;
 pub mod thin;
-mod thin_copies;
 mod totals;
+pub mod transfers;
 mod verdict;
-mod verify_schedule;
+pub mod verify_schedule;
 mod volumes;
 mod zeroing;
 
@@ -67,55 +90,56 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use uuid::Uuid;
-
 use block::{BlockDevice, Clock};
+use event_listener::EventListener;
 use pool_config::{Change, Config, ConfigStore, DeviceRole, VolumeKey};
 use pool_device::device::{Device, DeviceHealth};
+use uuid::Uuid;
 use volume::Volume;
+
+use lock::{PoolGuard, PublishedDevices};
+use names::VolumeNames;
+use space::{Reserved, Space};
+use table::VolumeTable;
 
 pub use capacity::{CopiesRoom, GroupSpace, Overcommitted, SlabUsers, SpaceReport, UnusableSlab};
 pub use changed_volumes::ChangedVolumes;
 pub use devices::{
     DeviceClosed, DeviceState, DeviceUsage, Ends, PROBE_BYTES, WITNESS_BYTES, recognise,
 };
-pub use error::PoolError;
-pub use error_kind::PoolErrorKind;
+pub use error::{PoolError, PoolErrorKind};
 pub use features::Feature;
-pub use filling::{Filling, OriginStatus, ZeroAgain, ZeroedFirst, ZeroingSizes};
+pub use filling::{OriginStatus, ZeroAgain, ZeroedFirst, ZeroingSizes};
 pub use forecast::{Forecast, Lack};
 pub use identity::VolumeIdentity;
-pub use machines::MachineState;
 pub use model::{
     CreateVolume, DEFAULT_KEYS_REPLICAS, DEFAULT_STRIPE_UNIT_BYTES, DeviceInfo, DeviceSource,
     LayoutRequest, MAX_COLUMNS, PoolInfo,
 };
 pub use moves::{Convert, MoveError};
-use names::VolumeNames;
 pub use placement::{DisksBelow, SharedDisk};
+pub use pool_model::recovery::{RecoveryVersion, RecoveryVolume, Surviving, SurvivingVolume};
 pub use quorum::{QUORUM_LIMIT, QUORUM_MAX_BYTES, QuorumError};
 pub use recover_keys::{KeysCopy, KeysInspection, KeysReplicaStatus, KeysVersion};
-pub use recover_pool::{
-    Recovery, RecoveryInfo, RecoveryVersion, RecoveryVolume, Surviving, SurvivingVolume, Survivor,
-};
+pub use recover_pool::{Recovery, RecoveryInfo, Survivor};
 #[cfg(any(test, feature = "simulation"))]
 pub use region_logs::SmallLogs;
 pub use replicas::GroupChange;
+pub use servers::MachineState;
 pub use snapshots::{
     Arrival, IncomingChunk, KeepSnapshot, MAX_SNAPSHOTS, NewClone, NewSnapshot, SnapshotError,
-    SnapshotStatus, TRANSFER_PATIENCE, TransferData,
+    SnapshotStatus,
 };
-use space::{Reserved, Space};
 pub use table::LunTable;
-use table::VolumeTable;
 pub use tenants::TenantUsage;
+pub use transfers::{TRANSFER_PATIENCE, TransferData};
 pub use volumes::VolumeSettings;
 
 /// An open pool. All threads share it, and it serializes changes itself. A change that has begun must run to its end.
 pub struct Pool<D> {
     boot_id: Uuid,
     clock: Clock,
-    life: keeper::Life,
+    life: servers::Life,
     inner: lock::PoolLock<D>,
     volumes: ArcSwap<VolumeTable<Volume<D>>>,
     keys_by_uuid: changed_volumes::KeysByUuid,
@@ -126,7 +150,7 @@ pub struct Pool<D> {
     resizes: grow::Resizes,
     thin: thin::ThinState<D>,
     quorum: quorum::Turn,
-    secured: places::Secured,
+    secured: devices::Secured,
     features: features::Features,
     forecasts: forecast::Latest<D>,
     recorded: Arc<pool_device::counter::Recorded>,
@@ -149,14 +173,15 @@ impl<D> Default for Inner<D> {
             joining: BTreeSet::new(),
             quorum_regions: BTreeMap::new(),
             held: plan::Held::default(),
-            aside: create::Aside::default(),
+            aside: replicas::Aside::default(),
             tally: capacity::LastTally::default(),
             totals: totals::RunningTotals::default(),
         }
     }
 }
 
-struct Inner<D> {
+/// What the pool's lock protects. Other crates can read the records through it, but cannot commit or take space.
+pub struct Inner<D> {
     /// `None` until there is a device.
     config: Option<ConfigStore<D>>,
     /// The available devices.
@@ -179,7 +204,7 @@ struct Inner<D> {
     /// Space that is held for the volumes of a restore.
     held: plan::Held,
     /// Space that is held for the promotion of replica groups.
-    aside: create::Aside,
+    aside: replicas::Aside,
     /// The sums for the report of space.
     tally: capacity::LastTally,
     /// The sums that each new volume needs.
@@ -191,7 +216,7 @@ impl<D: BlockDevice> Inner<D> {
     async fn commit(&mut self, changes: Vec<Change>) -> Result<(), PoolError> {
         let store = self.config.as_mut().ok_or(PoolError::NoDevice)?;
         let mut changes = devices::complete(store.config(), changes)?;
-        changes.extend(tenant_devices::follow_replacement(store.config(), &changes));
+        changes.extend(tenants::follow_replacement(store.config(), &changes));
         if store.config().pool.handover {
             // An import could not record that the pool is in use again.
             let last = changes.iter().rev().find_map(|change| match change {
@@ -225,7 +250,7 @@ impl<D: BlockDevice> Inner<D> {
     }
 
     /// The configuration.
-    fn config(&self) -> Result<&Config, PoolError> {
+    pub fn config(&self) -> Result<&Config, PoolError> {
         let store = self.config.as_ref().ok_or(PoolError::NoDevice)?;
         Ok(store.config())
     }
@@ -287,6 +312,36 @@ impl<D: BlockDevice> Inner<D> {
 }
 
 impl<D: BlockDevice> Pool<D> {
+    /// The pool's only clock.
+    pub fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// The engine that lists and paces the pool's jobs.
+    pub fn engine(&self) -> &job_engine::Engine {
+        &self.engine
+    }
+
+    /// What the pool shares with its keeper.
+    pub fn keeper(&self) -> &keeper::Keeper<D> {
+        &self.keeper
+    }
+
+    /// Takes the pool's lock, to read the records. Unlike [`Pool::settled`], it leaves a commit with an unknown outcome unresolved.
+    pub async fn lock(&self) -> PoolGuard<'_, D> {
+        self.inner.lock().await
+    }
+
+    /// The devices. This never waits, and does not show a change that is still being made.
+    pub fn published(&self) -> Arc<PublishedDevices<D>> {
+        self.inner.published()
+    }
+
+    /// Resolves when [`Pool::published`] changes. Call it before reading that.
+    pub fn next_publication(&self) -> EventListener {
+        self.inner.next_publication()
+    }
+
     /// All volumes by LUN, without the stores of their snapshots.
     pub fn volumes(&self) -> Vec<Arc<Volume<D>>> {
         let volumes = self.volumes.load();
@@ -428,7 +483,7 @@ impl<D: BlockDevice> Pool<D> {
         }
         let slabs = new.iter().chain(&gone).filter(|key| key.is_slab());
         for number in BTreeSet::from_iter(slabs.map(|key| key.lun)) {
-            self.thin().slab_has_changed(number);
+            thin::slab_has_changed(self, number);
         }
         for old in gone.iter().filter_map(|key| before.get(*key)) {
             if self.volume_with(old.uuid()).is_none() {

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use pool_config::{Access, BlockSize, DeviceRole, Persist, Writes};
+use pool_device::device::{DeviceErrors, DeviceTrouble, FailureCause};
 use uuid::Uuid;
 
 use super::placement::PlexSize;
 use super::{DeviceClosed, VolumeIdentity};
-use pool_config::{Access, BlockSize, DeviceRole, Persist, Writes};
-use pool_device::device::{DeviceErrors, DeviceTrouble, FailureCause};
 
 /// A block device offered to the pool.
 pub struct DeviceSource<D> {

@@ -4,17 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use uuid::Uuid;
-
-use super::change::extents_of;
-use super::devices::not_served;
-use super::keeper::{Head, Life, PendingFree};
-use super::labels::{Labelled, config_replica, read_label};
-use super::machines::relocations;
-use super::recover_pool::doubtful;
-use super::table::VolumeTable;
-use super::verdict::{OfferedDevice, Standing, pool_of, standings, unusable};
-use super::{DeviceSource, Inner, Pool, PoolError};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
 use page_store::Replica;
@@ -24,9 +13,20 @@ use pool_device::device::Device;
 use pool_device::error::VolumeError;
 use pool_device::mark::Server;
 use private_region::PrivateRegion;
+use uuid::Uuid;
 use volume::regions::RegionTracker;
 use volume::translate::{Area, Map};
 use volume::{Layout, Volume};
+
+use super::change::extents_of;
+use super::devices::{self, not_served};
+use super::keeper::{self, PendingFree};
+use super::labels::{Labelled, config_replica, read_label};
+use super::recover_pool::doubtful;
+use super::servers::{self, Head, Life, relocations};
+use super::table::VolumeTable;
+use super::verdict::{OfferedDevice, Standing, pool_of, standings, unusable};
+use super::{DeviceSource, Inner, Pool, PoolError, block_checksums, region_logs, thin};
 
 /// Volumes opened at the same time.
 const OPEN_TOGETHER: usize = 64;
@@ -53,7 +53,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// As [`Pool::open`], for devices that other servers may reach. It is refused while another server serves the pool. From
     /// now on the marks on the devices name `server`. The caller runs
-    /// [`Servers::run_heartbeat`](crate::pool::parts::Servers::run_heartbeat).
+    /// `run_heartbeat`.
     ///
     /// # Errors
     /// As for [`Pool::open`]; [`PoolError::Served`].
@@ -80,7 +80,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// As [`Pool::open_as`] or [`Pool::open_as_head`], with `counters` that were kept outside the pool
-    /// ([`Servers::counters`](crate::pool::parts::Servers::counters)).
+    /// (`counters`).
     ///
     /// # Errors
     /// As for those.
@@ -161,7 +161,7 @@ impl<D: BlockDevice> Pool<D> {
         let brought = self.life.during(pool, &handles, bringing).await;
         if brought.is_err() {
             self.recorded.begin(remembered);
-            self.thin().forget_pool();
+            thin::forget_pool(self);
             self.life.give_up(pool, &handles).await;
         }
         brought
@@ -219,9 +219,7 @@ impl<D: BlockDevice> Pool<D> {
                 tracing::warn!(device = name, ?standing, "a device of the pool");
             }
         }
-        self.devices()
-            .distrust_at_open(&mut config, &handles, &counters)
-            .await?;
+        devices::distrust_at_open(self, &mut config, &handles, &counters).await?;
         let moved = relocations(config.config(), &handles);
         if !moved.is_empty()
             && let Err(error) = config.commit(moved).await
@@ -236,7 +234,7 @@ impl<D: BlockDevice> Pool<D> {
         } else {
             self.restart()
         };
-        self.thin().follow(config.config());
+        thin::follow(self, config.config());
         let mut volumes = open_volumes(self, &handles, config.config(), restart).await;
         if handover {
             // Every private region now has this boot's id, so the next reboot counts as a power cycle again.
@@ -254,17 +252,14 @@ impl<D: BlockDevice> Pool<D> {
             }
         }
         // Durably detach the plexes that cannot take part, before anything is served.
-        let volumes = self
-            .upkeep()
-            .detach_missing(&mut config, &handles, volumes)
-            .await?;
+        let volumes = keeper::detach_missing(self, &mut config, &handles, volumes).await?;
         inner.devices = handles;
         self.apply_settings(&config.config().pool);
         inner.config = Some(config);
         inner.space.forget();
         inner.names = None;
         inner.totals.forget();
-        self.servers().count_voters(inner);
+        servers::count_voters(self, inner);
         self.update_volumes(|table| {
             for volume in volumes {
                 table.insert(volume.key(), volume);
@@ -279,8 +274,8 @@ impl<D: BlockDevice> Pool<D> {
             pool.job_limit
                 .map_or(job_engine::DEFAULT_LIMIT, usize::from),
         );
-        self.checksums().apply(pool.checksums);
-        self.region_logs().apply(pool);
+        block_checksums::apply(self, pool.checksums);
+        region_logs::apply(self, pool);
     }
 
     /// How volumes that are opened now treat a changed boot id. The servers of a shared pool open it in turn, and the
@@ -301,7 +296,7 @@ impl<D: BlockDevice> Pool<D> {
             return Ok(());
         }
         let reopened = before.reopen().await;
-        let mut config = reopened.inspect_err(|_| self.servers().end_lease_if_cut_off(inner))?;
+        let mut config = reopened.inspect_err(|_| servers::end_lease_if_cut_off(self, inner))?;
         let before = inner.config()?;
         self.guard(&mut config);
         let taken_back = changes_to_undo(before, config.config());
@@ -311,7 +306,7 @@ impl<D: BlockDevice> Pool<D> {
         inner.space.forget();
         inner.names = None;
         inner.totals.forget();
-        self.thin().follow(config.config());
+        thin::follow(self, config.config());
         let mut known = VolumeTable::default();
         let mut deleted = Vec::new();
         for volume in self.volumes_and_stores() {
@@ -499,7 +494,7 @@ pub(super) async fn open_volume<D: BlockDevice>(
     };
     let volume = Volume::new(record, layout, private_region, clock.clone())
         .with_reports(pool.keeper.reports())
-        .with_thin(&pool.thin().map());
+        .with_thin(&thin::map(pool));
     match volume.replay_intents().await {
         Ok(0) => volume,
         Ok(replayed) => {
@@ -546,7 +541,7 @@ pub(super) fn can_remake_keys<D: BlockDevice>(
 }
 
 /// The available replicas of a private region. Their addresses are translated like those of every other access.
-pub(super) fn keys_replicas<D: BlockDevice>(
+pub fn keys_replicas<D: BlockDevice>(
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
     record: &VolumeRecord,
     map: &Map,

@@ -14,27 +14,27 @@ mod review;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use uuid::Uuid;
-
-use super::machines::Machines;
-use super::space::{Reserved, Taking, places};
-use super::{DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, MAX_COLUMNS, PoolError};
-use crate::allocator::DATA_UNIT_BYTES;
 use block::BlockDevice;
 use pool_config::{Column, Config, DeviceRole, Extent, Plex, PlexLayout, PlexState};
 use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
 use volume::PLEX_LOG_BYTES;
 use volume::translate::STRIPE_UNIT_BYTES;
+
+use super::servers::Machines;
+use super::space::{Reserved, Taking, places};
+use super::{DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, MAX_COLUMNS, PoolError};
+use crate::allocator::DATA_UNIT_BYTES;
 
 pub(super) use arrange::{Need, arrange};
 pub(super) use checksums::{
     CHECKSUMS_OF_A_COPY, PlexSize, area_of, own_devices, resized_area_bytes,
 };
-pub use choice::DisksBelow;
 pub(super) use choice::Risk;
+pub use choice::{DisksBelow, set_disks};
 pub(super) use keys::{keys_goal, keys_wanted, keys_wanted_after};
-pub use review::SharedDisk;
 pub(super) use review::SharedDisks;
+pub use review::{SharedDisk, placement_warnings, shared_disks};
 
 /// The extents of a plex: those of each column, of the log, and of the checksums.
 type PlexExtents = (Vec<Vec<Extent>>, Extent, Vec<Extent>);
@@ -133,7 +133,7 @@ impl<D: BlockDevice> Inner<D> {
     ///
     /// # Errors
     /// [`PoolError::NoDevice`], [`PoolError::Inconsistent`].
-    pub(super) fn data_devices(&self, placement: &[Uuid]) -> Result<Vec<Uuid>, PoolError> {
+    pub fn data_devices(&self, placement: &[Uuid]) -> Result<Vec<Uuid>, PoolError> {
         let config = self.config.as_ref().ok_or(PoolError::NoDevice)?.config();
         let can = |uuid: &Uuid| {
             let record = config.devices.get(uuid);

@@ -6,19 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use thiserror::Error;
-use uuid::Uuid;
-
-use super::space::Reserved;
-use super::{Inner, PoolError};
-use crate::allocator::PRIVATE_UNIT_BYTES;
-use crate::pool::parts::QuorumRegions;
 use block::BlockDevice;
+use bytes::Bytes;
 use page_store::{Identity, PAGE_BYTES, PageChange, PageStore, RECORD_BYTES, Replica, StoreError};
 use pool_config::Extent;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
+use thiserror::Error;
+use uuid::Uuid;
+
+use super::space::Reserved;
+use super::{Inner, Pool, PoolError};
+use crate::allocator::PRIVATE_UNIT_BYTES;
 
 /// How long a call waits for the device. A write that times out may still land.
 pub const QUORUM_LIMIT: Duration = Duration::from_secs(3);
@@ -66,110 +65,119 @@ fn identity(document: Uuid) -> Identity {
 #[derive(Default)]
 pub(super) struct Turn(async_lock::Mutex<()>);
 
-impl<'a, D: BlockDevice> QuorumRegions<'a, D> {
-    /// Keeps all quorum regions from being used, until the result is dropped.
-    pub(super) async fn turn(self) -> async_lock::MutexGuard<'a, ()> {
-        self.pool.quorum.0.lock().await
-    }
+/// Keeps all quorum regions from being used, until the result is dropped.
+pub(super) async fn turn<'a, D: BlockDevice>(pool: &'a Pool<D>) -> async_lock::MutexGuard<'a, ()> {
+    pool.quorum.0.lock().await
+}
 
-    /// Reserves a quorum region on a device of any role, and durably formats it.
-    /// [`DocumentRecords::put`](crate::pool::parts::DocumentRecords::put) with the extent assigns it to the document. Until
-    /// then a restart frees it. A second call for the same document frees the earlier reservation.
-    ///
-    /// # Errors
-    /// [`PoolError`]; no space is taken then.
-    pub async fn reserve(self, device: &str, document: Uuid) -> Result<Extent, PoolError> {
-        let _quorum = self.turn().await;
-        let mut inner = self.pool.settled().await?;
-        if let Some(before) = inner.quorum_regions.remove(&document) {
-            before.freed();
-        }
-        let uuids = inner.named(&[device.to_owned()], None)?;
-        // One name gives one device.
-        let uuid = uuids.first().copied().ok_or(PoolError::NoDevice)?;
-        inner.held.free_quorum(uuid);
-        inner.aside.free_quorum(document);
-        let (extent, reserved) = inner.take_quorum_region(uuid)?;
-        let replica = inner.replica(extent)?;
-        drop(inner);
-        let device = replica.device.clone();
-        let format = PageStore::format(identity(document), vec![replica], [0; RECORD_BYTES]);
-        let formatted = device.in_time(QUORUM_LIMIT, "write", format).await;
-        if let Err(error) = formatted.map_err(PoolError::from).and_then(|formatted| {
-            formatted
-                .map(drop)
-                .map_err(|error| PoolError::QuorumRegion {
-                    device: device.name(),
-                    problem: error.to_string(),
-                })
-        }) {
-            reserved.freed();
-            return Err(error);
-        }
-        let mut inner = self.pool.inner.lock().await;
-        inner.quorum_regions.insert(document, reserved);
-        Ok(extent)
+/// Reserves a quorum region on a device of any role, and durably formats it.
+/// `put` with the extent assigns it to the document. Until
+/// then a restart frees it. A second call for the same document frees the earlier reservation.
+///
+/// # Errors
+/// [`PoolError`]; no space is taken then.
+pub async fn reserve<D: BlockDevice>(
+    pool: &Pool<D>,
+    device: &str,
+    document: Uuid,
+) -> Result<Extent, PoolError> {
+    let _quorum = turn(pool).await;
+    let mut inner = pool.settled().await?;
+    if let Some(before) = inner.quorum_regions.remove(&document) {
+        before.freed();
     }
+    let uuids = inner.named(&[device.to_owned()], None)?;
+    // One name gives one device.
+    let uuid = uuids.first().copied().ok_or(PoolError::NoDevice)?;
+    inner.held.free_quorum(uuid);
+    inner.aside.free_quorum(document);
+    let (extent, reserved) = inner.take_quorum_region(uuid)?;
+    let replica = inner.replica(extent)?;
+    drop(inner);
+    let device = replica.device.clone();
+    let format = PageStore::format(identity(document), vec![replica], [0; RECORD_BYTES]);
+    let formatted = device.in_time(QUORUM_LIMIT, "write", format).await;
+    if let Err(error) = formatted.map_err(PoolError::from).and_then(|formatted| {
+        formatted
+            .map(drop)
+            .map_err(|error| PoolError::QuorumRegion {
+                device: device.name(),
+                problem: error.to_string(),
+            })
+    }) {
+        reserved.freed();
+        return Err(error);
+    }
+    let mut inner = pool.inner.lock().await;
+    inner.quorum_regions.insert(document, reserved);
+    Ok(extent)
+}
 
-    /// Frees a region that was reserved for a document and not assigned to it.
-    pub async fn release(self, document: Uuid) {
-        let mut inner = self.pool.inner.lock().await;
-        if let Some(reserved) = inner.quorum_regions.remove(&document) {
-            reserved.freed();
-        }
+/// Frees a region that was reserved for a document and not assigned to it.
+pub async fn release<D: BlockDevice>(pool: &Pool<D>, document: Uuid) {
+    let mut inner = pool.inner.lock().await;
+    if let Some(reserved) = inner.quorum_regions.remove(&document) {
+        reserved.freed();
     }
+}
 
-    /// The content of the quorum region of a document; empty when nothing was ever written.
-    ///
-    /// # Errors
-    /// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device.
-    pub async fn read(self, document: Uuid) -> Result<Vec<u8>, QuorumError> {
-        let _quorum = self.turn().await;
-        let (replica, device) = self.replica(document).await?;
-        let read = async {
-            let store = PageStore::open(identity(document), vec![replica], false).await?;
-            content(&store)
-        };
-        device.in_time(QUORUM_LIMIT, "read", read).await?
-    }
+/// The content of the quorum region of a document; empty when nothing was ever written.
+///
+/// # Errors
+/// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device.
+pub async fn read<D: BlockDevice>(pool: &Pool<D>, document: Uuid) -> Result<Vec<u8>, QuorumError> {
+    let _quorum = turn(pool).await;
+    let (replica, device) = replica(pool, document).await?;
+    let read = async {
+        let store = PageStore::open(identity(document), vec![replica], false).await?;
+        content(&store)
+    };
+    device.in_time(QUORUM_LIMIT, "read", read).await?
+}
 
-    /// Durably writes the content of a document's quorum region, at most [`QUORUM_MAX_BYTES`].
-    ///
-    /// # Errors
-    /// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device. If the device failed or did not answer, the
-    /// region may have the old or the new content, so the caller must read it before relying on it.
-    pub async fn write(self, document: Uuid, content: &[u8]) -> Result<(), QuorumError> {
-        if content.len() > QUORUM_MAX_BYTES {
-            return Err(QuorumError::TooLong(content.len()));
-        }
-        let pages = encode(content);
-        let _quorum = self.turn().await;
-        let (replica, device) = self.replica(document).await?;
-        let write = async {
-            let mut store = PageStore::open(identity(document), vec![replica], false).await?;
-            let count = pages.len() as u32;
-            let gone: Vec<u32> = store.used_pages().filter(|page| *page >= count).collect();
-            let written = (0..count).zip(pages.into_iter().map(PageChange::Write));
-            let freed = gone.into_iter().map(|page| (page, PageChange::Free));
-            let changes = written.chain(freed).collect();
-            store.commit([0; RECORD_BYTES], changes).await?;
-            Ok(())
-        };
-        device.in_time(QUORUM_LIMIT, "write", write).await?
+/// Durably writes the content of a document's quorum region, at most [`QUORUM_MAX_BYTES`].
+///
+/// # Errors
+/// [`QuorumError`], after at most [`QUORUM_LIMIT`] of waiting for the device. If the device failed or did not answer, the
+/// region may have the old or the new content, so the caller must read it before relying on it.
+pub async fn write<D: BlockDevice>(
+    pool: &Pool<D>,
+    document: Uuid,
+    content: &[u8],
+) -> Result<(), QuorumError> {
+    if content.len() > QUORUM_MAX_BYTES {
+        return Err(QuorumError::TooLong(content.len()));
     }
+    let pages = encode(content);
+    let _quorum = turn(pool).await;
+    let (replica, device) = replica(pool, document).await?;
+    let write = async {
+        let mut store = PageStore::open(identity(document), vec![replica], false).await?;
+        let count = pages.len() as u32;
+        let gone: Vec<u32> = store.used_pages().filter(|page| *page >= count).collect();
+        let written = (0..count).zip(pages.into_iter().map(PageChange::Write));
+        let freed = gone.into_iter().map(|page| (page, PageChange::Free));
+        let changes = written.chain(freed).collect();
+        store.commit([0; RECORD_BYTES], changes).await?;
+        Ok(())
+    };
+    device.in_time(QUORUM_LIMIT, "write", write).await?
+}
 
-    async fn replica(self, document: Uuid) -> Result<(Replica<D>, Arc<Device<D>>), QuorumError> {
-        let inner = self.pool.inner.lock_first().await;
-        let config = inner.config()?;
-        let record = config.documents.get(&document);
-        let extent = record.and_then(|record| record.extents.first());
-        let extent = *extent.ok_or(QuorumError::NoRegion(document))?;
-        // Refuse while an abandoned write may still land in the region.
-        inner.check_usable(extent.device)?;
-        let replica = inner.replica(extent)?;
-        let device = replica.device.clone();
-        Ok((replica, device))
-    }
+async fn replica<D: BlockDevice>(
+    pool: &Pool<D>,
+    document: Uuid,
+) -> Result<(Replica<D>, Arc<Device<D>>), QuorumError> {
+    let inner = pool.inner.lock_first().await;
+    let config = inner.config()?;
+    let record = config.documents.get(&document);
+    let extent = record.and_then(|record| record.extents.first());
+    let extent = *extent.ok_or(QuorumError::NoRegion(document))?;
+    // Refuse while an abandoned write may still land in the region.
+    inner.check_usable(extent.device)?;
+    let replica = inner.replica(extent)?;
+    let device = replica.device.clone();
+    Ok((replica, device))
 }
 
 impl<D: BlockDevice> Inner<D> {

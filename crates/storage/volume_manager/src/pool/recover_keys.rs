@@ -4,21 +4,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use block::BlockDevice;
+use page_store::{Replica, ReplicaHealth};
+use pool_config::{KeysReplica, VolumeRecord};
+use private_region::{Inspection, PrivateRegion, Version};
 use reservation::{LostUntil, State};
 use uuid::Uuid;
+use volume::Volume;
 
 use super::jobs::JobError;
 use super::open::{at_rest, keys_replicas, map_of, open_volume};
 use super::recover_pool::{doubtful, trust_only};
 use super::space::Reserved;
 use super::zeroing::zero;
-use super::{Inner, Pool, PoolError};
-use crate::pool::parts::KeysRecovery;
-use block::BlockDevice;
-use page_store::{Replica, ReplicaHealth};
-use pool_config::{KeysReplica, VolumeRecord};
-use private_region::{Inspection, PrivateRegion, Version};
-use volume::Volume;
+use super::{Inner, Pool, PoolError, devices, keeper};
 
 /// How long a change of the keys in progress may take before it counts as hung.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -73,7 +72,7 @@ pub struct KeysVersion {
     pub devices: Vec<String>,
     /// Number of the commit.
     pub sequence: u64,
-    /// Identifies it for [`KeysRecovery::recover`].
+    /// Identifies it for [`recover`].
     pub token: u64,
     /// What it holds, or why that cannot be read.
     pub state: Result<State, String>,
@@ -108,205 +107,203 @@ struct Keys<D> {
     trusted_plexes: Option<Vec<Uuid>>,
 }
 
-impl<D: BlockDevice> KeysRecovery<'_, D> {
-    /// Reads a volume's keys from the devices, whether it is served or not. Writes nothing.
-    ///
-    /// # Errors
-    /// [`PoolError::NoSuchVolume`]. The state of the replicas is never an error.
-    pub async fn inspect(self, name: &str) -> Result<KeysInspection, PoolError> {
-        let (volume, keys) = {
-            let inner = self.pool.inner.lock().await;
-            let volume = self.pool.volume(name)?;
-            let keys = keys_of(&inner, &volume)?;
-            (volume, keys)
-        };
-        let said = PrivateRegion::inspect(volume.uuid(), &keys.replicas).await?;
-        let mut inspection = present(&keys, &said);
-        if keys.record.keys_doubtful {
-            let why = doubtful(&keys.record.name);
-            inspection.problem.get_or_insert(why);
-            inspection.current = None;
-        }
-        if let Ok(region) = volume.private_region() {
-            // An open region also knows of replicas that are stale although their headers look current.
-            for info in region.health().await {
-                let status = inspection.replicas.iter_mut();
-                if let ReplicaHealth::Stale(why) = info.health
-                    && let Some(status) = status.into_iter().find(|status| {
-                        status.uuid == info.uuid && status.state == KeysCopy::Current
-                    })
-                {
-                    status.state = KeysCopy::Stale(why);
-                }
+/// Reads a volume's keys from the devices, whether it is served or not. Writes nothing.
+///
+/// # Errors
+/// [`PoolError::NoSuchVolume`]. The state of the replicas is never an error.
+pub async fn inspect<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+) -> Result<KeysInspection, PoolError> {
+    let (volume, keys) = {
+        let inner = pool.inner.lock().await;
+        let volume = pool.volume(name)?;
+        let keys = keys_of(&inner, &volume)?;
+        (volume, keys)
+    };
+    let said = PrivateRegion::inspect(volume.uuid(), &keys.replicas).await?;
+    let mut inspection = present(&keys, &said);
+    if keys.record.keys_doubtful {
+        let why = doubtful(&keys.record.name);
+        inspection.problem.get_or_insert(why);
+        inspection.current = None;
+    }
+    if let Ok(region) = volume.private_region() {
+        // An open region also knows of replicas that are stale although their headers look current.
+        for info in region.health().await {
+            let status = inspection.replicas.iter_mut();
+            if let ReplicaHealth::Stale(why) = info.health
+                && let Some(status) = status
+                    .into_iter()
+                    .find(|status| status.uuid == info.uuid && status.state == KeysCopy::Current)
+            {
+                status.state = KeysCopy::Stale(why);
             }
         }
-        Ok(inspection)
     }
+    Ok(inspection)
+}
 
-    /// Recovers a volume whose keys have no majority or contradict one another. The operator chooses version `token` (from
-    /// [`KeysRecovery::inspect`]) on device `from`. It is written to new replicas, and marked as lost (SPC-4 5.13.5.3) `until`
-    /// the given event. If an earlier recovery turns out to have succeeded, its result stands.
-    ///
-    /// The caller has stopped serving the volume. A volume that was served keeps its object. One with a fault is reopened, and
-    /// the new object is returned.
-    ///
-    /// The new replicas are written to free space. One commit of the configuration then names them instead of the old ones,
-    /// which are never read again. A crash before that commit changes nothing.
-    ///
-    /// After a [recovery of the pool](super::Recovery), a volume is not served until this choice is made, even if its keys have
-    /// a majority.
-    ///
-    /// # Errors
-    /// [`PoolError::KeysHaveQuorum`], [`PoolError::KeysNotThere`], [`PoolError::KeysBusy`], [`PoolError::DataAway`], a lack of
-    /// space, or the error of any device.
-    pub async fn recover(
-        self,
-        name: &str,
-        from: &str,
-        token: u64,
-        until: LostUntil,
-    ) -> Result<Arc<Volume<D>>, PoolError> {
-        // Keep the keeper and jobs from acting on the old replicas. They may be hanging on them, so the wait is limited.
-        let volume = self.pool.volume(name)?;
-        let changing = self.pool.change_keys(&volume);
-        let changing = self.pool.clock.at_most(PATIENCE, changing).await;
-        let Some(_keys) = changing else {
+/// Recovers a volume whose keys have no majority or contradict one another. The operator chooses version `token` (from
+/// [`inspect`]) on device `from`. It is written to new replicas, and marked as lost (SPC-4 5.13.5.3) `until`
+/// the given event. If an earlier recovery turns out to have succeeded, its result stands.
+///
+/// The caller has stopped serving the volume. A volume that was served keeps its object. One with a fault is reopened, and
+/// the new object is returned.
+///
+/// The new replicas are written to free space. One commit of the configuration then names them instead of the old ones,
+/// which are never read again. A crash before that commit changes nothing.
+///
+/// After a [recovery of the pool](super::Recovery), a volume is not served until this choice is made, even if its keys have
+/// a majority.
+///
+/// # Errors
+/// [`PoolError::KeysHaveQuorum`], [`PoolError::KeysNotThere`], [`PoolError::KeysBusy`], [`PoolError::DataAway`], a lack of
+/// space, or the error of any device.
+pub async fn recover<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    from: &str,
+    token: u64,
+    until: LostUntil,
+) -> Result<Arc<Volume<D>>, PoolError> {
+    // Keep the keeper and jobs from acting on the old replicas. They may be hanging on them, so the wait is limited.
+    let volume = pool.volume(name)?;
+    let changing = pool.change_keys(&volume);
+    let changing = pool.clock.at_most(PATIENCE, changing).await;
+    let Some(_keys) = changing else {
+        return Err(PoolError::KeysBusy {
+            volume: name.into(),
+        });
+    };
+    let inner = pool.settled().await?;
+    let volume = pool.volume(name)?;
+    let mut keys = keys_of(&inner, &volume)?;
+    drop(inner);
+    if keys.record.rolled_back.is_some() {
+        let volume = name.into();
+        return Err(JobError::RollbackNotAccepted { volume }.into());
+    }
+    if keys.record.keys_doubtful {
+        keys.trusted_plexes = Some(pool.trusted_plexes(&keys.record).await?);
+    }
+    let said = PrivateRegion::inspect(volume.uuid(), &keys.replicas).await?;
+    if said.problem.is_none() && !keys.record.keys_doubtful {
+        if let Ok(region) = volume.private_region()
+            && region.is_closed().await
+        {
+            // An earlier recovery with an unknown outcome has succeeded.
+            region.replace(keys.replicas).await?;
+            return Ok(volume);
+        }
+        return Err(PoolError::KeysHaveQuorum {
+            volume: name.into(),
+        });
+    }
+    let chosen = chosen(&said, &keys, name, from, token)?;
+    if let Ok(region) = volume.private_region() {
+        let closed = pool.clock.at_most(PATIENCE, region.close()).await;
+        if closed.is_none() {
             return Err(PoolError::KeysBusy {
                 volume: name.into(),
             });
-        };
-        let inner = self.pool.settled().await?;
-        let volume = self.pool.volume(name)?;
-        let mut keys = keys_of(&inner, &volume)?;
-        drop(inner);
-        if keys.record.rolled_back.is_some() {
-            let volume = name.into();
-            return Err(JobError::RollbackNotAccepted { volume }.into());
-        }
-        if keys.record.keys_doubtful {
-            keys.trusted_plexes = Some(self.pool.trusted_plexes(&keys.record).await?);
-        }
-        let said = PrivateRegion::inspect(volume.uuid(), &keys.replicas).await?;
-        if said.problem.is_none() && !keys.record.keys_doubtful {
-            if let Ok(region) = volume.private_region()
-                && region.is_closed().await
-            {
-                // An earlier recovery with an unknown outcome has succeeded.
-                region.replace(keys.replicas).await?;
-                return Ok(volume);
-            }
-            return Err(PoolError::KeysHaveQuorum {
-                volume: name.into(),
-            });
-        }
-        let chosen = chosen(&said, &keys, name, from, token)?;
-        if let Ok(region) = volume.private_region() {
-            let closed = self.pool.clock.at_most(PATIENCE, region.close()).await;
-            if closed.is_none() {
-                return Err(PoolError::KeysBusy {
-                    volume: name.into(),
-                });
-            }
-        }
-        let draft = match self
-            .draft_recovery(&volume, &keys, (chosen, token), until)
-            .await
-        {
-            Ok(draft) => draft,
-            Err(error) => {
-                // Nothing has changed.
-                if let Ok(region) = volume.private_region() {
-                    region.resume().await;
-                }
-                return Err(error);
-            }
-        };
-        // From here on the old replicas may be dropped, so the region stays closed if this fails.
-        self.finish_recovery(&volume, &keys, draft).await
-    }
-
-    /// Writes the new replicas.
-    async fn draft_recovery(
-        self,
-        volume: &Arc<Volume<D>>,
-        keys: &Keys<D>,
-        (chosen, token): (Uuid, u64),
-        until: LostUntil,
-    ) -> Result<Draft, PoolError> {
-        self.pool.contradictions.load().check(volume.uuid())?;
-        let inner = self.pool.inner.lock().await;
-        let (new, reserved) = place(&inner, &keys.record, chosen)?;
-        let mut record = VolumeRecord::clone(&keys.record);
-        record.keys = new;
-        let map = map_of(&record)?;
-        let targets = keys_replicas(&inner.devices, &record, &map);
-        let extents = inner.on_devices(reserved.extents().iter().copied());
-        drop(inner);
-        let written = async {
-            zero(&extents).await?;
-            let (uuid, from) = (volume.uuid(), &keys.replicas);
-            PrivateRegion::recover_from(uuid, from, chosen, token, until, targets).await?;
-            Ok::<_, PoolError>(())
-        }
-        .await;
-        match written {
-            Ok(()) => Ok(Draft {
-                keys: record.keys,
-                reserved,
-            }),
-            Err(error) => {
-                reserved.freed();
-                Err(error)
-            }
         }
     }
-
-    /// Commits the configuration that names the new replicas.
-    async fn finish_recovery(
-        self,
-        volume: &Arc<Volume<D>>,
-        keys: &Keys<D>,
-        Draft {
-            keys: new,
-            reserved,
-        }: Draft,
-    ) -> Result<Arc<Volume<D>>, PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let current = self.pool.volume(&keys.record.name)?;
-        let now = current.record();
-        if now.uuid != keys.record.uuid || now.keys != keys.record.keys {
-            reserved.freed();
+    let draft = match draft_recovery(pool, &volume, &keys, (chosen, token), until).await {
+        Ok(draft) => draft,
+        Err(error) => {
+            // Nothing has changed.
             if let Ok(region) = volume.private_region() {
                 region.resume().await;
             }
-            return Err(PoolError::KeysBusy {
-                volume: keys.record.name.clone(),
-            });
+            return Err(error);
         }
-        let edit = self.pool.edit(&inner, &current, |record| {
-            record.keys = new;
-            record.keys_doubtful = false;
-            if let Some(trusted_plexes) = &keys.trusted_plexes {
-                trust_only(record, trusted_plexes, "its device was not there");
-            }
-            if let Some(job) = &mut record.job {
-                // These referred to the old replicas.
-                job.keys_fresh.clear();
-                job.keys_retire.clear();
-            }
-            Ok(())
-        })?;
-        self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
-        reserved.committed();
-        let record = VolumeRecord::clone(&current.record());
-        if let Ok(region) = volume.private_region() {
-            let targets = keys_replicas(&inner.devices, &record, &map_of(&record)?);
-            region.replace(targets).await?;
-            return Ok(volume.clone());
-        }
-        volume.close().await;
-        self.pool.open_in_place(&mut inner, record).await
+    };
+    // From here on the old replicas may be dropped, so the region stays closed if this fails.
+    finish_recovery(pool, &volume, &keys, draft).await
+}
+
+/// Writes the new replicas.
+async fn draft_recovery<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    keys: &Keys<D>,
+    (chosen, token): (Uuid, u64),
+    until: LostUntil,
+) -> Result<Draft, PoolError> {
+    pool.contradictions.load().check(volume.uuid())?;
+    let inner = pool.inner.lock().await;
+    let (new, reserved) = place(&inner, &keys.record, chosen)?;
+    let mut record = VolumeRecord::clone(&keys.record);
+    record.keys = new;
+    let map = map_of(&record)?;
+    let targets = keys_replicas(&inner.devices, &record, &map);
+    let extents = inner.on_devices(reserved.extents().iter().copied());
+    drop(inner);
+    let written = async {
+        zero(&extents).await?;
+        let (uuid, from) = (volume.uuid(), &keys.replicas);
+        PrivateRegion::recover_from(uuid, from, chosen, token, until, targets).await?;
+        Ok::<_, PoolError>(())
     }
+    .await;
+    match written {
+        Ok(()) => Ok(Draft {
+            keys: record.keys,
+            reserved,
+        }),
+        Err(error) => {
+            reserved.freed();
+            Err(error)
+        }
+    }
+}
+
+/// Commits the configuration that names the new replicas.
+async fn finish_recovery<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    keys: &Keys<D>,
+    Draft {
+        keys: new,
+        reserved,
+    }: Draft,
+) -> Result<Arc<Volume<D>>, PoolError> {
+    let mut inner = pool.settled().await?;
+    let current = pool.volume(&keys.record.name)?;
+    let now = current.record();
+    if now.uuid != keys.record.uuid || now.keys != keys.record.keys {
+        reserved.freed();
+        if let Ok(region) = volume.private_region() {
+            region.resume().await;
+        }
+        return Err(PoolError::KeysBusy {
+            volume: keys.record.name.clone(),
+        });
+    }
+    let edit = pool.edit(&inner, &current, |record| {
+        record.keys = new;
+        record.keys_doubtful = false;
+        if let Some(trusted_plexes) = &keys.trusted_plexes {
+            trust_only(record, trusted_plexes, "its device was not there");
+        }
+        if let Some(job) = &mut record.job {
+            // These referred to the old replicas.
+            job.keys_fresh.clear();
+            job.keys_retire.clear();
+        }
+        Ok(())
+    })?;
+    pool.commit(&mut inner, vec![edit], Vec::new()).await?;
+    reserved.committed();
+    let record = VolumeRecord::clone(&current.record());
+    if let Ok(region) = volume.private_region() {
+        let targets = keys_replicas(&inner.devices, &record, &map_of(&record)?);
+        region.replace(targets).await?;
+        return Ok(volume.clone());
+    }
+    volume.close().await;
+    pool.open_in_place(&mut inner, record).await
 }
 
 impl<D: BlockDevice> Pool<D> {
@@ -335,15 +332,14 @@ impl<D: BlockDevice> Pool<D> {
             // The import could not remove the mark: see `Inner::commit`.
             inner.commit(Vec::new()).await?;
         }
-        let record = self.devices().review_rollback(inner, record).await?;
+        let record = devices::review_rollback(inner, record).await?;
         let map = super::open::map_to_open(&record);
         let mut opened = Arc::new(
             open_volume(self, &at_rest(&inner.devices), record, map, self.restart()).await,
         );
         if let Some(store) = &mut inner.config {
             let detached =
-                self.upkeep()
-                    .detach_missing(store, &inner.devices, vec![opened.clone()]);
+                keeper::detach_missing(self, store, &inner.devices, vec![opened.clone()]);
             opened = detached.await?.pop().unwrap_or(opened);
         }
         self.update_volumes(|volumes| volumes.insert(opened.key(), opened.clone()));

@@ -7,7 +7,7 @@
 //! - For each volume, either the available plexes are trusted or the missing ones, never some of both. The others are detached
 //!   and get a new identity that no region log knows, so they are stale everywhere.
 //! - No volume is served until an operator has also chosen its keys
-//!   ([`KeysRecovery::recover`](crate::pool::parts::KeysRecovery::recover)). Their copies may have moved, and the old ones
+//!   (`recover`). Their copies may have moved, and the old ones
 //!   still look intact.
 //! - Checksums are computed again. Known damage stays unreadable.
 //! - Nothing in the slabs of thin volumes is erased until an operator agrees.
@@ -17,18 +17,9 @@
 mod plan;
 pub(super) mod server;
 
-pub use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::history::check_one_history;
-use super::keeper::check_no_other_server;
-use super::labels::{Labelled, config_replica, read_label};
-use super::open::map_of;
-use super::verdict::{OfferedDevice, pool_of, unusable};
-use super::{DeviceSource, Pool, PoolError, thin};
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
 use page_store::StoreError;
@@ -37,11 +28,20 @@ use pool_config::{
     VolumeRecord,
 };
 use pool_device::device::{Device, FailureCause};
+use uuid::Uuid;
 use volume::regions::RegionTracker;
 use volume::regions::complete::Complete;
 
+use super::history::check_one_history;
+use super::labels::{Labelled, config_replica, read_label};
+use super::open::map_of;
+use super::servers::check_no_other_server;
+use super::verdict::{OfferedDevice, pool_of, unusable};
+use super::{DeviceSource, Pool, PoolError, thin};
+
 pub(super) use plan::{doubtful, trust_only};
-pub use server::{Surviving, SurvivingVolume, Survivor};
+use pool_model::recovery::{RecoveryVersion, RecoveryVolume};
+pub use server::Survivor;
 
 /// The failure reason of a device that was missing at the recovery. Versions up to 0.2.0 look for these words.
 const LEFT_BEHIND: &str = "left behind when the pool was recovered";

@@ -2,17 +2,22 @@
 //!
 //! A log needs its lists only if a region is larger than an extent. All other volumes keep the format that older versions read.
 //! The lists take no new space, so the conversion of a volume is one commit of its record.
+//!
+//! A volume that is left with one plex returns to the direct path in two steps. Its first layout with one plex keeps the region
+//! log and the write table. An operation that settles, repairs or copies on an older layout may still write data that it read
+//! earlier. The log is dropped when those layouts have drained.
 
 #[cfg(any(test, feature = "simulation"))]
 mod small;
+
+use std::sync::Arc;
 
 use block::BlockDevice;
 use pool_config::{Change, PoolRecord, VolumeRecord};
 use volume::regions::{ACTIVE_BYTES, EXTENT_BYTES};
 use volume::{MIN_REGION_BYTES, Volume};
 
-use super::parts::RegionLogs;
-use super::{Feature, PoolError};
+use super::{Feature, Pool, PoolError};
 
 #[cfg(any(test, feature = "simulation"))]
 pub use small::SmallLogs;
@@ -35,63 +40,100 @@ impl Default for LogSizes {
     }
 }
 
-impl<D: BlockDevice> RegionLogs<'_, D> {
-    /// The bytes that count against the limit now.
-    pub fn dirty_bytes(self) -> u64 {
-        self.pool.keeper.reports().active_budget.used_bytes()
-    }
+/// The bytes that count against the limit now.
+pub fn dirty_bytes<D: BlockDevice>(pool: &Pool<D>) -> u64 {
+    pool.keeper.reports().active_budget.used_bytes()
+}
 
-    /// How much data of all volumes may be dirty. So much is compared after a crash.
-    pub fn limit_bytes(self) -> u64 {
-        self.pool.keeper.reports().active_budget.limit_bytes()
-    }
+/// How much data of all volumes may be dirty. So much is compared after a crash.
+pub fn limit_bytes<D: BlockDevice>(pool: &Pool<D>) -> u64 {
+    pool.keeper.reports().active_budget.limit_bytes()
+}
 
-    /// Sets that limit, durably.
-    ///
-    /// # Errors
-    /// The commit's error.
-    pub async fn set_limit(self, bytes: u64) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled_first().await?;
-        let mut pool = inner.config()?.pool.clone();
-        pool.dirty_limit_bytes = (bytes != ACTIVE_BYTES).then_some(bytes);
-        inner.commit(vec![Change::Pool(pool.clone())]).await?;
-        self.apply(&pool);
-        Ok(())
-    }
+/// Sets that limit, durably.
+///
+/// # Errors
+/// The commit's error.
+pub async fn set_limit<D: BlockDevice>(pool: &Pool<D>, bytes: u64) -> Result<(), PoolError> {
+    let mut inner = pool.settled_first().await?;
+    let mut pool_record = inner.config()?.pool.clone();
+    pool_record.dirty_limit_bytes = (bytes != ACTIVE_BYTES).then_some(bytes);
+    inner
+        .commit(vec![Change::Pool(pool_record.clone())])
+        .await?;
+    apply(pool, &pool_record);
+    Ok(())
+}
 
-    /// Puts the limit of the pool's record in force.
-    pub(super) fn apply(self, pool: &PoolRecord) {
-        let default_bytes = self.pool.log_sizes.lock().default_limit_bytes;
-        let bytes = pool.dirty_limit_bytes.unwrap_or(default_bytes);
-        self.pool.keeper.reports().active_budget.set_limit(bytes);
-    }
+/// Puts the limit of the pool's record in force.
+pub(super) fn apply<D: BlockDevice>(pool: &Pool<D>, pool_record: &PoolRecord) {
+    let default_bytes = pool.log_sizes.lock().default_limit_bytes;
+    let bytes = pool_record.dirty_limit_bytes.unwrap_or(default_bytes);
+    pool.keeper.reports().active_budget.set_limit(bytes);
+}
 
-    /// Chooses the units of the log of a new volume or store.
-    pub(super) fn lay_out(self, record: &mut VolumeRecord) {
-        let least_bytes = self.pool.log_sizes.lock().least_region_bytes;
-        record.region_bytes = record.region_bytes.max(least_bytes);
-        record.extent_bytes = self.new_extent_bytes(record);
-    }
+/// Chooses the units of the log of a new volume or store.
+pub(super) fn lay_out<D: BlockDevice>(pool: &Pool<D>, record: &mut VolumeRecord) {
+    let least_bytes = pool.log_sizes.lock().least_region_bytes;
+    record.region_bytes = record.region_bytes.max(least_bytes);
+    record.extent_bytes = new_extent_bytes(pool, record);
+}
 
-    /// Allows the lists with the very commit that gives a volume a log or larger regions, so that no write marks a large region.
-    pub(super) fn follow_change(self, before: &VolumeRecord, record: &mut VolumeRecord) {
-        let shape = |it: &VolumeRecord| (it.has_region_log(), it.region_bytes);
-        if record.extent_bytes.is_none() && shape(before) != shape(record) {
-            record.extent_bytes = self.new_extent_bytes(record);
-        }
+/// Allows the lists with the very commit that gives a volume a log or larger regions, so that no write marks a large region.
+pub(super) fn follow_change<D: BlockDevice>(
+    pool: &Pool<D>,
+    before: &VolumeRecord,
+    record: &mut VolumeRecord,
+) {
+    let shape = |it: &VolumeRecord| (it.has_region_log(), it.region_bytes);
+    if record.extent_bytes.is_none() && shape(before) != shape(record) {
+        record.extent_bytes = new_extent_bytes(pool, record);
     }
+}
 
-    fn new_extent_bytes(self, record: &VolumeRecord) -> Option<u64> {
-        let bytes = self.pool.log_sizes.lock().extent_bytes;
-        let needs_lists = record.has_region_log() && record.region_bytes > bytes;
-        (needs_lists && self.pool.may_write(Feature::ExtentLog)).then_some(bytes)
-    }
+fn new_extent_bytes<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> Option<u64> {
+    let bytes = pool.log_sizes.lock().extent_bytes;
+    let needs_lists = record.has_region_log() && record.region_bytes > bytes;
+    (needs_lists && pool.may_write(Feature::ExtentLog)).then_some(bytes)
+}
 
-    /// What [`VolumeRecord::extent_bytes`] should be for a volume that is served. It stays set for as long as the log is written.
-    pub(super) fn wanted_extent_bytes(self, volume: &Volume<D>) -> Option<u64> {
-        let record = volume.record();
-        let has_log = record.has_region_log() || volume.mirror().regions() > 0;
-        let kept = record.extent_bytes.filter(|_| has_log);
-        kept.or_else(|| self.new_extent_bytes(&record))
+/// What [`VolumeRecord::extent_bytes`] should be for a volume that is served. It stays set for as long as the log is written.
+pub fn wanted_extent_bytes<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> Option<u64> {
+    let record = volume.record();
+    let has_log = record.has_region_log() || volume.mirror().regions() > 0;
+    let kept = record.extent_bytes.filter(|_| has_log);
+    kept.or_else(|| new_extent_bytes(pool, &record))
+}
+
+/// The second step.
+pub async fn drop_region_log<D: BlockDevice>(pool: &Pool<D>, volume: Arc<Volume<D>>) {
+    volume.drained().await;
+    let _plexes = pool.change_plexes(&volume).await;
+    // A commit with an unknown outcome may have turned checksums on, which need the log.
+    let Ok(inner) = pool.settled().await else {
+        return;
+    };
+    if !pool.is_current(&volume) {
+        return;
     }
+    if let Err(problem) = volume.mirror().drop_region_log(&inner.devices) {
+        tracing::warn!(
+            volume = volume.record().name,
+            problem,
+            "its region log stays"
+        );
+    }
+}
+
+/// The names of the volumes whose log could not get its lists, each with the reason.
+pub fn unconverted<D: BlockDevice>(pool: &Pool<D>) -> Vec<(String, String)> {
+    let mut volumes = pool.awake_volumes();
+    volumes.retain(|it| it.record().extent_bytes.is_none());
+    let failed = volumes.iter().filter_map(|volume| {
+        wanted_extent_bytes(pool, volume)?;
+        let known = pool.keeper.volume(volume.uuid());
+        let failure = known.log_format_failure.clone()?;
+        Some((volume.record().name.clone(), failure))
+    });
+    failed.collect()
 }

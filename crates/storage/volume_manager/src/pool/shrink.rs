@@ -55,7 +55,7 @@ fn cut(extents: &mut Vec<Extent>, mut left_bytes: u64) -> Option<Extent> {
 impl<D: BlockDevice> Pool<D> {
     /// Makes the copies of a volume as small as `change` allows, with one commit. It returns only when the outcome is known.
     /// `change` must refuse a volume that has a job.
-    pub(super) async fn shrink(
+    pub async fn shrink(
         &self,
         volume: &Arc<Volume<D>>,
         change: impl FnOnce(&mut VolumeRecord) -> Result<(), PoolError>,

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pool_config::{Config, Extent};
+use pool_model::HumanSize;
 use uuid::Uuid;
 
 use super::PoolError;
 use crate::allocator::{FreeMap, Run};
-use pool_config::{Config, Extent};
-use pool_model::HumanSize;
 
 /// The free space of every device.
 ///

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use block::BlockDevice;
+use pool_config::{DuplicateRecord, Plex, StoreKind, StoreRecord, VolumeKey, VolumeRecord};
 use uuid::Uuid;
+use volume::Volume;
 
 use super::create::Purpose;
 use super::{CreateVolume, Feature, Pool, PoolError, SnapshotError};
-use pool_config::{DuplicateRecord, Plex, StoreKind, StoreRecord, VolumeKey, VolumeRecord};
-use volume::Volume;
 
 /// The copies that a volume has when its job is done.
-pub(super) fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
+pub fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
     let stays = |plex: &&Plex| {
         record
             .job

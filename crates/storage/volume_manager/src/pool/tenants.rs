@@ -1,19 +1,25 @@
 //! Tenants: their records, their quotas and their LUNs. The pool's lock is held from each check to the commit that relies on it.
 
+mod assignment;
+mod device_list;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use block::BlockDevice;
+use pool_config::{
+    Change, Config, DocumentKind, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TenantRecord,
+    VolumeRecord,
+};
+use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::HumanSize;
 use uuid::Uuid;
 
 use super::stores::wanted_copies;
 use super::volumes::LUNS;
-use super::{Feature, Inner, PoolError};
-use crate::pool::parts::Tenants;
-use crate::{HumanSize, VolumeRecord};
-use pool_config::{
-    Change, Config, DocumentKind, DocumentRecord, NEED_KIND, StoreKind, TENANT_KIND, TenantRecord,
-};
-use pool_device::fresh_uuid::fresh_uuid;
+use super::{Feature, Inner, Pool, PoolError, documents};
+
+pub use assignment::{assign, check_assignable};
+pub(super) use device_list::{follow_removal, follow_renaming, follow_replacement};
 
 const TENANTS: DocumentKind<TenantRecord> = DocumentKind::new(TENANT_KIND);
 
@@ -27,7 +33,7 @@ pub struct TenantUsage {
     pub volumes: u32,
 }
 
-pub(super) fn decode(document: &DocumentRecord) -> Result<TenantRecord, PoolError> {
+fn decode(document: &DocumentRecord) -> Result<TenantRecord, PoolError> {
     TENANTS
         .decode(document)
         .map_err(|error| PoolError::Inconsistent {
@@ -44,7 +50,7 @@ fn find(config: &Config, name: &str) -> Result<(Uuid, TenantRecord), PoolError> 
     Ok((document.uuid, decode(document)?))
 }
 
-pub(super) fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Result<Change, PoolError> {
+fn stored(uuid: Uuid, name: &str, tenant: &TenantRecord) -> Result<Change, PoolError> {
     let document =
         TENANTS
             .encode(uuid, name, tenant)
@@ -164,321 +170,312 @@ pub(super) fn give_lun(
     stored(uuid, name, &tenant).map(Some)
 }
 
-impl<D: BlockDevice> Tenants<'_, D> {
-    /// The identity and the record of each tenant, by name.
-    ///
-    /// # Errors
-    /// A record cannot be read, or the outcome of the last commit is not known.
-    pub async fn list(self) -> Result<BTreeMap<String, (Uuid, TenantRecord)>, PoolError> {
-        let documents = self.pool.documents().list_settled(TENANT_KIND).await?;
-        documents
-            .iter()
-            .map(|document| Ok((document.name.clone(), (document.uuid, decode(document)?))))
-            .collect()
-    }
+/// The identity and the record of each tenant, by name.
+///
+/// # Errors
+/// A record cannot be read, or the outcome of the last commit is not known.
+pub async fn list<D: BlockDevice>(
+    pool: &Pool<D>,
+) -> Result<BTreeMap<String, (Uuid, TenantRecord)>, PoolError> {
+    let documents = documents::list_settled(pool, TENANT_KIND).await?;
+    documents
+        .iter()
+        .map(|document| Ok((document.name.clone(), (document.uuid, decode(document)?))))
+        .collect()
+}
 
-    /// Creates a tenant.
-    ///
-    /// # Errors
-    /// [`PoolError`].
-    pub async fn create(self, name: &str, tenant: &TenantRecord) -> Result<(), PoolError> {
-        self.pool.require(Feature::Tenants, "tenants")?;
-        if !iscsi_name::tenant::is_valid(name) {
-            return Err(PoolError::InvalidName {
-                what: "tenant",
-                name: name.to_owned(),
-            });
+/// Creates a tenant.
+///
+/// # Errors
+/// [`PoolError`].
+pub async fn create<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    tenant: &TenantRecord,
+) -> Result<(), PoolError> {
+    pool.require(Feature::Tenants, "tenants")?;
+    if !iscsi_name::tenant::is_valid(name) {
+        return Err(PoolError::InvalidName {
+            what: "tenant",
+            name: name.to_owned(),
+        });
+    }
+    let mut inner = pool.settled().await?;
+    match find(inner.config()?, name) {
+        Err(PoolError::NoSuchTenant { .. }) => {
+            let changes = storing(pool, &inner, fresh_uuid(), name, tenant)?;
+            inner.commit(changes).await
         }
-        let mut inner = self.pool.settled().await?;
-        match find(inner.config()?, name) {
-            Err(PoolError::NoSuchTenant { .. }) => {
-                let changes = self.storing(&inner, fresh_uuid(), name, tenant)?;
-                inner.commit(changes).await
-            }
-            _ => Err(PoolError::NameTaken {
-                what: "tenant",
-                name: name.to_owned(),
-            }),
-        }
+        _ => Err(PoolError::NameTaken {
+            what: "tenant",
+            name: name.to_owned(),
+        }),
     }
+}
 
-    /// Changes a tenant. A quota below its usage takes nothing away.
-    ///
-    /// # Errors
-    /// [`PoolError`].
-    pub async fn change(
-        self,
-        name: &str,
-        change: impl FnOnce(&mut TenantRecord),
-    ) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let (uuid, mut tenant) = find(inner.config()?, name)?;
-        let before = tenant.on.clone();
-        change(&mut tenant);
-        let changes = self.storing(&inner, uuid, name, &tenant)?;
-        let edits = self.with_added_devices(&inner, name, &before, &tenant.on)?;
-        self.pool.commit(&mut inner, edits, changes).await
+/// Changes a tenant. A quota below its usage takes nothing away.
+///
+/// # Errors
+/// [`PoolError`].
+pub async fn change<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    change: impl FnOnce(&mut TenantRecord),
+) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let (uuid, mut tenant) = find(inner.config()?, name)?;
+    let before = tenant.on.clone();
+    change(&mut tenant);
+    let changes = storing(pool, &inner, uuid, name, &tenant)?;
+    let edits = device_list::with_added_devices(pool, &inner, name, &before, &tenant.on)?;
+    pool.commit(&mut inner, edits, changes).await
+}
+
+/// The changes that store a tenant.
+fn storing<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    uuid: Uuid,
+    name: &str,
+    tenant: &TenantRecord,
+) -> Result<Vec<Change>, PoolError> {
+    let (config, rules) = (inner.config()?, Feature::TenantRules);
+    if tenant.has_rules() && !config.needs().contains(rules.name()) {
+        pool.require(rules, rules.in_words())?;
     }
+    let mut changes = follow_needs(config, name, Some(tenant))?;
+    changes.push(stored(uuid, name, tenant)?);
+    Ok(changes)
+}
 
-    /// The changes that store a tenant.
-    fn storing(
-        self,
-        inner: &Inner<D>,
-        uuid: Uuid,
-        name: &str,
-        tenant: &TenantRecord,
-    ) -> Result<Vec<Change>, PoolError> {
-        let (config, rules) = (inner.config()?, Feature::TenantRules);
-        if tenant.has_rules() && !config.needs().contains(rules.name()) {
-            self.pool.require(rules, rules.in_words())?;
-        }
-        let mut changes = follow_needs(config, name, Some(tenant))?;
-        changes.push(stored(uuid, name, tenant)?);
-        Ok(changes)
+/// Deletes a tenant that has no volumes. The documents that are named after it go in the same commit.
+///
+/// # Errors
+/// [`PoolError`].
+pub async fn delete<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let config = inner.config()?;
+    let (uuid, _) = find(config, name)?;
+    if config
+        .volumes
+        .values()
+        .any(|volume| volume.tenant() == Some(name))
+    {
+        return Err(PoolError::TenantInUse {
+            name: name.to_owned(),
+        });
     }
+    // A fence domain has a mailbox, so none of these has an extent.
+    let owned = config
+        .documents
+        .values()
+        .filter(|document| iscsi_name::tenant::of(&document.name) == Some(name));
+    let changes = owned
+        .map(|document| document.uuid)
+        .chain([uuid])
+        .map(Change::Remove)
+        .chain(follow_needs(config, name, None)?)
+        .collect();
+    inner.commit(changes).await
+}
 
-    /// Deletes a tenant that has no volumes. The documents that are named after it go in the same commit.
-    ///
-    /// # Errors
-    /// [`PoolError`].
-    pub async fn delete(self, name: &str) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let config = inner.config()?;
-        let (uuid, _) = find(config, name)?;
-        if config
-            .volumes
-            .values()
-            .any(|volume| volume.tenant() == Some(name))
-        {
-            return Err(PoolError::TenantInUse {
-                name: name.to_owned(),
-            });
-        }
-        // A fence domain has a mailbox, so none of these has an extent.
-        let owned = config
-            .documents
-            .values()
-            .filter(|document| iscsi_name::tenant::of(&document.name) == Some(name));
-        let changes = owned
-            .map(|document| document.uuid)
-            .chain([uuid])
-            .map(Change::Remove)
-            .chain(follow_needs(config, name, None)?)
-            .collect();
-        inner.commit(changes).await
-    }
+/// Whether tenants may add to the configuration. They may until it is half full. Each record can then still grow by a page,
+/// which a revoke or a verdict may need.
+pub async fn has_room<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    is_config_below(pool, 50, 0).await
+}
 
-    /// Whether tenants may add to the configuration. They may until it is half full. Each record can then still grow by a page,
-    /// which a revoke or a verdict may need.
-    pub async fn has_room(self) -> bool {
-        self.is_config_below(50, 0).await
-    }
+/// Whether tenants may use new idempotency keys. They may for longer, because they use keys to delete things too.
+pub async fn has_room_for_keys<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    is_config_below(pool, 75, 0).await
+}
 
-    /// Whether tenants may use new idempotency keys. They may for longer, because they use keys to delete things too.
-    pub async fn has_room_for_keys(self) -> bool {
-        self.is_config_below(75, 0).await
-    }
+pub(super) async fn is_config_below<D: BlockDevice>(
+    pool: &Pool<D>,
+    percent: usize,
+    more_bytes: usize,
+) -> bool {
+    // A tenant's revoke with an idempotency key asks this.
+    let inner = pool.inner.lock_first().await;
+    !inner
+        .config
+        .as_ref()
+        .is_some_and(|store| store.is_filled_to(percent, more_bytes))
+}
 
-    pub(super) async fn is_config_below(self, percent: usize, more_bytes: usize) -> bool {
-        // A tenant's revoke with an idempotency key asks this.
-        let inner = self.pool.inner.lock_first().await;
-        !inner
-            .config
-            .as_ref()
-            .is_some_and(|store| store.is_filled_to(percent, more_bytes))
-    }
-
-    /// What one tenant has taken.
-    pub fn usage_of(self, tenant: &str) -> TenantUsage {
-        let mut usage = TenantUsage::default();
-        for record in self
-            .pool
-            .volumes
-            .load()
-            .values()
-            .map(|volume| volume.record())
-        {
-            if record.tenant() == Some(tenant) {
-                self.add_usage(&mut usage, &record);
-            }
-        }
-        usage
-    }
-
-    /// What each tenant with a volume has taken.
-    pub fn usage(self) -> BTreeMap<String, TenantUsage> {
-        let mut all: BTreeMap<String, TenantUsage> = BTreeMap::new();
-        for record in self
-            .pool
-            .volumes
-            .load()
-            .values()
-            .map(|volume| volume.record())
-        {
-            if let Some(tenant) = record.tenant() {
-                self.add_usage(all.entry(tenant.to_owned()).or_default(), &record);
-            }
-        }
-        all
-    }
-
-    /// What one volume or store counts towards its tenant's quota.
-    pub(super) fn counted_bytes(self, record: &VolumeRecord) -> u64 {
-        let mut usage = TenantUsage::default();
-        self.add_usage(&mut usage, record);
-        usage.bytes
-    }
-
-    /// The quota of a tenant.
-    pub(super) fn quota_of(self, inner: &Inner<D>, tenant: &str) -> Result<u64, PoolError> {
-        Ok(find(inner.config()?, tenant)?.1.quota_bytes)
-    }
-
-    fn add_usage(self, usage: &mut TenantUsage, record: &VolumeRecord) {
-        let kept_bytes = match (snapshots_owner(record), record.tenancy) {
-            (Some(owner), _) => {
-                let promised = self
-                    .pool
-                    .keeper
-                    .promised_bytes(owner)
-                    .saturating_sub(record.size_bytes);
-                self.pool
-                    .keeper
-                    .earmarked_bytes(owner)
-                    .unwrap_or(0)
-                    .max(promised)
-            }
-            (None, Some(tenancy)) if record.store.is_none() && !tenancy.is_mailbox => {
-                usage.volumes += 1;
-                kept_snapshot_bytes(record)
-            }
-            _ => return,
-        };
-        let copies = if record.is_view() {
-            0
-        } else {
-            wanted_copies(record) as u64
-        };
-        usage.bytes = usage.bytes.saturating_add(
-            record
-                .size_bytes
-                .saturating_add(kept_bytes)
-                .saturating_mul(copies),
-        );
-    }
-
-    /// Refuses a new volume of `bytes` in all that is beyond its tenant's quota. This error wins over a lack of room, so that
-    /// a tenant cannot measure the free space.
-    pub(super) fn check_requested_quota(
-        self,
-        inner: &Inner<D>,
-        volume: &str,
-        bytes: u64,
-    ) -> Result<(), PoolError> {
-        let Some(name) = iscsi_name::tenant::of(volume) else {
-            return Ok(());
-        };
-        let (used, quota) = (self.usage_of(name).bytes, self.quota_of(inner, name)?);
-        match used.saturating_add(bytes) > quota {
-            true => Err(PoolError::OverQuota {
-                tenant: name.to_owned(),
-                problem: too_much(bytes, used, quota),
-            }),
-            false => Ok(()),
+/// What one tenant has taken.
+pub fn usage_of<D: BlockDevice>(pool: &Pool<D>, tenant: &str) -> TenantUsage {
+    let mut usage = TenantUsage::default();
+    for record in pool.volumes.load().values().map(|volume| volume.record()) {
+        if record.tenant() == Some(tenant) {
+            add_usage(pool, &mut usage, &record);
         }
     }
+    usage
+}
 
-    /// Refuses changed records whose newly pinned thin snapshots are beyond their tenant's quota.
-    pub(super) fn check_reservations(
-        self,
-        inner: &Inner<D>,
-        records: &[&VolumeRecord],
-    ) -> Result<(), PoolError> {
-        let mut wanted: BTreeMap<&str, u64> = BTreeMap::new();
-        for record in records {
-            let (Some(tenant), Some(before)) =
-                (record.tenant(), inner.config()?.volumes.get(&record.uuid))
-            else {
-                continue;
-            };
-            let more_bytes =
-                kept_snapshot_bytes(record).saturating_sub(kept_snapshot_bytes(before));
-            if more_bytes > 0 {
-                let sum = wanted.entry(tenant).or_default();
-                *sum = sum.saturating_add(more_bytes.saturating_mul(wanted_copies(record) as u64));
-                self.check_requested_quota(inner, &record.name, *sum)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn is_promised(self, record: &VolumeRecord, size_bytes: u64) -> bool {
-        snapshots_owner(record)
-            .is_some_and(|owner| size_bytes <= self.pool.keeper.promised_bytes(owner))
-    }
-
-    /// Refuses to grow a volume or a store beyond its tenant's quota.
-    pub(super) fn check_growth(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-        size_bytes: u64,
-    ) -> Result<(), PoolError> {
-        match record.tenant() {
-            Some(name)
-                if record.store.is_none() && record.tenancy.is_some_and(|it| it.is_mailbox) =>
-            {
-                Err(PoolError::OverQuota {
-                    tenant: name.to_owned(),
-                    problem: "cannot grow a mailbox".to_owned(),
-                })
-            }
-            // A quota that is lowered must not take the data of a clone.
-            Some(_) if self.is_promised(record, size_bytes) => Ok(()),
-            Some(_) => self.check_quota(
-                inner,
-                &VolumeRecord {
-                    size_bytes,
-                    ..record.clone()
-                },
-            ),
-            None => Ok(()),
+/// What each tenant with a volume has taken.
+pub fn usage<D: BlockDevice>(pool: &Pool<D>) -> BTreeMap<String, TenantUsage> {
+    let mut all: BTreeMap<String, TenantUsage> = BTreeMap::new();
+    for record in pool.volumes.load().values().map(|volume| volume.record()) {
+        if let Some(tenant) = record.tenant() {
+            add_usage(pool, all.entry(tenant.to_owned()).or_default(), &record);
         }
     }
+    all
+}
 
-    /// Refuses a new or changed record that takes more than its tenant has left.
-    pub(super) fn check_quota(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-    ) -> Result<(), PoolError> {
-        let Some(name) = record.tenant() else {
-            return Ok(());
-        };
-        let config = inner.config()?;
-        let (_, tenant) = find(config, name)?;
-        let (mut before, mut after) = (TenantUsage::default(), TenantUsage::default());
-        for other in config
-            .volumes
-            .values()
-            .filter(|other| other.tenant() == Some(name))
-        {
-            self.add_usage(&mut before, other);
-            if other.uuid != record.uuid {
-                self.add_usage(&mut after, other);
-            }
+/// What one volume or store counts towards its tenant's quota.
+pub(super) fn counted_bytes<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> u64 {
+    let mut usage = TenantUsage::default();
+    add_usage(pool, &mut usage, record);
+    usage.bytes
+}
+
+/// The quota of a tenant.
+pub(super) fn quota_of<D: BlockDevice>(inner: &Inner<D>, tenant: &str) -> Result<u64, PoolError> {
+    Ok(find(inner.config()?, tenant)?.1.quota_bytes)
+}
+
+fn add_usage<D: BlockDevice>(pool: &Pool<D>, usage: &mut TenantUsage, record: &VolumeRecord) {
+    let kept_bytes = match (snapshots_owner(record), record.tenancy) {
+        (Some(owner), _) => {
+            let promised = pool
+                .keeper
+                .promised_bytes(owner)
+                .saturating_sub(record.size_bytes);
+            pool.keeper
+                .earmarked_bytes(owner)
+                .unwrap_or(0)
+                .max(promised)
         }
-        self.add_usage(&mut after, record);
-        let problem = if after.volumes > before.volumes.max(tenant.volumes_max) {
-            format!("may have at most {} volumes", tenant.volumes_max)
-        } else if after.bytes > before.bytes.max(tenant.quota_bytes) {
-            too_much(after.bytes - before.bytes, before.bytes, tenant.quota_bytes)
-        } else {
-            return Ok(());
-        };
-        Err(PoolError::OverQuota {
+        (None, Some(tenancy)) if record.store.is_none() && !tenancy.is_mailbox => {
+            usage.volumes += 1;
+            kept_snapshot_bytes(record)
+        }
+        _ => return,
+    };
+    let copies = if record.is_view() {
+        0
+    } else {
+        wanted_copies(record) as u64
+    };
+    usage.bytes = usage.bytes.saturating_add(
+        record
+            .size_bytes
+            .saturating_add(kept_bytes)
+            .saturating_mul(copies),
+    );
+}
+
+/// Refuses a new volume of `bytes` in all that is beyond its tenant's quota. This error wins over a lack of room, so that
+/// a tenant cannot measure the free space.
+pub(super) fn check_requested_quota<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    volume: &str,
+    bytes: u64,
+) -> Result<(), PoolError> {
+    let Some(name) = iscsi_name::tenant::of(volume) else {
+        return Ok(());
+    };
+    let (used, quota) = (usage_of(pool, name).bytes, quota_of(inner, name)?);
+    match used.saturating_add(bytes) > quota {
+        true => Err(PoolError::OverQuota {
             tenant: name.to_owned(),
-            problem,
-        })
+            problem: too_much(bytes, used, quota),
+        }),
+        false => Ok(()),
     }
+}
+
+/// Refuses changed records whose newly pinned thin snapshots are beyond their tenant's quota.
+pub(super) fn check_reservations<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    records: &[&VolumeRecord],
+) -> Result<(), PoolError> {
+    let mut wanted: BTreeMap<&str, u64> = BTreeMap::new();
+    for record in records {
+        let (Some(tenant), Some(before)) =
+            (record.tenant(), inner.config()?.volumes.get(&record.uuid))
+        else {
+            continue;
+        };
+        let more_bytes = kept_snapshot_bytes(record).saturating_sub(kept_snapshot_bytes(before));
+        if more_bytes > 0 {
+            let sum = wanted.entry(tenant).or_default();
+            *sum = sum.saturating_add(more_bytes.saturating_mul(wanted_copies(record) as u64));
+            check_requested_quota(pool, inner, &record.name, *sum)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_promised<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord, size_bytes: u64) -> bool {
+    snapshots_owner(record).is_some_and(|owner| size_bytes <= pool.keeper.promised_bytes(owner))
+}
+
+/// Refuses to grow a volume or a store beyond its tenant's quota.
+pub(super) fn check_growth<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    size_bytes: u64,
+) -> Result<(), PoolError> {
+    match record.tenant() {
+        Some(name) if record.store.is_none() && record.tenancy.is_some_and(|it| it.is_mailbox) => {
+            Err(PoolError::OverQuota {
+                tenant: name.to_owned(),
+                problem: "cannot grow a mailbox".to_owned(),
+            })
+        }
+        // A quota that is lowered must not take the data of a clone.
+        Some(_) if is_promised(pool, record, size_bytes) => Ok(()),
+        Some(_) => check_quota(
+            pool,
+            inner,
+            &VolumeRecord {
+                size_bytes,
+                ..record.clone()
+            },
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a new or changed record that takes more than its tenant has left.
+pub(super) fn check_quota<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+) -> Result<(), PoolError> {
+    let Some(name) = record.tenant() else {
+        return Ok(());
+    };
+    let config = inner.config()?;
+    let (_, tenant) = find(config, name)?;
+    let (mut before, mut after) = (TenantUsage::default(), TenantUsage::default());
+    for other in config
+        .volumes
+        .values()
+        .filter(|other| other.tenant() == Some(name))
+    {
+        add_usage(pool, &mut before, other);
+        if other.uuid != record.uuid {
+            add_usage(pool, &mut after, other);
+        }
+    }
+    add_usage(pool, &mut after, record);
+    let problem = if after.volumes > before.volumes.max(tenant.volumes_max) {
+        format!("may have at most {} volumes", tenant.volumes_max)
+    } else if after.bytes > before.bytes.max(tenant.quota_bytes) {
+        too_much(after.bytes - before.bytes, before.bytes, tenant.quota_bytes)
+    } else {
+        return Ok(());
+    };
+    Err(PoolError::OverQuota {
+        tenant: name.to_owned(),
+        problem,
+    })
 }

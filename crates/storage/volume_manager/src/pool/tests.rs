@@ -56,8 +56,7 @@ async fn open(world: &SimWorld, disks: &[usize]) -> Result<Pool<SimDevice>, Pool
 async fn pool(world: &SimWorld, disks: usize) -> Pool<SimDevice> {
     let pool = open(world, &[]).await.unwrap();
     for disk in 0..disks {
-        pool.devices()
-            .add(&format!("d{disk}"), source(world, disk))
+        super::devices::add(&pool, &format!("d{disk}"), source(world, disk))
             .await
             .unwrap();
     }
@@ -228,7 +227,7 @@ fn everything_is_found_again() {
             .await
             .unwrap();
         let before = volume.record();
-        let devices = pool.devices().list().await;
+        let devices = super::devices::list(&pool).await;
         for disks in [vec![0, 1, 2], vec![2, 1], vec![1, 0]] {
             let pool = open(&world, &disks).await.unwrap();
             let volume = pool.volume("v").unwrap();
@@ -243,12 +242,7 @@ fn everything_is_found_again() {
             assert_eq!(volume.access_of("iqn.2026-11.test:b"), Access::Rw);
         }
         assert_eq!(
-            open(&world, &[0, 1, 2])
-                .await
-                .unwrap()
-                .devices()
-                .list()
-                .await,
+            super::devices::list(&open(&world, &[0, 1, 2]).await.unwrap()).await,
             devices
         );
     });
@@ -272,14 +266,19 @@ fn missing_devices_have_clear_consequences() {
         let gone = degraded.volume("on-d0").unwrap();
         assert!(gone.fault().unwrap().contains("missing"));
         assert!(gone.read(0, aligned_buffer(512)).await.0.is_err());
-        assert!(!degraded.devices().get("d0").await.unwrap().present);
+        assert!(!super::devices::get(&degraded, "d0").await.unwrap().present);
         let error = open(&world, &[1]).await.err().unwrap().to_string();
         assert!(error.contains("only 1 of 3 copies"), "{error}");
         // A change while d0 is away; it comes back stale and is repaired, not believed.
         degraded.grant("on-d1", "*", Access::Rw).await.unwrap();
         let whole = open(&world, &[0, 1, 2]).await.unwrap();
         assert_eq!(whole.volume("on-d1").unwrap().access_of("x"), Access::Rw);
-        assert!(whole.devices().get("d0").await.unwrap().config_current);
+        assert!(
+            super::devices::get(&whole, "d0")
+                .await
+                .unwrap()
+                .config_current
+        );
         let back = open(&world, &[0, 2]).await.unwrap();
         assert_eq!(back.volume("on-d1").unwrap().access_of("x"), Access::Rw);
     });
@@ -307,9 +306,11 @@ fn refusals_say_what_to_do() {
         };
         world.overwrite(3, 1080, b"ext");
         let other = open(&world, &[]).await.unwrap();
-        other.devices().add("x", source(&world, 4)).await.unwrap();
+        super::devices::add(&other, "x", source(&world, 4))
+            .await
+            .unwrap();
         let add = |name: &str, disk| {
-            block_on(pool.devices().add(name, source(&world, disk)))
+            block_on(super::devices::add(&pool, name, source(&world, disk)))
                 .err()
                 .unwrap()
                 .to_string()
@@ -335,11 +336,19 @@ fn refusals_say_what_to_do() {
             (add("d2", 1), "is device d1 of this pool already"),
             (add("d2", 4), "belongs to pool"),
             (
-                pool.devices().remove("d0").await.err().unwrap().to_string(),
+                super::devices::remove(&pool, "d0")
+                    .await
+                    .err()
+                    .unwrap()
+                    .to_string(),
                 "in use by v",
             ),
             (
-                pool.devices().remove("d7").await.err().unwrap().to_string(),
+                super::devices::remove(&pool, "d7")
+                    .await
+                    .err()
+                    .unwrap()
+                    .to_string(),
                 "no device named d7",
             ),
             (
@@ -390,7 +399,7 @@ fn refusals_say_what_to_do() {
         }
         // And nothing of it happened.
         assert_eq!(pool.volumes().len(), 1);
-        assert_eq!(pool.devices().list().await.len(), 2);
+        assert_eq!(super::devices::list(&pool).await.len(), 2);
     });
 }
 
@@ -408,16 +417,15 @@ fn luns_are_not_reused_at_once_and_names_are_free_again() {
             assert!(volume.write(0, vec![0; 512].into()).await.is_err());
         }
         assert_eq!(luns, [0, 1, 2]);
-        let info = pool.devices().get("d0").await.unwrap();
+        let info = super::devices::get(&pool, "d0").await.unwrap();
         assert_eq!(info.free_bytes, info.capacity_bytes);
-        pool.devices().remove("d0").await.unwrap();
-        assert!(pool.devices().list().await.is_empty());
+        super::devices::remove(&pool, "d0").await.unwrap();
+        assert!(super::devices::list(&pool).await.is_empty());
         assert!(matches!(
             pool.volume_create(request("v", 1)).await,
             Err(PoolError::NoDevice)
         ));
-        pool.devices()
-            .add("again", source(&world, 0))
+        super::devices::add(&pool, "again", source(&world, 0))
             .await
             .unwrap();
     });
@@ -467,13 +475,15 @@ fn a_removed_device_is_not_asked_any_more() {
         })
         .await
         .unwrap();
-        pool.devices().remove("d0").await.unwrap();
-        pool.devices().remove("d1").await.unwrap();
+        super::devices::remove(&pool, "d0").await.unwrap();
+        super::devices::remove(&pool, "d1").await.unwrap();
         let pool = open(&world, &[2]).await.unwrap();
-        assert_eq!(pool.devices().list().await.len(), 1);
+        assert_eq!(super::devices::list(&pool).await.len(), 1);
         assert_eq!(pool.volume("v").unwrap().fault(), None);
         assert!(open(&world, &[0, 1]).await.is_err());
-        pool.devices().add("back", source(&world, 0)).await.unwrap();
+        super::devices::add(&pool, "back", source(&world, 0))
+            .await
+            .unwrap();
     });
 }
 

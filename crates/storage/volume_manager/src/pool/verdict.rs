@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pool_config::{Config, DeviceRecord};
+use pool_device::label::Areas;
 use uuid::Uuid;
 
 use super::PoolError;
-use pool_config::{Config, DeviceRecord};
-use pool_device::label::Areas;
 
 /// A device that was given, and its label.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,25 +6,22 @@ use block::BlockDevice;
 use pool_config::{Change, PoolVerificationRecord, PoolVerifyRecord};
 use volume::Volume;
 
-use super::parts::Integrity;
 use super::{Pool, PoolError};
 
-impl<D: BlockDevice> Integrity<'_, D> {
-    /// Changes the part that a volume, store or slab has in the schedule.
-    ///
-    /// # Errors
-    /// The error of the commit.
-    pub async fn change_schedule(
-        self,
-        volume: &Arc<Volume<D>>,
-        change: impl FnOnce(&mut PoolVerifyRecord),
-    ) -> Result<(), PoolError> {
-        let changed = self.pool.change_settings(volume, |record| {
-            change(&mut record.pool_verify);
-            Ok(())
-        });
-        changed.await
-    }
+/// Changes the part that a volume, store or slab has in the schedule.
+///
+/// # Errors
+/// The error of the commit.
+pub async fn change_schedule<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    change: impl FnOnce(&mut PoolVerifyRecord),
+) -> Result<(), PoolError> {
+    let changed = pool.change_settings(volume, |record| {
+        change(&mut record.pool_verify);
+        Ok(())
+    });
+    changed.await
 }
 
 impl<D: BlockDevice> Pool<D> {

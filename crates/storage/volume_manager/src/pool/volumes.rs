@@ -1,8 +1,9 @@
 //! Changes of a volume that touch no extent: its name and its settings.
 
-use super::{Feature, Pool, PoolError, SnapshotError};
 use block::BlockDevice;
 use pool_config::{Basis, Limits, StoreKind, VolumeRecord, Writes};
+
+use super::{Feature, Pool, PoolError, SnapshotError};
 
 /// The settings of a volume to change. `None` keeps a setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,13 +30,16 @@ pub(super) fn padding_of(capacity_bytes: u64) -> u64 {
     capacity_bytes.wrapping_neg() % SIZE_UNIT_BYTES
 }
 
-pub(super) fn check_size(size_bytes: u64, block_size: crate::BlockSize) -> Result<(), PoolError> {
+pub(super) fn check_size(
+    size_bytes: u64,
+    block_size: pool_config::BlockSize,
+) -> Result<(), PoolError> {
     let problem = if size_bytes == 0 {
         "a volume must have at least one block"
     } else if !size_bytes.is_multiple_of(block_size.bytes().into()) {
         match block_size {
-            crate::BlockSize::B512 => "the size must be a multiple of 512, the block size",
-            crate::BlockSize::B4096 => "the size must be a multiple of 4096, the block size",
+            pool_config::BlockSize::B512 => "the size must be a multiple of 512, the block size",
+            pool_config::BlockSize::B4096 => "the size must be a multiple of 4096, the block size",
         }
     } else if size_bytes > MAX_SIZE_BYTES {
         "a volume can have at most 1 EiB"

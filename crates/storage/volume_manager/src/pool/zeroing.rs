@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use super::{Inner, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use pool_config::Extent;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
+use uuid::Uuid;
+
+use super::{Inner, PoolError};
 
 /// Bytes zeroed by one operation. A device that has to write them all can do so within [`PATIENCE`].
 const PIECE_BYTES: u64 = 256 << 20;

@@ -16,6 +16,7 @@ use block::simulation::{Effect, Fault, Operations, Stop};
 use futures_lite::future::or;
 use uuid::Uuid;
 use volume_manager::label::Areas;
+use volume_manager::pool::devices;
 use volume_manager::{DeviceSource, Pool};
 
 use super::{Branch, Keeping};
@@ -109,7 +110,7 @@ async fn leave(branch: &mut Branch<'_>, away: &BTreeSet<usize>) -> Option<(Left,
             // The records of an empty pool say nothing: those that count are looked at before.
             let tolerant = branch.tolerant(&opened, away).await;
             // A pool that has no other copy waits, and then cannot be exported.
-            if away.is_empty() && opened.pool.devices().list().await.len() > 1 {
+            if away.is_empty() && devices::list(&opened.pool).await.len() > 1 {
                 a_copy_lags_behind(branch, &opened);
             }
             for volume in opened.pool.volumes() {

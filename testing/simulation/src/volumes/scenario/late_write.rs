@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use block::simulation::{Effect, Fault, Operations, SimDevice, spawn};
 use volume_manager::config::Plex;
+use volume_manager::pool::devices;
 use volume_manager::{DeviceSource, Head, Volume};
 
 use super::{Branch, Keeping};
@@ -125,14 +126,10 @@ async fn of_an_earlier_session(
         .clone();
     let online = async || {
         let (path, device) = (path_of(disk), world.device(disk));
-        let result = opened
-            .pool
-            .devices()
-            .online(&name, DeviceSource { path, device })
-            .await;
+        let result = devices::online(&opened.pool, &name, DeviceSource { path, device }).await;
         trace!("  device online: {:?}", result.map(drop));
     };
-    if branch.random.one_in(2) && opened.pool.devices().fail(&name).await.is_ok() {
+    if branch.random.one_in(2) && devices::fail(&opened.pool, &name).await.is_ok() {
         online().await;
     }
     branch

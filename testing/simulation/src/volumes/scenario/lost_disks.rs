@@ -16,7 +16,7 @@ use volume_manager::DeviceSource;
 use volume_manager::config::DeviceRole;
 use volume_manager::label::COPY_OFFSETS_BYTES;
 use volume_manager::page_store::ReplicaHealth;
-use volume_manager::pool::PoolErrorKind;
+use volume_manager::pool::{PoolErrorKind, devices, jobs};
 
 use super::{Branch, Keeping};
 use crate::volumes::owners::number_of;
@@ -189,7 +189,7 @@ async fn break_and_go_on(branch: &mut Branch<'_>, way: Way, lost: BTreeSet<usize
             branch.world.die(*disk);
             continue;
         }
-        match opened.pool.devices().fail(&name_of(branch, *disk)).await {
+        match devices::fail(&opened.pool, &name_of(branch, *disk)).await {
             Ok(()) => {}
             Err(error) if error.kind() == PoolErrorKind::Failed => {
                 violation(&format!("a disk cannot be taken out of use: {error}"));
@@ -269,7 +269,7 @@ async fn weak_keys(branch: &Branch<'_>, opened: &Opened, lost: &BTreeSet<usize>)
         let disk = opened.owners.lock().disk_of(device);
         disk.is_none_or(|disk| lost.contains(&disk))
     };
-    let devices = opened.pool.devices().list().await;
+    let devices = devices::list(&opened.pool).await;
     let roomy = devices.iter().filter(|info| {
         let usable = info.present && info.online && info.failed.is_none() && info.abandoned == 0;
         usable
@@ -320,7 +320,7 @@ async fn replace_one(branch: &mut Branch<'_>, opened: &Opened, lost: &mut BTreeS
     let id = branch.counters.id();
     let pending = Pending::DeviceAdd("spare".into(), spare);
     branch.model.pending.insert(id, pending);
-    match opened.pool.devices().add("spare", source).await {
+    match devices::add(&opened.pool, "spare", source).await {
         Ok(info) => opened.owners.lock().device(info.uuid, spare),
         Err(error) => violation(&format!("a new disk is refused: {error}")),
     }
@@ -332,7 +332,7 @@ async fn replace_one(branch: &mut Branch<'_>, opened: &Opened, lost: &mut BTreeS
     // Nor can a plex be filled that has a part on another lost disk.
     let all = lost.len() == 1
         && without.is_none_or(|without| branch.model.volumes.keys().all(|n| without.contains(n)));
-    match opened.pool.devices().replace(&old, "spare", None).await {
+    match jobs::replace(&opened.pool, &old, "spare", None).await {
         Ok(_) => {}
         Err(error) if error.kind() == PoolErrorKind::Failed && all => {
             violation(&format!("a lost disk cannot be replaced: {error}"));
@@ -344,7 +344,7 @@ async fn replace_one(branch: &mut Branch<'_>, opened: &Opened, lost: &mut BTreeS
         }
     }
     for _ in 0..ROUNDS {
-        let devices = opened.pool.devices().list().await;
+        let devices = devices::list(&opened.pool).await;
         if devices.iter().all(|info| info.name != old) {
             branch.model.devices.remove(&old);
             branch.model.leaving.remove(&old);
@@ -399,7 +399,7 @@ fn everybody_comes_back(branch: &mut Branch<'_>, labels: &Labels) {
 
 /// Brings every device online; why one is not.
 async fn take_back(branch: &Branch<'_>, opened: &Opened) -> Option<String> {
-    for info in opened.pool.devices().list().await {
+    for info in devices::list(&opened.pool).await {
         if info.failed.is_none() && info.online && info.present {
             continue;
         }
@@ -410,7 +410,7 @@ async fn take_back(branch: &Branch<'_>, opened: &Opened) -> Option<String> {
             path: path_of(disk),
             device: branch.world.device(disk),
         };
-        if let Err(error) = opened.pool.devices().online(&info.name, source).await {
+        if let Err(error) = devices::online(&opened.pool, &info.name, source).await {
             return Some(format!("{}: {error}", info.name));
         }
     }

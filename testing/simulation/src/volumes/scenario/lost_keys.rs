@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use reservation::machine::{apply, step};
 use reservation::{Action, Command, Event, LostUntil, LuReservations, Request, State, Topology};
 use volume_manager::page_store::ReplicaHealth;
-use volume_manager::pool::PoolError;
+use volume_manager::pool::{PoolError, recover_keys};
 use volume_manager::private_region::REGISTRANT_CAPACITY;
 
 use super::{Branch, Keeping};
@@ -108,7 +108,7 @@ async fn recover(branch: &mut Branch<'_>, case: &Case) {
     {
         violation(&format!("{name} is served from a minority of its keys"));
     }
-    let said = match opened.pool.keys_recovery().inspect(&name).await {
+    let said = match recover_keys::inspect(&opened.pool, &name).await {
         Ok(said) => said,
         Err(error) => violation(&format!("the keys of {name} cannot be inspected: {error}")),
     };
@@ -130,11 +130,7 @@ async fn recover(branch: &mut Branch<'_>, case: &Case) {
         true => LostUntil::Replaced,
         false => LostUntil::Registered,
     };
-    let recovered = opened
-        .pool
-        .keys_recovery()
-        .recover(&name, from, version.token, until)
-        .await;
+    let recovered = recover_keys::recover(&opened.pool, &name, from, version.token, until).await;
     match recovered {
         Ok(_) => {}
         Err(PoolError::NoSpace { .. }) => return,

@@ -19,6 +19,7 @@ use block::simulation::{SimDevice, SimWorld, Stop, Task, spawn};
 use random::Random;
 use uuid::Uuid;
 use volume_manager::page_store::ReplicaHealth;
+use volume_manager::pool::{devices, servers};
 use volume_manager::{Pool, Volume};
 
 use crate::volumes::clients::next_state;
@@ -160,7 +161,7 @@ impl Branch<'_> {
 
     /// Volumes that can do without these disks.
     async fn tolerant(&self, opened: &Opened, away: &BTreeSet<usize>) -> BTreeSet<u32> {
-        let devices = opened.pool.devices().list().await;
+        let devices = devices::list(&opened.pool).await;
         let away: BTreeSet<Uuid> = {
             let owners = opened.owners.lock();
             let uuids = devices.iter().map(|info| info.uuid);
@@ -254,8 +255,8 @@ async fn nothing_is_emptied(opened: &Opened) -> bool {
     if volumes.iter().any(|volume| volume.record().job.is_some()) {
         return false;
     }
-    for info in opened.pool.devices().list().await {
-        if info.closed.is_some() && opened.pool.devices().reopen(&info.name).await.is_err() {
+    for info in devices::list(&opened.pool).await {
+        if info.closed.is_some() && devices::reopen(&opened.pool, &info.name).await.is_err() {
             return false;
         }
     }
@@ -268,14 +269,14 @@ struct Keeping(Option<Task<()>>);
 impl Keeping {
     fn new(pool: &Arc<Pool<SimDevice>>) -> Keeping {
         let pool = pool.clone();
-        Keeping(Some(spawn(async move { pool.keep().await })))
+        Keeping(Some(spawn(async move { upkeep::keep(&pool).await })))
     }
 
     /// Also checks the disks and advances their counters, as a daemon does.
     fn with_counters(pool: &Arc<Pool<SimDevice>>) -> Keeping {
         let pool = pool.clone();
         let both = async move {
-            futures_lite::future::or(pool.keep(), pool.servers().run_heartbeat()).await
+            futures_lite::future::or(upkeep::keep(&pool), servers::run_heartbeat(&pool)).await
         };
         Keeping(Some(spawn(both)))
     }

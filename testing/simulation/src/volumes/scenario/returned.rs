@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use block::simulation::Image;
 use futures_lite::future::or;
-use volume_manager::pool::jobs::{JobControl, JobError};
+use volume_manager::pool::devices;
+use volume_manager::pool::jobs::{self, JobControl, JobError};
 use volume_manager::pool::keeper::EventList;
 use volume_manager::{DeviceSource, Feature, PoolError};
 
@@ -95,11 +96,8 @@ async fn served(branch: &mut Branch<'_>) -> Option<Option<(usize, Image)>> {
     branch.mark_changed(&opened).await;
     // What a job writes in the last seconds before a rollback is within the window that no counter covers.
     for volume in opened.pool.volumes() {
-        let _: Result<_, PoolError> = opened
-            .pool
-            .jobs()
-            .control(&volume.record().name, JobControl::Pause)
-            .await;
+        let _: Result<_, PoolError> =
+            jobs::control(&opened.pool, &volume.record().name, JobControl::Pause).await;
     }
     world.clock().sleep(2 * RECORDED).await;
     let mut tolerant = branch.tolerant(&opened, &BTreeSet::from([disk])).await;
@@ -151,10 +149,7 @@ async fn served(branch: &mut Branch<'_>) -> Option<Option<(usize, Image)>> {
         .clone();
     let online = || {
         let (path, device) = (path_of(disk), world.device(disk));
-        opened
-            .pool
-            .devices()
-            .online(&name, DeviceSource { path, device })
+        devices::online(&opened.pool, &name, DeviceSource { path, device })
     };
     if is_foreign {
         if online().await.is_ok() || is_written.load(Ordering::SeqCst) {

@@ -16,6 +16,7 @@ use block::simulation::{Image, SimWorld};
 use random::Random;
 use volume_manager::config::Extent;
 use volume_manager::label::{Areas, COPY_OFFSETS_BYTES};
+use volume_manager::pool::devices;
 
 use super::{Branch, Keeping};
 use crate::volumes::violation::{trace, violation};
@@ -63,7 +64,7 @@ async fn places(branch: &mut Branch<'_>, disk: usize) -> Option<Vec<Range<u64>>>
     let copy = branch.random.pick(&COPY_OFFSETS_BYTES).copied()?;
     let label = copy..copy + BLOCK;
     let mut places = vec![label];
-    let devices = opened.pool.devices().list().await;
+    let devices = devices::list(&opened.pool).await;
     let others = devices.iter().filter(|info| {
         info.config_current && opened.owners.lock().disk_of(info.uuid) != Some(disk)
     });

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 use volume_manager::DeviceSource;
 use volume_manager::config::DeviceRole;
+use volume_manager::pool::devices;
 
 use super::{Branch, Keeping};
 use crate::volumes::state::Pending;
@@ -69,7 +70,7 @@ pub(super) fn scenario(branch: &mut Branch<'_>) {
             };
             branch.check(&opened).await;
             branch.mark_changed(&opened).await;
-            let needed = opened.pool.devices().witness_needed().await;
+            let needed = devices::witness_needed(&opened.pool).await;
             if needed != away.contains(&first) {
                 violation(&format!("without {away:?} a witness is needed: {needed}"));
             }
@@ -94,7 +95,7 @@ async fn join(branch: &mut Branch<'_>, opened: &Opened, name: &str, disk: usize)
         path: path_of(disk),
         device: branch.world.device(disk),
     };
-    match opened.pool.devices().witness_add(source).await {
+    match devices::witness_add(&opened.pool, source).await {
         Ok(info) if info.name == name && info.role == DeviceRole::Witness => {
             opened.owners.lock().device(info.uuid, disk);
         }
@@ -137,13 +138,13 @@ async fn keys_come(branch: &Branch<'_>, opened: &Opened) {
 /// The witness that is not there any more leaves as soon as nothing is on it.
 async fn leave(branch: &mut Branch<'_>, opened: &Opened) {
     for _ in 0..ROUNDS {
-        let surplus = opened.pool.devices().witnesses_to_remove().await;
+        let surplus = devices::witnesses_to_remove(&opened.pool).await;
         let Some(old) = surplus.first() else { return };
         if old.name != "witness" {
             violation(&format!("the wrong witness is to go: {surplus:?}"));
         }
         if old.volumes.is_empty() {
-            if let Err(error) = opened.pool.devices().remove(&old.name).await {
+            if let Err(error) = devices::remove(&opened.pool, &old.name).await {
                 violation(&format!("a witness that is lost cannot leave: {error}"));
             }
             branch.model.devices.remove("witness");

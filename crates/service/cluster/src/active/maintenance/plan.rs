@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use volume_manager::pool::Lack;
+use volume_manager::pool::{Lack, servers};
 
 use crate::active::ActiveServer;
 use crate::active::addresses::local_guests::{list, name_of};
@@ -87,7 +87,7 @@ impl ActiveServer {
             let has_all_devices = self.device_states()?.iter().all(|it| it.unusable.is_none());
             let (pool, paused) = (Arc::clone(&self.pool), accepted.to_vec());
             let states =
-                self.run(move || async move { pool.servers().states_except(&paused).await })?;
+                self.run(move || async move { servers::states_except(&pool, &paused).await })?;
             let state = states.iter().find(|it| it.name == server);
             if state.is_some_and(|it| it.is_resync_source) {
                 plan.obstacles.push("another server is still copying data that only this one has ('ringfence job list')".to_owned());

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use api::failure::Failure;
 use api::head_line::VALID;
+use volume_manager::pool::servers;
 
 use super::HAND_OVER_AFTER;
 use crate::attempt::{Attempt, failing};
@@ -70,7 +71,7 @@ impl Members {
             }
             *since = Some(begun);
             if begun.elapsed() < HAND_OVER_AFTER
-                || !self.pool.servers().lease().is_in_force(reactor::now())
+                || !servers::lease(&self.pool).is_in_force(reactor::now())
             {
                 return Ok(false);
             }

@@ -13,6 +13,7 @@ use disks::device_list::{Entry, unwritten};
 use disks::disk::{Address, Disk, address, kept_form};
 use disks::explain::explain;
 use uuid::Uuid;
+use volume_manager::pool::servers;
 use volume_manager::standby;
 
 use crate::active::SILENT;
@@ -208,7 +209,7 @@ impl Members {
         };
         let (pool, key) = (Arc::clone(&self.pool), self.active.key());
         self.active
-            .run(move || async move { pool.servers().share(key).await })?
+            .run(move || async move { servers::share(&pool, key).await })?
             .map_err(|error| {
                 explain(&error).advise(
                     "all servers must reach the shared disks; check that this disk responds",
@@ -217,7 +218,7 @@ impl Members {
         if let Err(failure) = self.active.admit(with) {
             let pool = Arc::clone(&self.pool);
             self.active
-                .run(move || async move { pool.servers().share_no_more().await })?;
+                .run(move || async move { servers::share_no_more(&pool).await })?;
             self.active.withhold_features(None);
             return Err(failure);
         }

@@ -8,6 +8,7 @@ use api::failure::{Code, Failure};
 use disks::explain::explain;
 use jiff::Timestamp;
 use links::Peer;
+use volume_manager::pool::servers;
 
 use crate::members::Members;
 
@@ -25,7 +26,7 @@ impl Members {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let released = self
             .active
-            .run(move || async move { pool.servers().release(&owned).await })?;
+            .run(move || async move { servers::release(&pool, &owned).await })?;
         let devices = released.map_err(|error| explain(&error).advise(self.way_to_remove(name)))?;
         let deadline = Instant::now() + PATIENCE;
         for device in devices {

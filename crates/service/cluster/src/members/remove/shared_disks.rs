@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use api::events::Event;
 use api::failure::Failure;
 use api::head_line::VALID;
+use volume_manager::pool::servers;
 
 use crate::active::unknown;
 use crate::fences::{Fences, Progress};
@@ -65,7 +66,7 @@ impl Members {
         let pool = Arc::clone(&self.pool);
         self.opener.shared_pool().set(false);
         self.active
-            .run(move || async move { pool.servers().share_no_more().await })?;
+            .run(move || async move { servers::share_no_more(&pool).await })?;
         self.active.set_shared_pool(None)
     }
 
@@ -84,7 +85,7 @@ impl Members {
 
     /// Keeps a server from the devices by its methods, as a takeover would.
     fn fence(&self, server: &KnownServer) -> Result<(), String> {
-        let reserved = self.pool.servers().unreserved().is_empty();
+        let reserved = servers::unreserved(&self.pool).is_empty();
         let mut fences = Fences::default();
         let is_off = loop {
             let progress = fences.go_on(std::slice::from_ref(server), reserved, &BTreeSet::new());
@@ -107,7 +108,7 @@ impl Members {
         let pool = Arc::clone(&self.pool);
         let lost = self
             .active
-            .run(move || async move { pool.servers().not_taken_any_more().await });
+            .run(move || async move { servers::not_taken_any_more(&pool).await });
         match lost.map_err(|failure| failure.to_string())?.as_slice() {
             [] => Ok(()),
             lost => Err(format!(

@@ -9,7 +9,7 @@ use daemon_process::timer::report;
 use disks::device_list::{DeviceList, Entry, unwritten};
 use disks::disk::lent;
 use disks::new_file::{self, Space};
-use volume_manager::pool::WITNESS_BYTES;
+use volume_manager::pool::{WITNESS_BYTES, devices};
 use volume_manager::{DeviceInfo, DeviceSource};
 
 use super::DeviceOps;
@@ -38,9 +38,9 @@ impl DeviceOps {
         self.servers.open_addresses();
         let pool = Arc::clone(&self.pool);
         let (needed, done_with, devices) = self.threads.run(move || async move {
-            let needed = pool.devices().witness_needed().await;
-            let done_with = pool.devices().witnesses_to_remove().await;
-            (needed, done_with, pool.devices().states().await)
+            let needed = devices::witness_needed(&pool).await;
+            let done_with = devices::witnesses_to_remove(&pool).await;
+            (needed, done_with, devices::states(&pool).await)
         })?;
         // The other servers could not reach a file of this one.
         if needed && !self.servers.is_shared() {
@@ -70,7 +70,7 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         let is_needed = self
             .threads
-            .run(move || async move { pool.devices().witness_needed().await })?;
+            .run(move || async move { devices::witness_needed(&pool).await })?;
         // Health reports a tiebreaker that is not allowed.
         if !is_needed || !self.encryption.allows_tiebreaker()? {
             return Ok(());
@@ -90,7 +90,7 @@ impl DeviceOps {
                 device: Arc::new(device),
             };
             let pool = Arc::clone(&self.pool);
-            let added = self.threads.run(move || async move { pool.devices().witness_add(source).await })?;
+            let added = self.threads.run(move || async move { devices::witness_add(&pool, source).await })?;
             let info = added.map_err(|error| explain(&error))?;
             if let Err(error) = list.put(entry(false)) {
                 // The pool has it: its file must stay, and the next start settles it.
@@ -120,7 +120,7 @@ impl DeviceOps {
         let mut list = self.lock_list();
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
-            .run(move || async move { pool.devices().remove(&owned).await })?
+            .run(move || async move { devices::remove(&pool, &owned).await })?
             .map_err(|error| explain(&error))?;
         self.audit.log().record(Event::WitnessRemoved {
             device: name.to_owned(),

@@ -11,6 +11,7 @@ use disks::disk::{Address, address, lent};
 use disks::find_disk;
 use disks::opener::Opener;
 use volume_manager::DeviceInfo;
+use volume_manager::pool::devices;
 
 use super::DeviceOps;
 use crate::lookup;
@@ -22,7 +23,7 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         let (pool, states) = self
             .threads
-            .run(move || async move { (pool.uuid().await, pool.devices().states().await) })?;
+            .run(move || async move { (pool.uuid().await, devices::states(&pool).await) })?;
         let Some(pool) = pool else {
             return Ok(());
         };

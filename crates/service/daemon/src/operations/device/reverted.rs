@@ -11,6 +11,7 @@ use cluster::standby::counters;
 use uuid::Uuid;
 use volume_manager::counter::Counters;
 use volume_manager::device::FailureCause;
+use volume_manager::pool::{devices, filling, servers, thin};
 
 use super::DeviceOps;
 use crate::explain::explain;
@@ -64,7 +65,7 @@ impl DeviceOps {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let accepting = move || async move {
             if without_lost_slabs {
-                pool.thin().give_up_lost_slabs(&owned).await?;
+                thin::give_up_lost_slabs(&pool, &owned).await?;
             }
             let mut volume = pool.volume(&owned)?;
             if zero.is_none() && !without_lost_slabs || volume.record().rolled_back.is_some() {
@@ -73,7 +74,7 @@ impl DeviceOps {
                     .await?;
             }
             if let Some(zero) = zero {
-                pool.filling().zero_again(&owned, zero_again(zero)).await?;
+                filling::zero_again(&pool, &owned, zero_again(zero)).await?;
             }
             Ok(volume)
         };
@@ -106,7 +107,7 @@ impl DeviceOps {
         let (pool, (report, done)) = (Arc::clone(&self.pool), std::sync::mpsc::channel());
         // It goes on after the wait, because a write that is abandoned would take a slow device out of use.
         drop(self.threads.background.spawn(move || async move {
-            Box::pin(pool.servers().begin_counters()).await;
+            Box::pin(servers::begin_counters(&pool)).await;
             let _ = report.send(());
         }));
         let patience = if is_shared {
@@ -125,7 +126,7 @@ impl DeviceOps {
         let mut rollbacks = lock(&self.reverted);
         counters::save(
             &self.state,
-            self.pool.servers().counters(),
+            servers::counters(&self.pool),
             &mut rollbacks.saved,
         );
     }
@@ -136,7 +137,7 @@ impl DeviceOps {
         let pool = Arc::clone(&self.pool);
         for device in self
             .threads
-            .run(move || async move { pool.devices().states().await })?
+            .run(move || async move { devices::states(&pool).await })?
         {
             let is_older = device.failure_cause == Some(FailureCause::Reverted);
             let refused = lock(&self.reverted).refused.get(&device.uuid).copied();

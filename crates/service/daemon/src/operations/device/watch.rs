@@ -11,6 +11,7 @@ use block::Condition;
 use disks::device_list::DeviceList;
 use uuid::Uuid;
 use volume_manager::DeviceInfo;
+use volume_manager::pool::devices;
 
 use super::DeviceOps;
 use super::state::{is_full, path_lost, trouble, warnings};
@@ -103,10 +104,10 @@ impl DeviceOps {
         let domains = self.domains.documents();
         let mailboxes = domains.iter().map(|domain| domain.mailbox).collect();
         let (infos, conditions, without_room) = self.threads.run(move || async move {
-            let without_room = pool.devices().secure_places(&mailboxes).await;
+            let without_room = devices::secure_places(&pool, &mailboxes).await;
             (
-                pool.devices().list_without_volumes().await,
-                pool.devices().conditions().await,
+                devices::list_without_volumes(&pool).await,
+                devices::conditions(&pool).await,
                 without_room,
             )
         })?;
@@ -172,7 +173,7 @@ impl DeviceOps {
             let pool = Arc::clone(&self.pool);
             let infos = self
                 .threads
-                .run(move || async move { pool.devices().list_without_volumes().await })?;
+                .run(move || async move { devices::list_without_volumes(&pool).await })?;
             self.encryption.find_locked(&infos);
         }
         Ok(())
@@ -187,7 +188,7 @@ impl DeviceOps {
         let (pool, device) = (Arc::clone(&self.pool), name.clone());
         let extended = self
             .threads
-            .run(move || async move { pool.devices().extend(&device, size_bytes).await })?;
+            .run(move || async move { devices::extend(&pool, &device, size_bytes).await })?;
         match extended {
             Ok(0) => {}
             Ok(gained_bytes) => self

@@ -18,6 +18,7 @@ use fencing::{Domain, DomainState, Method, Quorum, QuorumPlace, Secret};
 use host::random_bytes::random_bytes;
 use uuid::Uuid;
 use volume_manager::config::Extent;
+use volume_manager::pool::{documents, quorum};
 use volume_manager::{CreateVolume, Feature, Volume as PoolVolume};
 
 use super::{DomainOps, check_ended, check_methods, wrong};
@@ -359,7 +360,7 @@ impl DomainOps {
             let (pool, device, uuid) = (Arc::clone(&self.pool), device.clone(), domain.uuid);
             let extent = self
                 .threads
-                .run(move || async move { pool.quorum_regions().reserve(&device, uuid).await })?
+                .run(move || async move { quorum::reserve(&pool, &device, uuid).await })?
                 .map_err(|error| explain(&error))?;
             if let Some(quorum) = &mut domain.quorum {
                 quorum.place = QuorumPlace::Device {
@@ -374,11 +375,11 @@ impl DomainOps {
         let pool = Arc::clone(&self.pool);
         if let Err(error) = self
             .threads
-            .run(move || async move { pool.documents().put(record).await })?
+            .run(move || async move { documents::put(&pool, record).await })?
         {
             let (pool, uuid) = (Arc::clone(&self.pool), domain.uuid);
             self.threads
-                .run(move || async move { pool.quorum_regions().release(uuid).await })?;
+                .run(move || async move { quorum::release(&pool, uuid).await })?;
             return Err(explain(&error));
         }
         Ok(Running::new(domain, extents))
@@ -435,7 +436,7 @@ impl DomainOps {
         let (pool, uuid) = (Arc::clone(&self.pool), domain.uuid);
         if let Err(error) = self
             .threads
-            .run(move || async move { pool.documents().remove(uuid).await })?
+            .run(move || async move { documents::remove(&pool, uuid).await })?
         {
             return Err(again(explain(&error)));
         }

@@ -8,6 +8,7 @@ use api::names::{initiator_name, object_name};
 use api::protocol::MemberAdd;
 use fencing::Method;
 use fencing::coordinator::Change;
+use volume_manager::pool::documents;
 
 use super::{DomainOps, check_ended, check_methods, wrong};
 use crate::operations::{Operations, lock};
@@ -44,7 +45,7 @@ impl DomainOps {
         let _changing = lock(&self.turn);
         let pool = std::sync::Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.documents().check_room().await })?
+            .run(move || async move { documents::check_room(&pool).await })?
             .map_err(|error| crate::explain::explain(&error))?;
         let running = self.domains.find(domain)?;
         let mut planned = running.domain().as_ref().clone();

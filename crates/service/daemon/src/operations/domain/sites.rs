@@ -7,6 +7,7 @@ use api::failure::{Code, Failure};
 use api::protocol::QuorumLocation;
 use fencing::{Domain, QuorumPlace};
 use uuid::Uuid;
+use volume_manager::pool::documents;
 use volume_manager::{CreateVolume, PoolError};
 
 use super::DomainOps;
@@ -63,7 +64,7 @@ impl DomainOps {
         let pool = Arc::clone(&self.pool);
         // The commits of a domain run on that reactor too, so none is overtaken.
         let found = self.threads.on_control(move || async move {
-            pool.documents().find(KIND, |it| it.uuid == uuid).await
+            documents::find(&pool, KIND, |it| it.uuid == uuid).await
         })?;
         found
             .map_err(|error| explain(&error))?
@@ -110,7 +111,7 @@ impl DomainOps {
             let removing = move || async move {
                 domains.let_go(&domain).await;
                 domains.forget_boots(uuid).await?;
-                pool.documents().remove(uuid).await
+                documents::remove(&pool, uuid).await
             };
             self.threads
                 .on_control(removing)?

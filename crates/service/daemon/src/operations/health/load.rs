@@ -7,6 +7,7 @@ use api::failure::{Failure, FailureKind};
 use api::model::Load;
 use daemon_process::timer::{Next, Task};
 use monitoring::usage::{Sample, VolumeUsage};
+use volume_manager::pool::devices;
 
 use super::HealthOps;
 use crate::lookup;
@@ -26,7 +27,7 @@ impl HealthOps {
         let pool = Arc::clone(&self.pool);
         let devices = self
             .threads
-            .run(move || async move { pool.devices().usage().await })?;
+            .run(move || async move { devices::usage(&pool).await })?;
         let units = self.target.logical_units();
         let volumes = units.iter().map(|unit| {
             let record = unit.volume().record();
@@ -46,7 +47,7 @@ impl HealthOps {
             let pool = Arc::clone(&this.pool);
             let Ok(devices) = this
                 .threads
-                .run(move || async move { pool.devices().usage().await })
+                .run(move || async move { devices::usage(&pool).await })
             else {
                 return Next::Never;
             };

@@ -11,7 +11,7 @@ use futures_lite::future::block_on;
 use monitoring::combined_jobs::{combined_name, is_requested};
 use monitoring::job_endings::Ending;
 use volume_manager::DeviceClosed;
-use volume_manager::pool::jobs::JobInfo;
+use volume_manager::pool::jobs::{self, JobInfo};
 
 use super::{FIRST_LOOK, JobOps, TELL, ended};
 use crate::lookup;
@@ -40,12 +40,12 @@ impl JobOps {
     }
 
     pub(super) fn list_combined(&self) -> Vec<Job> {
-        self.combine(block_on(self.pool.jobs().list()))
+        self.combine(block_on(jobs::list(&self.pool)))
     }
 
     /// The same without a look at the idle volumes. A new resync may be missing.
     pub(in crate::operations) fn known_combined(&self) -> Vec<Job> {
-        self.combine(block_on(self.pool.jobs().known()))
+        self.combine(block_on(jobs::known(&self.pool)))
     }
 
     /// Notes the jobs that a command has started for a device. They may end before anybody lists them.
@@ -74,7 +74,7 @@ impl JobOps {
 
     /// The current parts of the combined job with this ID.
     fn parts(&self, id: &str) -> Vec<Job> {
-        let mut jobs = self.with_rates(block_on(self.pool.jobs().list()));
+        let mut jobs = self.with_rates(block_on(jobs::list(&self.pool)));
         self.verification.whole_pool_job(&mut jobs);
         jobs.retain(|it| {
             combined_name(it).is_some_and(|name| Job::combined_id(it.job, name) == id)
@@ -138,7 +138,7 @@ impl JobOps {
             let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
             let jobs = self.combine(
                 self.threads
-                    .run(move || async move { pool.jobs().list().await })?,
+                    .run(move || async move { jobs::list(&pool).await })?,
             );
             let mut is_heard = !sink.is_gone();
             match jobs.iter().find(|it| it.id == name.id) {
@@ -264,7 +264,7 @@ impl JobOps {
             return Ok(end(JobOutcome::Unknown, Some(reason.to_owned())));
         }
         let Some(device) = devices.iter().find(|it| it.name == name) else {
-            let jobs = block_on(self.pool.jobs().list());
+            let jobs = block_on(jobs::list(&self.pool));
             return Ok(
                 match jobs.iter().any(|it| ids.contains(&it.id.to_string())) {
                     true => end(

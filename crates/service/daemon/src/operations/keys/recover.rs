@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api::events::{Event, Operator};
 use api::failure::Failure;
 use api::model::{Keys, KeysCopy, KeysRecovery, LostUntil};
-use volume_manager::pool::{KeysInspection, KeysVersion};
+use volume_manager::pool::{KeysInspection, KeysVersion, recover_keys};
 
 use super::{KeyOps, lost_until, registrations, replicas, reservation};
 use crate::explain::explain;
@@ -28,7 +28,7 @@ impl KeyOps {
     ) -> Result<KeysInspection, Failure> {
         let (pool, owned) = (Arc::clone(&self.pool), volume.to_owned());
         self.threads
-            .run(move || async move { pool.keys_recovery().inspect(&owned).await })?
+            .run(move || async move { recover_keys::inspect(&pool, &owned).await })?
             .map_err(|error| explain(&error))
     }
 
@@ -65,9 +65,7 @@ impl KeyOps {
         };
         // The pool looks once more, and refuses when it finds anything else than what was shown.
         let recovered = self.threads.run(move || async move {
-            pool.keys_recovery()
-                .recover(&owned, &device, proof, lost_until)
-                .await
+            recover_keys::recover(&pool, &owned, &device, proof, lost_until).await
         })?;
         if recovered.is_ok() {
             self.audit.log().record(Event::KeysRecovered {

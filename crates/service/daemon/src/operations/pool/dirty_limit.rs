@@ -5,6 +5,7 @@ use std::sync::Arc;
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::size::HumanSize;
+use volume_manager::pool::region_logs;
 use volume_manager::volume::regions::ACTIVE_BYTES;
 
 use super::PoolOps;
@@ -27,7 +28,7 @@ pub(in crate::operations) fn check(limit_bytes: Option<u64>) -> Result<(), Failu
 impl PoolOps {
     /// The limit, unless it is the default. Older versions can read a backup without it.
     pub(in crate::operations) fn dirty_limit_to_back_up(&self) -> Option<u64> {
-        Some(self.pool.region_logs().limit_bytes()).filter(|bytes| *bytes != ACTIVE_BYTES)
+        Some(region_logs::limit_bytes(&self.pool)).filter(|bytes| *bytes != ACTIVE_BYTES)
     }
 
     /// Sets a limit that has passed [`check`], if one is given.
@@ -42,7 +43,7 @@ impl PoolOps {
         let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.region_logs().set_limit(limit_bytes).await })?
+            .run(move || async move { region_logs::set_limit(&pool, limit_bytes).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         let event = ServiceEvent::DirtyLimitSet { limit_bytes, by };

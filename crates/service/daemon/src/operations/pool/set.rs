@@ -9,7 +9,8 @@ use api::failure::Failure;
 use api::model::{Pool, Repair, repair_after};
 use api::time::seconds_text;
 use jiff::Timestamp;
-use volume_manager::pool::repair::RepairAfter;
+use volume_manager::pool::repair::{self, RepairAfter};
+use volume_manager::pool::thin;
 
 use super::PoolOps;
 use crate::explain::explain;
@@ -43,7 +44,7 @@ impl PoolOps {
         let pool = Arc::clone(&self.pool);
         let status = self
             .threads
-            .run(move || async move { pool.repairs().status().await })?;
+            .run(move || async move { repair::status(&pool).await })?;
         Ok(status.map(Repair::from))
     }
 
@@ -53,7 +54,7 @@ impl PoolOps {
         let pool = Arc::clone(&self.pool);
         let status = self
             .threads
-            .run(move || async move { pool.repairs().status().await })?;
+            .run(move || async move { repair::status(&pool).await })?;
         let after = status.map(|status| status.after);
         let chosen =
             after.filter(|after| ![RepairAfter::Unset, RepairAfter::NEW_POOL].contains(after));
@@ -101,7 +102,7 @@ impl PoolOps {
         let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.repairs().set_after(after).await })?
+            .run(move || async move { repair::set_after(&pool, after).await })?
             .map_err(|error| explain(&error))?;
         self.audit
             .log()
@@ -116,7 +117,7 @@ impl PoolOps {
         let _shared = self.locks.shared()?;
         let (pool, now_s) = (Arc::clone(&self.pool), Timestamp::now().as_second());
         self.threads
-            .run(move || async move { pool.repairs().suspend(now_s).await })?
+            .run(move || async move { repair::suspend(&pool, now_s).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit
@@ -129,7 +130,7 @@ impl PoolOps {
         let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.repairs().resume().await })?
+            .run(move || async move { repair::resume(&pool).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit
@@ -145,7 +146,7 @@ impl PoolOps {
         let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { pool.thin().reclaim().await })?
+            .run(move || async move { thin::reclaim(&pool).await })?
             .map_err(|error| explain(&error))?;
         let by = operator.clone();
         self.audit

@@ -11,6 +11,7 @@ use cluster::target_ports;
 use monitoring::health::Finding;
 use uuid::Uuid;
 use volume_manager::config::{DocumentRecord, RepairRecord};
+use volume_manager::pool::documents;
 
 use super::PoolOps;
 use crate::domains::boots;
@@ -68,7 +69,7 @@ impl PoolOps {
         self.threads.run(move || async move {
             let mut found = Vec::new();
             for record in &RECORDS {
-                let documents = pool.documents().list(record.kind).await.into_iter();
+                let documents = documents::list(&pool, record.kind).await.into_iter();
                 found.extend(
                     documents
                         .filter(record.is_unreadable)
@@ -112,7 +113,7 @@ impl PoolOps {
         for (_, uuid) in found {
             let pool = Arc::clone(&self.pool);
             self.threads
-                .run(move || async move { pool.documents().remove(uuid).await })?
+                .run(move || async move { documents::remove(&pool, uuid).await })?
                 .map_err(|error| explain(&error))?;
         }
         self.audit.log().record(Event::RecordDiscarded {

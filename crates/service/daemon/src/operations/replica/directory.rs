@@ -13,6 +13,7 @@ use links::Identity;
 use parking_lot::Mutex;
 use sites::{Directory, Handler, Listener, Site, checked_addresses};
 use volume_manager::config::DocumentKind;
+use volume_manager::pool::documents;
 use volume_manager::{Feature, Pool};
 
 use crate::explain::explain;
@@ -156,16 +157,14 @@ impl SiteOps {
         let storing = move || async move {
             let Some(directory) = stored else {
                 pool.documents_of(KIND).remove(NAME).await?;
-                let has_groups = !pool
-                    .documents()
-                    .list(replication::GROUP_KIND)
+                let has_groups = !documents::list(&pool, replication::GROUP_KIND)
                     .await
                     .is_empty();
                 return pool.set_needed(Feature::Replicas, has_groups).await;
             };
             // The new address of a known site may use the reserve of the configuration, because replication stops without it.
             if is_addition {
-                pool.documents().check_room().await?;
+                documents::check_room(&pool).await?;
             }
             if !pool.is_needed(Feature::Replicas).await {
                 pool.require(Feature::Replicas, "replication")?;

@@ -9,7 +9,7 @@ use api::model::{AccessRight, ReplicaGroup};
 use api::protocol::{Shape, VolumeCreate};
 use replication::Group;
 use volume_manager::config::Reader;
-use volume_manager::pool::NewClone;
+use volume_manager::pool::{NewClone, snapshots};
 
 use super::ReplicaOps;
 use crate::lookup;
@@ -105,7 +105,7 @@ impl ReplicaOps {
                 // The volumes of a drill are thrown away afterwards.
                 allow_degraded: true,
                 shape: Shape {
-                    mirrors: Some(self.pool.snapshots().thin_copies(&record.name).unwrap_or(1)),
+                    mirrors: Some(snapshots::thin_copies(&self.pool, &record.name).unwrap_or(1)),
                     ..Shape::default()
                 },
                 block_size_bytes: record.block_size.bytes(),

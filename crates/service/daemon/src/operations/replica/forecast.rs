@@ -8,6 +8,7 @@ use api::failure::Failure;
 use api::size::HumanSize;
 use daemon_process::timer::{Next, Task};
 use replication::{Frame, Group, Lack, LackLevel, Peer, Reply, Request, Role};
+use volume_manager::pool::thin;
 
 use super::ReplicaOps;
 
@@ -75,7 +76,7 @@ impl ReplicaOps {
                     continue;
                 };
                 // Health reports a family whose tables cannot be read.
-                let Ok(family) = pool.thin().map().usage(thin.branch).await else {
+                let Ok(family) = thin::map(&pool).usage(thin.branch).await else {
                     continue;
                 };
                 let readers = records.iter().filter_map(|it| family.readers.get(&it.uuid));

@@ -4,6 +4,7 @@ use api::failure::{Code, Failure};
 use disks::disk::Disk;
 use replication::Role;
 use volume_manager::Volume;
+use volume_manager::pool::{replicas, snapshots};
 
 use super::ReplicaOps;
 use crate::lookup;
@@ -80,9 +81,7 @@ impl ReplicaOps {
                 .filter_map(|it| Some(it.points.last()?.uuid)),
         );
         let is_last = |name: &&String| {
-            self.pool
-                .snapshots()
-                .get(name, snapshot)
+            snapshots::get(&self.pool, name, snapshot)
                 .is_ok_and(|(_, it)| it.group.is_some_and(|point| last.contains(&point)))
         };
         volumes.iter().find(is_last).map_or(Ok(()), |name| {
@@ -118,7 +117,7 @@ impl ReplicaOps {
             return Ok(());
         }
         if let Some(group) = group.filter(|it| it.role == Role::Replica) {
-            let is_lost = self.pool.replicas().loss_of(&volume).is_some();
+            let is_lost = replicas::loss_of(&self.pool, &volume).is_some();
             if is_lost || group.is_accepted && group.settings.thin && record.thin.is_none() {
                 self.replicator
                     .check_source_is_heard(&group)

@@ -16,6 +16,7 @@ use futures_channel::oneshot;
 use portals::Service;
 use replication::{Group, Happening, Lack, LackLevel, Services, SiteFacts};
 use uuid::Uuid;
+use volume_manager::pool::servers;
 use volume_manager::{Access, CreateVolume, Pool, Writes};
 
 use crate::audit::Audit;
@@ -144,7 +145,7 @@ impl Services for DaemonServices {
     async fn adapt(&self, mut request: CreateVolume) -> Result<CreateVolume, String> {
         request.mirrors = request
             .mirrors
-            .max(self.pool.servers().default_mirrors(&[]).await);
+            .max(servers::default_mirrors(&self.pool, &[]).await);
         if self
             .servers
             .check_writes(Some(request.writes.into()))

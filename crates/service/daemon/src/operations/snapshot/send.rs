@@ -17,7 +17,7 @@ use futures_lite::future::or;
 use parking_lot::Mutex;
 use uuid::Uuid;
 use volume_manager::job_engine::{Job, Outcome, Stopped, in_background};
-use volume_manager::pool::TRANSFER_PATIENCE;
+use volume_manager::pool::{TRANSFER_PATIENCE, transfers};
 use volume_manager::volume::SnapshotReadError;
 use volume_manager::volume::damage::Salvaged;
 use volume_manager::{DamagedRange, VolumeError};
@@ -184,7 +184,7 @@ impl SnapshotOps {
             total_bytes,
         }) = progress
         {
-            let register = || self.pool.transfers().register_send(&found);
+            let register = || transfers::register_send(&self.pool, &found);
             let known = self.sends.find(
                 (found.uuid(), uuid(own)?),
                 &self.threads.background,

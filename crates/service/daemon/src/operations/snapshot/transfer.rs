@@ -14,7 +14,9 @@ use api::model::{
 use api::protocol::Sink;
 use api::size::HumanSize;
 use uuid::Uuid;
-use volume_manager::pool::{KeepSnapshot, NewSnapshot, PoolError, SnapshotError, TransferData};
+use volume_manager::pool::{
+    KeepSnapshot, NewSnapshot, PoolError, SnapshotError, TransferData, snapshots, transfers,
+};
 
 use super::SnapshotOps;
 use crate::explain::explain;
@@ -36,7 +38,7 @@ api::handles! { Operations (self, operator, sink):
         self.snapshots.transfer_resume(volume, uuid(&id)?, data_bytes, changed_bytes.zip(Some(changed_offsets))),
     TransferFlush { volume, id } => {
         let (_shared, pool, id) = (self.locks.shared()?, Arc::clone(&self.pool), uuid(&id)?);
-        self.threads.run(move || async move { pool.transfers().transfer_flush(&volume, id).await })?.map_err(|error| explain(&error))
+        self.threads.run(move || async move { transfers::transfer_flush(&pool, &volume, id).await })?.map_err(|error| explain(&error))
     },
     TransferFinish { volume, id, snapshot } => self.snapshots.transfer_finish(volume, uuid(&id)?, snapshot, operator),
     TransferAbort { volume, id } => self.snapshots.transfer_abort(&volume, uuid(&id)?),
@@ -108,7 +110,7 @@ impl SnapshotOps {
             .locks
             .change_volumes(volumes.iter().map(String::as_str))?;
         let marks = |volume: &String| {
-            let found = self.pool.snapshots().get(volume, name).ok();
+            let found = snapshots::get(&self.pool, volume, name).ok();
             found
                 .map(|(_, it)| (it.held, it.last_sent))
                 .unwrap_or_default()
@@ -116,7 +118,7 @@ impl SnapshotOps {
         let before: Vec<(bool, bool)> = volumes.iter().map(marks).collect();
         let (pool, names, snapshot) = (Arc::clone(&self.pool), volumes.to_vec(), name.to_owned());
         self.threads
-            .run(move || async move { pool.snapshots().keep(&names, &snapshot, &keep).await })?
+            .run(move || async move { snapshots::keep(&pool, &names, &snapshot, &keep).await })?
             .map_err(|error| explain(&error))?;
         for (volume, (was_held, was_sent)) in volumes.iter().zip(before) {
             let (is_held, is_sent) = marks(volume);
@@ -150,10 +152,7 @@ impl SnapshotOps {
     /// Refuses to delete a snapshot that is held. The caller has the turn of the volumes.
     pub(super) fn check_not_held(&self, volumes: &[String], name: &str) -> Result<(), Failure> {
         let is_held = |volume: &&String| {
-            self.pool
-                .snapshots()
-                .get(volume, name)
-                .is_ok_and(|(_, it)| it.held)
+            snapshots::get(&self.pool, volume, name).is_ok_and(|(_, it)| it.held)
         };
         let held: Vec<&str> = volumes.iter().filter(is_held).map(String::as_str).collect();
         if held.is_empty() {
@@ -185,9 +184,7 @@ impl SnapshotOps {
             found.capacity_bytes(),
         );
         let begun = self.threads.run(move || async move {
-            pool.transfers()
-                .increment(&name, base, &snapshot, size_bytes)
-                .await
+            transfers::increment(&pool, &name, base, &snapshot, size_bytes).await
         })?;
         if found.capacity_bytes() != before {
             self.audit.log().record(Event::VolumeGrown {
@@ -230,13 +227,9 @@ impl SnapshotOps {
         drop(self.locks.shared()?);
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let write = move |client_gone: progress::ClientGone| async move {
-            pool.transfers().write(&name, id, writes, client_gone).await
+            transfers::write(&pool, &name, id, writes, client_gone).await
         };
-        let job = || {
-            self.pool
-                .transfers()
-                .transfer_job(&*self.pool.volume(&volume).ok()?)
-        };
+        let job = || transfers::transfer_job(&self.pool, &*self.pool.volume(&volume).ok()?);
         let found = self.pool.volume(&volume).ok();
         let is_thin = found.as_ref().is_some_and(|it| it.record().thin.is_some());
         let repeats = found.is_some_and(|it| it.record().resume.transfer.is_some());
@@ -258,14 +251,12 @@ impl SnapshotOps {
         let _changing = self.locks.change_volumes([&*volume])?;
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let resume = move || async move {
-            let id = pool.transfers().transfer_resume(&name, first_id).await?;
+            let id = transfers::transfer_resume(&pool, &name, first_id).await?;
             if let Some(data_bytes) = data_bytes {
-                pool.transfers().admit(&name, first_id, data_bytes).await?;
+                transfers::admit(&pool, &name, first_id, data_bytes).await?;
             }
             if let Some((bytes, offsets)) = changes {
-                pool.transfers()
-                    .admit_changes(&name, first_id, bytes, &offsets)
-                    .await?;
+                transfers::admit_changes(&pool, &name, first_id, bytes, &offsets).await?;
             }
             Ok::<_, PoolError>(id)
         };
@@ -307,7 +298,7 @@ impl SnapshotOps {
         };
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         self.threads
-            .run(move || async move { pool.transfers().finish(&name, id, new.as_ref()).await })?
+            .run(move || async move { transfers::finish(&pool, &name, id, new.as_ref()).await })?
             .map_err(|error| explain(&error))?;
         self.audit.log().record(Event::ImageReceived {
             volume: volume.clone(),
@@ -323,10 +314,7 @@ impl SnapshotOps {
             self.locks.change_volumes([volume])?,
             lookup::volume(&self.pool, volume)?,
         );
-        self.pool
-            .transfers()
-            .abort(volume, id)
-            .map_err(|error| explain(&error))?;
+        transfers::abort(&self.pool, volume, id).map_err(|error| explain(&error))?;
         let deadline = Instant::now() + UNDO_PATIENCE;
         while self
             .pool

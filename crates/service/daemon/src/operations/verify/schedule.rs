@@ -18,6 +18,7 @@ use volume_manager::Volume;
 use volume_manager::config::{PoolVerifyRecord, StoreKind};
 use volume_manager::job_engine::Stopped;
 use volume_manager::pool::jobs::{Verification, VerifyOptions};
+use volume_manager::pool::{thin, verify_schedule};
 
 use super::{Ending, Run, VerifyOps, pool_schedule};
 use crate::explain::explain;
@@ -113,11 +114,9 @@ impl VerifyOps {
                         this.resume_verifications(&store);
                     }
                 }
-                let thin = this.pool.thin();
-                for slab in thin
-                    .slabs()
+                for slab in thin::slabs(&this.pool)
                     .into_iter()
-                    .filter_map(|slab| thin.slab(slab.number))
+                    .filter_map(|slab| thin::slab(&this.pool, slab.number))
                 {
                     this.resume_verifications(&slab);
                 }
@@ -233,7 +232,7 @@ impl VerifyOps {
 
     /// A mirror waits until its copies are complete. Health warns of that already.
     fn has_all_copies(&self, volume: &Arc<Volume<Disk>>) -> bool {
-        let slabs = self.pool.thin().slabs_read_by(&volume.record());
+        let slabs = thin::slabs_read_by(&self.pool, &volume.record());
         slabs.iter().chain([volume]).all(|part| {
             let record = part.record();
             let mut plexes = record.plexes.iter().enumerate();
@@ -374,7 +373,7 @@ impl VerifyOps {
         self.threads
             .run(move || async move {
                 let change = |it: &mut PoolVerifyRecord| it.last_ms = last_ms;
-                pool.integrity().change_schedule(&part, change).await
+                verify_schedule::change_schedule(&pool, &part, change).await
             })?
             .map_err(|error| explain(&error))
     }

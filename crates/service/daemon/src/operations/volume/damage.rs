@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::failure::Failure;
 use volume_manager::DamagedRange;
+use volume_manager::pool::integrity;
 use volume_manager::volume::damage::mark_text;
 
 use super::VolumeOps;
@@ -45,15 +46,17 @@ impl VolumeOps {
     /// What guests will get from the damaged blocks of a volume once its checksums are off.
     pub(super) fn warnings_without_checksums(&self, name: &str) -> Result<Vec<String>, Failure> {
         let (pool, volume) = (Arc::clone(&self.pool), lookup::volume(&self.pool, name)?);
-        let mut exposed = pool.integrity().damage_of(&volume);
+        let mut exposed = integrity::damage_of(&pool, &volume);
         if exposed.is_empty() {
             return Ok(Vec::new());
         }
-        let (failing, mut warnings) =
-            (pool.integrity().damage_in_shared_slabs(&volume), Vec::new());
+        let (failing, mut warnings) = (
+            integrity::damage_in_shared_slabs(&pool, &volume),
+            Vec::new(),
+        );
         let marks = self
             .threads
-            .run(move || async move { pool.integrity().marks_of(&volume).await })?;
+            .run(move || async move { integrity::marks_of(&pool, &volume).await })?;
         // Checksums that cannot be read are a reason to turn them off, so the command goes on.
         let mut marks = marks.unwrap_or_else(|error| {
             warnings.push(format!(

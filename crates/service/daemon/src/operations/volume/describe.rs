@@ -14,7 +14,8 @@ use portals::SessionInfo;
 use uuid::Uuid;
 use volume_manager::config::{PlexLayout, PlexState, VolumeRecord};
 use volume_manager::page_store::{ReplicaHealth, ReplicaInfo};
-use volume_manager::pool::jobs::PlexInfo;
+use volume_manager::pool::jobs::{self, PlexInfo};
+use volume_manager::pool::{block_checksums, devices, integrity, snapshots, thin};
 use volume_manager::{Awaited, Volume as PoolVolume};
 
 use super::VolumeOps;
@@ -32,7 +33,7 @@ impl DeviceNames {
         threads: &Threads,
     ) -> Result<Self, Failure> {
         let pool = Arc::clone(pool);
-        let states = threads.on_control(move || async move { pool.devices().states().await })?;
+        let states = threads.on_control(move || async move { devices::states(&pool).await })?;
         let named = states.into_iter().map(|state| (state.uuid, state.name));
         Ok(Self(named.collect()))
     }
@@ -98,7 +99,7 @@ impl VolumeOps {
         // Nothing here may ask about all volumes: this is done for each that is made or changed.
         // It does no I/O, and runs on the caller's thread: a list of thousands of volumes holds up no reactor.
         let (states, unreadable, jobs, plexes, keys) = futures_lite::future::block_on(async {
-            let states = pool.devices().states().await;
+            let states = devices::states(pool).await;
             let away = states.iter().filter(|state| state.unusable.is_some());
             // Why is told of the device.
             let away: BTreeMap<Uuid, String> = away
@@ -123,14 +124,14 @@ impl VolumeOps {
                 let quorum = Quorum::new(current, of);
                 keys.insert(record.name.clone(), KeyCopies { quorum, behind });
             }
-            let plexes = pool.jobs().plexes_of(volumes).await;
+            let plexes = jobs::plexes_of(pool, volumes).await;
             let names = volumes.iter().map(|volume| volume.record().name.clone());
             let plexes: BTreeMap<String, Vec<PlexInfo>> = names.zip(plexes).collect();
-            let unreadable = pool.devices().unreadable().await;
+            let unreadable = devices::unreadable(pool).await;
             (
                 states,
                 unreadable,
-                pool.jobs().of_volumes(volumes).await,
+                jobs::of_volumes(pool, volumes).await,
                 plexes,
                 keys,
             )
@@ -147,7 +148,7 @@ impl VolumeOps {
             .filter_map(|state| Some((state.name, state.unusable?)));
         let away = unreadable.chain(unusable).collect();
         Ok(View {
-            verify_every_s: futures_lite::future::block_on(pool.checksums().settings())
+            verify_every_s: futures_lite::future::block_on(block_checksums::settings(pool))
                 .verify_every_s,
             lost_slabs: self.lost_slabs(volumes, &away),
             devices,
@@ -167,10 +168,10 @@ impl VolumeOps {
     ) -> BTreeMap<u16, String> {
         let slabs = volumes
             .iter()
-            .flat_map(|volume| self.pool.thin().slabs_read_by(&volume.record()));
+            .flat_map(|volume| thin::slabs_read_by(&self.pool, &volume.record()));
         let slabs = BTreeMap::from_iter(slabs.map(|slab| (slab.lun(), slab)));
         let slabs = Vec::from_iter(slabs.into_values());
-        let plexes = futures_lite::future::block_on(self.pool.jobs().plexes_of(&slabs));
+        let plexes = futures_lite::future::block_on(jobs::plexes_of(&self.pool, &slabs));
         let lost = slabs.iter().zip(plexes).filter_map(|(slab, plexes)| {
             let plexes = Vec::from_iter(plexes.into_iter().map(|plex| describe_plex(plex, away)));
             let why = what_is_lost(slab, &plexes)?;
@@ -182,7 +183,7 @@ impl VolumeOps {
     /// Why a part of a volume's data cannot be read. A thin volume is judged slab by slab, because each may use other copies.
     fn loss(&self, volume: &PoolVolume<Disk>, plexes: &[Plex], view: &View) -> Option<String> {
         let record = volume.record();
-        let slabs = self.pool.thin().slabs_read_by(&record);
+        let slabs = thin::slabs_read_by(&self.pool, &record);
         match record.thin.is_some() && !slabs.is_empty() {
             true => slabs
                 .iter()
@@ -207,7 +208,7 @@ impl VolumeOps {
                     has_work && crate::operations::verify::pool_schedule::follows_pool(&record);
                 let every_s = view.verify_every_s.filter(|_| is_covered)?;
                 // The pool verifies the slabs of a thin volume one by one.
-                let slabs = self.pool.thin().slabs_read_by(&record);
+                let slabs = thin::slabs_read_by(&self.pool, &record);
                 let oldest = slabs.iter().map(|it| it.record().pool_verify.last_ms).min();
                 (every_s, oldest.unwrap_or(record.pool_verify.last_ms))
             }
@@ -282,17 +283,17 @@ impl VolumeOps {
         });
         let lost = self
             .loss(volume, &plexes, view)
-            .or_else(|| Some(self.pool.thin().trouble(volume)?.reason))
+            .or_else(|| Some(thin::trouble(&self.pool, volume)?.reason))
             .or_else(|| origin.as_ref()?.trouble.clone())
             .or_else(|| zeroing.as_ref()?.trouble.clone());
 
         let domain = self.domains.of_volume(volume.uuid());
         let sessions = view.sessions.iter();
         let usage = volume.thin_usage();
-        let mut state = self.pool.integrity().of(volume);
+        let mut state = integrity::of(&self.pool, volume);
         let damaged = match &mut state {
             Some(state) => std::mem::take(&mut state.damaged),
-            None => self.pool.integrity().damage_of(volume),
+            None => integrity::damage_of(&self.pool, volume),
         };
         let checksums = state.map(VolumeChecksums::from);
         Volume {
@@ -527,7 +528,7 @@ impl VolumeOps {
         if record.snapshots.is_empty() {
             return None;
         }
-        let status = self.pool.snapshots().status(volume);
+        let status = snapshots::status(&self.pool, volume);
         let lost = record.snapshots.iter().filter(|it| !it.is_good());
         // The record of a transfer says how it would be undone.
         let rollback = record

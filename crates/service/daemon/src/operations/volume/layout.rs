@@ -8,8 +8,10 @@ use api::model::{Job, Volume};
 use api::names::owned_name;
 use api::protocol::{LayoutName, Shape, Sink};
 use disks::disk::Disk;
-use volume_manager::pool::jobs::{Command, CommandKind, CopyRemoval, JobInfo, Migrate, WhichPlex};
-use volume_manager::pool::{Convert, LayoutRequest};
+use volume_manager::pool::jobs::{
+    self, Command, CommandKind, CopyRemoval, JobInfo, Migrate, WhichPlex,
+};
+use volume_manager::pool::{Convert, LayoutRequest, moves};
 use volume_manager::{Pool, PoolError};
 
 use super::VolumeOps;
@@ -133,7 +135,7 @@ impl VolumeOps {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         let begun = self
             .threads
-            .run(move || async move { pool.jobs().submit(&owned, command).await })?;
+            .run(move || async move { jobs::submit(&pool, &owned, command).await })?;
         if checksums
             && lookup::volume(&self.pool, name).is_ok_and(|it| it.record().checksums.is_some())
         {
@@ -185,11 +187,9 @@ impl VolumeOps {
             } = request;
             match kind {
                 Convert::Thin { chunk_bytes } if !to.is_empty() || !keys_to.is_empty() => {
-                    pool.moves()
-                        .move_as_thin(&name, chunk_bytes, to, keys_to, rate)
-                        .await
+                    moves::move_as_thin(&pool, &name, chunk_bytes, to, keys_to, rate).await
                 }
-                _ => pool.moves().convert(&name, kind, rate).await,
+                _ => moves::convert(&pool, &name, kind, rate).await,
             }
         })
     }
@@ -260,17 +260,11 @@ impl VolumeOps {
             std::sync::mpsc::channel(),
         );
         drop(self.threads.background.spawn(move || async move {
-            drop(
-                report.send(
-                    pool.jobs()
-                        .remove_mirror_with(&owned, which, with_related)
-                        .await,
-                ),
-            );
+            drop(report.send(jobs::remove_mirror_with(&pool, &owned, which, with_related).await));
         }));
         // The removal continues without its client, and still needs its event.
         let removal = crate::operations::progress::wait_for_job(&result, sink, name, || {
-            self.pool.jobs().verification_of(&volume)
+            jobs::verification_of(&self.pool, &volume)
         })
         .unwrap_or_else(|_| result.recv().ok())
         .ok_or_else(|| Failure::failed("the request did not finish"))?;

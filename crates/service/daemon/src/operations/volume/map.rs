@@ -3,6 +3,7 @@
 use api::failure::Failure;
 use api::model::{MapEntry, MapRegion, VolumeMap};
 use volume_manager::config::{PlexLayout, VolumeRecord};
+use volume_manager::pool::thin;
 use volume_manager::translate::{Area, DeviceRange, Map};
 
 use super::VolumeOps;
@@ -54,7 +55,7 @@ impl VolumeOps {
         match thin {
             // The own copies of a thin volume hold none of its data.
             true => {
-                for slab in self.pool.thin().slabs_read_by(&record) {
+                for slab in thin::slabs_read_by(&self.pool, &record) {
                     let record = slab.record();
                     let mut of_slab = data(&slab.map(), &record, &devices);
                     checksum_areas(&slab.map(), &record, &devices, &mut of_slab);

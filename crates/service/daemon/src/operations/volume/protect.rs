@@ -5,6 +5,7 @@ use std::sync::Arc;
 use api::events::Operator;
 use api::failure::Failure;
 use api::model::Job;
+use volume_manager::pool::servers;
 
 use super::VolumeOps;
 use crate::lookup;
@@ -19,8 +20,8 @@ impl VolumeOps {
         let pool = Arc::clone(&self.pool);
         let (copies, volumes) = self.threads.run(move || async move {
             (
-                pool.servers().default_mirrors(&[]).await,
-                pool.servers().unprotected_volumes().await,
+                servers::default_mirrors(&pool, &[]).await,
+                servers::unprotected_volumes(&pool).await,
             )
         })?;
         if copies < 2 {

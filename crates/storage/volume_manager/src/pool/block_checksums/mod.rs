@@ -13,12 +13,15 @@ mod tables;
 
 use block::BlockDevice;
 use pool_config::{Change, ChecksumSettings, Config};
+use pool_model::PoolEvent;
 use volume::checksums::{DEFAULT_CACHE_BYTES, MemoryUse};
 
 use super::create::Purpose;
-use super::keeper::PoolEvent;
-use super::parts::Checksums;
-use super::{CreateVolume, Feature, Inner, PoolError};
+use super::{CreateVolume, Feature, Inner, Pool, PoolError};
+
+pub use switch::{set, set_of};
+pub use tables::start;
+pub(super) use tables::{complete, complete_briefly, give_region_log, grow};
 
 /// The reason why a volume gets its second copy without checksums. A copy is worth more than they are.
 ///
@@ -37,106 +40,105 @@ pub(super) fn reason_to_skip(obstacle: PoolError) -> Result<&'static str, PoolEr
     })
 }
 
-impl<D: BlockDevice> Checksums<'_, D> {
-    /// Turns on the checksums of a thin volume whose slabs are getting their second copy. If they are skipped, it returns why.
-    ///
-    /// # Errors
-    /// As for [`Checksums::set`]. A lack of room or an older server is an event instead.
-    pub async fn add_to_mirror(self, name: &str) -> Result<Option<&'static str>, PoolError> {
-        let Err(obstacle) = self.set(name, true).await else {
-            return Ok(None);
-        };
-        let reason = reason_to_skip(obstacle)?;
-        self.record_skipped(name, reason);
-        Ok(Some(reason))
-    }
+/// Turns on the checksums of a thin volume whose slabs are getting their second copy. If they are skipped, it returns why.
+///
+/// # Errors
+/// As for [`set`]. A lack of room or an older server is an event instead.
+pub async fn add_to_mirror<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+) -> Result<Option<&'static str>, PoolError> {
+    let Err(obstacle) = switch::set(pool, name, true).await else {
+        return Ok(None);
+    };
+    let reason = reason_to_skip(obstacle)?;
+    record_skipped(pool, name, reason);
+    Ok(Some(reason))
+}
 
-    pub(super) fn record_skipped(self, volume: &str, reason: &str) {
-        self.pool.keeper.record_event(PoolEvent::ChecksumsSkipped {
-            volume: volume.into(),
-            reason: reason.into(),
-        });
-    }
+pub(super) fn record_skipped<D: BlockDevice>(pool: &Pool<D>, volume: &str, reason: &str) {
+    pool.keeper.record_event(PoolEvent::ChecksumsSkipped {
+        volume: volume.into(),
+        reason: reason.into(),
+    });
+}
 
-    /// The pool's settings.
-    pub async fn settings(self) -> ChecksumSettings {
-        let inner = self.pool.inner.lock_first().await;
-        let settings = inner.config().map(|config| config.pool.checksums);
-        settings.unwrap_or_default()
-    }
+/// The pool's settings.
+pub async fn settings<D: BlockDevice>(pool: &Pool<D>) -> ChecksumSettings {
+    let inner = pool.inner.lock_first().await;
+    let settings = inner.config().map(|config| config.pool.checksums);
+    settings.unwrap_or_default()
+}
 
-    /// Changes the pool's settings. Existing volumes keep their checksums, or stay without them.
-    ///
-    /// # Errors
-    /// The error of the commit.
-    pub async fn configure(
-        self,
-        change: impl FnOnce(&mut ChecksumSettings),
-    ) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled_first().await?;
-        let mut pool = inner.config()?.pool.clone();
-        change(&mut pool.checksums);
-        let settings = pool.checksums;
-        inner.commit(vec![Change::Pool(pool)]).await?;
-        self.apply(settings);
-        Ok(())
-    }
+/// Changes the pool's settings. Existing volumes keep their checksums, or stay without them.
+///
+/// # Errors
+/// The error of the commit.
+pub async fn configure<D: BlockDevice>(
+    pool: &Pool<D>,
+    change: impl FnOnce(&mut ChecksumSettings),
+) -> Result<(), PoolError> {
+    let mut inner = pool.settled_first().await?;
+    let mut pool_record = inner.config()?.pool.clone();
+    change(&mut pool_record.checksums);
+    let settings = pool_record.checksums;
+    inner.commit(vec![Change::Pool(pool_record)]).await?;
+    apply(pool, settings);
+    Ok(())
+}
 
-    /// Gives the cache the size that the settings name.
-    pub(super) fn apply(self, settings: ChecksumSettings) {
-        let memory = &self.pool.keeper.reports().checksum_memory;
-        memory.set_cache_bytes(settings.cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES));
-    }
+/// Gives the cache the size that the settings name.
+pub(super) fn apply<D: BlockDevice>(pool: &Pool<D>, settings: ChecksumSettings) {
+    let memory = &pool.keeper.reports().checksum_memory;
+    memory.set_cache_bytes(settings.cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES));
+}
 
-    /// The memory that the checksums of all volumes use.
-    pub fn memory_use(self) -> MemoryUse {
-        self.pool.keeper.reports().checksum_memory.usage()
-    }
+/// The memory that the checksums of all volumes use.
+pub fn memory_use<D: BlockDevice>(pool: &Pool<D>) -> MemoryUse {
+    pool.keeper.reports().checksum_memory.usage()
+}
 
-    /// Whether a new volume with this many copies gets checksums by default. It does not while a server could not open it.
-    pub(super) fn are_default(self, config: &Config, copies: usize) -> bool {
-        config.pool.checksums.default.applies_to(copies)
-            && self.pool.may_write(Feature::BlockChecksums)
-    }
+/// Whether a new volume with this many copies gets checksums by default. It does not while a server could not open it.
+pub(super) fn are_default<D: BlockDevice>(pool: &Pool<D>, config: &Config, copies: usize) -> bool {
+    config.pool.checksums.default.applies_to(copies) && pool.may_write(Feature::BlockChecksums)
+}
 
-    /// Whether a new volume or store gets checksums.
-    pub(super) fn of_new(
-        self,
-        inner: &Inner<D>,
-        request: &CreateVolume,
-        purpose: &Purpose,
-    ) -> Result<bool, PoolError> {
-        let config = inner.config()?;
-        let source = match purpose {
-            Purpose::Store(_) => return Ok(request.checksums == Some(true)),
-            // A view has no data of its own.
-            Purpose::Reader(_, origin) if origin.is_view => return Ok(false),
-            Purpose::Reader(_, origin) => origin.source,
-            Purpose::Fork(source) => Some(*source),
-            Purpose::Plain | Purpose::Import(_) => None,
-        };
-        match (
-            request.checksums,
-            source.and_then(|it| config.volumes.get(&it.volume)),
-        ) {
-            (Some(true), _) => self
-                .pool
-                .require(Feature::BlockChecksums, "checksums")
-                .map(|()| true),
-            (Some(false), _) => Ok(false),
-            (None, Some(source)) => Ok(source.checksums.is_some()),
-            // A fence must not wait for checksums, and a restore has planned no room for them.
-            (None, None) if request.is_mailbox || inner.held.has_volume(&request.name) => Ok(false),
-            (None, None) => {
-                let are_default = self.are_default(config, request.mirrors);
-                if !are_default && config.pool.checksums.default.applies_to(request.mirrors) {
-                    tracing::warn!(
-                        volume = request.name,
-                        "it gets no checksums, because a server has an older version"
-                    );
-                }
-                Ok(are_default)
+/// Whether a new volume or store gets checksums.
+pub(super) fn of_new<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    request: &CreateVolume,
+    purpose: &Purpose,
+) -> Result<bool, PoolError> {
+    let config = inner.config()?;
+    let source = match purpose {
+        Purpose::Store(_) => return Ok(request.checksums == Some(true)),
+        // A view has no data of its own.
+        Purpose::Reader(_, origin) if origin.is_view => return Ok(false),
+        Purpose::Reader(_, origin) => origin.source,
+        Purpose::Fork(source) => Some(*source),
+        Purpose::Plain | Purpose::Import(_) => None,
+    };
+    match (
+        request.checksums,
+        source.and_then(|it| config.volumes.get(&it.volume)),
+    ) {
+        (Some(true), _) => pool
+            .require(Feature::BlockChecksums, "checksums")
+            .map(|()| true),
+        (Some(false), _) => Ok(false),
+        (None, Some(source)) => Ok(source.checksums.is_some()),
+        // A fence must not wait for checksums, and a restore has planned no room for them.
+        (None, None) if request.is_mailbox || inner.held.has_volume(&request.name) => Ok(false),
+        (None, None) => {
+            let are_default = are_default(pool, config, request.mirrors);
+            if !are_default && config.pool.checksums.default.applies_to(request.mirrors) {
+                tracing::warn!(
+                    volume = request.name,
+                    "it gets no checksums, because a server has an older version"
+                );
             }
+            Ok(are_default)
         }
     }
 }

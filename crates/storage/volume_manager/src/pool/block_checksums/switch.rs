@@ -6,122 +6,122 @@ use std::sync::Arc;
 use block::BlockDevice;
 use block::join::boxed;
 use pool_config::{ChecksumArea, ChecksumsRecord, VolumeRecord};
+use pool_model::JobName;
 use volume::Volume;
 
-use crate::pool::jobs::{JobError, JobName};
+use super::tables;
+use crate::pool::jobs::JobError;
 use crate::pool::keeper::PendingFree;
-use crate::pool::parts::Checksums;
 use crate::pool::placement::{PlexSize, own_devices};
 use crate::pool::space::Reserved;
-use crate::pool::{Feature, Inner, PoolError, SnapshotError};
+use crate::pool::{Feature, Inner, Pool, PoolError, SnapshotError, integrity};
 
-impl<D: BlockDevice> Checksums<'_, D> {
-    /// Turns the checksums of a volume on or off, online. Its snapshot store and its slabs follow in the background. A volume
-    /// that is not served is opened again without them, because it may have lacked only their device or their region log.
-    ///
-    /// # Errors
-    /// [`PoolError`]. Turning them on requires room on the devices of each copy, and a volume that is served and is not moving.
-    pub async fn set(self, name: &str, on: bool) -> Result<(), PoolError> {
-        let volume = self.pool.own_volume(name)?;
-        let had_areas = volume.record().has_checksum_areas();
-        if on && volume.record().checksums.is_none() {
-            self.pool.require(Feature::BlockChecksums, "checksums")?;
+/// Turns the checksums of a volume on or off, online. Its snapshot store and its slabs follow in the background. A volume
+/// that is not served is opened again without them, because it may have lacked only their device or their region log.
+///
+/// # Errors
+/// [`PoolError`]. Turning them on requires room on the devices of each copy, and a volume that is served and is not moving.
+pub async fn set<D: BlockDevice>(pool: &Pool<D>, name: &str, on: bool) -> Result<(), PoolError> {
+    let volume = pool.own_volume(name)?;
+    let had_areas = volume.record().has_checksum_areas();
+    if on && volume.record().checksums.is_none() {
+        pool.require(Feature::BlockChecksums, "checksums")?;
+    }
+    if !on {
+        boxed(integrity::check_checksums_dispensable(pool, &volume)).await?;
+    }
+    set_of(pool, &volume, on).await?;
+    if volume.record().is_computing_checksums() && volume.fault().is_none() {
+        integrity::list_job(pool, &volume);
+    }
+    if !on && had_areas && volume.fault().is_some() {
+        boxed(pool.volume_reopen(name)).await?;
+    }
+    Ok(())
+}
+
+/// Turns the checksums of one volume, store or slab on or off. It does nothing if they are so already.
+pub async fn set_of<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    on: bool,
+) -> Result<(), PoolError> {
+    match on {
+        true => {
+            pool.with_room(async || boxed(turn_on(pool, volume)).await)
+                .await
         }
-        if !on {
-            boxed(self.pool.integrity().check_checksums_dispensable(&volume)).await?;
+        false => boxed(turn_off(pool, volume)).await,
+    }
+}
+
+/// The areas are not formatted. Nothing in them is valid, so all checksums are missing until they are computed.
+async fn turn_on<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
+    let _plexes = pool.change_plexes(volume).await;
+    let mut inner = pool.settled().await?;
+    let edit = pool.edit(&inner, volume, |record| {
+        if record.is_view() {
+            let volume = record.name.clone();
+            return Err(SnapshotError::IsView { volume }.into());
         }
-        self.set_of(&volume, on).await?;
-        if volume.record().is_computing_checksums() && volume.fault().is_none() {
-            self.pool.integrity().list_job(&volume);
-        }
-        if !on && had_areas && volume.fault().is_some() {
-            boxed(self.pool.volume_reopen(name)).await?;
-        }
+        record
+            .checksums
+            .get_or_insert_with(ChecksumsRecord::computing);
         Ok(())
+    })?;
+    if edit.record.has_checksum_areas() || !edit.record.needs_checksum_areas() {
+        return pool.commit(&mut inner, vec![edit], Vec::new()).await;
     }
-
-    /// Turns the checksums of one volume, store or slab on or off. It does nothing if they are so already.
-    pub(in crate::pool) async fn set_of(
-        self,
-        volume: &Arc<Volume<D>>,
-        on: bool,
-    ) -> Result<(), PoolError> {
-        match on {
-            true => {
-                self.pool
-                    .with_room(async || boxed(self.turn_on(volume)).await)
-                    .await
+    volume.check_served()?;
+    let (areas, reserved) = place_areas(&inner, &edit.record)?;
+    drop(inner);
+    let committed = async {
+        tables::give_region_log(pool, volume).await?;
+        let mut inner = pool.settled().await?;
+        let edit = pool.edit(&inner, volume, |record| {
+            record.checksums.get_or_insert_default().computing = true;
+            for (plex, area) in record.plexes.iter_mut().zip(areas) {
+                plex.checksums = Some(area);
             }
-            false => boxed(self.turn_off(volume)).await,
-        }
-    }
-
-    /// The areas are not formatted. Nothing in them is valid, so all checksums are missing until they are computed.
-    async fn turn_on(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
-        let _plexes = self.pool.change_plexes(volume).await;
-        let mut inner = self.pool.settled().await?;
-        let edit = self.pool.edit(&inner, volume, |record| {
-            if record.is_view() {
-                let volume = record.name.clone();
-                return Err(SnapshotError::IsView { volume }.into());
-            }
-            record
-                .checksums
-                .get_or_insert_with(ChecksumsRecord::computing);
             Ok(())
         })?;
-        if edit.record.has_checksum_areas() || !edit.record.needs_checksum_areas() {
-            return self.pool.commit(&mut inner, vec![edit], Vec::new()).await;
-        }
-        volume.check_served()?;
-        let (areas, reserved) = place_areas(&inner, &edit.record)?;
-        drop(inner);
-        let committed = async {
-            self.give_region_log(volume).await?;
-            let mut inner = self.pool.settled().await?;
-            let edit = self.pool.edit(&inner, volume, |record| {
-                record.checksums.get_or_insert_default().computing = true;
-                for (plex, area) in record.plexes.iter_mut().zip(areas) {
-                    plex.checksums = Some(area);
-                }
-                Ok(())
-            })?;
-            Ok::<_, PoolError>(self.pool.commit(&mut inner, vec![edit], Vec::new()).await)
-        };
-        match committed.await {
-            Ok(Ok(())) => {
-                reserved.committed();
-                self.pool.keeper.wake();
-                Ok(())
-            }
-            Ok(Err(error)) => {
-                self.pool
-                    .retire(PendingFree::perhaps_of(volume.clone(), reserved));
-                Err(error)
-            }
-            Err(error) => {
-                reserved.freed();
-                Err(error)
-            }
-        }
-    }
-
-    /// The commit frees the areas when no request uses them any more. The keeper then drops the region log of a single plex.
-    async fn turn_off(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
-        let plexes = self.pool.change_plexes(volume).await;
-        let turn_off = |record: &mut VolumeRecord| {
-            if let (Some(_), Some(verify)) = (record.checksums.take(), &mut record.verify) {
-                // Checksums at rest that are left over would miss the writes from now on.
-                verify.epoch += 1;
-            }
-            record
-                .plexes
-                .iter_mut()
-                .for_each(|plex| plex.checksums = None);
+        Ok::<_, PoolError>(pool.commit(&mut inner, vec![edit], Vec::new()).await)
+    };
+    match committed.await {
+        Ok(Ok(())) => {
+            reserved.committed();
+            pool.keeper.wake();
             Ok(())
-        };
-        plexes.commit(turn_off).await
+        }
+        Ok(Err(error)) => {
+            pool.retire(PendingFree::perhaps_of(volume.clone(), reserved));
+            Err(error)
+        }
+        Err(error) => {
+            reserved.freed();
+            Err(error)
+        }
     }
+}
+
+/// The commit frees the areas when no request uses them any more. The keeper then drops the region log of a single plex.
+async fn turn_off<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<(), PoolError> {
+    let plexes = pool.change_plexes(volume).await;
+    let turn_off = |record: &mut VolumeRecord| {
+        if let (Some(_), Some(verify)) = (record.checksums.take(), &mut record.verify) {
+            // Checksums at rest that are left over would miss the writes from now on.
+            verify.epoch += 1;
+        }
+        record
+            .plexes
+            .iter_mut()
+            .for_each(|plex| plex.checksums = None);
+        Ok(())
+    };
+    plexes.commit(turn_off).await
 }
 
 /// Takes an area for each plex, on its own devices.

@@ -5,8 +5,7 @@ use pool_config::{Change, Config, DeviceRole, VolumeRecord};
 use pool_model::{HumanSize, Overcommit};
 use thiserror::Error;
 
-use crate::pool::parts::Capacity;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, Pool, PoolError, tenants};
 
 /// A change would promise more than the pool's overcommit allows.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -96,69 +95,63 @@ fn sum<'a>(records: impl Iterator<Item = &'a VolumeRecord>) -> u128 {
         .sum()
 }
 
-impl<D: BlockDevice> Capacity<'_, D> {
-    /// Refuses a commit that promises more than the overcommit or a tenant's quota allows.
-    pub(in crate::pool) fn check_commit(
-        self,
-        inner: &Inner<D>,
-        changes: &[Change],
-    ) -> Result<(), PoolError> {
-        let records = changes.iter().filter_map(|change| match change {
-            Change::Volume(record) => Some(&**record),
-            _ => None,
-        });
-        let records: Vec<&VolumeRecord> = records.collect();
-        // The quota comes first, so that a tenant cannot measure the pool.
-        self.pool.tenants().check_reservations(inner, &records)?;
-        self.check(inner, &records)
-    }
+/// Refuses a commit that promises more than the overcommit or a tenant's quota allows.
+pub(in crate::pool) fn check_commit<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    changes: &[Change],
+) -> Result<(), PoolError> {
+    let records = changes.iter().filter_map(|change| match change {
+        Change::Volume(record) => Some(&**record),
+        _ => None,
+    });
+    let records: Vec<&VolumeRecord> = records.collect();
+    // The quota comes first, so that a tenant cannot measure the pool.
+    tenants::check_reservations(pool, inner, &records)?;
+    check(inner, &records)
+}
 
-    /// Refuses to grow a volume to `size_bytes`, before any time is spent on zeroing.
-    pub(in crate::pool) fn check_growth(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-        size_bytes: u64,
-    ) -> Result<(), PoolError> {
-        let grown = VolumeRecord {
-            size_bytes,
-            ..record.clone()
-        };
-        self.check(inner, &[&grown])
-    }
+/// Refuses to grow a volume to `size_bytes`, before any time is spent on zeroing.
+pub(in crate::pool) fn check_growth<D: BlockDevice>(
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    size_bytes: u64,
+) -> Result<(), PoolError> {
+    let grown = VolumeRecord {
+        size_bytes,
+        ..record.clone()
+    };
+    check(inner, &[&grown])
+}
 
-    /// Refuses new or changed records that raise what is promised beyond the limit. A pool without thin volumes has no limit but
-    /// its space.
-    pub(in crate::pool) fn check(
-        self,
-        inner: &Inner<D>,
-        records: &[&VolumeRecord],
-    ) -> Result<(), PoolError> {
-        let config = inner.config()?;
-        let is_thin = |record: &VolumeRecord| record.thin.is_some();
-        let adds_thin = records.iter().copied().any(is_thin);
-        if config.pool.overcommit == Overcommit::Unlimited
-            || !adds_thin && config.branches.is_empty()
-        {
-            return Ok(());
-        }
-        let before = sum(records.iter().filter_map(|it| config.volumes.get(&it.uuid)));
-        let after = sum(records.iter().copied());
-        if after <= before {
-            return Ok(());
-        }
-        let totals = inner.totals()?;
-        if !adds_thin && totals.thin_volumes == 0 {
-            return Ok(());
-        }
-        let promised = totals.promised_bytes + (after - before);
-        let promised_bytes = u64::try_from(promised).unwrap_or(u64::MAX);
-        Ok(Overcommitted::check(
-            promised_bytes,
-            size_bytes(config),
-            config.pool.overcommit,
-        )?)
+/// Refuses new or changed records that raise what is promised beyond the limit. A pool without thin volumes has no limit but
+/// its space.
+pub(in crate::pool) fn check<D: BlockDevice>(
+    inner: &Inner<D>,
+    records: &[&VolumeRecord],
+) -> Result<(), PoolError> {
+    let config = inner.config()?;
+    let is_thin = |record: &VolumeRecord| record.thin.is_some();
+    let adds_thin = records.iter().copied().any(is_thin);
+    if config.pool.overcommit == Overcommit::Unlimited || !adds_thin && config.branches.is_empty() {
+        return Ok(());
     }
+    let before = sum(records.iter().filter_map(|it| config.volumes.get(&it.uuid)));
+    let after = sum(records.iter().copied());
+    if after <= before {
+        return Ok(());
+    }
+    let totals = inner.totals()?;
+    if !adds_thin && totals.thin_volumes == 0 {
+        return Ok(());
+    }
+    let promised = totals.promised_bytes + (after - before);
+    let promised_bytes = u64::try_from(promised).unwrap_or(u64::MAX);
+    Ok(Overcommitted::check(
+        promised_bytes,
+        size_bytes(config),
+        config.pool.overcommit,
+    )?)
 }
 
 #[cfg(test)]

@@ -16,9 +16,8 @@ use super::tally::{SlabUsers, Tally};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::MAX_MIRRORS;
 use crate::pool::keeper::KEYS_COPY_BYTES;
-use crate::pool::parts::Capacity;
 use crate::pool::placement::PlexSize;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, Pool, PoolError, block_checksums, thin};
 
 /// What a new volume may take of a device beside its data.
 const BESIDE_DATA_BYTES: u64 = (PLEX_LOG_BYTES + KEYS_COPY_BYTES).next_multiple_of(DATA_UNIT_BYTES);
@@ -222,211 +221,209 @@ struct Slabs {
     empty_bytes: BTreeMap<Uuid, u64>,
 }
 
-impl<D: BlockDevice> Capacity<'_, D> {
-    /// The space of the pool; `None` if there is no pool.
-    ///
-    /// # Errors
-    /// [`PoolError::Inconsistent`].
-    pub async fn report(self) -> Result<Option<SpaceReport>, PoolError> {
-        let inner = self.pool.inner.lock().await;
-        let Some(store) = &inner.config else {
-            return Ok(None);
-        };
-        let config = store.config();
-        let (tally, size_bytes) = (inner.tally.of(config, store.sequence()), size_bytes(config));
-        let mut report = SpaceReport {
-            size_bytes,
-            thick_bytes: tally.thick_bytes,
-            snapshot_store_bytes: tally.snapshot_store_bytes,
-            promised_bytes: tally.promised_bytes,
-            promise_limit_bytes: promise_limit_bytes(size_bytes, config.pool.overcommit),
-            overcommit: config.pool.overcommit,
-            warn_at_percent: config.pool.warn_at_percent(),
-            give_up_snapshots: config.pool.give_up_snapshots,
-            is_reclaim_held: config.pool.reclaim_held,
-            ..SpaceReport::default()
-        };
-        let (map, mut slabs) = (self.pool.thin().map(), Slabs::default());
-        for slab in map.slabs() {
-            self.add_slab(&inner, &tally, &slab, &mut slabs, &mut report)?;
-        }
-        let shared = tally.sharing.iter();
-        let shared =
-            shared.filter_map(|(root, copies)| Some(map.last_usage(*root)?.shared_bytes * copies));
-        report.shared_bytes = shared.sum::<u64>().min(report.thin_bytes);
-        let devices = self.open_devices(&inner, &slabs, &mut report)?;
-        report.default_copies = 1 + usize::from(devices.by_server);
-        report.groups = self.groups(config, &tally, &slabs, &devices);
-        // The room of a slab that is being created is neither free nor in its group yet.
-        if inner.making.values().any(|key| key.is_slab()) {
-            for group in &mut report.groups {
-                group.is_loading = true;
-            }
-        }
-        report.rooms = (1..=MAX_MIRRORS)
-            .map(|copies| {
-                let has_checksums = self.pool.checksums().are_default(config, copies);
-                let room = |at_once| room(&report, &devices, copies, at_once, has_checksums);
-                let fewest = copies.saturating_sub(devices.count(&[], false)).max(1);
-                let degraded = (fewest < copies).then(|| room(fewest));
-                CopiesRoom {
-                    degraded: degraded.map(|it| (it.thick_bytes, it.thin_bytes)),
-                    ..room(copies)
-                }
-            })
-            .collect();
-        Ok(Some(report))
+/// The space of the pool; `None` if there is no pool.
+///
+/// # Errors
+/// [`PoolError::Inconsistent`].
+pub async fn report<D: BlockDevice>(pool: &Pool<D>) -> Result<Option<SpaceReport>, PoolError> {
+    let inner = pool.inner.lock().await;
+    let Some(store) = &inner.config else {
+        return Ok(None);
+    };
+    let config = store.config();
+    let (tally, size_bytes) = (inner.tally.of(config, store.sequence()), size_bytes(config));
+    let mut report = SpaceReport {
+        size_bytes,
+        thick_bytes: tally.thick_bytes,
+        snapshot_store_bytes: tally.snapshot_store_bytes,
+        promised_bytes: tally.promised_bytes,
+        promise_limit_bytes: promise_limit_bytes(size_bytes, config.pool.overcommit),
+        overcommit: config.pool.overcommit,
+        warn_at_percent: config.pool.warn_at_percent(),
+        give_up_snapshots: config.pool.give_up_snapshots,
+        is_reclaim_held: config.pool.reclaim_held,
+        ..SpaceReport::default()
+    };
+    let (map, mut slabs) = (thin::map(pool), Slabs::default());
+    for slab in map.slabs() {
+        add_slab(pool, &inner, &tally, &slab, &mut slabs, &mut report)?;
     }
-
-    /// By the name of their first volume.
-    fn groups(
-        self,
-        config: &Config,
-        tally: &Tally,
-        slabs: &Slabs,
-        devices: &OpenDevices,
-    ) -> Vec<GroupSpace> {
-        let shortages = self.pool.thin().shortages();
-        let groups = tally.groups.iter().map(|(uuid, group)| {
-            let (own, shape) = (
-                slabs.groups.get(uuid).cloned().unwrap_or_default(),
-                &group.shape,
-            );
-            let (size_bytes, free_bytes) = devices.for_slabs(&shape.placement, shape.copies);
-            let free_bytes = free_bytes + own.free_bytes;
-            let is_recent = |ago| free_bytes == 0 && ago < BLOCKED_TIME;
-            GroupSpace {
-                uuid: *uuid,
-                tenant: shape.tenant.clone(),
-                copies: shape.copies,
-                on: device_names(config, shape.placement.iter().copied()),
-                chunk_bytes: shape.chunk_bytes,
-                volumes: group.volumes,
-                first_volume: group.first_volume.clone(),
-                slabs: own.slabs,
-                slab_devices: device_names(config, own.devices),
-                unusable_slabs: own.unusable,
-                used_bytes: own.used_bytes,
-                free_bytes,
-                // Its slabs may lie on devices that take no new data.
-                size_bytes: size_bytes.max(own.used_bytes + free_bytes),
-                is_loading: own.is_loading,
-                has_job: group.has_job,
-                is_cut_off: devices.count(&shape.placement, true) == 0
-                    && devices.count(&shape.placement, false) > 0,
-                is_blocked: shortages
-                    .get(uuid)
-                    .is_some_and(|it| it.ended_ago.is_none_or(is_recent)),
+    let shared = tally.sharing.iter();
+    let shared =
+        shared.filter_map(|(root, copies)| Some(map.last_usage(*root)?.shared_bytes * copies));
+    report.shared_bytes = shared.sum::<u64>().min(report.thin_bytes);
+    let devices = open_devices(pool, &inner, &slabs, &mut report)?;
+    report.default_copies = 1 + usize::from(devices.by_server);
+    report.groups = groups(pool, config, &tally, &slabs, &devices);
+    // The room of a slab that is being created is neither free nor in its group yet.
+    if inner.making.values().any(|key| key.is_slab()) {
+        for group in &mut report.groups {
+            group.is_loading = true;
+        }
+    }
+    report.rooms = (1..=MAX_MIRRORS)
+        .map(|copies| {
+            let has_checksums = block_checksums::are_default(pool, config, copies);
+            let room = |at_once| room(&report, &devices, copies, at_once, has_checksums);
+            let fewest = copies.saturating_sub(devices.count(&[], false)).max(1);
+            let degraded = (fewest < copies).then(|| room(fewest));
+            CopiesRoom {
+                degraded: degraded.map(|it| (it.thick_bytes, it.thin_bytes)),
+                ..room(copies)
             }
+        })
+        .collect();
+    Ok(Some(report))
+}
+
+/// By the name of their first volume.
+fn groups<D: BlockDevice>(
+    pool: &Pool<D>,
+    config: &Config,
+    tally: &Tally,
+    slabs: &Slabs,
+    devices: &OpenDevices,
+) -> Vec<GroupSpace> {
+    let shortages = thin::shortages(pool);
+    let groups = tally.groups.iter().map(|(uuid, group)| {
+        let (own, shape) = (
+            slabs.groups.get(uuid).cloned().unwrap_or_default(),
+            &group.shape,
+        );
+        let (size_bytes, free_bytes) = devices.for_slabs(&shape.placement, shape.copies);
+        let free_bytes = free_bytes + own.free_bytes;
+        let is_recent = |ago| free_bytes == 0 && ago < BLOCKED_TIME;
+        GroupSpace {
+            uuid: *uuid,
+            tenant: shape.tenant.clone(),
+            copies: shape.copies,
+            on: device_names(config, shape.placement.iter().copied()),
+            chunk_bytes: shape.chunk_bytes,
+            volumes: group.volumes,
+            first_volume: group.first_volume.clone(),
+            slabs: own.slabs,
+            slab_devices: device_names(config, own.devices),
+            unusable_slabs: own.unusable,
+            used_bytes: own.used_bytes,
+            free_bytes,
+            // Its slabs may lie on devices that take no new data.
+            size_bytes: size_bytes.max(own.used_bytes + free_bytes),
+            is_loading: own.is_loading,
+            has_job: group.has_job,
+            is_cut_off: devices.count(&shape.placement, true) == 0
+                && devices.count(&shape.placement, false) > 0,
+            is_blocked: shortages
+                .get(uuid)
+                .is_some_and(|it| it.ended_ago.is_none_or(is_recent)),
+        }
+    });
+    let mut groups: Vec<GroupSpace> = groups.collect();
+    groups.sort_by(|a, b| a.first_volume.cmp(&b.first_volume));
+    groups
+}
+
+/// Also adds the unallocated bytes of all data devices to `report`.
+fn open_devices<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    slabs: &Slabs,
+    report: &mut SpaceReport,
+) -> Result<OpenDevices, PoolError> {
+    let (config, sizes) = (inner.config()?, thin::sizes(pool));
+    let free = inner.space.free_bytes(config)?;
+    let free_of = |uuid| free.get(&uuid).copied().unwrap_or_default();
+    let data = config
+        .devices
+        .values()
+        .filter(|it| it.role == DeviceRole::Data);
+    let open = data.clone().filter(|it| !it.closed).map(|record| {
+        let empty_bytes = slabs.empty_bytes.get(&record.uuid).copied().unwrap_or(0);
+        Open {
+            uuid: record.uuid,
+            server: record.machine.clone(),
+            is_usable: inner.is_usable(record.uuid),
+            size_bytes: record.data_length_bytes,
+            free_bytes: (free_of(record.uuid).for_data + empty_bytes)
+                .saturating_sub(BESIDE_DATA_BYTES),
+            spare_bytes: sizes.spare_bytes(record.data_length_bytes),
+        }
+    });
+    let devices = OpenDevices {
+        all: open.collect(),
+        by_server: inner.machines().separates_copies(),
+    };
+    for record in data {
+        let free_bytes = free_of(record.uuid).all;
+        report.unallocated_bytes += free_bytes;
+        if !inner.is_usable(record.uuid) {
+            report.out_of_use_bytes += free_bytes;
+        } else if !slabs.groups.is_empty() {
+            report.spare_bytes += free_bytes.min(sizes.spare_bytes(record.data_length_bytes));
+        }
+    }
+    Ok(devices)
+}
+
+fn add_slab<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    tally: &Tally,
+    slab: &SlabUsage,
+    slabs: &mut Slabs,
+    report: &mut SpaceReport,
+) -> Result<(), PoolError> {
+    let (Some(copies), Some(volume)) = (
+        tally.slab_copies.get(&slab.number),
+        thin::slab(pool, slab.number),
+    ) else {
+        return Ok(());
+    };
+    let (config, record) = (inner.config()?, volume.record());
+    let is_listed = tally.listed.contains(&slab.number);
+    let free_slots = slab.slots.min(slab.free_slots + slab.freeing_slots);
+    let (used_bytes, free_bytes) = match slab.state {
+        SlabState::Loaded => (
+            u64::from(slab.slots - free_slots) * slab.chunk_bytes,
+            u64::from(free_slots) * slab.chunk_bytes,
+        ),
+        _ if is_listed => (record.size_bytes, 0),
+        _ => (0, record.size_bytes),
+    };
+    report.thin_bytes += used_bytes * copies;
+    report.free_in_slabs_bytes += free_bytes * copies;
+    let of_group = slabs.groups.entry(slab.group).or_default();
+    let extents = record.plexes.iter().flat_map(Plex::extents);
+    let devices: BTreeSet<Uuid> = extents.map(|it| it.device).collect();
+    of_group.slabs += 1;
+    of_group.devices.extend(&devices);
+    of_group.used_bytes += used_bytes;
+    of_group.is_loading |= is_listed && matches!(slab.state, SlabState::Loading);
+    if used_bytes == 0 && !config.pool.reclaim_held {
+        let columns = record.plexes.iter().flat_map(|plex| &plex.columns);
+        for extent in columns.flat_map(|column| &column.extents) {
+            *slabs.empty_bytes.entry(extent.device).or_default() += extent.length_bytes;
+        }
+    } else if inner.reaches(&record) {
+        of_group.free_bytes += free_bytes;
+    }
+    let reason = match &slab.state {
+        SlabState::Failed(reason) | SlabState::Stopped(reason) => Some(reason.clone()),
+        // The map keeps the table of a slab whose last device fails while it is open.
+        _ => (!inner.reaches(&record))
+            .then(|| "no copy of it is on devices that are in use".to_owned()),
+    };
+    if let Some(reason) = reason.filter(|_| is_listed) {
+        of_group.unusable.push(record.name.clone());
+        report.unusable_slabs.push(UnusableSlab {
+            name: record.name.clone(),
+            is_damaged: volume.fault().is_none() && inner.reaches(&record),
+            is_reverted: record.rolled_back.is_some(),
+            reason,
+            devices: device_names(config, devices),
+            users: tally.users_of(config, slab.number),
         });
-        let mut groups: Vec<GroupSpace> = groups.collect();
-        groups.sort_by(|a, b| a.first_volume.cmp(&b.first_volume));
-        groups
     }
-
-    /// Also adds the unallocated bytes of all data devices to `report`.
-    fn open_devices(
-        self,
-        inner: &Inner<D>,
-        slabs: &Slabs,
-        report: &mut SpaceReport,
-    ) -> Result<OpenDevices, PoolError> {
-        let (config, sizes) = (inner.config()?, self.pool.thin().sizes());
-        let free = inner.space.free_bytes(config)?;
-        let free_of = |uuid| free.get(&uuid).copied().unwrap_or_default();
-        let data = config
-            .devices
-            .values()
-            .filter(|it| it.role == DeviceRole::Data);
-        let open = data.clone().filter(|it| !it.closed).map(|record| {
-            let empty_bytes = slabs.empty_bytes.get(&record.uuid).copied().unwrap_or(0);
-            Open {
-                uuid: record.uuid,
-                server: record.machine.clone(),
-                is_usable: inner.is_usable(record.uuid),
-                size_bytes: record.data_length_bytes,
-                free_bytes: (free_of(record.uuid).for_data + empty_bytes)
-                    .saturating_sub(BESIDE_DATA_BYTES),
-                spare_bytes: sizes.spare_bytes(record.data_length_bytes),
-            }
-        });
-        let devices = OpenDevices {
-            all: open.collect(),
-            by_server: inner.machines().separates_copies(),
-        };
-        for record in data {
-            let free_bytes = free_of(record.uuid).all;
-            report.unallocated_bytes += free_bytes;
-            if !inner.is_usable(record.uuid) {
-                report.out_of_use_bytes += free_bytes;
-            } else if !slabs.groups.is_empty() {
-                report.spare_bytes += free_bytes.min(sizes.spare_bytes(record.data_length_bytes));
-            }
-        }
-        Ok(devices)
-    }
-
-    fn add_slab(
-        self,
-        inner: &Inner<D>,
-        tally: &Tally,
-        slab: &SlabUsage,
-        slabs: &mut Slabs,
-        report: &mut SpaceReport,
-    ) -> Result<(), PoolError> {
-        let (Some(copies), Some(volume)) = (
-            tally.slab_copies.get(&slab.number),
-            self.pool.thin().slab(slab.number),
-        ) else {
-            return Ok(());
-        };
-        let (config, record) = (inner.config()?, volume.record());
-        let is_listed = tally.listed.contains(&slab.number);
-        let free_slots = slab.slots.min(slab.free_slots + slab.freeing_slots);
-        let (used_bytes, free_bytes) = match slab.state {
-            SlabState::Loaded => (
-                u64::from(slab.slots - free_slots) * slab.chunk_bytes,
-                u64::from(free_slots) * slab.chunk_bytes,
-            ),
-            _ if is_listed => (record.size_bytes, 0),
-            _ => (0, record.size_bytes),
-        };
-        report.thin_bytes += used_bytes * copies;
-        report.free_in_slabs_bytes += free_bytes * copies;
-        let of_group = slabs.groups.entry(slab.group).or_default();
-        let extents = record.plexes.iter().flat_map(Plex::extents);
-        let devices: BTreeSet<Uuid> = extents.map(|it| it.device).collect();
-        of_group.slabs += 1;
-        of_group.devices.extend(&devices);
-        of_group.used_bytes += used_bytes;
-        of_group.is_loading |= is_listed && matches!(slab.state, SlabState::Loading);
-        if used_bytes == 0 && !config.pool.reclaim_held {
-            let columns = record.plexes.iter().flat_map(|plex| &plex.columns);
-            for extent in columns.flat_map(|column| &column.extents) {
-                *slabs.empty_bytes.entry(extent.device).or_default() += extent.length_bytes;
-            }
-        } else if inner.reaches(&record) {
-            of_group.free_bytes += free_bytes;
-        }
-        let reason = match &slab.state {
-            SlabState::Failed(reason) | SlabState::Stopped(reason) => Some(reason.clone()),
-            // The map keeps the table of a slab whose last device fails while it is open.
-            _ => (!inner.reaches(&record))
-                .then(|| "no copy of it is on devices that are in use".to_owned()),
-        };
-        if let Some(reason) = reason.filter(|_| is_listed) {
-            of_group.unusable.push(record.name.clone());
-            report.unusable_slabs.push(UnusableSlab {
-                name: record.name.clone(),
-                is_damaged: volume.fault().is_none() && inner.reaches(&record),
-                is_reverted: record.rolled_back.is_some(),
-                reason,
-                devices: device_names(config, devices),
-                users: tally.users_of(config, slab.number),
-            });
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// The room for new volumes of the provider that may use all devices. They get `at_once` of their copies when they are created.

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use super::signature::{Ends, PROBE_BYTES, recognise};
-use crate::pool::PoolError;
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use pool_config::Config;
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 use pool_device::label::{self, LABEL_AREA_BYTES, Label, LabelError};
+
+use super::signature::{Ends, PROBE_BYTES, recognise};
+use crate::pool::PoolError;
 
 /// How long reading or erasing the ends of a device may take.
 pub(in crate::pool) const PATIENCE: Duration = Duration::from_secs(30);
@@ -139,7 +140,7 @@ async fn read<D: BlockDevice>(
 }
 
 /// The outcome of `work`, or an error on a timeout.
-pub(in crate::pool) async fn in_time<D: BlockDevice, T>(
+pub(super) async fn in_time<D: BlockDevice, T>(
     device: &Device<D>,
     operation: &'static str,
     work: impl Future<Output = Result<T, VolumeError>>,

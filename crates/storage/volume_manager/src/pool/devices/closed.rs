@@ -15,14 +15,13 @@
 
 use std::collections::BTreeMap;
 
+use block::BlockDevice;
+use pool_config::{Change, Config, DeviceRecord, Extent, JobKind, VolumeRecord};
+use pool_model::PoolEvent;
 use uuid::Uuid;
 
 use crate::pool::jobs::JobError;
-use crate::pool::keeper::PoolEvent;
-use crate::pool::parts::Devices;
-use crate::pool::{DeviceInfo, PoolError};
-use block::BlockDevice;
-use pool_config::{Change, Config, DeviceRecord, Extent, JobKind, VolumeRecord};
+use crate::pool::{DeviceInfo, Pool, PoolError};
 
 /// Why nothing new is put on a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +45,7 @@ fn successor(record: &VolumeRecord, device: Uuid) -> Option<Uuid> {
 }
 
 /// The volumes whose jobs move everything away from a device, by name.
-pub(in crate::pool) fn emptied_by(config: &Config, device: Uuid) -> Vec<String> {
+pub(super) fn emptied_by(config: &Config, device: Uuid) -> Vec<String> {
     let volumes = config.volumes.values();
     let mut names: Vec<String> = volumes
         .filter(|record| empties(record, device))
@@ -181,32 +180,30 @@ pub(in crate::pool) fn being_emptied(name: &str) -> PoolError {
     }
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Puts an evacuated device back into use, so that new data and keys may go to it.
-    ///
-    /// # Errors
-    /// [`JobError::InService`] when it is not closed, [`JobError::BeingEmptied`].
-    pub async fn reopen(self, name: &str) -> Result<DeviceInfo, PoolError> {
-        let device = self.record(name).await?.uuid;
-        let mut inner = self.pool.settled().await?;
-        let config = inner.config()?;
-        let record = config.devices.get(&device).cloned();
-        let mut record = record.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })?;
-        if !record.closed {
-            return Err(JobError::InService { name: name.into() }.into());
-        }
-        let volumes = emptied_by(config, device);
-        if !volumes.is_empty() {
-            let device = name.into();
-            return Err(JobError::BeingEmptied { device, volumes }.into());
-        }
-        record.closed = false;
-        inner.commit(vec![Change::Device(record)]).await?;
-        drop(inner);
-        self.pool.keeper.record_event(PoolEvent::DeviceBack {
-            device: name.into(),
-        });
-        self.pool.keeper.wake();
-        self.get(name).await
+/// Puts an evacuated device back into use, so that new data and keys may go to it.
+///
+/// # Errors
+/// [`JobError::InService`] when it is not closed, [`JobError::BeingEmptied`].
+pub async fn reopen<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<DeviceInfo, PoolError> {
+    let device = super::record(pool, name).await?.uuid;
+    let mut inner = pool.settled().await?;
+    let config = inner.config()?;
+    let record = config.devices.get(&device).cloned();
+    let mut record = record.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })?;
+    if !record.closed {
+        return Err(JobError::InService { name: name.into() }.into());
     }
+    let volumes = emptied_by(config, device);
+    if !volumes.is_empty() {
+        let device = name.into();
+        return Err(JobError::BeingEmptied { device, volumes }.into());
+    }
+    record.closed = false;
+    inner.commit(vec![Change::Device(record)]).await?;
+    drop(inner);
+    pool.keeper.record_event(PoolEvent::DeviceBack {
+        device: name.into(),
+    });
+    pool.keeper.wake();
+    super::get(pool, name).await
 }

@@ -4,18 +4,17 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use crate::pool::jobs::{ByteRange, JobError};
-use crate::pool::keeper::PoolEvent;
-use crate::pool::parts::Devices;
-use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use page_store::verdict::{majority, would_open};
 use page_store::{ReplicaHealth, ReplicaInfo};
 use pool_config::{Change, Plex, VolumeRecord};
 use pool_device::device::FailureCause;
+use pool_model::{ByteRange, PoolEvent};
+use uuid::Uuid;
 use volume::Volume;
+
+use crate::pool::jobs::{self, JobError};
+use crate::pool::{Inner, Pool, PoolError, keeper, servers, thin};
 
 /// How long the command waits for a commit in progress, which may be hanging on this very device.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
@@ -103,288 +102,277 @@ fn majority_lost(members: usize, elsewhere: usize, there: usize) -> Option<(usiz
     (elsewhere < need && elsewhere + there >= need).then_some((elsewhere, need))
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Fails a device, so that nothing on it is used until it is brought online. Returns when its plexes are detached.
-    ///
-    /// # Errors
-    /// [`JobError::WouldLose`] when the device is needed; nothing is changed then. If there is no quorum anyway, the device is
-    /// still taken out of use, which ends any wait for it. [`JobError::NotRecorded`] or [`JobError::NotDetached`] then says
-    /// what could not be recorded. All waits are limited.
-    pub async fn fail(self, name: &str) -> Result<(), PoolError> {
-        let device = self.record(name).await?.uuid;
-        let mut losses = self.losses_without(device).await;
-        if losses.is_empty() {
-            // This takes time, and the device may become needed meanwhile.
-            self.pool.servers().finish_counter(device).await;
-            losses = self.losses_without(device).await;
-        }
-        if !losses.is_empty() {
-            let device = name.into();
-            return Err(JobError::WouldLose { device, losses }.into());
-        }
-        let down = self
-            .pool
-            .upkeep()
-            .device_down(device, FailureCause::Other, REASON)
-            .await;
-        down.map_err(|error| not_recorded(name, &error))?;
-        self.detach_all(device, name, &[]).await
+/// Fails a device, so that nothing on it is used until it is brought online. Returns when its plexes are detached.
+///
+/// # Errors
+/// [`JobError::WouldLose`] when the device is needed; nothing is changed then. If there is no quorum anyway, the device is
+/// still taken out of use, which ends any wait for it. [`JobError::NotRecorded`] or [`JobError::NotDetached`] then says
+/// what could not be recorded. All waits are limited.
+pub async fn fail<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<(), PoolError> {
+    let device = super::record(pool, name).await?.uuid;
+    let mut losses = losses_without(pool, device).await;
+    if losses.is_empty() {
+        // This takes time, and the device may become needed meanwhile.
+        servers::finish_counter(pool, device).await;
+        losses = losses_without(pool, device).await;
     }
-
-    /// As [`Devices::fail`], even if something is lost. Returns the losses.
-    ///
-    /// # Errors
-    /// As for [`Devices::fail`], except [`JobError::WouldLose`].
-    pub async fn fail_forced(self, name: &str) -> Result<Vec<Loss>, PoolError> {
-        let device = self.record(name).await?.uuid;
-        let losses = self.losses_without(device).await;
-        self.pool.servers().finish_counter(device).await;
-        let reason = match losses.as_slice() {
-            [] => REASON.to_owned(),
-            // The losses then appear in the device's status and in the event log.
-            losses => format!("{REASON}, although {}", text_of_losses(losses)),
-        };
-        let quorum = |loss: &Loss| matches!(loss, Loss::Configuration { .. });
-        let kept: Vec<String> = losses
-            .iter()
-            .filter_map(|loss| match loss {
-                Loss::Data { volume, .. } => Some(volume.clone()),
-                _ => None,
-            })
-            .collect();
-        if losses.iter().any(quorum) {
-            // Record the failure and detach the plexes while its copy of the configuration still counts.
-            let recorded = self.record_failed(device, &reason).await;
-            let detached = match &recorded {
-                Ok(()) => self.detach_all(device, name, &kept).await,
-                Err(_) => Ok(()),
-            };
-            drop(self.pool.upkeep().out_of_use(device, &reason).await);
-            self.pool.keeper.wake();
-            recorded.map_err(|error| not_recorded(name, &error))?;
-            detached?;
-            return Ok(losses);
-        }
-        let down = self
-            .pool
-            .upkeep()
-            .device_down(device, FailureCause::Other, &reason)
-            .await;
-        down.map_err(|error| not_recorded(name, &error))?;
-        self.detach_all(device, name, &kept).await?;
-        Ok(losses)
+    if !losses.is_empty() {
+        let device = name.into();
+        return Err(JobError::WouldLose { device, losses }.into());
     }
+    let down = keeper::device_down(pool, device, FailureCause::Other, REASON).await;
+    down.map_err(|error| not_recorded(name, &error))?;
+    detach_all(pool, device, name, &[]).await
+}
 
-    /// Detaches the plexes on a device that is out of use. The volumes in `kept` have no other plex, and may keep theirs.
-    async fn detach_all(self, device: Uuid, name: &str, kept: &[String]) -> Result<(), PoolError> {
-        for volume in self.pool.volumes_and_stores() {
-            if volume.fault().is_some() || attached_on(&volume, device).is_empty() {
-                continue;
-            }
-            self.detach_soon(&volume, device).await;
-            let record = volume.record();
-            let is_deleted = self.pool.volume_with(volume.uuid()).is_none();
-            if !is_deleted
-                && !attached_on(&volume, device).is_empty()
-                && !kept.contains(&record.name)
-            {
-                return Err(JobError::NotDetached {
-                    volume: record.name.clone(),
-                    device: name.into(),
-                }
-                .into());
-            }
-        }
-        Ok(())
-    }
-
-    /// Detaches a volume's plexes on a device that is out of use. Returns when they are detached, when an attempt has failed,
-    /// or after a time limit.
-    pub(super) async fn detach_soon(self, volume: &Arc<Volume<D>>, device: Uuid) {
-        self.pool.keeper.retry_detaching(volume.uuid());
-        if self.pool.handle_of(device).is_none() || !self.pool.keeper.is_running() {
-            return self.pool.upkeep().detach_troubled(volume).await;
-        }
-        // Let the keeper do it, because its task is never dropped halfway.
-        self.pool.keeper.wake();
-        let until = self.pool.clock.now().saturating_add(DETACH_PATIENCE);
-        while self.pool.clock.now() < until
-            && !attached_on(volume, device).is_empty()
-            && !self.pool.keeper.has_undetachable_plex(volume.uuid())
-            && self.pool.volume_with(volume.uuid()).is_some()
-        {
-            self.pool.clock.sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Commits the failure of a device that is still in use.
-    async fn record_failed(self, device: Uuid, reason: &str) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let record = inner.config()?.devices.get(&device).cloned();
-        let mut record = record.ok_or(PoolError::NoDevice)?;
-        record.fail(FailureCause::Other, reason);
-        let name = record.name.clone();
-        inner.commit(vec![Change::Device(record)]).await?;
-        drop(inner);
-        self.pool.keeper.record_event(PoolEvent::DeviceFailed {
-            device: name,
-            reason: reason.to_owned(),
-        });
-        Ok(())
-    }
-
-    /// What would be lost without a device, for the warning before it is failed. A device that is missing or hangs costs no
-    /// majority, because it contributes to none now.
-    ///
-    /// No wait in it lasts longer than a few seconds.
-    pub async fn losses_without(self, device: Uuid) -> Vec<Loss> {
-        let mut losses: Vec<Loss> = self
-            .pool
-            .upkeep()
-            .needing(device)
-            .into_iter()
-            .map(|volume| self.data_lost(volume, device))
-            .collect();
-        // Operators know thin volumes, and not their slabs.
-        let slab = |loss: &Loss| match loss {
-            Loss::Data { volume, .. } => pool_config::StoreKind::slab_in_name(volume),
+/// As [`fail`], even if something is lost. Returns the losses.
+///
+/// # Errors
+/// As for [`fail`], except [`JobError::WouldLose`].
+pub async fn fail_forced<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+) -> Result<Vec<Loss>, PoolError> {
+    let device = super::record(pool, name).await?.uuid;
+    let losses = losses_without(pool, device).await;
+    servers::finish_counter(pool, device).await;
+    let reason = match losses.as_slice() {
+        [] => REASON.to_owned(),
+        // The losses then appear in the device's status and in the event log.
+        losses => format!("{REASON}, although {}", text_of_losses(losses)),
+    };
+    let quorum = |loss: &Loss| matches!(loss, Loss::Configuration { .. });
+    let kept: Vec<String> = losses
+        .iter()
+        .filter_map(|loss| match loss {
+            Loss::Data { volume, .. } => Some(volume.clone()),
             _ => None,
-        };
-        let readers = self
-            .pool
-            .thin()
-            .readers_of(&losses.iter().filter_map(slab).collect());
-        let of_readers = Vec::from_iter(readers.iter().map(|volume| Loss::Data {
-            volume: volume.record().name.clone(),
-            ranges: Vec::new(),
-        }));
-        losses.retain(|loss| !matches!(loss, Loss::Data { volume, .. } if readers.iter().any(|it| it.record().name == *volume)));
-        losses.splice(0..0, of_readers);
-        let Some(handle) = self.pool.handle_of(device) else {
-            return losses;
-        };
-        let answers =
-            handle.is_online() && handle.abandoned() == 0 && !self.pool.keeper.hangs(device);
-        if !answers {
-            return losses;
-        }
-        for volume in self.pool.volumes_and_stores() {
-            let record = volume.record();
-            if volume.fault().is_some() && self.only_there(&record, device) {
-                losses.push(Loss::Data {
-                    volume: record.name.clone(),
-                    ranges: Vec::new(),
-                });
-            }
-            losses.extend(self.keys_lost(&volume, &record, device).await);
-        }
-        // A commit that hangs on this very device may hold the lock. Then nothing more can be checked, and the device must be
-        // failed.
-        if let Some(inner) = self
-            .pool
-            .clock
-            .at_most(COMMIT_PATIENCE, self.pool.inner.lock())
-            .await
-        {
-            losses.extend(configuration_lost(&inner, device));
-            let of = inner.documents_on(device).into_iter();
-            losses.extend(of.map(|of| Loss::QuorumDevice { of }));
-        }
-        losses
-    }
-
-    /// Whether the pool needs nothing of a device: other devices have all its data, and a majority of its keys and of the
-    /// configuration. Unlike [`Devices::losses_without`], it also says no for a device that is needed to regain a majority.
-    pub(in crate::pool) async fn can_do_without(self, device: Uuid) -> bool {
-        let have_majority =
-            |copies: &[ReplicaInfo]| would_open(copies, |at| at != device && self.answers(at));
-        for volume in self.pool.volumes_and_stores() {
-            let record = volume.record();
-            if record.extents().all(|extent| extent.device != device) {
-                continue;
-            }
-            let Ok(region) = volume.private_region() else {
-                return false;
-            };
-            let has_keys = record.keys.iter().any(|keys| keys.extent.device == device);
-            if has_keys && !have_majority(&region.health().await) {
-                return false;
-            }
-        }
-        let inner = self.pool.inner.lock().await;
-        let config = inner.config.as_ref();
-        let is_spare = config.is_some_and(|config| have_majority(&config.health()))
-            && inner.documents_on(device).is_empty();
-        drop(inner);
-        is_spare && self.pool.upkeep().needing(device).is_empty()
-    }
-
-    fn data_lost(self, name: String, device: Uuid) -> Loss {
-        let ranges = self.pool.volume(&name).map_or_else(
-            |_| Vec::new(),
-            |volume| {
-                let record = volume.record();
-                self.pool
-                    .jobs()
-                    .only_in(&volume, &record, &attached_on(&volume, device))
-            },
-        );
-        Loss::Data {
-            volume: name,
-            ranges,
-        }
-    }
-
-    /// For a volume that is not served: whether every usable copy depends on the device.
-    fn only_there(self, record: &VolumeRecord, device: Uuid) -> bool {
-        let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
-        let elsewhere = |plex: &Plex| {
-            let mut extents = plex.extents();
-            extents.all(|extent| extent.device != device && self.answers(extent.device))
-        };
-        record.plexes.iter().any(|plex| plex.is_on(device)) && !attached.any(elsewhere)
-    }
-
-    /// Whether a device is online and answers.
-    fn answers(self, device: Uuid) -> bool {
-        let hangs = self.pool.keeper.hangs(device);
-        let handle = self.pool.handle_of(device);
-        handle.is_some_and(|handle| handle.is_online() && handle.abandoned() == 0 && !hangs)
-    }
-
-    async fn keys_lost(
-        self,
-        volume: &Volume<D>,
-        record: &VolumeRecord,
-        device: Uuid,
-    ) -> Option<Loss> {
-        if record.keys.iter().all(|keys| keys.extent.device != device) {
-            return None;
-        }
-        let (members, current): (usize, Vec<Uuid>) = match volume.private_region() {
-            Ok(region) => {
-                let copies = region.health().await;
-                let current = copies.iter().filter_map(|copy| {
-                    let current = copy.health == ReplicaHealth::Current;
-                    copy.device.filter(|_| current)
-                });
-                (copies.len(), current.collect())
-            }
-            // The volume is not served, so the members are unknown. Any candidate may be one.
-            Err(_) => {
-                let devices = record.keys.iter().map(|keys| keys.extent.device);
-                (record.keys.len(), devices.collect())
-            }
-        };
-        let counted = current.into_iter().filter(|at| self.answers(*at));
-        let (there, elsewhere): (Vec<Uuid>, Vec<Uuid>) = counted.partition(|at| *at == device);
-        let (have, need) = majority_lost(members, elsewhere.len(), there.len())?;
-        Some(Loss::Keys {
-            volume: record.name.clone(),
-            have,
-            need,
         })
+        .collect();
+    if losses.iter().any(quorum) {
+        // Record the failure and detach the plexes while its copy of the configuration still counts.
+        let recorded = record_failed(pool, device, &reason).await;
+        let detached = match &recorded {
+            Ok(()) => detach_all(pool, device, name, &kept).await,
+            Err(_) => Ok(()),
+        };
+        drop(keeper::out_of_use(pool, device, &reason).await);
+        pool.keeper.wake();
+        recorded.map_err(|error| not_recorded(name, &error))?;
+        detached?;
+        return Ok(losses);
     }
+    let down = keeper::device_down(pool, device, FailureCause::Other, &reason).await;
+    down.map_err(|error| not_recorded(name, &error))?;
+    detach_all(pool, device, name, &kept).await?;
+    Ok(losses)
+}
+
+/// Detaches the plexes on a device that is out of use. The volumes in `kept` have no other plex, and may keep theirs.
+async fn detach_all<D: BlockDevice>(
+    pool: &Pool<D>,
+    device: Uuid,
+    name: &str,
+    kept: &[String],
+) -> Result<(), PoolError> {
+    for volume in pool.volumes_and_stores() {
+        if volume.fault().is_some() || attached_on(&volume, device).is_empty() {
+            continue;
+        }
+        detach_soon(pool, &volume, device).await;
+        let record = volume.record();
+        let is_deleted = pool.volume_with(volume.uuid()).is_none();
+        if !is_deleted && !attached_on(&volume, device).is_empty() && !kept.contains(&record.name) {
+            return Err(JobError::NotDetached {
+                volume: record.name.clone(),
+                device: name.into(),
+            }
+            .into());
+        }
+    }
+    Ok(())
+}
+
+/// Detaches a volume's plexes on a device that is out of use. Returns when they are detached, when an attempt has failed,
+/// or after a time limit.
+pub(super) async fn detach_soon<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    device: Uuid,
+) {
+    pool.keeper.retry_detaching(volume.uuid());
+    if pool.handle_of(device).is_none() || !pool.keeper.is_running() {
+        return keeper::detach_troubled(pool, volume).await;
+    }
+    // Let the keeper do it, because its task is never dropped halfway.
+    pool.keeper.wake();
+    let until = pool.clock.now().saturating_add(DETACH_PATIENCE);
+    while pool.clock.now() < until
+        && !attached_on(volume, device).is_empty()
+        && !pool.keeper.has_undetachable_plex(volume.uuid())
+        && pool.volume_with(volume.uuid()).is_some()
+    {
+        pool.clock.sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Commits the failure of a device that is still in use.
+async fn record_failed<D: BlockDevice>(
+    pool: &Pool<D>,
+    device: Uuid,
+    reason: &str,
+) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let record = inner.config()?.devices.get(&device).cloned();
+    let mut record = record.ok_or(PoolError::NoDevice)?;
+    record.fail(FailureCause::Other, reason);
+    let name = record.name.clone();
+    inner.commit(vec![Change::Device(record)]).await?;
+    drop(inner);
+    pool.keeper.record_event(PoolEvent::DeviceFailed {
+        device: name,
+        reason: reason.to_owned(),
+    });
+    Ok(())
+}
+
+/// What would be lost without a device, for the warning before it is failed. A device that is missing or hangs costs no
+/// majority, because it contributes to none now.
+///
+/// No wait in it lasts longer than a few seconds.
+pub async fn losses_without<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> Vec<Loss> {
+    let mut losses: Vec<Loss> = keeper::needing(pool, device)
+        .into_iter()
+        .map(|volume| data_lost(pool, volume, device))
+        .collect();
+    // Operators know thin volumes, and not their slabs.
+    let slab = |loss: &Loss| match loss {
+        Loss::Data { volume, .. } => pool_config::StoreKind::slab_in_name(volume),
+        _ => None,
+    };
+    let readers = thin::readers_of(pool, &losses.iter().filter_map(slab).collect());
+    let of_readers = Vec::from_iter(readers.iter().map(|volume| Loss::Data {
+        volume: volume.record().name.clone(),
+        ranges: Vec::new(),
+    }));
+    losses.retain(|loss| !matches!(loss, Loss::Data { volume, .. } if readers.iter().any(|it| it.record().name == *volume)));
+    losses.splice(0..0, of_readers);
+    let Some(handle) = pool.handle_of(device) else {
+        return losses;
+    };
+    let answers = handle.is_online() && handle.abandoned() == 0 && !pool.keeper.hangs(device);
+    if !answers {
+        return losses;
+    }
+    for volume in pool.volumes_and_stores() {
+        let record = volume.record();
+        if volume.fault().is_some() && only_there(pool, &record, device) {
+            losses.push(Loss::Data {
+                volume: record.name.clone(),
+                ranges: Vec::new(),
+            });
+        }
+        losses.extend(keys_lost(pool, &volume, &record, device).await);
+    }
+    // A commit that hangs on this very device may hold the lock. Then nothing more can be checked, and the device must be
+    // failed.
+    if let Some(inner) = pool.clock.at_most(COMMIT_PATIENCE, pool.inner.lock()).await {
+        losses.extend(configuration_lost(&inner, device));
+        let of = inner.documents_on(device).into_iter();
+        losses.extend(of.map(|of| Loss::QuorumDevice { of }));
+    }
+    losses
+}
+
+/// Whether the pool needs nothing of a device: other devices have all its data, and a majority of its keys and of the
+/// configuration. Unlike [`losses_without`], it also says no for a device that is needed to regain a majority.
+pub async fn can_do_without<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> bool {
+    let have_majority =
+        |copies: &[ReplicaInfo]| would_open(copies, |at| at != device && answers(pool, at));
+    for volume in pool.volumes_and_stores() {
+        let record = volume.record();
+        if record.extents().all(|extent| extent.device != device) {
+            continue;
+        }
+        let Ok(region) = volume.private_region() else {
+            return false;
+        };
+        let has_keys = record.keys.iter().any(|keys| keys.extent.device == device);
+        if has_keys && !have_majority(&region.health().await) {
+            return false;
+        }
+    }
+    let inner = pool.inner.lock().await;
+    let config = inner.config.as_ref();
+    let is_spare = config.is_some_and(|config| have_majority(&config.health()))
+        && inner.documents_on(device).is_empty();
+    drop(inner);
+    is_spare && keeper::needing(pool, device).is_empty()
+}
+
+fn data_lost<D: BlockDevice>(pool: &Pool<D>, name: String, device: Uuid) -> Loss {
+    let ranges = pool.volume(&name).map_or_else(
+        |_| Vec::new(),
+        |volume| {
+            let record = volume.record();
+            jobs::only_in(&volume, &record, &attached_on(&volume, device))
+        },
+    );
+    Loss::Data {
+        volume: name,
+        ranges,
+    }
+}
+
+/// For a volume that is not served: whether every usable copy depends on the device.
+fn only_there<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord, device: Uuid) -> bool {
+    let mut attached = record.plexes.iter().filter(|plex| plex.is_attached());
+    let elsewhere = |plex: &Plex| {
+        let mut extents = plex.extents();
+        extents.all(|extent| extent.device != device && answers(pool, extent.device))
+    };
+    record.plexes.iter().any(|plex| plex.is_on(device)) && !attached.any(elsewhere)
+}
+
+/// Whether a device is online and answers.
+fn answers<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> bool {
+    let hangs = pool.keeper.hangs(device);
+    let handle = pool.handle_of(device);
+    handle.is_some_and(|handle| handle.is_online() && handle.abandoned() == 0 && !hangs)
+}
+
+async fn keys_lost<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    device: Uuid,
+) -> Option<Loss> {
+    if record.keys.iter().all(|keys| keys.extent.device != device) {
+        return None;
+    }
+    let (members, current): (usize, Vec<Uuid>) = match volume.private_region() {
+        Ok(region) => {
+            let copies = region.health().await;
+            let current = copies.iter().filter_map(|copy| {
+                let current = copy.health == ReplicaHealth::Current;
+                copy.device.filter(|_| current)
+            });
+            (copies.len(), current.collect())
+        }
+        // The volume is not served, so the members are unknown. Any candidate may be one.
+        Err(_) => {
+            let devices = record.keys.iter().map(|keys| keys.extent.device);
+            (record.keys.len(), devices.collect())
+        }
+    };
+    let counted = current.into_iter().filter(|at| answers(pool, *at));
+    let (there, elsewhere): (Vec<Uuid>, Vec<Uuid>) = counted.partition(|at| *at == device);
+    let (have, need) = majority_lost(members, elsewhere.len(), there.len())?;
+    Some(Loss::Keys {
+        volume: record.name.clone(),
+        have,
+        need,
+    })
 }
 
 /// The attached plexes of a volume that have an extent on `device`.

@@ -8,41 +8,38 @@ use pool_config::Change;
 use uuid::Uuid;
 
 use super::claim::relabel;
-use crate::pool::parts::Devices;
-use crate::pool::tenant_devices::follow_renaming;
-use crate::pool::{Inner, PoolError, check_name};
+use crate::pool::tenants::follow_renaming;
+use crate::pool::{Inner, Pool, PoolError, check_name};
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Renames a device that is online.
-    ///
-    /// # Errors
-    /// [`PoolError::NameTaken`], [`PoolError::InvalidName`], [`PoolError::DeviceUnusable`], or a failed write.
-    pub async fn rename(self, old: &str, new: &str) -> Result<(), PoolError> {
-        check_name("device", new)?;
-        let uuid = self.record(old).await?.uuid;
-        let device = {
-            let inner = self.pool.settled().await?;
-            check_name_is_free(&inner, uuid, new)?;
-            inner.check_usable(uuid)?;
-            inner
-                .devices
-                .get(&uuid)
-                .cloned()
-                .ok_or(PoolError::NoDevice)?
-        };
-        relabel(&device, |label| new.clone_into(&mut label.name)).await?;
-        let mut inner = self.pool.settled().await?;
+/// Renames a device that is online.
+///
+/// # Errors
+/// [`PoolError::NameTaken`], [`PoolError::InvalidName`], [`PoolError::DeviceUnusable`], or a failed write.
+pub async fn rename<D: BlockDevice>(pool: &Pool<D>, old: &str, new: &str) -> Result<(), PoolError> {
+    check_name("device", new)?;
+    let uuid = super::record(pool, old).await?.uuid;
+    let device = {
+        let inner = pool.settled().await?;
         check_name_is_free(&inner, uuid, new)?;
-        let config = inner.config()?;
-        let found = config.devices.get(&uuid).cloned();
-        let mut renamed = found.ok_or_else(|| PoolError::NoSuchDevice { name: old.into() })?;
-        let mut changes = follow_renaming(config, &renamed.name, new);
-        new.clone_into(&mut renamed.name);
-        changes.push(Change::Device(renamed));
-        inner.commit(changes).await?;
-        device.set_name(new);
-        Ok(())
-    }
+        inner.check_usable(uuid)?;
+        inner
+            .devices
+            .get(&uuid)
+            .cloned()
+            .ok_or(PoolError::NoDevice)?
+    };
+    relabel(&device, |label| new.clone_into(&mut label.name)).await?;
+    let mut inner = pool.settled().await?;
+    check_name_is_free(&inner, uuid, new)?;
+    let config = inner.config()?;
+    let found = config.devices.get(&uuid).cloned();
+    let mut renamed = found.ok_or_else(|| PoolError::NoSuchDevice { name: old.into() })?;
+    let mut changes = follow_renaming(config, &renamed.name, new);
+    new.clone_into(&mut renamed.name);
+    changes.push(Change::Device(renamed));
+    inner.commit(changes).await?;
+    device.set_name(new);
+    Ok(())
 }
 
 fn check_name_is_free<D: BlockDevice>(

@@ -17,16 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use super::{PATIENCE, attached_on};
-use crate::pool::history::Found;
-use crate::pool::jobs::JobError;
-use crate::pool::keeper::PoolEvent;
-use crate::pool::open::{keys_replicas, map_of, with_fault};
-use crate::pool::parts::Devices;
-use crate::pool::recover_pool::trust_only;
-use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use page_store::Replica;
@@ -35,12 +25,23 @@ use pool_config::{
     Change, Config, ConfigError, ConfigStore, KeysReplica, Plex, RolledBack, VolumeRecord,
 };
 use pool_device::device::{Device, FailureCause, rolled_back};
+use pool_model::PoolEvent;
 use private_region::PrivateRegion;
+use uuid::Uuid;
 use volume::Volume;
 use volume::regions::complete::Complete;
 use volume::regions::{RegionTracker, Regions};
 
+use super::claim::PATIENCE;
+use super::fail::attached_on;
+use super::online;
+use crate::pool::history::Found;
+use crate::pool::jobs::JobError;
+use crate::pool::open::{keys_replicas, map_of, with_fault};
+use crate::pool::recover_pool::trust_only;
+use crate::pool::{Inner, Pool, PoolError, thin};
 use plan::KeysFate;
+
 pub(in crate::pool) use plan::not_served;
 
 /// How many volumes are checked concurrently.
@@ -50,7 +51,7 @@ const VOLUME_PATIENCE: Duration = Duration::from_secs(20);
 /// Why a plex is detached.
 const REASON: &str = "its device went back to an older state";
 
-type Handles<D> = BTreeMap<Uuid, Arc<Device<D>>>;
+pub(in crate::pool) type Handles<D> = BTreeMap<Uuid, Arc<Device<D>>>;
 
 /// The changes that a reverted disk requires.
 struct Consequences<D> {
@@ -59,297 +60,278 @@ struct Consequences<D> {
     to_erase: Vec<Replica<D>>,
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Handles the devices whose counters are below their recorded values. It runs when the pool is opened, before any volume
-    /// is. A device that cannot be written is failed.
-    ///
-    /// # Errors
-    /// The commit's error. The pool must not be opened then.
-    pub(in crate::pool) async fn distrust_at_open(
-        self,
-        store: &mut ConfigStore<D>,
-        devices: &Handles<D>,
-        found: &Found,
-    ) -> Result<(), PoolError> {
-        let (counters, diverged) = (&found.values, found.is_replaced);
-        let is_older = |device: &Uuid| {
-            counters
-                .get(device)
-                .is_some_and(|value| *value < self.pool.recorded.of(*device))
-        };
-        let members: Vec<Uuid> = store.health().iter().map(|copy| copy.uuid).collect();
-        let current = store.current_on();
-        let trusted = members
-            .iter()
-            .filter(|m| current.contains(m) && !is_older(m))
-            .count();
-        let is_config_old =
-            members.iter().any(is_older) && !plan::meets_every_majority(trusted, members.len());
-        // A device that is recorded as failed is handled when it is brought online.
-        let older = devices
-            .values()
-            .filter(|device| device.is_online() && is_older(&device.uuid()));
-        let older: BTreeSet<Uuid> = older.map(|device| device.uuid()).collect();
-        let old_config: Vec<Uuid> = match is_config_old {
-            true => members.iter().copied().filter(is_older).collect(),
-            false => Vec::new(),
-        };
-        let Consequences {
-            mut records,
-            to_erase,
-        } = consequences(store.config(), devices, &older, &old_config, |_| true).await?;
-        for hold in records.iter_mut().filter_map(|r| r.rolled_back.as_mut()) {
-            hold.diverged |= diverged;
-        }
-        let records = records.into_iter().map(|r| Change::Volume(Box::new(r)));
-        let mut changes: Vec<Change> = records.collect();
-        if is_config_old {
-            changes.extend(crate::pool::thin::distrust(&mut store.config().clone()));
-        }
-        if !changes.is_empty() {
-            store.commit(changes).await?;
-        }
-        for (uuid, device) in devices {
-            if older.contains(uuid) {
-                let value = counters.get(uuid).copied().unwrap_or_default();
-                let has_old_vote = members.contains(uuid) && !store.current_on().contains(uuid);
-                let renewed = match has_old_vote {
-                    true => Err("its copy of the configuration could not be repaired".to_owned()),
-                    false => self
-                        .renew(device, value, diverged, &to_erase)
-                        .await
-                        .map_err(|error| error.to_string()),
-                };
-                if let Err(error) = renewed {
-                    device.fail_for(
-                        FailureCause::Reverted,
-                        format!(
-                            "{}; {error}",
-                            rolled_back(value, self.pool.recorded.of(*uuid))
-                        ),
-                    );
-                }
-            }
-            device.expect_history(&self.pool.recorded);
-        }
-        Ok(())
+/// Handles the devices whose counters are below their recorded values. It runs when the pool is opened, before any volume
+/// is. A device that cannot be written is failed.
+///
+/// # Errors
+/// The commit's error. The pool must not be opened then.
+pub(in crate::pool) async fn distrust_at_open<D: BlockDevice>(
+    pool: &Pool<D>,
+    store: &mut ConfigStore<D>,
+    devices: &Handles<D>,
+    found: &Found,
+) -> Result<(), PoolError> {
+    let (counters, diverged) = (&found.values, found.is_replaced);
+    let is_older = |device: &Uuid| {
+        counters
+            .get(device)
+            .is_some_and(|value| *value < pool.recorded.of(*device))
+    };
+    let members: Vec<Uuid> = store.health().iter().map(|copy| copy.uuid).collect();
+    let current = store.current_on();
+    let trusted = members
+        .iter()
+        .filter(|m| current.contains(m) && !is_older(m))
+        .count();
+    let is_config_old =
+        members.iter().any(is_older) && !plan::meets_every_majority(trusted, members.len());
+    // A device that is recorded as failed is handled when it is brought online.
+    let older = devices
+        .values()
+        .filter(|device| device.is_online() && is_older(&device.uuid()));
+    let older: BTreeSet<Uuid> = older.map(|device| device.uuid()).collect();
+    let old_config: Vec<Uuid> = match is_config_old {
+        true => members.iter().copied().filter(is_older).collect(),
+        false => Vec::new(),
+    };
+    let Consequences {
+        mut records,
+        to_erase,
+    } = consequences(store.config(), devices, &older, &old_config, |_| true).await?;
+    for hold in records.iter_mut().filter_map(|r| r.rolled_back.as_mut()) {
+        hold.diverged |= diverged;
     }
-
-    /// Erases what must not vote on a device, and then advances its counter, which showed `value`.
-    async fn renew(
-        self,
-        device: &Arc<Device<D>>,
-        value: u64,
-        diverged: bool,
-        to_erase: &[Replica<D>],
-    ) -> Result<(), PoolError> {
-        let here: Vec<&Replica<D>> = to_erase
-            .iter()
-            .filter(|r| r.device.uuid() == device.uuid())
-            .collect();
-        for batch in here.chunks(TOGETHER) {
-            let erasing = join_all(batch.iter().map(|replica| boxed(replica.erase_headers())));
-            for erased in device.in_time(PATIENCE, "write", erasing).await? {
-                erased.map_err(ConfigError::from)?;
+    let records = records.into_iter().map(|r| Change::Volume(Box::new(r)));
+    let mut changes: Vec<Change> = records.collect();
+    if is_config_old {
+        changes.extend(crate::pool::thin::distrust(&mut store.config().clone()));
+    }
+    if !changes.is_empty() {
+        store.commit(changes).await?;
+    }
+    for (uuid, device) in devices {
+        if older.contains(uuid) {
+            let value = counters.get(uuid).copied().unwrap_or_default();
+            let has_old_vote = members.contains(uuid) && !store.current_on().contains(uuid);
+            let renewed = match has_old_vote {
+                true => Err("its copy of the configuration could not be repaired".to_owned()),
+                false => renew(pool, device, value, diverged, &to_erase)
+                    .await
+                    .map_err(|error| error.to_string()),
+            };
+            if let Err(error) = renewed {
+                device.fail_for(
+                    FailureCause::Reverted,
+                    format!("{}; {error}", rolled_back(value, pool.recorded.of(*uuid))),
+                );
             }
         }
-        device.in_time(PATIENCE, "flush", device.flush()).await??;
-        let restarting = device.restart_counter(&self.pool.recorded);
-        device.in_time(PATIENCE, "write", restarting).await??;
-        self.pool.keeper.record_event(PoolEvent::DeviceRolledBack {
-            device: device.name(),
-            counter: value,
-            recorded: self.pool.recorded.of(device.uuid()),
-            diverged,
-        });
-        Ok(())
+        device.expect_history(&pool.recorded);
     }
+    Ok(())
+}
 
-    /// Prepares a reverted disk, whose counter shows `value`, to be brought online. `offered` is its copy of the configuration.
-    /// Volumes that need the device get a fault, and the caller reopens them.
-    ///
-    /// # Errors
-    /// [`JobError::RolledBackWithoutQuorum`], [`JobError::StillBusy`], [`JobError::NotAtRest`]; the device stays out of use.
-    pub(super) async fn distrust_returning(
-        self,
-        offered: &Replica<D>,
-        value: u64,
-    ) -> Result<(), PoolError> {
-        let (uuid, name) = (offered.uuid, &*offered.device.name());
-        let no_quorum = || {
-            PoolError::from(JobError::RolledBackWithoutQuorum {
-                device: name.into(),
-            })
-        };
-        let mut devices = {
-            let inner = self.pool.settled().await.map_err(|_| no_quorum())?;
-            if inner
-                .devices
-                .get(&uuid)
-                .is_some_and(|old| old.abandoned() > 0)
-            {
-                return Err(JobError::StillBusy { name: name.into() }.into());
-            }
-            // Anything prepared there is lost, and no record names its owner yet.
-            let is_preparing = !inner.making.is_empty() || !self.pool.resizes.is_empty();
-            if is_preparing && inner.space.is_held_on(uuid) {
-                let what = format!("a volume is being created or grown on device {name}");
-                return Err(PoolError::UnderWay { what });
-            }
-            if !inner.has_majority_without(uuid) {
-                return Err(no_quorum());
-            }
-            inner.devices.clone()
-        };
-        devices.insert(uuid, offered.device.clone());
-        if !self
-            .detach_before_reopening(uuid, name)
-            .await?
-            .leaving
-            .is_empty()
+/// Erases what must not vote on a device, and then advances its counter, which showed `value`.
+async fn renew<D: BlockDevice>(
+    pool: &Pool<D>,
+    device: &Arc<Device<D>>,
+    value: u64,
+    diverged: bool,
+    to_erase: &[Replica<D>],
+) -> Result<(), PoolError> {
+    let here: Vec<&Replica<D>> = to_erase
+        .iter()
+        .filter(|r| r.device.uuid() == device.uuid())
+        .collect();
+    for batch in here.chunks(TOGETHER) {
+        let erasing = join_all(batch.iter().map(|replica| boxed(replica.erase_headers())));
+        for erased in device.in_time(PATIENCE, "write", erasing).await? {
+            erased.map_err(ConfigError::from)?;
+        }
+    }
+    device.in_time(PATIENCE, "flush", device.flush()).await??;
+    let restarting = device.restart_counter(&pool.recorded);
+    device.in_time(PATIENCE, "write", restarting).await??;
+    pool.keeper.record_event(PoolEvent::DeviceRolledBack {
+        device: device.name(),
+        counter: value,
+        recorded: pool.recorded.of(device.uuid()),
+        diverged,
+    });
+    Ok(())
+}
+
+/// Prepares a reverted disk, whose counter shows `value`, to be brought online. `offered` is its copy of the configuration.
+/// Volumes that need the device get a fault, and the caller reopens them.
+///
+/// # Errors
+/// [`JobError::RolledBackWithoutQuorum`], [`JobError::StillBusy`], [`JobError::NotAtRest`]; the device stays out of use.
+pub(super) async fn distrust_returning<D: BlockDevice>(
+    pool: &Pool<D>,
+    offered: &Replica<D>,
+    value: u64,
+) -> Result<(), PoolError> {
+    let (uuid, name) = (offered.uuid, &*offered.device.name());
+    let no_quorum = || {
+        PoolError::from(JobError::RolledBackWithoutQuorum {
+            device: name.into(),
+        })
+    };
+    let mut devices = {
+        let inner = pool.settled().await.map_err(|_| no_quorum())?;
+        if inner
+            .devices
+            .get(&uuid)
+            .is_some_and(|old| old.abandoned() > 0)
         {
+            return Err(JobError::StillBusy { name: name.into() }.into());
+        }
+        // Anything prepared there is lost, and no record names its owner yet.
+        let is_preparing = !inner.making.is_empty() || !pool.resizes.is_empty();
+        if is_preparing && inner.space.is_held_on(uuid) {
+            let what = format!("a volume is being created or grown on device {name}");
+            return Err(PoolError::UnderWay { what });
+        }
+        if !inner.has_majority_without(uuid) {
             return Err(no_quorum());
         }
-        let older = BTreeSet::from([uuid]);
-        let is_concerned = |volume: &Arc<Volume<D>>| {
-            volume.fault().is_none()
-                && volume
-                    .record()
-                    .extents()
-                    .any(|extent| extent.device == uuid)
-        };
-        let (mut staying, mut stopping, mut to_erase) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for volume in self
-            .pool
-            .volumes_and_stores()
-            .into_iter()
-            .filter(is_concerned)
-        {
-            let (fate, replicas) = keys_fate(&volume.record(), &devices, &older).await?;
-            if fate == KeysFate::Doubt || !attached_on(&volume, uuid).is_empty() {
-                stopping.push(volume);
-                continue;
-            }
-            self.mark_wholly_stale(&volume, uuid, name).await?;
-            to_erase.extend(replicas);
-            staying.insert(volume.uuid(), volume);
-        }
-        let closed = self.close_to_reopen(stopping, uuid, name).await?;
-        let mut inner = self.pool.inner.lock().await;
-        self.pool.update_volumes(|table| {
-            for (volume, _) in closed
-                .iter()
-                .filter(|(volume, _)| self.pool.is_current(volume))
-            {
-                table.insert(
-                    volume.key(),
-                    with_fault(volume, format!("device {name} went back to an older state")),
-                );
-                self.pool.keeper.forget_troubles(volume.uuid());
-            }
-        });
-        drop(closed);
-        self.pool.settle(&mut inner).await?;
-        let volumes: BTreeMap<Uuid, _> = self
-            .pool
-            .volumes_and_stores()
-            .into_iter()
-            .map(|v| (v.uuid(), v))
-            .collect();
-        let stays = |volume: &Arc<Volume<D>>| {
-            staying
-                .get(&volume.uuid())
-                .is_some_and(|v| Arc::ptr_eq(v, volume))
-        };
-        if let Some(missed) = volumes
-            .values()
-            .find(|volume| is_concerned(volume) && !stays(volume))
-        {
-            let volume = missed.record().name.clone();
-            return Err(JobError::Changed { volume }.into());
-        }
-        let has_fault = |record: &VolumeRecord| {
-            volumes
-                .get(&record.uuid)
-                .is_none_or(|v| v.fault().is_some())
-        };
-        let found = consequences(inner.config()?, &devices, &older, &[], has_fault).await?;
-        if let Some(store) = &mut inner.config {
-            store.distrust(uuid);
-        }
-        // Commit even without a change. That proves that the others are a majority, before this copy is erased.
-        let changes = found
-            .records
-            .iter()
-            .map(|r| Change::Volume(Box::new(r.clone())));
-        inner.commit(changes.collect()).await?;
-        self.pool.thin().follow(inner.config()?);
-        for record in found.records {
-            if let Some(volume) = volumes.get(&record.uuid) {
-                volume.adopt(record, None);
-            }
-        }
-        drop(inner);
-        to_erase.extend(found.to_erase);
-        to_erase.push(offered.clone());
-        self.renew(&offered.device, value, false, &to_erase).await
+        inner.devices.clone()
+    };
+    devices.insert(uuid, offered.device.clone());
+    if !online::detach_before_reopening(pool, uuid, name)
+        .await?
+        .leaving
+        .is_empty()
+    {
+        return Err(no_quorum());
     }
+    let older = BTreeSet::from([uuid]);
+    let is_concerned = |volume: &Arc<Volume<D>>| {
+        volume.fault().is_none()
+            && volume
+                .record()
+                .extents()
+                .any(|extent| extent.device == uuid)
+    };
+    let (mut staying, mut stopping, mut to_erase) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for volume in pool.volumes_and_stores().into_iter().filter(is_concerned) {
+        let (fate, replicas) = keys_fate(&volume.record(), &devices, &older).await?;
+        if fate == KeysFate::Doubt || !attached_on(&volume, uuid).is_empty() {
+            stopping.push(volume);
+            continue;
+        }
+        mark_wholly_stale(pool, &volume, uuid, name).await?;
+        to_erase.extend(replicas);
+        staying.insert(volume.uuid(), volume);
+    }
+    let closed = online::close_to_reopen(pool, stopping, uuid, name).await?;
+    let mut inner = pool.inner.lock().await;
+    pool.update_volumes(|table| {
+        for (volume, _) in closed.iter().filter(|(volume, _)| pool.is_current(volume)) {
+            table.insert(
+                volume.key(),
+                with_fault(volume, format!("device {name} went back to an older state")),
+            );
+            pool.keeper.forget_troubles(volume.uuid());
+        }
+    });
+    drop(closed);
+    pool.settle(&mut inner).await?;
+    let volumes: BTreeMap<Uuid, _> = pool
+        .volumes_and_stores()
+        .into_iter()
+        .map(|v| (v.uuid(), v))
+        .collect();
+    let stays = |volume: &Arc<Volume<D>>| {
+        staying
+            .get(&volume.uuid())
+            .is_some_and(|v| Arc::ptr_eq(v, volume))
+    };
+    if let Some(missed) = volumes
+        .values()
+        .find(|volume| is_concerned(volume) && !stays(volume))
+    {
+        let volume = missed.record().name.clone();
+        return Err(JobError::Changed { volume }.into());
+    }
+    let has_fault = |record: &VolumeRecord| {
+        volumes
+            .get(&record.uuid)
+            .is_none_or(|v| v.fault().is_some())
+    };
+    let found = consequences(inner.config()?, &devices, &older, &[], has_fault).await?;
+    if let Some(store) = &mut inner.config {
+        store.distrust(uuid);
+    }
+    // Commit even without a change. That proves that the others are a majority, before this copy is erased.
+    let changes = found
+        .records
+        .iter()
+        .map(|r| Change::Volume(Box::new(r.clone())));
+    inner.commit(changes.collect()).await?;
+    thin::follow(pool, inner.config()?);
+    for record in found.records {
+        if let Some(volume) = volumes.get(&record.uuid) {
+            volume.adopt(record, None);
+        }
+    }
+    drop(inner);
+    to_erase.extend(found.to_erase);
+    to_erase.push(offered.clone());
+    renew(pool, &offered.device, value, false, &to_erase).await
+}
 
-    /// Makes all that a served volume has on a device stale. Its plexes there are detached.
-    async fn mark_wholly_stale(
-        self,
-        volume: &Arc<Volume<D>>,
-        device: Uuid,
-        name: &str,
-    ) -> Result<(), PoolError> {
-        let not_at_rest = || JobError::NotAtRest {
-            volume: volume.record().name.clone(),
-            device: name.into(),
-        };
-        let region = volume.private_region()?;
-        let distrusted = self
-            .pool
-            .clock
-            .at_most(VOLUME_PATIENCE, region.distrust(device))
-            .await;
-        distrusted.ok_or_else(not_at_rest)??;
-        let plexes = self
-            .pool
-            .clock
-            .at_most(VOLUME_PATIENCE, self.pool.change_plexes(volume))
-            .await;
-        let _plexes = plexes.ok_or_else(not_at_rest)?;
-        let record = volume.record();
-        for plex in record.plexes.iter().filter(|plex| plex.is_on(device)) {
-            let all = Regions::new(volume.mirror().regions(), true);
-            let marked = volume.mirror().mark_stale(plex.uuid, &all).await;
-            marked.map_err(|error| JobError::Copies {
-                volume: record.name.clone(),
-                problem: error.to_string(),
-            })?;
-        }
-        Ok(())
+/// Makes all that a served volume has on a device stale. Its plexes there are detached.
+async fn mark_wholly_stale<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    device: Uuid,
+    name: &str,
+) -> Result<(), PoolError> {
+    let not_at_rest = || JobError::NotAtRest {
+        volume: volume.record().name.clone(),
+        device: name.into(),
+    };
+    let region = volume.private_region()?;
+    let distrusted = pool
+        .clock
+        .at_most(VOLUME_PATIENCE, region.distrust(device))
+        .await;
+    distrusted.ok_or_else(not_at_rest)??;
+    let plexes = pool
+        .clock
+        .at_most(VOLUME_PATIENCE, pool.change_plexes(volume))
+        .await;
+    let _plexes = plexes.ok_or_else(not_at_rest)?;
+    let record = volume.record();
+    for plex in record.plexes.iter().filter(|plex| plex.is_on(device)) {
+        let all = Regions::new(volume.mirror().regions(), true);
+        let marked = volume.mirror().mark_stale(plex.uuid, &all).await;
+        marked.map_err(|error| JobError::Copies {
+            volume: record.name.clone(),
+            problem: error.to_string(),
+        })?;
     }
+    Ok(())
+}
 
-    /// Before a volume is reopened, checks whether it still has to wait for an operator. A complete copy may have returned.
-    ///
-    /// # Errors
-    /// The commit's error.
-    pub(in crate::pool) async fn review_rollback(
-        self,
-        inner: &mut Inner<D>,
-        mut record: VolumeRecord,
-    ) -> Result<VolumeRecord, PoolError> {
-        if record.rolled_back.is_some() {
-            distrust_plexes(&mut record, &inner.devices, &BTreeSet::new()).await?;
-            if record.rolled_back.is_none() {
-                inner
-                    .commit(vec![Change::Volume(Box::new(record.clone()))])
-                    .await?;
-            }
+/// Before a volume is reopened, checks whether it still has to wait for an operator. A complete copy may have returned.
+///
+/// # Errors
+/// The commit's error.
+pub(in crate::pool) async fn review_rollback<D: BlockDevice>(
+    inner: &mut Inner<D>,
+    mut record: VolumeRecord,
+) -> Result<VolumeRecord, PoolError> {
+    if record.rolled_back.is_some() {
+        distrust_plexes(&mut record, &inner.devices, &BTreeSet::new()).await?;
+        if record.rolled_back.is_none() {
+            inner
+                .commit(vec![Change::Volume(Box::new(record.clone()))])
+                .await?;
         }
-        Ok(record)
     }
+    Ok(record)
 }
 
 impl<D: BlockDevice> Inner<D> {

@@ -1,19 +1,18 @@
 //! The tiebreaker: a small device beside two disks, so that losing either disk leaves a majority. The code calls it a witness.
 //!
 //! It holds a copy of the configuration and replicas of private regions, never data. The daemon creates a file for it in its
-//! state directory when [`Devices::witness_needed`] says so. It removes the file when [`Devices::witnesses_to_remove`] names it
+//! state directory when [`witness_needed`] says so. It removes the file when [`witnesses_to_remove`] names it
 //! and it is empty. If the file is lost, a new tiebreaker is added before the old one is removed.
 //!
 //! A pool on shared disks has no such file, because only one server would reach it. In a pool of [local
 //! disks](crate::pool::machines), the file is on the witness, which is a separate computer.
 
+use block::BlockDevice;
+use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};
 use uuid::Uuid;
 
 use super::info;
-use crate::pool::parts::Devices;
-use crate::pool::{DeviceInfo, DeviceSource, Inner, PoolError};
-use block::BlockDevice;
-use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};
+use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError};
 
 /// Size of a tiebreaker's file in bytes. It has room for a replica of every possible volume, and for the largest configuration.
 /// The file is sparse.
@@ -68,67 +67,66 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Whether a tiebreaker must be added: there are exactly two data devices, or two that are not closed, and no tiebreaker
-    /// works.
-    pub async fn witness_needed(self) -> bool {
-        let inner = self.pool.inner.lock().await;
-        inner.witness_wanted()
-            && !self.pool.life.is_head()
-            && !inner
-                .of_role(DeviceRole::Witness)
-                .any(|record| inner.is_usable(record.uuid))
-    }
-
-    /// Adds a tiebreaker. It is named `witness`, or `witness-2` and so on while an old one exists.
-    ///
-    /// # Errors
-    /// [`PoolError`], as for [`Devices::add`].
-    pub async fn witness_add(self, source: DeviceSource<D>) -> Result<DeviceInfo, PoolError> {
-        let name = {
-            let inner = self.pool.inner.lock().await;
-            let config = inner.config()?;
-            let taken = |name: &str| {
-                inner.joining.contains(name)
-                    || config.devices.values().any(|device| device.name == name)
-            };
-            // There are fewer devices than names.
-            (1..=config.devices.len() + inner.joining.len() + 1)
-                .map(|number| match number {
-                    1 => "witness".to_owned(),
-                    number => format!("witness-{number}"),
-                })
-                .find(|name| !taken(name))
-                .unwrap_or_default()
-        };
-        self.join(&name, source, false, DeviceRole::Witness).await
-    }
-
-    /// The tiebreakers that are not needed. With exactly two data devices (in all, or not closed) one is kept, and otherwise
-    /// none. The keeper moves their replicas, and [`Devices::remove`] removes each once its `volumes` is empty.
-    pub async fn witnesses_to_remove(self) -> Vec<DeviceInfo> {
-        let inner = self.pool.inner.lock().await;
-        let kept = inner
-            .witness_to_keep()
-            .filter(|_| !self.pool.life.is_head());
-        let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
-            None => Some(witness.uuid) != kept,
-            // A server's own witness file is of no use once its vote is gone.
-            machine => {
-                !inner.votes(witness.uuid)
-                    && inner
-                        .of_role(DeviceRole::Data)
-                        .any(|disk| disk.machine == *machine)
-            }
-        };
-        let mut surplus: Vec<&DeviceRecord> = inner
+/// Whether a tiebreaker must be added: there are exactly two data devices, or two that are not closed, and no tiebreaker
+/// works.
+pub async fn witness_needed<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    let inner = pool.inner.lock().await;
+    inner.witness_wanted()
+        && !pool.life.is_head()
+        && !inner
             .of_role(DeviceRole::Witness)
-            .filter(is_surplus)
-            .collect();
-        surplus.sort_by(|a, b| a.name.cmp(&b.name));
-        surplus
-            .into_iter()
-            .filter_map(|record| info(&inner, record.uuid))
-            .collect()
-    }
+            .any(|record| inner.is_usable(record.uuid))
+}
+
+/// Adds a tiebreaker. It is named `witness`, or `witness-2` and so on while an old one exists.
+///
+/// # Errors
+/// [`PoolError`], as for `add`.
+pub async fn witness_add<D: BlockDevice>(
+    pool: &Pool<D>,
+    source: DeviceSource<D>,
+) -> Result<DeviceInfo, PoolError> {
+    let name = {
+        let inner = pool.inner.lock().await;
+        let config = inner.config()?;
+        let taken = |name: &str| {
+            inner.joining.contains(name)
+                || config.devices.values().any(|device| device.name == name)
+        };
+        // There are fewer devices than names.
+        (1..=config.devices.len() + inner.joining.len() + 1)
+            .map(|number| match number {
+                1 => "witness".to_owned(),
+                number => format!("witness-{number}"),
+            })
+            .find(|name| !taken(name))
+            .unwrap_or_default()
+    };
+    super::join(pool, &name, source, false, DeviceRole::Witness).await
+}
+
+/// The tiebreakers that are not needed. With exactly two data devices (in all, or not closed) one is kept, and otherwise
+/// none. The keeper moves their replicas, and `remove` removes each once its `volumes` is empty.
+pub async fn witnesses_to_remove<D: BlockDevice>(pool: &Pool<D>) -> Vec<DeviceInfo> {
+    let inner = pool.inner.lock().await;
+    let kept = inner.witness_to_keep().filter(|_| !pool.life.is_head());
+    let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
+        None => Some(witness.uuid) != kept,
+        // A server's own witness file is of no use once its vote is gone.
+        machine => {
+            !inner.votes(witness.uuid)
+                && inner
+                    .of_role(DeviceRole::Data)
+                    .any(|disk| disk.machine == *machine)
+        }
+    };
+    let mut surplus: Vec<&DeviceRecord> = inner
+        .of_role(DeviceRole::Witness)
+        .filter(is_surplus)
+        .collect();
+    surplus.sort_by(|a, b| a.name.cmp(&b.name));
+    surplus
+        .into_iter()
+        .filter_map(|record| info(&inner, record.uuid))
+        .collect()
 }

@@ -13,11 +13,10 @@ use volume::Volume;
 use volume::bit_sectors::bytes_for;
 use volume::translate::Area;
 
-use super::Filling;
-use super::map::{MAX_CHUNK_BYTES, chunks_in};
+use super::map::{self, MAX_CHUNK_BYTES, chunks_in};
 use crate::pool::create::{Purpose, check_request, has_room_beside};
 use crate::pool::open::map_of;
-use crate::pool::{CreateVolume, Feature, Inner, PoolError};
+use crate::pool::{CreateVolume, Feature, Inner, Pool, PoolError, maps, thin};
 
 /// The sizes that decide how new space is zeroed. Only tests change them.
 #[derive(Clone, Copy, Debug)]
@@ -139,208 +138,211 @@ fn note(volume: &str, reason: ZeroedFirst) -> ZeroedFirst {
     reason
 }
 
-impl<D: BlockDevice> Filling<'_, D> {
-    /// How new space is zeroed.
-    pub fn sizes(&self) -> ZeroingSizes {
-        *self.pool.zeroing_sizes.0.lock()
-    }
+/// How new space is zeroed.
+pub fn sizes<D: BlockDevice>(pool: &Pool<D>) -> ZeroingSizes {
+    *pool.zeroing_sizes.0.lock()
+}
 
-    /// Changes how new space is zeroed.
-    pub fn set_sizes(&self, sizes: ZeroingSizes) {
-        *self.pool.zeroing_sizes.0.lock() = sizes;
-    }
+/// Changes how new space is zeroed.
+pub fn set_sizes<D: BlockDevice>(pool: &Pool<D>, sizes: ZeroingSizes) {
+    *pool.zeroing_sizes.0.lock() = sizes;
+}
 
-    /// Creates a volume that reads as zeroes. If the command had to wait long for them, it also returns why.
-    ///
-    /// # Errors
-    /// [`PoolError`]. There is no such volume then.
-    pub async fn create(
-        &self,
-        request: CreateVolume,
-    ) -> Result<(Arc<Volume<D>>, Option<ZeroedFirst>), PoolError> {
-        check_request(&request)?;
-        let (volume, zeroed) = self.create_for(request, Purpose::Plain).await?;
-        self.pool.thin().wait_for_checksums(&volume.record()).await;
-        Ok((volume, zeroed))
-    }
+/// Creates a volume that reads as zeroes. If the command had to wait long for them, it also returns why.
+///
+/// # Errors
+/// [`PoolError`]. There is no such volume then.
+pub async fn create<D: BlockDevice>(
+    pool: &Pool<D>,
+    request: CreateVolume,
+) -> Result<(Arc<Volume<D>>, Option<ZeroedFirst>), PoolError> {
+    check_request(&request)?;
+    let (volume, zeroed) = create_for(pool, request, Purpose::Plain).await?;
+    thin::wait_for_checksums(pool, &volume.record()).await;
+    Ok((volume, zeroed))
+}
 
-    /// [`Filling::create`] for a request that is checked.
-    pub(in crate::pool) async fn create_for(
-        &self,
-        request: CreateVolume,
-        purpose: Purpose,
-    ) -> Result<(Arc<Volume<D>>, Option<ZeroedFirst>), PoolError> {
-        let (pool, reason) = (self.pool, Cell::new(None));
-        let origin_of = |inner: &Inner<D>, record: &VolumeRecord| {
-            // A fence must never wait for the filler of its mailbox.
-            let planned = if request.is_mailbox {
-                Ok(None)
-            } else {
-                self.first_origin(inner, record)
+/// [`create`] for a request that is checked.
+pub(in crate::pool) async fn create_for<D: BlockDevice>(
+    pool: &Pool<D>,
+    request: CreateVolume,
+    purpose: Purpose,
+) -> Result<(Arc<Volume<D>>, Option<ZeroedFirst>), PoolError> {
+    let reason = Cell::new(None);
+    let origin_of = |inner: &Inner<D>, record: &VolumeRecord| {
+        // A fence must never wait for the filler of its mailbox.
+        let planned = if request.is_mailbox {
+            Ok(None)
+        } else {
+            first_origin(pool, inner, record)
+        };
+        reason.set(planned.as_ref().err().map(|why| note(&record.name, *why)));
+        planned.ok().flatten()
+    };
+    let volume = pool
+        .with_room(async || {
+            boxed(pool.create_with(request.clone(), purpose.clone(), &origin_of)).await
+        })
+        .await?;
+    if volume.record().origin.is_none() {
+        return Ok((volume, reason.get()));
+    }
+    let Err(error) = boxed(map::create_map(pool, &volume)).await else {
+        super::start(pool, &volume).await;
+        return Ok((volume, None));
+    };
+    tracing::warn!(volume = request.name, %error, "the map of the zeroed chunks cannot be created");
+    boxed(super::undo_creation(pool, &volume)).await?;
+    let reason = note(&request.name, ZeroedFirst::NoMap);
+    let volume = pool
+        .with_room(async || boxed(pool.create(request.clone(), purpose.clone())).await)
+        .await?;
+    Ok((volume, Some(reason)))
+}
+
+/// The origin of a volume whose extents were just placed. `None` if zeroing them is quick.
+fn first_origin<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+) -> Result<Option<OriginRecord>, ZeroedFirst> {
+    let sizes = sizes(pool);
+    if record.size_bytes <= sizes.at_once_bytes
+        || inner.deallocates(record.plexes.iter().flat_map(|plex| plex.extents()))
+    {
+        return Ok(None);
+    }
+    if !pool.may_write(Feature::Zeroing) {
+        return Err(ZeroedFirst::OlderServer);
+    }
+    match chunks_in(record.size_bytes, sizes.chunk_bytes.into()) {
+        Some(chunks) if has_room_beside(inner, record, bytes_for(chunks)) => Ok(Some(
+            OriginRecord::zeroes(fresh_uuid(), 0..record.size_bytes),
+        )),
+        _ => Err(ZeroedFirst::NoRoom),
+    }
+}
+
+/// Makes a volume larger. If the command had to wait long for zeroes, it returns why.
+///
+/// # Errors
+/// [`PoolError`]. The volume is as before then.
+pub async fn grow<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    size_bytes: u64,
+) -> Result<Option<ZeroedFirst>, PoolError> {
+    pool.check_may_grow(name)?;
+    pool.grow_with(name, size_bytes, true).await
+}
+
+/// Decides how the `new` extents of the record `grown` are zeroed. Not all of their devices deallocate.
+pub(in crate::pool) async fn plan_growth<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    grown: &VolumeRecord,
+    new: Vec<Extent>,
+) -> Growth {
+    let before = volume.record();
+    let is_small = grown.size_bytes.saturating_sub(before.size_bytes) <= sizes(pool).at_once_bytes;
+    // An origin is extended even by a little, because it could not be extended later beyond a part that has none.
+    let planned = match before.origin {
+        None if is_small => Ok(None),
+        _ if !pool.may_write(Feature::Zeroing) => Err(ZeroedFirst::OlderServer),
+        _ => boxed(prepare_map(pool, volume, grown)).await.map_err(|error| {
+            tracing::warn!(volume = before.name, %error, "no map can cover the new part of the volume");
+            match error {
+                PoolError::NoSpace { .. } | PoolError::Snapshot(crate::pool::SnapshotError::NoRoom { .. }) => ZeroedFirst::NoRoom,
+                _ => ZeroedFirst::NoMap,
+            }
+        }),
+    };
+    match planned {
+        Ok(Some(growth)) => growth,
+        Err(reason) if !is_small => Growth {
+            reason: Some(note(&before.name, reason)),
+            ..Growth::at_once(new)
+        },
+        _ => Growth::at_once(new),
+    }
+}
+
+/// Creates or extends the map. `None` if the volume grows only within its last chunk.
+async fn prepare_map<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    grown: &VolumeRecord,
+) -> Result<Option<Growth>, PoolError> {
+    let unusable = |problem: &str| PoolError::Inconsistent {
+        problem: problem.into(),
+    };
+    boxed(map::load(pool, volume))
+        .await
+        .map_err(|refusal| unusable(&refusal.reason))?;
+    let turn = pool.keeper.lock_snapshots(volume.uuid()).await;
+    let (before, filled) = (volume.record(), volume.origin().filled());
+    let chunk_bytes = filled
+        .as_ref()
+        .map_or(sizes(pool).chunk_bytes.into(), |filled| filled.chunk_bytes);
+    let chunks = chunks_in(grown.size_bytes, chunk_bytes)
+        .ok_or_else(|| unusable("the volume has too many chunks"))?;
+    // The rest of the last chunk is zeroed first, because that chunk may count as filled.
+    let boundary = before
+        .size_bytes
+        .next_multiple_of(chunk_bytes)
+        .min(grown.size_bytes);
+    let after = match (&before.origin, filled) {
+        (None, _) if boundary == grown.size_bytes => return Ok(None),
+        (None, _) => {
+            let origin = OriginRecord {
+                has_map: true,
+                ..OriginRecord::zeroes(fresh_uuid(), boundary..grown.size_bytes)
             };
-            reason.set(planned.as_ref().err().map(|why| note(&record.name, *why)));
-            planned.ok().flatten()
-        };
-        let volume = pool
-            .with_room(async || {
-                boxed(pool.create_with(request.clone(), purpose.clone(), &origin_of)).await
-            })
+            boxed(map::new_map(
+                pool,
+                volume,
+                grown,
+                &origin,
+                chunk_bytes as u32,
+            ))
             .await?;
-        if volume.record().origin.is_none() {
-            return Ok((volume, reason.get()));
+            origin
         }
-        let Err(error) = boxed(self.create_map(&volume)).await else {
-            self.start(&volume).await;
-            return Ok((volume, None));
-        };
-        tracing::warn!(volume = request.name, %error, "the map of the zeroed chunks cannot be created");
-        boxed(self.undo_creation(&volume)).await?;
-        let reason = note(&request.name, ZeroedFirst::NoMap);
-        let volume = pool
-            .with_room(async || boxed(pool.create(request.clone(), purpose.clone())).await)
-            .await?;
-        Ok((volume, Some(reason)))
-    }
-
-    /// The origin of a volume whose extents were just placed. `None` if zeroing them is quick.
-    fn first_origin(
-        &self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-    ) -> Result<Option<OriginRecord>, ZeroedFirst> {
-        let sizes = self.sizes();
-        if record.size_bytes <= sizes.at_once_bytes
-            || inner.deallocates(record.plexes.iter().flat_map(|plex| plex.extents()))
-        {
-            return Ok(None);
-        }
-        if !self.pool.may_write(Feature::Zeroing) {
-            return Err(ZeroedFirst::OlderServer);
-        }
-        match chunks_in(record.size_bytes, sizes.chunk_bytes.into()) {
-            Some(chunks) if has_room_beside(inner, record, bytes_for(chunks)) => Ok(Some(
-                OriginRecord::zeroes(fresh_uuid(), 0..record.size_bytes),
-            )),
-            _ => Err(ZeroedFirst::NoRoom),
-        }
-    }
-
-    /// Makes a volume larger. If the command had to wait long for zeroes, it returns why.
-    ///
-    /// # Errors
-    /// [`PoolError`]. The volume is as before then.
-    pub async fn grow(
-        &self,
-        name: &str,
-        size_bytes: u64,
-    ) -> Result<Option<ZeroedFirst>, PoolError> {
-        self.pool.check_may_grow(name)?;
-        self.pool.grow_with(name, size_bytes, true).await
-    }
-
-    /// Decides how the `new` extents of the record `grown` are zeroed. Not all of their devices deallocate.
-    pub(in crate::pool) async fn plan_growth(
-        &self,
-        volume: &Arc<Volume<D>>,
-        grown: &VolumeRecord,
-        new: Vec<Extent>,
-    ) -> Growth {
-        let before = volume.record();
-        let is_small =
-            grown.size_bytes.saturating_sub(before.size_bytes) <= self.sizes().at_once_bytes;
-        // An origin is extended even by a little, because it could not be extended later beyond a part that has none.
-        let planned = match before.origin {
-            None if is_small => Ok(None),
-            _ if !self.pool.may_write(Feature::Zeroing) => Err(ZeroedFirst::OlderServer),
-            _ => boxed(self.prepare_map(volume, grown)).await.map_err(|error| {
-                tracing::warn!(volume = before.name, %error, "no map can cover the new part of the volume");
-                match error {
-                    PoolError::NoSpace { .. } | PoolError::Snapshot(crate::pool::SnapshotError::NoRoom { .. }) => ZeroedFirst::NoRoom,
-                    _ => ZeroedFirst::NoMap,
-                }
-            }),
-        };
-        match planned {
-            Ok(Some(growth)) => growth,
-            Err(reason) if !is_small => Growth {
-                reason: Some(note(&before.name, reason)),
-                ..Growth::at_once(new)
-            },
-            _ => Growth::at_once(new),
-        }
-    }
-
-    /// Creates or extends the map. `None` if the volume grows only within its last chunk.
-    async fn prepare_map(
-        &self,
-        volume: &Arc<Volume<D>>,
-        grown: &VolumeRecord,
-    ) -> Result<Option<Growth>, PoolError> {
-        let unusable = |problem: &str| PoolError::Inconsistent {
-            problem: problem.into(),
-        };
-        boxed(self.load(volume))
-            .await
-            .map_err(|refusal| unusable(&refusal.reason))?;
-        let turn = self.pool.keeper.lock_snapshots(volume.uuid()).await;
-        let (before, filled) = (volume.record(), volume.origin().filled());
-        let chunk_bytes = filled
-            .as_ref()
-            .map_or(self.sizes().chunk_bytes.into(), |filled| filled.chunk_bytes);
-        let chunks = chunks_in(grown.size_bytes, chunk_bytes)
-            .ok_or_else(|| unusable("the volume has too many chunks"))?;
-        // The rest of the last chunk is zeroed first, because that chunk may count as filled.
-        let boundary = before
-            .size_bytes
-            .next_multiple_of(chunk_bytes)
-            .min(grown.size_bytes);
-        let after = match (&before.origin, filled) {
-            (None, _) if boundary == grown.size_bytes => return Ok(None),
-            (None, _) => {
-                let origin = OriginRecord {
-                    has_map: true,
-                    ..OriginRecord::zeroes(fresh_uuid(), boundary..grown.size_bytes)
-                };
-                boxed(self.new_map(volume, grown, &origin, chunk_bytes as u32)).await?;
-                origin
+        (Some(origin), Some(filled)) if origin.size_bytes == before.size_bytes => {
+            let map =
+                map::map_of(pool, volume, origin).map_err(|refusal| unusable(&refusal.reason))?;
+            Box::pin(maps::extend(pool, &map, filled.chunks..chunks)).await?;
+            OriginRecord {
+                size_bytes: grown.size_bytes,
+                ..origin.clone()
             }
-            (Some(origin), Some(filled)) if origin.size_bytes == before.size_bytes => {
-                let map = self
-                    .map_of(volume, origin)
-                    .map_err(|refusal| unusable(&refusal.reason))?;
-                Box::pin(self.pool.maps().extend(&map, filled.chunks..chunks)).await?;
-                OriginRecord {
-                    size_bytes: grown.size_bytes,
-                    ..origin.clone()
-                }
-            }
-            _ => {
-                return Err(unusable(
-                    "the volume has already grown beyond the part that is being filled",
-                ));
-            }
-        };
-        let (map, mut zero_first) = (map_of(grown)?, Vec::new());
-        for plex in (0..grown.plexes.len()).filter(|_| boundary > before.size_bytes) {
-            let ranges = map.translate(
-                Area::Public { plex },
-                before.size_bytes,
-                boundary - before.size_bytes,
-            )?;
-            zero_first.extend(ranges.iter().map(|range| Extent {
-                device: range.device,
-                offset_bytes: range.device_offset_bytes,
-                length_bytes: range.length_bytes,
-            }));
         }
-        let later = Later {
-            before: before.origin.clone(),
-            after,
-            _turn: turn,
-        };
-        Ok(Some(Growth {
-            later: Some(later),
-            ..Growth::at_once(zero_first)
-        }))
+        _ => {
+            return Err(unusable(
+                "the volume has already grown beyond the part that is being filled",
+            ));
+        }
+    };
+    let (map, mut zero_first) = (map_of(grown)?, Vec::new());
+    for plex in (0..grown.plexes.len()).filter(|_| boundary > before.size_bytes) {
+        let ranges = map.translate(
+            Area::Public { plex },
+            before.size_bytes,
+            boundary - before.size_bytes,
+        )?;
+        zero_first.extend(ranges.iter().map(|range| Extent {
+            device: range.device,
+            offset_bytes: range.device_offset_bytes,
+            length_bytes: range.length_bytes,
+        }));
     }
+    let later = Later {
+        before: before.origin.clone(),
+        after,
+        _turn: turn,
+    };
+    Ok(Some(Growth {
+        later: Some(later),
+        ..Growth::at_once(zero_first)
+    }))
 }

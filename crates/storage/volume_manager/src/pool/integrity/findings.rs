@@ -20,10 +20,9 @@ use volume::regions::compare::{Compared, Repair};
 use volume::regions::copy::CHUNK_BYTES;
 use volume::translate::Area;
 
-use super::{Due, RETRY, copies_error, length_of};
+use super::{Due, RETRY, copies_error, length_of, locate, settled};
 use crate::pool::keeper::position;
-use crate::pool::parts::Integrity;
-use crate::pool::{Feature, PoolError};
+use crate::pool::{Feature, Pool, PoolError, maps, thin};
 
 /// The most damaged ranges in an event.
 pub(super) const EVENT_RANGES: usize = 16;
@@ -129,417 +128,422 @@ pub(super) fn chunks_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / CHUNK_BYTES..bytes.end.div_ceil(CHUNK_BYTES)
 }
 
-impl<D: BlockDevice> Integrity<'_, D> {
-    /// Takes the findings of the data path, and wakes their volumes.
-    pub(in crate::pool) fn take_findings(self) {
-        self.report_settled();
-        let (findings, dropped) = self.pool.keeper.reports().take_findings();
-        if dropped > 0 {
-            tracing::warn!(
-                dropped,
-                "checksums have found more damage than the events list"
-            );
-        }
-        for Finding {
-            volume,
-            range,
-            kind,
-        } in findings
-        {
-            let Some(volume) = self.pool.volume_with(volume) else {
-                continue;
-            };
-            match kind {
-                FindingKind::Repaired { device, .. } => self.note_repaired(&volume, device, range),
-                FindingKind::NotRepaired { .. } => {
-                    let to_repair = &mut self.known(&volume).to_repair;
-                    let room = REPAIRS.saturating_sub(to_repair.len());
-                    to_repair.extend(chunks_of(&range).take(room));
-                }
-                // The device has counted the error, and the data is intact.
-                FindingKind::Transient { .. } => {}
-                // The volume lists it.
-                FindingKind::Damaged => {}
-                FindingKind::Unprotected => self.note_lost(&volume, range.end - range.start),
-            }
-            volume.mark_changed();
-        }
-    }
-
-    /// Whether the recorded damage can be pinned. Servers up to version 0.2.0 write without regard to pins, and they are the ones
-    /// that lack this feature.
-    fn may_pin(self) -> bool {
-        self.pool.may_write(Feature::DuplicateMetadata)
-    }
-
-    fn note_repaired(self, volume: &Volume<D>, device: Uuid, range: Range<u64>) {
-        self.pool.keeper.integrity.counters.lock().repaired_bytes += range.end - range.start;
-        self.known(volume)
-            .unreported
-            .repaired
-            .entry(device)
-            .or_default()
-            .add(range);
-    }
-
-    /// Notes that some data was unprotected for a while.
-    pub(super) fn note_lost(self, volume: &Volume<D>, bytes: u64) {
-        self.pool.keeper.integrity.counters.lock().lost_bytes += bytes;
-        let mut known = self.known(volume);
-        known.unreported.lost_bytes += bytes;
-        known.unrecorded_bytes += bytes;
-        known.left_bytes = 0;
-    }
-
-    /// Notes what a comparison has repaired by checksum.
-    pub(in crate::pool) fn note_compared(self, volume: &Volume<D>, compared: &Compared) {
-        for found in compared
-            .mismatches
-            .iter()
-            .filter(|it| it.by_checksum && it.repaired)
-        {
-            for plex in &found.plexes {
-                let area = Area::Public {
-                    plex: position(&volume.record(), *plex),
-                };
-                if let Some(place) = volume
-                    .map()
-                    .translate(area, found.range.start, 1)
-                    .ok()
-                    .as_ref()
-                    .and_then(|it| it.first())
-                {
-                    self.note_repaired(volume, place.device, found.range.clone());
-                }
-            }
-            volume.mark_changed();
-        }
-    }
-
-    /// Whether [`Integrity::attend_to_findings`] has something to do.
-    pub(in crate::pool) fn are_findings_due(self, volume: &Arc<Volume<D>>, now: Duration) -> Due {
-        let Some(status) = volume.mirror().checksum_status() else {
-            // Its checksums were turned off, or it is not served.
-            if volume.record().checksums.is_none() && !volume.mirror().stays_dirty() {
-                self.pool.keeper.integrity.forget(volume.uuid());
-            }
-            return Due::No;
-        };
-        let (recorded, mut known) = (recorded_damage(&volume.record()), self.known(volume));
-        if recorded.is_empty() {
-            known.rechecked = Arc::downgrade(volume);
-        }
-        let record = volume.record();
-        let attached = record.plexes.iter().filter(|plex| plex.is_attached());
-        let copies = attached.map(|it| {
-            (
-                it.checksums.as_ref().map(|area| area.attachment),
-                volume.mirror().stale_count(it.uuid) == 0,
-            )
-        });
-        let copies = Vec::from_iter(copies);
-        let before = std::mem::replace(&mut known.copies, copies);
-        if !before.is_empty() && known.copies.iter().any(|copy| !before.contains(copy)) {
-            // A copy that has returned may have the blocks intact.
-            known
-                .to_repair
-                .extend(status.damaged.iter().flat_map(chunks_of));
-        }
-        let is_unlocated = volume.key().kind == Some(StoreKind::Snapshots)
-            && known.saved.is_none()
-            && !known.damaged.is_empty();
-        let has_work = known.rechecked.as_ptr() != Arc::as_ptr(volume)
-            || !known.to_repair.is_empty()
-            || known.damaged != status.damaged
-            || status.damaged != recorded
-            || is_pinned(&record) != (self.may_pin() && !recorded.is_empty())
-            || is_carried_over(&record)
-            || known.unrecorded_bytes > 0
-            || is_unlocated;
-        match (has_work, known.unreported.is_empty()) {
-            (true, _) => Due::at(known.findings_due, now),
-            (false, false) => Due::at(known.findings_due.max(known.unreported.quiet_until), now),
-            (false, true) => Due::No,
-        }
-    }
-
-    /// Repairs what is due, records the events, and stores the damage. A failure is tried again later.
-    pub(in crate::pool) async fn attend_to_findings(self, volume: &Arc<Volume<D>>) {
-        let turn = self.known(volume).turn.clone();
-        let _turn = turn.lock_arc().await;
-        let repaired = in_background(boxed(self.repair(volume))).await;
-        self.note_damage(volume).await;
-        self.record_events(volume).await;
-        let done = repaired.and(boxed(self.store_findings(volume)).await);
-        if let Err(error) = &done {
-            tracing::warn!(volume = volume.record().name, %error, "the findings of its checksums are dealt with later");
-        }
-        let mut known = self.known(volume);
-        let rest = match &done {
-            Ok(()) if known.to_repair.is_empty() => REST,
-            Ok(()) => Duration::ZERO,
-            Err(_) => RETRY,
-        };
-        known.findings_due = self.pool.clock.now() + rest;
-    }
-
-    async fn repair(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
-        let damaged = || {
-            volume
-                .mirror()
-                .checksum_status()
-                .map(|it| it.damaged)
-                .unwrap_or_default()
-        };
-        if self.known(volume).rechecked.as_ptr() != Arc::as_ptr(volume) {
-            let recorded = recorded_damage(&volume.record());
-            let mut explained = Vec::new();
-            for chunk in std::collections::BTreeSet::from_iter(recorded.iter().flat_map(chunks_of))
-            {
-                explained.extend(self.verify_chunk(volume, chunk).await?);
-            }
-            explained.extend(damaged());
-            // A guest has overwritten the rest, or was about to when the server crashed. Nothing tells which.
-            let gone_bytes = length_of(&difference(&recorded, &merged(explained)));
-            if gone_bytes > 0 && !volume.record().is_computing_checksums() {
-                self.note_lost(volume, gone_bytes);
-            }
-            let mut known = self.known(volume);
-            (known.rechecked, known.damaged, known.saved) =
-                (Arc::downgrade(volume), recorded, None);
-        }
-        for _ in 0..REPAIRS_AT_ONCE {
-            let Some(chunk) = self.known(volume).to_repair.pop_first() else {
-                break;
-            };
-            let verified = self.verify_chunk(volume, chunk).await;
-            verified.inspect_err(|_| _ = self.known(volume).to_repair.insert(chunk))?;
-        }
-        if volume.key().is_slab() {
-            let news = difference(&damaged(), &self.known(volume).damaged);
-            for range in news {
-                self.pool
-                    .thin()
-                    .map()
-                    .rewrite_tables(volume.lun(), &range)
-                    .await?;
-            }
-        } else if volume.is_store() {
-            let news = difference(&damaged(), &self.known(volume).damaged);
-            boxed(self.pool.maps().verify(volume, &news, &AtOnce)).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns what it has repaired.
-    pub(super) async fn verify_chunk(
-        self,
-        volume: &Volume<D>,
-        chunk: u64,
-    ) -> Result<Vec<Range<u64>>, PoolError> {
-        let (record, start) = (volume.record(), chunk * CHUNK_BYTES);
-        if start >= record.plex_bytes() || !record.has_checksum_areas() {
-            return Ok(Vec::new());
-        }
-        let region = (start / record.region_bytes) as u32;
-        let comparing = volume.mirror().compare_range(
-            region,
-            start..start + 1,
-            Repair::ByChecksum,
-            &[],
-            &AtOnce,
+/// Takes the findings of the data path, and wakes their volumes.
+pub fn take_findings<D: BlockDevice>(pool: &Pool<D>) {
+    settled::report_settled(pool);
+    let (findings, dropped) = pool.keeper.reports().take_findings();
+    if dropped > 0 {
+        tracing::warn!(
+            dropped,
+            "checksums have found more damage than the events list"
         );
-        let compared = boxed(comparing).await.map_err(copies_error(volume))?;
-        self.note_compared(volume, &compared);
-        match compared.stopped {
-            true => Err(crate::pool::jobs::JobError::Changed {
-                volume: record.name.clone(),
-            }
-            .into()),
-            false => Ok(compared
-                .mismatches
-                .into_iter()
-                .filter(|it| it.repaired)
-                .map(|it| it.range)
-                .collect()),
-        }
     }
-
-    /// Takes over the damage that the volume lists now.
-    async fn note_damage(self, volume: &Volume<D>) {
-        let damaged = self.damaged_in(volume);
-        let is_known = {
-            let known = self.known(volume);
-            known.damaged == damaged && known.saved.is_some()
+    for Finding {
+        volume,
+        range,
+        kind,
+    } in findings
+    {
+        let Some(volume) = pool.volume_with(volume) else {
+            continue;
         };
-        if is_known {
-            return;
+        match kind {
+            FindingKind::Repaired { device, .. } => note_repaired(pool, &volume, device, range),
+            FindingKind::NotRepaired { .. } => {
+                let to_repair = &mut super::known(pool, &volume).to_repair;
+                let room = REPAIRS.saturating_sub(to_repair.len());
+                to_repair.extend(chunks_of(&range).take(room));
+            }
+            // The device has counted the error, and the data is intact.
+            FindingKind::Transient { .. } => {}
+            // The volume lists it.
+            FindingKind::Damaged => {}
+            FindingKind::Unprotected => note_lost(pool, &volume, range.end - range.start),
         }
-        let saved = self.saved_in(volume, &damaged).await;
+        volume.mark_changed();
+    }
+}
+
+/// Whether the recorded damage can be pinned. Servers up to version 0.2.0 write without regard to pins, and they are the ones
+/// that lack this feature.
+fn may_pin<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    pool.may_write(Feature::DuplicateMetadata)
+}
+
+fn note_repaired<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Volume<D>,
+    device: Uuid,
+    range: Range<u64>,
+) {
+    pool.keeper.integrity.counters.lock().repaired_bytes += range.end - range.start;
+    super::known(pool, volume)
+        .unreported
+        .repaired
+        .entry(device)
+        .or_default()
+        .add(range);
+}
+
+/// Notes that some data was unprotected for a while.
+pub fn note_lost<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, bytes: u64) {
+    pool.keeper.integrity.counters.lock().lost_bytes += bytes;
+    let mut known = super::known(pool, volume);
+    known.unreported.lost_bytes += bytes;
+    known.unrecorded_bytes += bytes;
+    known.left_bytes = 0;
+}
+
+/// Notes what a comparison has repaired by checksum.
+pub fn note_compared<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, compared: &Compared) {
+    for found in compared
+        .mismatches
+        .iter()
+        .filter(|it| it.by_checksum && it.repaired)
+    {
+        for plex in &found.plexes {
+            let area = Area::Public {
+                plex: position(&volume.record(), *plex),
+            };
+            if let Some(place) = volume
+                .map()
+                .translate(area, found.range.start, 1)
+                .ok()
+                .as_ref()
+                .and_then(|it| it.first())
+            {
+                note_repaired(pool, volume, place.device, found.range.clone());
+            }
+        }
+        volume.mark_changed();
+    }
+}
+
+/// Whether [`attend_to_findings`] has something to do.
+pub fn are_findings_due<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    now: Duration,
+) -> Due {
+    let Some(status) = volume.mirror().checksum_status() else {
+        // Its checksums were turned off, or it is not served.
+        if volume.record().checksums.is_none() && !volume.mirror().stays_dirty() {
+            pool.keeper.integrity.forget(volume.uuid());
+        }
+        return Due::No;
+    };
+    let (recorded, mut known) = (
+        recorded_damage(&volume.record()),
+        super::known(pool, volume),
+    );
+    if recorded.is_empty() {
+        known.rechecked = Arc::downgrade(volume);
+    }
+    let record = volume.record();
+    let attached = record.plexes.iter().filter(|plex| plex.is_attached());
+    let copies = attached.map(|it| {
+        (
+            it.checksums.as_ref().map(|area| area.attachment),
+            volume.mirror().stale_count(it.uuid) == 0,
+        )
+    });
+    let copies = Vec::from_iter(copies);
+    let before = std::mem::replace(&mut known.copies, copies);
+    if !before.is_empty() && known.copies.iter().any(|copy| !before.contains(copy)) {
+        // A copy that has returned may have the blocks intact.
+        known
+            .to_repair
+            .extend(status.damaged.iter().flat_map(chunks_of));
+    }
+    let is_unlocated = volume.key().kind == Some(StoreKind::Snapshots)
+        && known.saved.is_none()
+        && !known.damaged.is_empty();
+    let has_work = known.rechecked.as_ptr() != Arc::as_ptr(volume)
+        || !known.to_repair.is_empty()
+        || known.damaged != status.damaged
+        || status.damaged != recorded
+        || is_pinned(&record) != (may_pin(pool) && !recorded.is_empty())
+        || is_carried_over(&record)
+        || known.unrecorded_bytes > 0
+        || is_unlocated;
+    match (has_work, known.unreported.is_empty()) {
+        (true, _) => Due::at(known.findings_due, now),
+        (false, false) => Due::at(known.findings_due.max(known.unreported.quiet_until), now),
+        (false, true) => Due::No,
+    }
+}
+
+/// Repairs what is due, records the events, and stores the damage. A failure is tried again later.
+pub async fn attend_to_findings<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
+    let turn = super::known(pool, volume).turn.clone();
+    let _turn = turn.lock_arc().await;
+    let repaired = in_background(boxed(repair(pool, volume))).await;
+    note_damage(pool, volume).await;
+    record_events(pool, volume).await;
+    let done = repaired.and(boxed(store_findings(pool, volume)).await);
+    if let Err(error) = &done {
+        tracing::warn!(volume = volume.record().name, %error, "the findings of its checksums are dealt with later");
+    }
+    let mut known = super::known(pool, volume);
+    let rest = match &done {
+        Ok(()) if known.to_repair.is_empty() => REST,
+        Ok(()) => Duration::ZERO,
+        Err(_) => RETRY,
+    };
+    known.findings_due = pool.clock.now() + rest;
+}
+
+async fn repair<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
+    let damaged = || {
+        volume
+            .mirror()
+            .checksum_status()
+            .map(|it| it.damaged)
+            .unwrap_or_default()
+    };
+    if super::known(pool, volume).rechecked.as_ptr() != Arc::as_ptr(volume) {
         let recorded = recorded_damage(&volume.record());
-        let mut known = self.known(volume);
-        let news = difference(&difference(&damaged, &known.damaged), &recorded);
-        self.pool.keeper.integrity.counters.lock().damaged_bytes += length_of(&news);
-        news.into_iter()
-            .for_each(|range| known.unreported.damaged.add(range));
-        (known.damaged, known.saved) = (damaged, saved);
-        drop(known);
-        if volume.key().is_slab() {
-            // Health describes only the volumes that are marked.
-            let readers = self.pool.thin().readers_of(&[volume.lun()].into());
-            readers.iter().for_each(|reader| reader.mark_changed());
+        let mut explained = Vec::new();
+        for chunk in std::collections::BTreeSet::from_iter(recorded.iter().flat_map(chunks_of)) {
+            explained.extend(verify_chunk(pool, volume, chunk).await?);
         }
+        explained.extend(damaged());
+        // A guest has overwritten the rest, or was about to when the server crashed. Nothing tells which.
+        let gone_bytes = length_of(&difference(&recorded, &merged(explained)));
+        if gone_bytes > 0 && !volume.record().is_computing_checksums() {
+            note_lost(pool, volume, gone_bytes);
+        }
+        let mut known = super::known(pool, volume);
+        (known.rechecked, known.damaged, known.saved) = (Arc::downgrade(volume), recorded, None);
     }
-
-    async fn record_events(self, volume: &Volume<D>) {
-        let now = self.pool.clock.now();
-        let found = {
-            let unreported = &mut self.known(volume).unreported;
-            if unreported.is_empty()
-                || now < unreported.quiet_until
-                || !self.pool.keeper.integrity.budget.lock().take(now)
-            {
-                return;
-            }
-            let found = take(unreported);
-            unreported.quiet_until = now + QUIET;
-            found
+    for _ in 0..REPAIRS_AT_ONCE {
+        let Some(chunk) = super::known(pool, volume).to_repair.pop_first() else {
+            break;
         };
-        let locate = async |ranges: Vec<Range<u64>>| {
-            let ranges = merged(ranges);
-            let saved = self.saved_in(volume, &ranges).await;
-            let mut located = self.locate(volume, &ranges, saved.as_deref(), None);
-            located.truncate(EVENT_RANGES);
-            located
-        };
-        let (keeper, name) = (&self.pool.keeper, || volume.record().name.clone());
-        for (device, Batch { size_bytes, first }) in found.repaired {
-            let known = self
-                .pool
-                .inner
-                .published()
-                .records
-                .get(&device)
-                .map(|it| it.name.clone());
-            let (device, ranges) = (
-                known.unwrap_or_else(|| device.to_string()),
-                locate(first).await,
-            );
-            keeper.record_event(PoolEvent::BlocksRepaired {
-                volume: name(),
-                device,
-                size_bytes,
-                ranges,
-            });
+        let verified = verify_chunk(pool, volume, chunk).await;
+        verified.inspect_err(|_| _ = super::known(pool, volume).to_repair.insert(chunk))?;
+    }
+    if volume.key().is_slab() {
+        let news = difference(&damaged(), &super::known(pool, volume).damaged);
+        for range in news {
+            thin::map(pool).rewrite_tables(volume.lun(), &range).await?;
         }
-        if let Batch {
-            size_bytes: size_bytes @ 1..,
-            first,
-        } = found.damaged
+    } else if volume.is_store() {
+        let news = difference(&damaged(), &super::known(pool, volume).damaged);
+        boxed(maps::verify(pool, volume, &news, &AtOnce)).await?;
+    }
+    Ok(())
+}
+
+/// Returns what it has repaired.
+pub(super) async fn verify_chunk<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Volume<D>,
+    chunk: u64,
+) -> Result<Vec<Range<u64>>, PoolError> {
+    let (record, start) = (volume.record(), chunk * CHUNK_BYTES);
+    if start >= record.plex_bytes() || !record.has_checksum_areas() {
+        return Ok(Vec::new());
+    }
+    let region = (start / record.region_bytes) as u32;
+    let comparing =
+        volume
+            .mirror()
+            .compare_range(region, start..start + 1, Repair::ByChecksum, &[], &AtOnce);
+    let compared = boxed(comparing).await.map_err(copies_error(volume))?;
+    note_compared(pool, volume, &compared);
+    match compared.stopped {
+        true => Err(crate::pool::jobs::JobError::Changed {
+            volume: record.name.clone(),
+        }
+        .into()),
+        false => Ok(compared
+            .mismatches
+            .into_iter()
+            .filter(|it| it.repaired)
+            .map(|it| it.range)
+            .collect()),
+    }
+}
+
+/// Takes over the damage that the volume lists now.
+async fn note_damage<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) {
+    let damaged = super::damaged_in(pool, volume);
+    let is_known = {
+        let known = super::known(pool, volume);
+        known.damaged == damaged && known.saved.is_some()
+    };
+    if is_known {
+        return;
+    }
+    let saved = locate::saved_in(pool, volume, &damaged).await;
+    let recorded = recorded_damage(&volume.record());
+    let mut known = super::known(pool, volume);
+    let news = difference(&difference(&damaged, &known.damaged), &recorded);
+    pool.keeper.integrity.counters.lock().damaged_bytes += length_of(&news);
+    news.into_iter()
+        .for_each(|range| known.unreported.damaged.add(range));
+    (known.damaged, known.saved) = (damaged, saved);
+    drop(known);
+    if volume.key().is_slab() {
+        // Health describes only the volumes that are marked.
+        let readers = thin::readers_of(pool, &[volume.lun()].into());
+        readers.iter().for_each(|reader| reader.mark_changed());
+    }
+}
+
+async fn record_events<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) {
+    let now = pool.clock.now();
+    let found = {
+        let unreported = &mut super::known(pool, volume).unreported;
+        if unreported.is_empty()
+            || now < unreported.quiet_until
+            || !pool.keeper.integrity.budget.lock().take(now)
         {
-            let ranges = locate(first).await;
-            keeper.record_event(PoolEvent::BlocksDamaged {
-                volume: name(),
-                size_bytes,
-                ranges,
-            });
-        }
-        if found.lost_bytes > 0 {
-            keeper.record_event(PoolEvent::ChecksumsLost {
-                volume: name(),
-                size_bytes: found.lost_bytes,
-            });
-        }
-    }
-
-    async fn store_findings(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
-        let damaged = self.known(volume).damaged.clone();
-        let stored = boxed(self.store_damage(volume, &damaged)).await;
-        if matches!(stored, Err(PoolError::ConfigFull { .. })) {
-            // What is recorded stays. The others are stored when there is room again.
-            let recorded = recorded_damage(&volume.record());
-            let news = difference(&damaged, &recorded);
-            let mut kept = [difference(&damaged, &news), news].concat();
-            kept.truncate(recorded.len().max(ChecksumsRecord::FIRST_RANGES));
-            boxed(self.store_damage(volume, &merged(kept))).await?;
-        }
-        stored
-    }
-
-    async fn store_damage(
-        self,
-        volume: &Arc<Volume<D>>,
-        damaged: &[Range<u64>],
-    ) -> Result<(), PoolError> {
-        let lost_bytes = self.known(volume).unrecorded_bytes;
-        if volume.mirror().checksum_status().is_none() && is_carried_over(&volume.record()) {
-            // It is not served, so its checksums cannot take the damage over.
-            return Ok(());
-        }
-        // Checksums that a crash has left in doubt are pinned only after they were verified again.
-        let was_pinned = is_pinned(&volume.record());
-        let is_rechecked = self.known(volume).rechecked.as_ptr() == Arc::as_ptr(volume);
-        let (recorded, was_carried_over) = (
-            recorded_damage(&volume.record()),
-            is_carried_over(&volume.record()),
-        );
-        let pinned = self.may_pin()
-            && !damaged.is_empty()
-            && (was_pinned || was_carried_over || is_rechecked);
-        if lost_bytes == 0 && pinned == was_pinned && damaged == recorded && !was_carried_over {
-            return Ok(());
-        }
-        let news = match (pinned, was_pinned) {
-            _ if was_carried_over => damaged.to_vec(),
-            (false, _) => Vec::new(),
-            (true, false) => damaged.to_vec(),
-            (true, true) => difference(damaged, &recorded),
-        };
-        boxed(volume.mirror().pin_damage(&news)).await?;
-        let stored = self.pool.change_settings(volume, |record| {
-            let size_bytes = record.plex_bytes();
-            if let Some(checksums) = &mut record.checksums {
-                (checksums.pinned, checksums.carried_over) = (pinned, false);
-                checksums.set_damage(damaged);
-                checksums.lost_bytes =
-                    size_bytes.min(checksums.lost_bytes.saturating_add(lost_bytes));
-            }
-            Ok(())
-        });
-        stored.await?;
-        volume.mirror().release_pins();
-        let mut known = self.known(volume);
-        known.unrecorded_bytes = known.unrecorded_bytes.saturating_sub(lost_bytes);
-        Ok(())
-    }
-
-    /// Ends a verification. If it has covered everything, the `lost_bytes` that the record had at its start no longer count.
-    pub(in crate::pool) async fn end_verification(self, volume: &Arc<Volume<D>>, lost_bytes: u64) {
-        if !volume.record().has_checksum_areas() {
             return;
         }
-        let ended = async {
-            volume
-                .mirror()
-                .store_checksums()
-                .await
-                .map_err(copies_error(volume))?;
-            if lost_bytes == 0 {
-                return Ok(());
-            }
-            let forget = |record: &mut VolumeRecord| {
-                record
-                    .checksums
-                    .iter_mut()
-                    .for_each(|it| it.lost_bytes = it.lost_bytes.saturating_sub(lost_bytes));
-                Ok(())
-            };
-            self.pool.change_settings(volume, forget).await
-        };
-        if let Err(error) = boxed(ended).await {
-            tracing::warn!(volume = volume.record().name, %error, "the end of its verification is not stored");
-        }
-        self.take_findings();
-        boxed(self.attend_to_findings(volume)).await;
+        let found = take(unreported);
+        unreported.quiet_until = now + QUIET;
+        found
+    };
+    let locate = async |ranges: Vec<Range<u64>>| {
+        let ranges = merged(ranges);
+        let saved = locate::saved_in(pool, volume, &ranges).await;
+        let mut located = locate::locate(pool, volume, &ranges, saved.as_deref(), None);
+        located.truncate(EVENT_RANGES);
+        located
+    };
+    let (keeper, name) = (&pool.keeper, || volume.record().name.clone());
+    for (device, Batch { size_bytes, first }) in found.repaired {
+        let known = pool
+            .inner
+            .published()
+            .records
+            .get(&device)
+            .map(|it| it.name.clone());
+        let (device, ranges) = (
+            known.unwrap_or_else(|| device.to_string()),
+            locate(first).await,
+        );
+        keeper.record_event(PoolEvent::BlocksRepaired {
+            volume: name(),
+            device,
+            size_bytes,
+            ranges,
+        });
     }
+    if let Batch {
+        size_bytes: size_bytes @ 1..,
+        first,
+    } = found.damaged
+    {
+        let ranges = locate(first).await;
+        keeper.record_event(PoolEvent::BlocksDamaged {
+            volume: name(),
+            size_bytes,
+            ranges,
+        });
+    }
+    if found.lost_bytes > 0 {
+        keeper.record_event(PoolEvent::ChecksumsLost {
+            volume: name(),
+            size_bytes: found.lost_bytes,
+        });
+    }
+}
+
+async fn store_findings<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<(), PoolError> {
+    let damaged = super::known(pool, volume).damaged.clone();
+    let stored = boxed(store_damage(pool, volume, &damaged)).await;
+    if matches!(stored, Err(PoolError::ConfigFull { .. })) {
+        // What is recorded stays. The others are stored when there is room again.
+        let recorded = recorded_damage(&volume.record());
+        let news = difference(&damaged, &recorded);
+        let mut kept = [difference(&damaged, &news), news].concat();
+        kept.truncate(recorded.len().max(ChecksumsRecord::FIRST_RANGES));
+        boxed(store_damage(pool, volume, &merged(kept))).await?;
+    }
+    stored
+}
+
+async fn store_damage<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    damaged: &[Range<u64>],
+) -> Result<(), PoolError> {
+    let lost_bytes = super::known(pool, volume).unrecorded_bytes;
+    if volume.mirror().checksum_status().is_none() && is_carried_over(&volume.record()) {
+        // It is not served, so its checksums cannot take the damage over.
+        return Ok(());
+    }
+    // Checksums that a crash has left in doubt are pinned only after they were verified again.
+    let was_pinned = is_pinned(&volume.record());
+    let is_rechecked = super::known(pool, volume).rechecked.as_ptr() == Arc::as_ptr(volume);
+    let (recorded, was_carried_over) = (
+        recorded_damage(&volume.record()),
+        is_carried_over(&volume.record()),
+    );
+    let pinned =
+        may_pin(pool) && !damaged.is_empty() && (was_pinned || was_carried_over || is_rechecked);
+    if lost_bytes == 0 && pinned == was_pinned && damaged == recorded && !was_carried_over {
+        return Ok(());
+    }
+    let news = match (pinned, was_pinned) {
+        _ if was_carried_over => damaged.to_vec(),
+        (false, _) => Vec::new(),
+        (true, false) => damaged.to_vec(),
+        (true, true) => difference(damaged, &recorded),
+    };
+    boxed(volume.mirror().pin_damage(&news)).await?;
+    let stored = pool.change_settings(volume, |record| {
+        let size_bytes = record.plex_bytes();
+        if let Some(checksums) = &mut record.checksums {
+            (checksums.pinned, checksums.carried_over) = (pinned, false);
+            checksums.set_damage(damaged);
+            checksums.lost_bytes = size_bytes.min(checksums.lost_bytes.saturating_add(lost_bytes));
+        }
+        Ok(())
+    });
+    stored.await?;
+    volume.mirror().release_pins();
+    let mut known = super::known(pool, volume);
+    known.unrecorded_bytes = known.unrecorded_bytes.saturating_sub(lost_bytes);
+    Ok(())
+}
+
+/// Ends a verification. If it has covered everything, the `lost_bytes` that the record had at its start no longer count.
+pub(in crate::pool) async fn end_verification<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    lost_bytes: u64,
+) {
+    if !volume.record().has_checksum_areas() {
+        return;
+    }
+    let ended = async {
+        volume
+            .mirror()
+            .store_checksums()
+            .await
+            .map_err(copies_error(volume))?;
+        if lost_bytes == 0 {
+            return Ok(());
+        }
+        let forget = |record: &mut VolumeRecord| {
+            record
+                .checksums
+                .iter_mut()
+                .for_each(|it| it.lost_bytes = it.lost_bytes.saturating_sub(lost_bytes));
+            Ok(())
+        };
+        pool.change_settings(volume, forget).await
+    };
+    if let Err(error) = boxed(ended).await {
+        tracing::warn!(volume = volume.record().name, %error, "the end of its verification is not stored");
+    }
+    take_findings(pool);
+    boxed(attend_to_findings(pool, volume)).await;
 }

@@ -16,7 +16,7 @@ use volume::thin::SlabContent;
 
 use super::findings::difference;
 use super::length_of;
-use crate::pool::parts::Integrity;
+use crate::pool::{Pool, thin};
 
 /// The most ranges that are listed for a volume.
 const LISTED: usize = 1000;
@@ -77,153 +77,146 @@ fn in_unsaved<D: BlockDevice>(volume: &Volume<D>, ranges: &[Range<u64>]) -> Vec<
     found
 }
 
-impl<D: BlockDevice> Integrity<'_, D> {
-    /// Who reads some ranges of `part`. For a snapshot store, `saved` is what [`Integrity::saved_in`] has said of them. In a slab
-    /// only the data of `reader` counts, if there is one. What cannot be translated now keeps the name of `part`.
-    pub(in crate::pool) fn locate(
-        self,
-        part: &Volume<D>,
-        ranges: &[Range<u64>],
-        saved: Option<&[SavedDamage]>,
-        reader: Option<&VolumeRecord>,
-    ) -> Vec<DamagedRange> {
-        let record = part.record();
-        let own = || Vec::from_iter(ranges.iter().map(|range| named(&record, None, range)));
-        tidy(
-            match (record.store_kind(), saved.zip(self.pool.owner_of(part))) {
-                (None, _) => [own(), in_unsaved(part, ranges)].concat(),
-                (Some(StoreKind::Slab), _) => {
-                    self.in_slab(&record, ranges, reader).unwrap_or_else(own)
-                }
-                (Some(StoreKind::Snapshots), Some((saved, owner))) => {
-                    let (owner, mut found) = (owner.record(), Vec::new());
-                    for damage in saved {
-                        match damage {
-                            SavedDamage::Table(bytes) => found.push(named(&record, None, bytes)),
-                            SavedDamage::Data(generations, bytes) if found.len() < LISTED => {
-                                let readers = owner
-                                    .good_snapshots()
-                                    .filter(|it| generations.contains(&it.generation));
-                                found.extend(
-                                    readers.map(|snapshot| named(&owner, Some(snapshot), bytes)),
-                                );
-                            }
-                            SavedDamage::Data(..) => {}
+/// Who reads some ranges of `part`. For a snapshot store, `saved` is what [`saved_in`] has said of them. In a slab
+/// only the data of `reader` counts, if there is one. What cannot be translated now keeps the name of `part`.
+pub(in crate::pool) fn locate<D: BlockDevice>(
+    pool: &Pool<D>,
+    part: &Volume<D>,
+    ranges: &[Range<u64>],
+    saved: Option<&[SavedDamage]>,
+    reader: Option<&VolumeRecord>,
+) -> Vec<DamagedRange> {
+    let record = part.record();
+    let own = || Vec::from_iter(ranges.iter().map(|range| named(&record, None, range)));
+    tidy(
+        match (record.store_kind(), saved.zip(pool.owner_of(part))) {
+            (None, _) => [own(), in_unsaved(part, ranges)].concat(),
+            (Some(StoreKind::Slab), _) => {
+                in_slab(pool, &record, ranges, reader).unwrap_or_else(own)
+            }
+            (Some(StoreKind::Snapshots), Some((saved, owner))) => {
+                let (owner, mut found) = (owner.record(), Vec::new());
+                for damage in saved {
+                    match damage {
+                        SavedDamage::Table(bytes) => found.push(named(&record, None, bytes)),
+                        SavedDamage::Data(generations, bytes) if found.len() < LISTED => {
+                            let readers = owner
+                                .good_snapshots()
+                                .filter(|it| generations.contains(&it.generation));
+                            found.extend(
+                                readers.map(|snapshot| named(&owner, Some(snapshot), bytes)),
+                            );
                         }
+                        SavedDamage::Data(..) => {}
                     }
-                    found
                 }
-                _ => own(),
-            },
-        )
-    }
-
-    /// [`Integrity::locate`] for a caller that can wait for the table of a snapshot store.
-    pub(super) async fn readers_of(
-        self,
-        part: &Volume<D>,
-        ranges: &[Range<u64>],
-        reader: Option<&VolumeRecord>,
-    ) -> Vec<DamagedRange> {
-        let saved = self.saved_in(part, ranges).await;
-        self.locate(part, ranges, saved.as_deref(), reader)
-    }
-
-    /// What a snapshot store has in some sorted ranges. `None` for anything else, and while its table cannot be read.
-    pub(super) async fn saved_in(
-        self,
-        part: &Volume<D>,
-        ranges: &[Range<u64>],
-    ) -> Option<Vec<SavedDamage>> {
-        let owner = self
-            .pool
-            .owner_of(part)
-            .filter(|_| part.key().kind == Some(StoreKind::Snapshots))?;
-        if ranges.is_empty() {
-            return Some(Vec::new());
-        }
-        // The saver marks a block before its entry is in the table. Such a slot is neither free nor read yet.
-        for _ in 0..SAVE_LOOKS {
-            let store = owner.loaded_store().await.ok()?;
-            let saved = store.locate(ranges).await;
-            let located = saved.iter().map(
-                |(SavedDamage::Table(bytes) | SavedDamage::Data(_, bytes))| bytes.end - bytes.start,
-            );
-            if located.sum::<u64>() >= length_of(&difference(ranges, &store.unused_ranges())) {
-                return Some(saved);
+                found
             }
-            self.pool.clock.sleep(SAVE_PAUSE).await;
-        }
-        None
-    }
+            _ => own(),
+        },
+    )
+}
 
-    fn in_slab(
-        self,
-        slab: &VolumeRecord,
-        ranges: &[Range<u64>],
-        reader: Option<&VolumeRecord>,
-    ) -> Option<Vec<DamagedRange>> {
-        let all = match reader {
-            None => self.pool.volumes(),
-            Some(_) => Default::default(),
-        };
-        let all = Vec::from_iter(all.iter().map(|volume| volume.record()));
-        let mut readers: BTreeMap<Uuid, (&VolumeRecord, Option<&SnapshotRecord>)> = BTreeMap::new();
-        for record in all.iter().map(|it| &**it).chain(reader) {
-            readers.insert(record.uuid, (record, None));
-            readers.extend(
-                record
-                    .good_snapshots()
-                    .map(|it| (it.uuid, (record, Some(it)))),
-            );
-        }
-        let (map, mut found) = (self.pool.thin().map(), Vec::new());
-        for range in ranges {
-            for content in map.locate(slab.lun, range, &|id| readers.contains_key(&id))? {
-                found.extend(match content {
-                    SlabContent::Table(bytes) => Some(named(slab, None, &bytes)),
-                    SlabContent::Data(id, bytes) => readers
-                        .get(&id)
-                        .map(|(record, snapshot)| named(record, *snapshot, &bytes)),
-                });
-            }
-            if found.len() >= LISTED {
-                break;
-            }
-        }
-        Some(found)
-    }
+/// [`locate`] for a caller that can wait for the table of a snapshot store.
+pub(super) async fn readers_of<D: BlockDevice>(
+    pool: &Pool<D>,
+    part: &Volume<D>,
+    ranges: &[Range<u64>],
+    reader: Option<&VolumeRecord>,
+) -> Vec<DamagedRange> {
+    let saved = saved_in(pool, part, ranges).await;
+    locate(pool, part, ranges, saved.as_deref(), reader)
+}
 
-    /// A range of a slab without the blocks that other volumes read, and that `reader` and its snapshots do not.
-    pub(in crate::pool) fn without_foreign(
-        self,
-        slab: &Volume<D>,
-        bytes: &Range<u64>,
-        reader: &VolumeRecord,
-    ) -> Vec<Range<u64>> {
-        let is_own = |id: Uuid| id == reader.uuid || reader.snapshot_with(id).is_some();
-        let is_foreign = |at: u64| {
-            let found = self
-                .pool
-                .thin()
-                .map()
-                .locate(slab.lun(), &(at..at + 1), &|_| true);
-            let ids = found
-                .into_iter()
-                .flatten()
-                .filter_map(|content| match content {
-                    SlabContent::Data(id, _) => Some(id),
-                    SlabContent::Table(_) => None,
-                });
-            let ids = Vec::from_iter(ids);
-            !ids.is_empty() && !ids.into_iter().any(is_own)
-        };
-        let mut rest = Vec::new();
-        for at in bytes.clone().step_by(BLOCK_BYTES as usize) {
-            if !is_foreign(at) {
-                push_range(&mut rest, at..bytes.end.min(at + BLOCK_BYTES));
-            }
-        }
-        rest
+/// What a snapshot store has in some sorted ranges. `None` for anything else, and while its table cannot be read.
+pub(super) async fn saved_in<D: BlockDevice>(
+    pool: &Pool<D>,
+    part: &Volume<D>,
+    ranges: &[Range<u64>],
+) -> Option<Vec<SavedDamage>> {
+    let owner = pool
+        .owner_of(part)
+        .filter(|_| part.key().kind == Some(StoreKind::Snapshots))?;
+    if ranges.is_empty() {
+        return Some(Vec::new());
     }
+    // The saver marks a block before its entry is in the table. Such a slot is neither free nor read yet.
+    for _ in 0..SAVE_LOOKS {
+        let store = owner.loaded_store().await.ok()?;
+        let saved = store.locate(ranges).await;
+        let located = saved.iter().map(
+            |(SavedDamage::Table(bytes) | SavedDamage::Data(_, bytes))| bytes.end - bytes.start,
+        );
+        if located.sum::<u64>() >= length_of(&difference(ranges, &store.unused_ranges())) {
+            return Some(saved);
+        }
+        pool.clock.sleep(SAVE_PAUSE).await;
+    }
+    None
+}
+
+fn in_slab<D: BlockDevice>(
+    pool: &Pool<D>,
+    slab: &VolumeRecord,
+    ranges: &[Range<u64>],
+    reader: Option<&VolumeRecord>,
+) -> Option<Vec<DamagedRange>> {
+    let all = match reader {
+        None => pool.volumes(),
+        Some(_) => Default::default(),
+    };
+    let all = Vec::from_iter(all.iter().map(|volume| volume.record()));
+    let mut readers: BTreeMap<Uuid, (&VolumeRecord, Option<&SnapshotRecord>)> = BTreeMap::new();
+    for record in all.iter().map(|it| &**it).chain(reader) {
+        readers.insert(record.uuid, (record, None));
+        readers.extend(
+            record
+                .good_snapshots()
+                .map(|it| (it.uuid, (record, Some(it)))),
+        );
+    }
+    let (map, mut found) = (thin::map(pool), Vec::new());
+    for range in ranges {
+        for content in map.locate(slab.lun, range, &|id| readers.contains_key(&id))? {
+            found.extend(match content {
+                SlabContent::Table(bytes) => Some(named(slab, None, &bytes)),
+                SlabContent::Data(id, bytes) => readers
+                    .get(&id)
+                    .map(|(record, snapshot)| named(record, *snapshot, &bytes)),
+            });
+        }
+        if found.len() >= LISTED {
+            break;
+        }
+    }
+    Some(found)
+}
+
+/// A range of a slab without the blocks that other volumes read, and that `reader` and its snapshots do not.
+pub(in crate::pool) fn without_foreign<D: BlockDevice>(
+    pool: &Pool<D>,
+    slab: &Volume<D>,
+    bytes: &Range<u64>,
+    reader: &VolumeRecord,
+) -> Vec<Range<u64>> {
+    let is_own = |id: Uuid| id == reader.uuid || reader.snapshot_with(id).is_some();
+    let is_foreign = |at: u64| {
+        let found = thin::map(pool).locate(slab.lun(), &(at..at + 1), &|_| true);
+        let ids = found
+            .into_iter()
+            .flatten()
+            .filter_map(|content| match content {
+                SlabContent::Data(id, _) => Some(id),
+                SlabContent::Table(_) => None,
+            });
+        let ids = Vec::from_iter(ids);
+        !ids.is_empty() && !ids.into_iter().any(is_own)
+    };
+    let mut rest = Vec::new();
+    for at in bytes.clone().step_by(BLOCK_BYTES as usize) {
+        if !is_foreign(at) {
+            push_range(&mut rest, at..bytes.end.min(at + BLOCK_BYTES));
+        }
+    }
+    rest
 }

@@ -7,55 +7,60 @@ use futures_lite::future::yield_now;
 use pool_model::PoolEvent;
 
 use super::findings::{AtOnce, EVENT_RANGES};
-use crate::pool::parts::Integrity;
+use super::locate;
+use crate::pool::Pool;
 
-impl<D: BlockDevice> Integrity<'_, D> {
-    /// Settles the regions that a failover has left in doubt with only one current copy. This process knows which of their blocks
-    /// nobody wrote. The next one would accept damage there, and copy it to the server that returns.
-    pub(in crate::pool) async fn settle_before_stop(self) {
-        for volume in self.pool.volumes_and_stores() {
-            let (mirror, record) = (volume.mirror(), volume.record());
-            if !mirror.is_settling() || !mirror.is_lent() || record.plexes.len() < 2 {
-                continue;
-            }
-            let attached = record
-                .plexes
-                .iter()
-                .filter(|it| it.is_attached() && !mirror.is_leaving(it.uuid));
-            let missing = Vec::from_iter(attached.filter_map(|it| mirror.missing_in(it.uuid)));
-            for region in mirror.in_doubt().to_vec() {
-                yield_now().await;
-                if missing.iter().filter(|it| !it.get(region)).count() == 1
-                    && let Err(error) = boxed(mirror.settle_region(region, &AtOnce)).await
-                {
-                    tracing::warn!(volume = record.name, %error, "it is not settled before the stop");
-                    break;
-                }
+/// Settles the regions that a failover has left in doubt with only one current copy. This process knows which of their blocks
+/// nobody wrote. The next one would accept damage there, and copy it to the server that returns.
+pub(in crate::pool) async fn settle_before_stop<D: BlockDevice>(pool: &Pool<D>) {
+    for volume in pool.volumes_and_stores() {
+        let (mirror, record) = (volume.mirror(), volume.record());
+        if !mirror.is_settling() || !mirror.is_lent() || record.plexes.len() < 2 {
+            continue;
+        }
+        let attached = record
+            .plexes
+            .iter()
+            .filter(|it| it.is_attached() && !mirror.is_leaving(it.uuid));
+        let missing = Vec::from_iter(attached.filter_map(|it| mirror.missing_in(it.uuid)));
+        for region in mirror.in_doubt().to_vec() {
+            yield_now().await;
+            if missing.iter().filter(|it| !it.get(region)).count() == 1
+                && let Err(error) = boxed(mirror.settle_region(region, &AtOnce)).await
+            {
+                tracing::warn!(volume = record.name, %error, "it is not settled before the stop");
+                break;
             }
         }
-        self.report_settled();
     }
+    report_settled(pool);
+}
 
-    /// Records one event for each volume whose settling has ended with such blocks.
-    pub(super) fn report_settled(self) {
-        let keeper = &self.pool.keeper;
-        for uuid in keeper.reports().with_unverified() {
-            let volume = self.pool.volume_with(uuid);
-            if volume.as_ref().is_some_and(|it| it.mirror().is_settling()) {
-                continue;
-            }
-            let Some((found, volume)) = keeper.reports().take_unverified(uuid).zip(volume) else {
-                continue;
-            };
-            keeper.integrity.counters.lock().accepted_bytes += found.accepted_bytes;
-            let mut ranges = self.locate(&volume, &Vec::from_iter(found.ranges.iter()), None, None);
-            ranges.truncate(EVENT_RANGES);
-            keeper.record_event(PoolEvent::BlocksSettled {
-                volume: volume.record().name.clone(),
-                accepted_bytes: found.accepted_bytes,
-                differing_bytes: found.differing_bytes,
-                ranges,
-            });
+/// Records one event for each volume whose settling has ended with such blocks.
+pub(super) fn report_settled<D: BlockDevice>(pool: &Pool<D>) {
+    let keeper = &pool.keeper;
+    for uuid in keeper.reports().with_unverified() {
+        let volume = pool.volume_with(uuid);
+        if volume.as_ref().is_some_and(|it| it.mirror().is_settling()) {
+            continue;
         }
+        let Some((found, volume)) = keeper.reports().take_unverified(uuid).zip(volume) else {
+            continue;
+        };
+        keeper.integrity.counters.lock().accepted_bytes += found.accepted_bytes;
+        let mut ranges = locate::locate(
+            pool,
+            &volume,
+            &Vec::from_iter(found.ranges.iter()),
+            None,
+            None,
+        );
+        ranges.truncate(EVENT_RANGES);
+        keeper.record_event(PoolEvent::BlocksSettled {
+            volume: volume.record().name.clone(),
+            accepted_bytes: found.accepted_bytes,
+            differing_bytes: found.differing_bytes,
+            ranges,
+        });
     }
 }

@@ -9,19 +9,21 @@ use pool_config::{
     VolumeRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::JobName;
 use uuid::Uuid;
 use volume::Volume;
 
+use super::Migrate;
+use super::error::JobError;
 use super::plexes::{check_is_thick, draft_copy, draft_migration, first};
+use super::progress::{self, JobInfo};
 use super::queue::waiting;
-use super::start::{Draft, ready};
-use super::{JobError, JobInfo, JobName, Migrate};
-use crate::pool::block_checksums::reason_to_skip;
+use super::start::{self, Draft, ready};
+use crate::pool::block_checksums::{self, reason_to_skip};
 use crate::pool::create::twice;
-use crate::pool::parts::Jobs;
 use crate::pool::placement::{Placing, keys_wanted};
 use crate::pool::stores::wanted_copies;
-use crate::pool::{Feature, Inner, LayoutRequest, MoveError, PoolError};
+use crate::pool::{Feature, Inner, LayoutRequest, MoveError, Pool, PoolError, moves};
 
 /// The most commands that wait for one volume.
 const MAX_WAITING: usize = 8;
@@ -29,11 +31,11 @@ const MAX_WAITING: usize = 8;
 /// What a [`Command`] does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandKind {
-    /// [`Jobs::migrate`].
+    /// `migrate`.
     Migrate,
-    /// [`Jobs::add_mirror`].
+    /// `add_mirror`.
     AddCopy,
-    /// [`Jobs::add_plex`]. It is never queued.
+    /// `add_plex`. It is never queued.
     AddPlex,
 }
 
@@ -91,7 +93,7 @@ impl Start {
 }
 
 /// Whether a job was refused only because another one has to end first.
-pub(in crate::pool) fn is_busy(error: &PoolError) -> bool {
+pub fn is_busy(error: &PoolError) -> bool {
     matches!(
         error,
         PoolError::Job(JobError::Busy { .. }) | PoolError::Move(MoveError::Converting { .. })
@@ -228,204 +230,199 @@ fn check_devices_suffice<D: BlockDevice>(
     Ok(())
 }
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// Begins a job, or queues it. Returns when either is durable. The room of a queued job is checked when its turn comes.
-    ///
-    /// # Errors
-    /// [`PoolError`]; the volume is as before then.
-    pub async fn submit(self, name: &str, command: Command) -> Result<Submitted, PoolError> {
-        let volume = self.pool.volume(name)?;
-        let may_wait = command.may_wait
-            && command.kind != CommandKind::AddPlex
-            && !volume.is_store()
-            && self.pool.may_write(Feature::QueuedJobs);
-        let record = volume.record();
-        // A migration is the way out of a return that cannot end.
-        let replaces_return = command.kind == CommandKind::Migrate
-            && record
-                .resume
-                .relocation
-                .as_ref()
-                .is_some_and(RelocationRecord::is_returning);
-        if !may_wait || replaces_return || record.waiting_commands().next().is_none() {
-            let start = Start::New(command.request.rate);
-            match boxed(self.begin_with_checksums(name, &command, start)).await {
-                Err(error) if may_wait && is_busy(&error) => {}
-                begun => return begun,
-            }
+/// Begins a job, or queues it. Returns when either is durable. The room of a queued job is checked when its turn comes.
+///
+/// # Errors
+/// [`PoolError`]; the volume is as before then.
+pub async fn submit<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    command: Command,
+) -> Result<Submitted, PoolError> {
+    let volume = pool.volume(name)?;
+    let may_wait = command.may_wait
+        && command.kind != CommandKind::AddPlex
+        && !volume.is_store()
+        && pool.may_write(Feature::QueuedJobs);
+    let record = volume.record();
+    // A migration is the way out of a return that cannot end.
+    let replaces_return = command.kind == CommandKind::Migrate
+        && record
+            .resume
+            .relocation
+            .as_ref()
+            .is_some_and(RelocationRecord::is_returning);
+    if !may_wait || replaces_return || record.waiting_commands().next().is_none() {
+        let start = Start::New(command.request.rate);
+        match boxed(begin_with_checksums(pool, name, &command, start)).await {
+            Err(error) if may_wait && is_busy(&error) => {}
+            begun => return begun,
         }
-        boxed(self.enqueue(name, &command))
-            .await
-            .map(Submitted::from)
     }
+    boxed(enqueue(pool, name, &command))
+        .await
+        .map(Submitted::from)
+}
 
-    async fn enqueue(self, name: &str, command: &Command) -> Result<JobInfo, PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let volume = self.pool.volume(name)?;
-        let earlier = self.current_jobs(&inner.config()?.devices, &volume);
-        if let Some(job) = earlier.iter().find(|job| command.may_repeat(job)) {
-            let why = format!(
-                "volume {name} is getting a copy already, and a further one needs other devices with --on"
-            );
-            let (volume, id) = (name.into(), job.id);
+async fn enqueue<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    command: &Command,
+) -> Result<JobInfo, PoolError> {
+    let mut inner = pool.settled().await?;
+    let volume = pool.volume(name)?;
+    let earlier = progress::current_jobs(pool, &inner.config()?.devices, &volume);
+    if let Some(job) = earlier.iter().find(|job| command.may_repeat(job)) {
+        let why = format!(
+            "volume {name} is getting a copy already, and a further one needs other devices with --on"
+        );
+        let (volume, id) = (name.into(), job.id);
+        return Err(JobError::InTheWay { why, volume, id }.into());
+    }
+    let queued = QueuedJob {
+        job: Start::New(command.request.rate).stored(&volume.record())?,
+        gives_up: false,
+        work: QueuedWork::Command {
+            adds_copy: command.kind == CommandKind::AddCopy,
+        },
+        options: Some(command.options(&*inner)?),
+    };
+    let edit = pool.edit(&inner, &volume, |record| {
+        if let Some(last) = record.waiting_commands().nth(MAX_WAITING - 1) {
+            let why = format!("the queue of volume {name} is full");
+            let (volume, id) = (name.into(), last.job.uuid);
             return Err(JobError::InTheWay { why, volume, id }.into());
         }
-        let queued = QueuedJob {
-            job: Start::New(command.request.rate).stored(&volume.record())?,
-            gives_up: false,
-            work: QueuedWork::Command {
-                adds_copy: command.kind == CommandKind::AddCopy,
-            },
-            options: Some(command.options(&*inner)?),
-        };
-        let edit = self.pool.edit(&inner, &volume, |record| {
-            if let Some(last) = record.waiting_commands().nth(MAX_WAITING - 1) {
-                let why = format!("the queue of volume {name} is full");
-                let (volume, id) = (name.into(), last.job.uuid);
-                return Err(JobError::InTheWay { why, volume, id }.into());
-            }
-            record.resume.queue.push(queued.clone());
-            check_devices_suffice(&*inner, record)
-        })?;
-        self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
-        // The job cannot begin while the lock is held.
-        let mut listed = self.current_jobs(&inner.config()?.devices, &volume);
-        listed.retain(|job| job.id == queued.job.uuid);
-        self.pool.keeper.wake();
-        first(listed, name)
-    }
+        record.resume.queue.push(queued.clone());
+        check_devices_suffice(&*inner, record)
+    })?;
+    pool.commit(&mut inner, vec![edit], Vec::new()).await?;
+    // The job cannot begin while the lock is held.
+    let mut listed = progress::current_jobs(pool, &inner.config()?.devices, &volume);
+    listed.retain(|job| job.id == queued.job.uuid);
+    pool.keeper.wake();
+    first(listed, name)
+}
 
-    /// Begins a queued command.
-    pub(super) async fn start_command(
-        self,
-        volume: &Arc<Volume<D>>,
-        id: Uuid,
-        adds_copy: bool,
-    ) -> Result<(), PoolError> {
-        let (record, devices) = (volume.record(), self.pool.device_view().await);
-        let options = waiting(&record, id)?.options.clone().unwrap_or_default();
-        let names = |uuids: &[Uuid]| Vec::from_iter(uuids.iter().map(|uuid| devices.name(*uuid)));
-        let layout = options.striped.map(|striped| match striped {
-            true => LayoutRequest::Striped {
-                columns: options.columns,
-                stripe_unit_bytes: options.stripe_unit_bytes,
-            },
-            false => LayoutRequest::Linear,
-        });
-        let command = Command {
-            kind: if adds_copy {
-                CommandKind::AddCopy
-            } else {
-                CommandKind::Migrate
-            },
-            request: Migrate {
-                to: names(&options.to),
-                keys_to: names(&options.keys_to),
-                layout,
-                mirrors: options.copies,
-                with_related: options.with_related,
-                rate: None,
-            },
-            checksums: options.checksums,
-            may_wait: false,
-        };
-        drop(devices);
-        self.begin_with_checksums(&record.name, &command, Start::Queued(id))
-            .await
-            .map(drop)
-    }
-
-    /// A volume cannot get checksums during a job. So it gets them first, once a trial has shown that the job can begin.
-    async fn begin_with_checksums(
-        self,
-        name: &str,
-        command: &Command,
-        start: Start,
-    ) -> Result<Submitted, PoolError> {
-        let (kind, request, record) = (
-            command.kind,
-            &command.request,
-            self.pool.volume(name)?.record(),
-        );
-        let begin = || boxed(self.begin_command(name, kind, request, start));
-        let gets_second_copy =
-            record.plexes.len() == 1 && (kind != CommandKind::Migrate || request.mirrors > Some(1));
-        if !(command.checksums && gets_second_copy && record.checksums.is_none()) {
-            return begin().await.map(Submitted::from);
-        }
-        // The trial cannot cancel the return that this job replaces.
-        let relocation = record.resume.relocation.as_ref();
-        if !relocation.is_some_and(RelocationRecord::is_returning) {
-            self.pool
-                .with_room(async || self.try_command(name, kind, request).await)
-                .await?;
-        }
-        let checksums = self.pool.checksums();
-        let obstacle = match boxed(checksums.set(name, true)).await {
-            Ok(()) => match begin().await {
-                Ok(begun) => return Ok(begun.into()),
-                Err(error) => boxed(checksums.set(name, false)).await.map(|()| error)?,
-            },
-            Err(error) => error,
-        };
-        let reason = reason_to_skip(obstacle)?;
-        let job = begin().await?;
-        checksums.record_skipped(name, reason);
-        Ok(Submitted {
-            job,
-            why_no_checksums: Some(reason),
-        })
-    }
-
-    /// Fails as [`Jobs::begin_command`] would. It changes nothing.
-    async fn try_command(
-        self,
-        name: &str,
-        kind: CommandKind,
-        request: &Migrate,
-    ) -> Result<(), PoolError> {
-        let inner = self.pool.settled().await?;
-        let volume = self.pool.volume(name)?;
-        let record = ready(&*inner, &*volume)?;
-        if kind.moves_chunks(&record) {
-            return self
-                .pool
-                .moves()
-                .try_command(&inner, &volume, kind, request);
-        }
-        let mut placing = inner.placing()?;
-        kind.draft(&*inner, &mut placing, &record, request)
-            .map(drop)
-    }
-
-    /// Begins a job at once.
-    pub(super) async fn begin_command(
-        self,
-        name: &str,
-        kind: CommandKind,
-        request: &Migrate,
-        start: Start,
-    ) -> Result<JobInfo, PoolError> {
-        self.retry_when_changed(async || {
-            let volume = self.pool.volume(name)?;
-            if kind.moves_chunks(&volume.record()) {
-                return self
-                    .pool
-                    .moves()
-                    .begin_command(&volume, kind, request, start)
-                    .await;
-            }
-            let started = self.start_jobs(vec![volume], None, |inner, placing, _, record| {
-                let mut draft = kind.draft(inner, placing, record, request)?;
-                if let Start::Queued(id) = start {
-                    let stored = waiting(record, id)?.job;
-                    (draft.job.uuid, draft.job.paused) = (id, stored.paused);
-                    draft.job.rate_bytes_per_second = stored.rate_bytes_per_second;
-                }
-                Ok(draft)
-            });
-            first(started.await?, name)
-        })
+/// Begins a queued command.
+pub(super) async fn start_command<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    id: Uuid,
+    adds_copy: bool,
+) -> Result<(), PoolError> {
+    let (record, devices) = (volume.record(), pool.device_view().await);
+    let options = waiting(&record, id)?.options.clone().unwrap_or_default();
+    let names = |uuids: &[Uuid]| Vec::from_iter(uuids.iter().map(|uuid| devices.name(*uuid)));
+    let layout = options.striped.map(|striped| match striped {
+        true => LayoutRequest::Striped {
+            columns: options.columns,
+            stripe_unit_bytes: options.stripe_unit_bytes,
+        },
+        false => LayoutRequest::Linear,
+    });
+    let command = Command {
+        kind: if adds_copy {
+            CommandKind::AddCopy
+        } else {
+            CommandKind::Migrate
+        },
+        request: Migrate {
+            to: names(&options.to),
+            keys_to: names(&options.keys_to),
+            layout,
+            mirrors: options.copies,
+            with_related: options.with_related,
+            rate: None,
+        },
+        checksums: options.checksums,
+        may_wait: false,
+    };
+    drop(devices);
+    begin_with_checksums(pool, &record.name, &command, Start::Queued(id))
         .await
+        .map(drop)
+}
+
+/// A volume cannot get checksums during a job. So it gets them first, once a trial has shown that the job can begin.
+async fn begin_with_checksums<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    command: &Command,
+    start: Start,
+) -> Result<Submitted, PoolError> {
+    let (kind, request, record) = (command.kind, &command.request, pool.volume(name)?.record());
+    let begin = || boxed(begin_command(pool, name, kind, request, start));
+    let gets_second_copy =
+        record.plexes.len() == 1 && (kind != CommandKind::Migrate || request.mirrors > Some(1));
+    if !(command.checksums && gets_second_copy && record.checksums.is_none()) {
+        return begin().await.map(Submitted::from);
     }
+    // The trial cannot cancel the return that this job replaces.
+    let relocation = record.resume.relocation.as_ref();
+    if !relocation.is_some_and(RelocationRecord::is_returning) {
+        pool.with_room(async || try_command(pool, name, kind, request).await)
+            .await?;
+    }
+    let obstacle = match boxed(block_checksums::set(pool, name, true)).await {
+        Ok(()) => match begin().await {
+            Ok(begun) => return Ok(begun.into()),
+            Err(error) => boxed(block_checksums::set(pool, name, false))
+                .await
+                .map(|()| error)?,
+        },
+        Err(error) => error,
+    };
+    let reason = reason_to_skip(obstacle)?;
+    let job = begin().await?;
+    block_checksums::record_skipped(pool, name, reason);
+    Ok(Submitted {
+        job,
+        why_no_checksums: Some(reason),
+    })
+}
+
+/// Fails as [`begin_command`] would. It changes nothing.
+async fn try_command<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    kind: CommandKind,
+    request: &Migrate,
+) -> Result<(), PoolError> {
+    let inner = pool.settled().await?;
+    let volume = pool.volume(name)?;
+    let record = ready(&*inner, &*volume)?;
+    if kind.moves_chunks(&record) {
+        return moves::try_command(pool, &inner, &volume, kind, request);
+    }
+    let mut placing = inner.placing()?;
+    kind.draft(&*inner, &mut placing, &record, request)
+        .map(drop)
+}
+
+/// Begins a job at once.
+pub(super) async fn begin_command<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    kind: CommandKind,
+    request: &Migrate,
+    start: Start,
+) -> Result<JobInfo, PoolError> {
+    start::retry_when_changed(pool, async || {
+        let volume = pool.volume(name)?;
+        if kind.moves_chunks(&volume.record()) {
+            return moves::begin_command(pool, &volume, kind, request, start).await;
+        }
+        let started = start::start_jobs(pool, vec![volume], None, |inner, placing, _, record| {
+            let mut draft = kind.draft(inner, placing, record, request)?;
+            if let Start::Queued(id) = start {
+                let stored = waiting(record, id)?.job;
+                (draft.job.uuid, draft.job.paused) = (id, stored.paused);
+                draft.job.rate_bytes_per_second = stored.rate_bytes_per_second;
+            }
+            Ok(draft)
+        });
+        first(started.await?, name)
+    })
+    .await
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use uuid::Uuid;
-
-use super::progress::ranges_of;
-use super::{ByteRange, JobError};
-use crate::pool::PoolError;
-use crate::pool::change::PlexesChange;
-use crate::pool::keeper::{Decision, Trouble, region_count, stale_in};
-use crate::pool::parts::Jobs;
 use block::BlockDevice;
 use pool_config::{Plex, VolumeRecord};
 use pool_device::error::VolumeError;
+use pool_model::ByteRange;
+use uuid::Uuid;
 use volume::Volume;
 use volume::regions::Regions;
+
+use super::error::JobError;
+use super::progress::ranges_of;
+use crate::pool::change::PlexesChange;
+use crate::pool::keeper::{self, Decision, Trouble, region_count, stale_in};
+use crate::pool::{Pool, PoolError};
 
 impl<D: BlockDevice> PlexesChange<'_, D> {
     /// The attached plexes of a volume that fail or do not answer now. It probes them, because the device of an idle volume can
@@ -29,7 +29,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
             .map(|f| f.0)
             .collect();
         let snapshot = pool.device_view().await;
-        pool.upkeep().note_reports(pool.clock.now());
+        keeper::note_reports(pool, pool.clock.now());
         let record = volume.record();
         in_trouble.extend(pool.keeper.troubled_plexes(record.uuid));
         let unusable = |plex: &&Plex| snapshot.plex_unusable(plex).is_some();
@@ -39,20 +39,14 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
     }
 
     /// Refuses when plexes hold the only valid copy of something, or the only one that answers.
-    pub(in crate::pool) async fn check_others_answer(
-        &self,
-        going: &[Uuid],
-        what: &str,
-    ) -> Result<(), PoolError> {
+    pub async fn check_others_answer(&self, going: &[Uuid], what: &str) -> Result<(), PoolError> {
         let volume = &self.volume;
         if let Some(reason) = volume.fault() {
             // Its region log was not read, so a remaining copy may be incomplete.
             let volume = volume.record().name.clone();
             return Err(VolumeError::NotServed { volume, reason }.into());
         }
-        self.pool
-            .jobs()
-            .check_dispensable(volume, &volume.record(), going, what)?;
+        check_dispensable(&self.pool, volume, &volume.record(), going, what)?;
         let in_trouble = self.plexes_in_trouble().await;
         let record = volume.record();
         let (mut held, mut elsewhere) = (
@@ -83,61 +77,55 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// The ranges of which these plexes have, or may have, the only valid copy. `None` when they can be removed.
-    pub(super) fn indispensable(
-        self,
-        volume: &Volume<D>,
-        record: &VolumeRecord,
-        plexes: &[Uuid],
-    ) -> Option<Vec<ByteRange>> {
-        let trouble = plexes
-            .iter()
-            .map(|plex| (*plex, Trouble::of_all("")))
-            .collect();
-        self.pool
-            .upkeep()
-            .decisions(volume, record, &trouble)
-            .into_values()
-            .any(|decision| !matches!(decision, Decision::Detach | Decision::Nothing))
-            .then(|| self.only_in(volume, record, plexes))
-    }
+/// The ranges of which these plexes have, or may have, the only valid copy. `None` when they can be removed.
+pub(super) fn indispensable<D: BlockDevice>(
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    plexes: &[Uuid],
+) -> Option<Vec<ByteRange>> {
+    let trouble = plexes
+        .iter()
+        .map(|plex| (*plex, Trouble::of_all("")))
+        .collect();
+    keeper::decisions(volume, record, &trouble)
+        .into_values()
+        .any(|decision| !matches!(decision, Decision::Detach | Decision::Nothing))
+        .then(|| only_in(volume, record, plexes))
+}
 
-    /// Refuses when plexes hold the only valid copy of something.
-    fn check_dispensable(
-        self,
-        volume: &Volume<D>,
-        record: &VolumeRecord,
-        plexes: &[Uuid],
-        what: &str,
-    ) -> Result<(), PoolError> {
-        let Some(ranges) = self.indispensable(volume, record, plexes) else {
-            return Ok(());
-        };
-        Err(JobError::LastCopy {
-            volume: record.name.clone(),
-            what: what.into(),
-            ranges: ByteRange::list(&ranges),
-            advice: "bring other copies back or wait until they are complete",
-        }
-        .into())
+/// Refuses when plexes hold the only valid copy of something.
+fn check_dispensable<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    plexes: &[Uuid],
+    what: &str,
+) -> Result<(), PoolError> {
+    let Some(ranges) = indispensable(volume, record, plexes) else {
+        return Ok(());
+    };
+    Err(JobError::LastCopy {
+        volume: record.name.clone(),
+        what: what.into(),
+        ranges: ByteRange::list(&ranges),
+        advice: "bring other copies back or wait until they are complete",
     }
+    .into())
+}
 
-    /// The ranges of which only `plexes` have a valid copy.
-    pub(in crate::pool) fn only_in(
-        self,
-        volume: &Volume<D>,
-        record: &VolumeRecord,
-        plexes: &[Uuid],
-    ) -> Vec<ByteRange> {
-        let mut regions = Regions::new(region_count(record), true);
-        for plex in record.plexes.iter().filter(|plex| plex.is_attached()) {
-            if !plexes.contains(&plex.uuid) {
-                let mut valid = Regions::new(region_count(record), true);
-                valid.subtract(&stale_in(volume, record, plex.uuid));
-                regions.subtract(&valid);
-            }
+/// The ranges of which only `plexes` have a valid copy.
+pub(in crate::pool) fn only_in<D: BlockDevice>(
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    plexes: &[Uuid],
+) -> Vec<ByteRange> {
+    let mut regions = Regions::new(region_count(record), true);
+    for plex in record.plexes.iter().filter(|plex| plex.is_attached()) {
+        if !plexes.contains(&plex.uuid) {
+            let mut valid = Regions::new(region_count(record), true);
+            valid.subtract(&stale_in(volume, record, plex.uuid));
+            regions.subtract(&valid);
         }
-        ranges_of(&regions, record.region_bytes, record.plex_bytes())
     }
+    ranges_of(&regions, record.region_bytes, record.plex_bytes())
 }

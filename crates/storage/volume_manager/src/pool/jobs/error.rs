@@ -1,10 +1,10 @@
 //! The errors of jobs and of changes of plexes. Each message says what to do.
 
+use pool_config::StoreKind;
 use thiserror::Error;
 
 use crate::pool::PoolErrorKind;
 use crate::pool::devices::{Loss, text_of_losses};
-use pool_config::StoreKind;
 
 /// Why a job or a change of plexes is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -65,7 +65,7 @@ pub enum JobError {
         /// The volume.
         volume: String,
         /// The kind of job.
-        job: super::JobName,
+        job: pool_model::JobName,
         /// Why the volume needs it.
         reason: &'static str,
     },
@@ -77,7 +77,7 @@ pub enum JobError {
         /// The volume.
         volume: String,
         /// The kind of job.
-        job: super::JobName,
+        job: pool_model::JobName,
     },
     /// Some blocks are damaged in every attached copy, and a detached copy may have them.
     #[error(

@@ -3,26 +3,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::moved::moved_ranges;
-use super::plexes::{devices_of, new_job};
-use super::progress::ByteRange;
-use super::start::Draft;
-use super::{JobError, JobInfo, JobName};
-use crate::pool::change::Edit;
-use crate::pool::keeper::stale_in;
-use crate::pool::parts::Devices;
-use crate::pool::placement::Placing;
-use crate::pool::stores::lasting_plexes;
-use crate::pool::{Feature, Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{
     Change, DeviceRole, JobKind, Plex, QueuedJob, QueuedWork, StoredJob, VolumeRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::{ByteRange, JobName};
+use uuid::Uuid;
 use volume::Volume;
 use volume::regions::Regions;
+
+use super::dispensable;
+use super::error::JobError;
+use super::moved::moved_ranges;
+use super::plexes::{devices_of, new_job};
+use super::progress::{self, JobInfo};
+use super::start::{self, Draft};
+use crate::pool::change::Edit;
+use crate::pool::keeper::stale_in;
+use crate::pool::placement::Placing;
+use crate::pool::stores::lasting_plexes;
+use crate::pool::{Feature, Inner, Pool, PoolError, devices, repair, thin};
 
 /// The source and destination of a move.
 #[derive(Clone, Copy)]
@@ -112,7 +113,7 @@ pub(super) fn pass_on(record: &mut VolumeRecord, old: Uuid, new: Uuid) {
 }
 
 /// The initial stale regions of a plex that replaces `old`: those of `old`, and those on its own extents.
-pub(super) fn stale_in_replacement<D: BlockDevice>(
+pub(in crate::pool) fn stale_in_replacement<D: BlockDevice>(
     volume: &Volume<D>,
     record: &VolumeRecord,
     old: &Plex,
@@ -132,340 +133,357 @@ pub(super) fn stale_in_replacement<D: BlockDevice>(
     stale
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Evacuates a device that stays in the pool, with one job for each volume that has data or keys there. The device is
-    /// closed to new data from then on. Returns when the jobs are durable.
-    ///
-    /// # Errors
-    /// [`PoolError`]; no job was started then.
-    pub async fn evacuate(self, name: &str, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
-        let from = self.record(name).await?.uuid;
-        self.check_no_quorum_region(name, from).await?;
-        self.move_away(Move { from, to: None }, rate).await
-    }
+/// Evacuates a device that stays in the pool, with one job for each volume that has data or keys there. The device is
+/// closed to new data from then on. Returns when the jobs are durable.
+///
+/// # Errors
+/// [`PoolError`]; no job was started then.
+pub async fn evacuate<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    rate: Option<u64>,
+) -> Result<Vec<JobInfo>, PoolError> {
+    let from = devices::record(pool, name).await?.uuid;
+    check_no_quorum_region(pool, name, from).await?;
+    move_away(pool, Move { from, to: None }, rate).await
+}
 
-    /// Replaces a device, which may be dead, with one job for each volume that has data or keys there. When the jobs are done,
-    /// the old device leaves the pool. Returns when the jobs are durable.
-    ///
-    /// # Errors
-    /// [`PoolError`]; no job was started then. If the old device is dead, [`JobError::OnlyOnDead`] names the data that only it
-    /// had.
-    pub async fn replace(
-        self,
-        old: &str,
-        new: &str,
-        rate: Option<u64>,
-    ) -> Result<Vec<JobInfo>, PoolError> {
-        if old == new {
-            return Err(JobError::SameDevice { name: old.into() }.into());
-        }
-        let from = self.record(old).await?.uuid;
-        self.check_no_quorum_region(old, from).await?;
-        let to = self.record(new).await?;
-        {
-            let inner = self.pool.inner.lock().await;
-            inner.named(std::slice::from_ref(&to.name), Some(DeviceRole::Data))?;
-        }
-        let to = to.uuid;
-        let moved = self.move_away(Move { from, to: Some(to) }, rate).await?;
-        self.pool.keeper.wake();
-        Ok(moved)
+/// Replaces a device, which may be dead, with one job for each volume that has data or keys there. When the jobs are done,
+/// the old device leaves the pool. Returns when the jobs are durable.
+///
+/// # Errors
+/// [`PoolError`]; no job was started then. If the old device is dead, [`JobError::OnlyOnDead`] names the data that only it
+/// had.
+pub async fn replace<D: BlockDevice>(
+    pool: &Pool<D>,
+    old: &str,
+    new: &str,
+    rate: Option<u64>,
+) -> Result<Vec<JobInfo>, PoolError> {
+    if old == new {
+        return Err(JobError::SameDevice { name: old.into() }.into());
     }
+    let from = devices::record(pool, old).await?.uuid;
+    check_no_quorum_region(pool, old, from).await?;
+    let to = devices::record(pool, new).await?;
+    {
+        let inner = pool.inner.lock().await;
+        inner.named(std::slice::from_ref(&to.name), Some(DeviceRole::Data))?;
+    }
+    let to = to.uuid;
+    let moved = move_away(pool, Move { from, to: Some(to) }, rate).await?;
+    pool.keeper.wake();
+    Ok(moved)
+}
 
-    /// Refuses a device with a quorum region. Such a region is never moved, because a grant could be lost on the way.
-    async fn check_no_quorum_region(self, name: &str, device: Uuid) -> Result<(), PoolError> {
-        let documents = self.pool.inner.lock().await.documents_on(device);
-        if documents.is_empty() {
-            return Ok(());
-        }
-        Err(PoolError::QuorumDevice {
-            name: name.into(),
-            documents: documents.join(", "),
+/// Refuses a device with a quorum region. Such a region is never moved, because a grant could be lost on the way.
+async fn check_no_quorum_region<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    device: Uuid,
+) -> Result<(), PoolError> {
+    let documents = pool.inner.lock().await.documents_on(device);
+    if documents.is_empty() {
+        return Ok(());
+    }
+    Err(PoolError::QuorumDevice {
+        name: name.into(),
+        documents: documents.join(", "),
+    })
+}
+
+async fn move_away<D: BlockDevice>(
+    pool: &Pool<D>,
+    way: Move,
+    rate: Option<u64>,
+) -> Result<Vec<JobInfo>, PoolError> {
+    let _held = pool.keeper.hold_repairs();
+    repair::abandon_from(pool, way.from).await?;
+    start::retry_when_changed(pool, async || begin_moves(pool, way, rate).await).await
+}
+
+/// The volumes that have something on a device. All must be served.
+pub(in crate::pool) async fn volumes_on<D: BlockDevice>(
+    pool: &Pool<D>,
+    from: Uuid,
+) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
+    let volumes: Vec<Arc<Volume<D>>> = pool
+        .volumes_and_stores()
+        .into_iter()
+        .filter(|volume| {
+            let record = volume.record();
+            record.extents().any(|extent| extent.device == from)
         })
+        .collect();
+    check_thin_parts(pool, from, &volumes).await?;
+    let not_served: Vec<String> = volumes
+        .iter()
+        .filter(|volume| volume.fault().is_some())
+        .map(|volume| volume.record().name.clone())
+        .collect();
+    if !not_served.is_empty() {
+        let device = pool.device_view().await.name(from);
+        let volumes = not_served;
+        return Err(JobError::NotServed { device, volumes }.into());
     }
+    Ok(volumes)
+}
 
-    async fn move_away(self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
-        let _held = self.pool.keeper.hold_repairs();
-        self.pool.repairs().abandon_from(way.from).await?;
-        self.pool
-            .jobs()
-            .retry_when_changed(async || self.begin_moves(way, rate).await)
-            .await
+/// Refuses if a slab or the own copies of a thin volume cannot be read. No volume has to be deleted for that, so this advice
+/// comes before the one for thick volumes.
+async fn check_thin_parts<D: BlockDevice>(
+    pool: &Pool<D>,
+    from: Uuid,
+    volumes: &[Arc<Volume<D>>],
+) -> Result<(), PoolError> {
+    if !thin::is_in_use(pool) {
+        return Ok(());
     }
+    let device = pool.device_view().await.name(from);
+    let inner = pool.inner.lock().await;
+    let mut slabs = volumes.iter().filter(|it| it.key().is_slab());
+    if let Some(slab) = slabs.find(|it| it.fault().is_some() || !inner.reaches(&it.record())) {
+        return Err(thin::unmovable_slab_error(pool, slab.lun(), device));
+    }
+    let records = volumes.iter().map(|it| it.record());
+    let lacking = records.filter(|it| inner.lacks_own_copies(it));
+    let volumes = Vec::from_iter(lacking.map(|it| it.name.clone()));
+    match volumes.is_empty() {
+        true => Ok(()),
+        false => Err(JobError::OwnCopiesLost { device, volumes }.into()),
+    }
+}
 
-    /// The volumes that have something on a device. All must be served.
-    pub(super) async fn volumes_on(self, from: Uuid) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
-        let volumes: Vec<Arc<Volume<D>>> = self
-            .pool
-            .volumes_and_stores()
-            .into_iter()
-            .filter(|volume| {
-                let record = volume.record();
-                record.extents().any(|extent| extent.device == from)
-            })
-            .collect();
-        self.check_thin_parts(from, &volumes).await?;
-        let not_served: Vec<String> = volumes
+/// Refuses when a volume has something only on a device that cannot be read.
+pub(in crate::pool) fn check_not_lost<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    from: Uuid,
+) -> Result<(), PoolError> {
+    let readable = inner.devices.get(&from).is_some_and(|d| d.is_online());
+    let going: Vec<&Plex> = record.plexes.iter().filter(|p| p.is_on(from)).collect();
+    if !readable {
+        let attached: Vec<Uuid> = going
             .iter()
-            .filter(|volume| volume.fault().is_some())
-            .map(|volume| volume.record().name.clone())
+            .filter(|plex| plex.is_attached())
+            .map(|plex| plex.uuid)
             .collect();
-        if !not_served.is_empty() {
-            let device = self.pool.device_view().await.name(from);
-            let volumes = not_served;
-            return Err(JobError::NotServed { device, volumes }.into());
-        }
-        Ok(volumes)
-    }
-
-    /// Refuses if a slab or the own copies of a thin volume cannot be read. No volume has to be deleted for that, so this advice
-    /// comes before the one for thick volumes.
-    async fn check_thin_parts(
-        self,
-        from: Uuid,
-        volumes: &[Arc<Volume<D>>],
-    ) -> Result<(), PoolError> {
-        if !self.pool.thin().is_in_use() {
-            return Ok(());
-        }
-        let device = self.pool.device_view().await.name(from);
-        let inner = self.pool.inner.lock().await;
-        let mut slabs = volumes.iter().filter(|it| it.key().is_slab());
-        if let Some(slab) = slabs.find(|it| it.fault().is_some() || !inner.reaches(&it.record())) {
-            return Err(self.pool.thin().unmovable_slab_error(slab.lun(), device));
-        }
-        let records = volumes.iter().map(|it| it.record());
-        let lacking = records.filter(|it| inner.lacks_own_copies(it));
-        let volumes = Vec::from_iter(lacking.map(|it| it.name.clone()));
-        match volumes.is_empty() {
-            true => Ok(()),
-            false => Err(JobError::OwnCopiesLost { device, volumes }.into()),
-        }
-    }
-
-    /// Refuses when a volume has something only on a device that cannot be read.
-    pub(super) fn check_not_lost(
-        self,
-        inner: &Inner<D>,
-        volume: &Volume<D>,
-        record: &VolumeRecord,
-        from: Uuid,
-    ) -> Result<(), PoolError> {
-        let readable = inner.devices.get(&from).is_some_and(|d| d.is_online());
-        let going: Vec<&Plex> = record.plexes.iter().filter(|p| p.is_on(from)).collect();
-        if !readable {
-            let attached: Vec<Uuid> = going
-                .iter()
-                .filter(|plex| plex.is_attached())
-                .map(|plex| plex.uuid)
-                .collect();
-            if let Some(ranges) = self.pool.jobs().indispensable(volume, record, &attached) {
-                let devices = &inner.config()?.devices;
-                let device = devices.get(&from).map(|it| it.name.clone());
-                let device = device.unwrap_or_default();
-                if record.is_slab() {
-                    return Err(self.pool.thin().unmovable_slab_error(record.lun, device));
-                }
-                return Err(JobError::OnlyOnDead {
-                    volume: record.name.clone(),
-                    device,
-                    ranges: ByteRange::list(&ranges),
-                }
-                .into());
+        if let Some(ranges) = dispensable::indispensable(volume, record, &attached) {
+            let devices = &inner.config()?.devices;
+            let device = devices.get(&from).map(|it| it.name.clone());
+            let device = device.unwrap_or_default();
+            if record.is_slab() {
+                return Err(thin::unmovable_slab_error(pool, record.lun, device));
             }
-        }
-        Ok(())
-    }
-
-    async fn begin_moves(self, way: Move, rate: Option<u64>) -> Result<Vec<JobInfo>, PoolError> {
-        let can_queue = self.pool.may_write(Feature::QueuedJobs);
-        let (mut idle, mut busy) = (Vec::new(), Vec::new());
-        for volume in self.volumes_on(way.from).await? {
-            let record = volume.record();
-            check_not_leaving(&record, way)?;
-            if can_queue && record.job.is_some() {
-                let job = StoredJob {
-                    rate_bytes_per_second: rate,
-                    ..StoredJob::new(fresh_uuid())
-                };
-                busy.push((volume, job));
-            } else {
-                idle.push(volume);
+            return Err(JobError::OnlyOnDead {
+                volume: record.name.clone(),
+                device,
+                ranges: ByteRange::list(&ranges),
             }
+            .into());
         }
-        let (jobs, emptying) = (self.pool.jobs(), Emptying { way, busy });
-        let mut infos = Vec::new();
-        if idle.is_empty() {
-            let (mut inner, mut edits) = (self.pool.settled().await?, Vec::new());
-            let closing = self.close_for(&inner, &emptying, Vec::new(), &mut edits)?;
-            self.pool.commit(&mut inner, edits, vec![closing]).await?;
-        } else {
-            let started =
-                jobs.start_jobs(idle, Some(&emptying), |inner, placing, volume, record| {
-                    self.draft_move(inner, placing, volume, record, way, rate)
-                });
-            infos = started.await.map_err(|error| match error {
-                // The volume has got a job meanwhile, so the next attempt queues this one.
-                PoolError::Job(JobError::Busy { volume, .. }) if can_queue => {
-                    JobError::Changed { volume }.into()
-                }
-                error => error,
-            })?;
-        }
-        for (volume, job) in &emptying.busy {
-            let listed = jobs.of_volumes(std::slice::from_ref(volume)).await;
-            infos.extend(listed.into_iter().filter(|it| it.id == job.uuid));
-        }
-        Ok(infos)
     }
+    Ok(())
+}
 
-    /// The change that closes a device for the commit in which the volumes `leaving` begin to leave it. What changes in other
-    /// volumes is added to `edits`.
-    pub(super) fn close_for(
-        self,
-        inner: &Inner<D>,
-        emptying: &Emptying<D>,
-        mut leaving: Vec<Uuid>,
-        edits: &mut Vec<Edit<D>>,
-    ) -> Result<Change, PoolError> {
-        let Move { from, to } = emptying.way;
-        emptying.check_room(inner)?;
-        for (volume, job) in &emptying.busy {
-            edits.push(self.pool.edit(inner, volume, |record| {
-                if record.extents().all(|extent| extent.device != from) {
-                    let volume = record.name.clone();
-                    return Err(JobError::Changed { volume }.into());
-                }
-                check_not_leaving(record, emptying.way)?;
-                self.check_not_lost(inner, volume, record, from)?;
-                let work = QueuedWork::Leave { from, to };
-                let is_detached = |plex: &Plex| plex.is_on(from) && !plex.is_attached();
-                let gives_up = to.is_some() || record.plexes.iter().any(is_detached);
-                record.resume.queue.push(QueuedJob {
-                    options: None,
-                    job: *job,
-                    gives_up,
-                    work,
-                });
-                Ok(())
-            })?);
-            leaving.push(volume.uuid());
-        }
-        edits.extend(self.pass_placement(inner, from, to)?);
-        let mut closing = inner.closing(from, &leaving)?;
-        if let Change::Device(record) = &mut closing {
-            record.replaced_by = to;
-        }
-        Ok(closing)
-    }
-
-    /// Volumes that may use `old` but have nothing on it, as after a repair, may use the device that replaces it.
-    fn pass_placement(
-        self,
-        inner: &Inner<D>,
-        old: Uuid,
-        new: Option<Uuid>,
-    ) -> Result<Vec<Edit<D>>, PoolError> {
-        let Some(new) = new else {
-            return Ok(Vec::new());
-        };
-        let mut edits = Vec::new();
-        for volume in self.pool.volumes_and_stores() {
-            let record = volume.record();
-            let is_named = record.placement.contains(&old)
-                || record.keys_placement.contains(&old)
-                || record.is_queued_for(old);
-            if !is_named || record.extents().any(|e| e.device == old) {
-                continue;
-            }
-            edits.push(self.pool.edit(inner, &volume, |record| {
-                pass_on(record, old, new);
-                Ok(())
-            })?);
-        }
-        Ok(edits)
-    }
-
-    pub(super) fn draft_move(
-        self,
-        inner: &Inner<D>,
-        placing: &mut Placing<'_>,
-        volume: &Volume<D>,
-        record: &VolumeRecord,
-        way: Move,
-        rate: Option<u64>,
-    ) -> Result<Draft, PoolError> {
-        let Move { from, to } = way;
-        let kind = QueuedWork::Leave { from, to }.kind();
-        let mut job = new_job(kind, record, rate);
-        job.gives_up = to.is_some() || !inner.is_usable(from);
-        for list in [&mut job.placement, &mut job.keys_placement] {
-            if let (true, Some(new)) = (list.contains(&from), to)
-                && !list.contains(&new)
-            {
-                list.push(new);
-            }
-            list.retain(|device| *device != from);
-        }
-        self.check_not_lost(inner, volume, record, from)?;
-        let going: Vec<&Plex> = record.plexes.iter().filter(|p| p.is_on(from)).collect();
-        let mut fresh = Vec::new();
-        for plex in going {
-            let others = record.plexes.iter().filter(|other| other.uuid != plex.uuid);
-            let mut avoid = devices_of(others);
-            avoid.extend(devices_of(fresh.iter().map(|(plex, _): &(Plex, _)| plex)));
-            let new = match to {
-                Some(new) => placing.replacement(plex, &[from], &[new], &avoid)?,
-                None => {
-                    let kept = inner.data_devices(&job.placement)?;
-                    match placing.replacement(plex, &[from], &kept, &avoid) {
-                        // It must leave, so other devices will do if those of its placement have no room.
-                        Err(PoolError::NoSpace { .. } | PoolError::Machines { .. })
-                            if !job.placement.is_empty() =>
-                        {
-                            let any = inner.data_devices(&[])?;
-                            placing.replacement(plex, &[from], &any, &avoid)?
-                        }
-                        placed => placed?,
-                    }
-                }
+async fn begin_moves<D: BlockDevice>(
+    pool: &Pool<D>,
+    way: Move,
+    rate: Option<u64>,
+) -> Result<Vec<JobInfo>, PoolError> {
+    let can_queue = pool.may_write(Feature::QueuedJobs);
+    let (mut idle, mut busy) = (Vec::new(), Vec::new());
+    for volume in volumes_on(pool, way.from).await? {
+        let record = volume.record();
+        check_not_leaving(&record, way)?;
+        if can_queue && record.job.is_some() {
+            let job = StoredJob {
+                rate_bytes_per_second: rate,
+                ..StoredJob::new(fresh_uuid())
             };
-            if !job.placement.is_empty() {
-                job.placement.extend(devices_of([&new]));
-                job.placement.sort_unstable();
-                job.placement.dedup();
-            }
-            let stale = stale_in_replacement(volume, record, plex, &new);
-            job.retire.push(plex.uuid);
-            fresh.push((new, stale));
+            busy.push((volume, job));
+        } else {
+            idle.push(volume);
         }
-        let mut keys = Vec::new();
-        let mut taken: BTreeSet<Uuid> = record.keys.iter().map(|keys| keys.extent.device).collect();
-        for replica in record.keys.iter().filter(|k| k.extent.device == from) {
-            let mut targets: Vec<Uuid> = to.into_iter().collect();
-            targets.extend(inner.keys_devices(&job.keys_placement, &[])?);
-            let staying = taken.iter().copied().filter(|device| *device != from);
-            targets.retain(|device| {
-                *device != from && placing.machines.allows_keys(*device, staying.clone())
-            });
-            if !targets.is_empty() {
-                let new = placing.keys(&targets, &staying.collect())?;
-                taken.insert(new.extent.device);
-                keys.push(new);
-            } else if record.keys.len() == 1 {
-                // The last replica must not be removed without a replacement.
-                return Err(PoolError::NoSpace {
-                    what: "the keys",
-                    needed_bytes: private_region::MIN_REGION_BYTES,
-                    places: "no other device can take them".into(),
-                });
-            }
-            job.keys_retire.push(replica.uuid);
-        }
-        if keys.len() < job.keys_retire.len() && inner.is_usable(from) {
-            let left = record.keys.len() + keys.len() - job.keys_retire.len();
-            placing.machines.check_keys(record.plexes.len(), left)?;
-        }
-        Ok(Draft { fresh, keys, job })
     }
+    let emptying = Emptying { way, busy };
+    let mut infos = Vec::new();
+    if idle.is_empty() {
+        let (mut inner, mut edits) = (pool.settled().await?, Vec::new());
+        let closing = close_for(pool, &inner, &emptying, Vec::new(), &mut edits)?;
+        pool.commit(&mut inner, edits, vec![closing]).await?;
+    } else {
+        let started = start::start_jobs(
+            pool,
+            idle,
+            Some(&emptying),
+            |inner, placing, volume, record| {
+                draft_move(pool, inner, placing, volume, record, way, rate)
+            },
+        );
+        infos = started.await.map_err(|error| match error {
+            // The volume has got a job meanwhile, so the next attempt queues this one.
+            PoolError::Job(JobError::Busy { volume, .. }) if can_queue => {
+                JobError::Changed { volume }.into()
+            }
+            error => error,
+        })?;
+    }
+    for (volume, job) in &emptying.busy {
+        let listed = progress::of_volumes(pool, std::slice::from_ref(volume)).await;
+        infos.extend(listed.into_iter().filter(|it| it.id == job.uuid));
+    }
+    Ok(infos)
+}
+
+/// The change that closes a device for the commit in which the volumes `leaving` begin to leave it. What changes in other
+/// volumes is added to `edits`.
+pub(super) fn close_for<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    emptying: &Emptying<D>,
+    mut leaving: Vec<Uuid>,
+    edits: &mut Vec<Edit<D>>,
+) -> Result<Change, PoolError> {
+    let Move { from, to } = emptying.way;
+    emptying.check_room(inner)?;
+    for (volume, job) in &emptying.busy {
+        edits.push(pool.edit(inner, volume, |record| {
+            if record.extents().all(|extent| extent.device != from) {
+                let volume = record.name.clone();
+                return Err(JobError::Changed { volume }.into());
+            }
+            check_not_leaving(record, emptying.way)?;
+            check_not_lost(pool, inner, volume, record, from)?;
+            let work = QueuedWork::Leave { from, to };
+            let is_detached = |plex: &Plex| plex.is_on(from) && !plex.is_attached();
+            let gives_up = to.is_some() || record.plexes.iter().any(is_detached);
+            record.resume.queue.push(QueuedJob {
+                options: None,
+                job: *job,
+                gives_up,
+                work,
+            });
+            Ok(())
+        })?);
+        leaving.push(volume.uuid());
+    }
+    edits.extend(pass_placement(pool, inner, from, to)?);
+    let mut closing = inner.closing(from, &leaving)?;
+    if let Change::Device(record) = &mut closing {
+        record.replaced_by = to;
+    }
+    Ok(closing)
+}
+
+/// Volumes that may use `old` but have nothing on it, as after a repair, may use the device that replaces it.
+fn pass_placement<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    old: Uuid,
+    new: Option<Uuid>,
+) -> Result<Vec<Edit<D>>, PoolError> {
+    let Some(new) = new else {
+        return Ok(Vec::new());
+    };
+    let mut edits = Vec::new();
+    for volume in pool.volumes_and_stores() {
+        let record = volume.record();
+        let is_named = record.placement.contains(&old)
+            || record.keys_placement.contains(&old)
+            || record.is_queued_for(old);
+        if !is_named || record.extents().any(|e| e.device == old) {
+            continue;
+        }
+        edits.push(pool.edit(inner, &volume, |record| {
+            pass_on(record, old, new);
+            Ok(())
+        })?);
+    }
+    Ok(edits)
+}
+
+pub(super) fn draft_move<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    placing: &mut Placing<'_>,
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    way: Move,
+    rate: Option<u64>,
+) -> Result<Draft, PoolError> {
+    let Move { from, to } = way;
+    let kind = QueuedWork::Leave { from, to }.kind();
+    let mut job = new_job(kind, record, rate);
+    job.gives_up = to.is_some() || !inner.is_usable(from);
+    for list in [&mut job.placement, &mut job.keys_placement] {
+        if let (true, Some(new)) = (list.contains(&from), to)
+            && !list.contains(&new)
+        {
+            list.push(new);
+        }
+        list.retain(|device| *device != from);
+    }
+    check_not_lost(pool, inner, volume, record, from)?;
+    let going: Vec<&Plex> = record.plexes.iter().filter(|p| p.is_on(from)).collect();
+    let mut fresh = Vec::new();
+    for plex in going {
+        let others = record.plexes.iter().filter(|other| other.uuid != plex.uuid);
+        let mut avoid = devices_of(others);
+        avoid.extend(devices_of(fresh.iter().map(|(plex, _): &(Plex, _)| plex)));
+        let new = match to {
+            Some(new) => placing.replacement(plex, &[from], &[new], &avoid)?,
+            None => {
+                let kept = inner.data_devices(&job.placement)?;
+                match placing.replacement(plex, &[from], &kept, &avoid) {
+                    // It must leave, so other devices will do if those of its placement have no room.
+                    Err(PoolError::NoSpace { .. } | PoolError::Machines { .. })
+                        if !job.placement.is_empty() =>
+                    {
+                        let any = inner.data_devices(&[])?;
+                        placing.replacement(plex, &[from], &any, &avoid)?
+                    }
+                    placed => placed?,
+                }
+            }
+        };
+        if !job.placement.is_empty() {
+            job.placement.extend(devices_of([&new]));
+            job.placement.sort_unstable();
+            job.placement.dedup();
+        }
+        let stale = stale_in_replacement(volume, record, plex, &new);
+        job.retire.push(plex.uuid);
+        fresh.push((new, stale));
+    }
+    let mut keys = Vec::new();
+    let mut taken: BTreeSet<Uuid> = record.keys.iter().map(|keys| keys.extent.device).collect();
+    for replica in record.keys.iter().filter(|k| k.extent.device == from) {
+        let mut targets: Vec<Uuid> = to.into_iter().collect();
+        targets.extend(inner.keys_devices(&job.keys_placement, &[])?);
+        let staying = taken.iter().copied().filter(|device| *device != from);
+        targets.retain(|device| {
+            *device != from && placing.machines.allows_keys(*device, staying.clone())
+        });
+        if !targets.is_empty() {
+            let new = placing.keys(&targets, &staying.collect())?;
+            taken.insert(new.extent.device);
+            keys.push(new);
+        } else if record.keys.len() == 1 {
+            // The last replica must not be removed without a replacement.
+            return Err(PoolError::NoSpace {
+                what: "the keys",
+                needed_bytes: private_region::MIN_REGION_BYTES,
+                places: "no other device can take them".into(),
+            });
+        }
+        job.keys_retire.push(replica.uuid);
+    }
+    if keys.len() < job.keys_retire.len() && inner.is_usable(from) {
+        let left = record.keys.len() + keys.len() - job.keys_retire.len();
+        placing.machines.check_keys(record.plexes.len(), left)?;
+    }
+    Ok(Draft { fresh, keys, job })
 }

@@ -2,154 +2,145 @@
 
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::{JobError, JobInfo, JobState};
-use crate::pool::PoolError;
-use crate::pool::integrity::{Dropping, Rescued};
-use crate::pool::keeper::stale_in;
-use crate::pool::parts::Jobs;
-use crate::pool::placement::keys_wanted_after;
 use block::BlockDevice;
-use job_engine::Outcome;
+use job_engine::{JobState, Outcome};
 use pool_config::{Job, VolumeRecord};
+use uuid::Uuid;
 use volume::Volume;
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// Whether every fresh plex is attached and complete.
-    fn is_filled(self, volume: &Volume<D>, record: &VolumeRecord, job: &Job) -> bool {
-        job.fresh.iter().all(|fresh| {
-            let plex = record.plexes.iter().find(|plex| plex.uuid == *fresh);
-            plex.is_some_and(|plex| plex.is_attached())
-                && stale_in(volume, record, *fresh).is_empty()
+use super::error::JobError;
+use super::kinds;
+use super::progress::{self, JobInfo};
+use crate::pool::integrity::{self, Dropping, Rescued};
+use crate::pool::keeper::stale_in;
+use crate::pool::placement::keys_wanted_after;
+use crate::pool::{Pool, PoolError, block_checksums};
+
+/// Whether every fresh plex is attached and complete.
+fn is_filled<D: BlockDevice>(volume: &Volume<D>, record: &VolumeRecord, job: &Job) -> bool {
+    job.fresh.iter().all(|fresh| {
+        let plex = record.plexes.iter().find(|plex| plex.uuid == *fresh);
+        plex.is_some_and(|plex| plex.is_attached()) && stale_in(volume, record, *fresh).is_empty()
+    })
+}
+
+/// Gives the fresh plexes all checksums, before a job retires the others. It holds no lock, because it may take long. Returns
+/// false if the job cannot end now.
+async fn complete_checksums<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> bool {
+    let record = volume.record();
+    let retiring = record.job.as_ref().filter(|job| !job.retire.is_empty());
+    let Some(job) = retiring.filter(|_| record.has_checksum_areas()) else {
+        return true;
+    };
+    let can_end = !job.paused && !volume.has_stuck_intents() && is_filled(volume, &record, job);
+    match kinds::move_job(pool, volume).filter(|_| can_end) {
+        Some(registered) => block_checksums::complete(volume, &registered).await,
+        None => false,
+    }
+}
+
+/// Takes the damaged blocks from the plexes that a job retires. An operator who replaces a device, or
+/// evacuates a failed one, gives up its copies. Any other job waits for a detached plex that may have such a block.
+/// `None` if the job cannot end now.
+async fn rescue_from_retired<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<Option<Rescued>, PoolError> {
+    let record = volume.record();
+    let (Some(job), Some(registered)) = (&record.job, kinds::move_job(pool, volume)) else {
+        return Ok(None);
+    };
+    // The job that gives a device up may be queued behind this one.
+    let queued = record.waiting_jobs().filter(|it| it.gives_up);
+    let given_up = Vec::from_iter(queued.filter_map(|it| it.work.kind().leaves()));
+    let awaited = record.plexes.iter().filter(|plex| {
+        let is_given_up = job.gives_up || given_up.iter().any(|device| plex.is_on(*device));
+        job.retire.contains(&plex.uuid) && !is_given_up
+    });
+    let awaited = Vec::from_iter(awaited.map(|plex| plex.uuid));
+    let why = Dropping::Replaced(&registered);
+    let rescued = Box::pin(integrity::rescue(pool, volume, &job.retire, &awaited, why)).await;
+    // The job may have been cancelled meanwhile.
+    let is_same = volume
+        .record()
+        .job
+        .as_ref()
+        .is_some_and(|now| now.uuid == job.uuid);
+    is_same.then_some(rescued).transpose()
+}
+
+/// Ends the job of a volume if everything is copied. Returns whether it has ended.
+///
+/// # Errors
+/// [`PoolError`]; the job is as before.
+pub async fn finish_job<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<bool, PoolError> {
+    if !complete_checksums(pool, volume).await {
+        return Ok(false);
+    }
+    let Some(rescued) = rescue_from_retired(pool, volume).await? else {
+        return Ok(false);
+    };
+    // Lock before reading the job, because the holder of the lock may be cancelling it. The keys of a cancelled job must
+    // not become members, because no opening would read them.
+    let keys = pool.change_keys(volume).await;
+    let record = volume.record();
+    let (Some(job), Some(registered)) = (&record.job, kinds::move_job(pool, volume)) else {
+        return Ok(false);
+    };
+    // A stuck atomic write has its intent in the logs of the plexes that would be removed.
+    if job.paused || volume.has_stuck_intents() || !is_filled(volume, &record, job) {
+        return Ok(false);
+    }
+    keys.move_members(&record, &job.keys_fresh, &job.keys_retire)
+        .await?;
+    // The copied data is already durable. This flush is for client writes that only the fresh plexes will keep.
+    volume.flush().await?;
+    let plexes = pool.change_plexes(volume).await;
+    let now = volume.record();
+    let Some(job) = now.job.clone().filter(|now| now.uuid == job.uuid) else {
+        return Ok(false);
+    };
+    if !rescued.holds_for(&now) {
+        return Ok(false);
+    }
+    let info = progress::job_info(pool, &pool.device_view().await.records, volume, &now);
+    // The fresh plexes may have been idle since they were filled, and died unnoticed. Probe them before the old ones go.
+    let troubled = plexes.plexes_in_trouble().await;
+    let in_trouble = job.fresh.iter().any(|plex| troubled.contains(plex));
+    let stuck = volume.has_stuck_intents();
+    if job.paused || in_trouble || stuck || !is_filled(volume, &now, &job) {
+        return Ok(false);
+    }
+    let ended = plexes
+        .commit(|record| {
+            if record.job.as_ref().map(|job| job.uuid) != Some(job.uuid) {
+                let volume = record.name.clone();
+                return Err(JobError::NoJob { volume }.into());
+            }
+            conclude(record, &job);
+            Ok(())
         })
-    }
-
-    /// Gives the fresh plexes all checksums, before a job retires the others. It holds no lock, because it may take long. Returns
-    /// false if the job cannot end now.
-    async fn complete_checksums(self, volume: &Arc<Volume<D>>) -> bool {
-        let record = volume.record();
-        let retiring = record.job.as_ref().filter(|job| !job.retire.is_empty());
-        let Some(job) = retiring.filter(|_| record.has_checksum_areas()) else {
-            return true;
-        };
-        let can_end =
-            !job.paused && !volume.has_stuck_intents() && self.is_filled(volume, &record, job);
-        match self.move_job(volume).filter(|_| can_end) {
-            Some(registered) => self.pool.checksums().complete(volume, &registered).await,
-            None => false,
-        }
-    }
-
-    /// Takes the damaged blocks from the plexes that a job retires. An operator who replaces a device, or
-    /// evacuates a failed one, gives up its copies. Any other job waits for a detached plex that may have such a block.
-    /// `None` if the job cannot end now.
-    async fn rescue_from_retired(
-        self,
-        volume: &Arc<Volume<D>>,
-    ) -> Result<Option<Rescued>, PoolError> {
-        let record = volume.record();
-        let (Some(job), Some(registered)) = (&record.job, self.move_job(volume)) else {
-            return Ok(None);
-        };
-        // The job that gives a device up may be queued behind this one.
-        let queued = record.waiting_jobs().filter(|it| it.gives_up);
-        let given_up = Vec::from_iter(queued.filter_map(|it| it.work.kind().leaves()));
-        let awaited = record.plexes.iter().filter(|plex| {
-            let is_given_up = job.gives_up || given_up.iter().any(|device| plex.is_on(*device));
-            job.retire.contains(&plex.uuid) && !is_given_up
-        });
-        let awaited = Vec::from_iter(awaited.map(|plex| plex.uuid));
-        let why = Dropping::Replaced(&registered);
-        let rescued = Box::pin(
-            self.pool
-                .integrity()
-                .rescue(volume, &job.retire, &awaited, why),
-        )
         .await;
-        // The job may have been cancelled meanwhile.
-        let is_same = volume
-            .record()
-            .job
-            .as_ref()
-            .is_some_and(|now| now.uuid == job.uuid);
-        is_same.then_some(rescued).transpose()
+    if let Err(error) = ended {
+        let known = plexes.known_record().await;
+        if known.job.is_some() {
+            return Err(error);
+        }
+        if !is_concluded(&known, &job) {
+            // The job was cancelled, and the plexes that it was to retire are in use.
+            return Ok(false);
+        }
     }
-
-    /// Ends the job of a volume if everything is copied. Returns whether it has ended.
-    ///
-    /// # Errors
-    /// [`PoolError`]; the job is as before.
-    pub(in crate::pool) async fn finish_job(
-        self,
-        volume: &Arc<Volume<D>>,
-    ) -> Result<bool, PoolError> {
-        if !self.complete_checksums(volume).await {
-            return Ok(false);
-        }
-        let Some(rescued) = self.rescue_from_retired(volume).await? else {
-            return Ok(false);
-        };
-        // Lock before reading the job, because the holder of the lock may be cancelling it. The keys of a cancelled job must
-        // not become members, because no opening would read them.
-        let keys = self.pool.change_keys(volume).await;
-        let record = volume.record();
-        let (Some(job), Some(registered)) = (&record.job, self.move_job(volume)) else {
-            return Ok(false);
-        };
-        // A stuck atomic write has its intent in the logs of the plexes that would be removed.
-        if job.paused || volume.has_stuck_intents() || !self.is_filled(volume, &record, job) {
-            return Ok(false);
-        }
-        keys.move_members(&record, &job.keys_fresh, &job.keys_retire)
-            .await?;
-        // The copied data is already durable. This flush is for client writes that only the fresh plexes will keep.
-        volume.flush().await?;
-        let plexes = self.pool.change_plexes(volume).await;
-        let now = volume.record();
-        let Some(job) = now.job.clone().filter(|now| now.uuid == job.uuid) else {
-            return Ok(false);
-        };
-        if !rescued.holds_for(&now) {
-            return Ok(false);
-        }
-        let info = self.job_info(&self.pool.device_view().await.records, volume, &now);
-        // The fresh plexes may have been idle since they were filled, and died unnoticed. Probe them before the old ones go.
-        let troubled = plexes.plexes_in_trouble().await;
-        let in_trouble = job.fresh.iter().any(|plex| troubled.contains(plex));
-        let stuck = volume.has_stuck_intents();
-        if job.paused || in_trouble || stuck || !self.is_filled(volume, &now, &job) {
-            return Ok(false);
-        }
-        let ended = plexes
-            .commit(|record| {
-                if record.job.as_ref().map(|job| job.uuid) != Some(job.uuid) {
-                    let volume = record.name.clone();
-                    return Err(JobError::NoJob { volume }.into());
-                }
-                conclude(record, &job);
-                Ok(())
-            })
-            .await;
-        if let Err(error) = ended {
-            let known = plexes.known_record().await;
-            if known.job.is_some() {
-                return Err(error);
-            }
-            if !is_concluded(&known, &job) {
-                // The job was cancelled, and the plexes that it was to retire are in use.
-                return Ok(false);
-            }
-        }
-        self.pool.integrity().note_dropped(rescued);
-        if let Some(info) = info {
-            let state = JobState::Running;
-            self.pool
-                .list_until_free(now.uuid, JobInfo { state, ..info });
-        }
-        registered.end(Outcome::Done);
-        Ok(true)
+    integrity::note_dropped(pool, rescued);
+    if let Some(info) = info {
+        let state = JobState::Running;
+        pool.list_until_free(now.uuid, JobInfo { state, ..info });
     }
+    registered.end(Outcome::Done);
+    Ok(true)
 }
 
 /// Whether the record shows that the job was completed, and not cancelled.

@@ -2,15 +2,15 @@
 
 use std::sync::{Arc, Weak};
 
-use uuid::Uuid;
-
-use super::JobName;
-use crate::pool::Pool;
-use crate::pool::keeper::Handles;
 use block::BlockDevice;
 use job_engine::{ClientLoad, Job, Settings, Spec, Subject};
 use pool_config::{JobKind, Plex, StoreKind, StoredJob, VolumeRecord};
+use pool_model::JobName;
+use uuid::Uuid;
 use volume::Volume;
+
+use crate::pool::keeper::Handles;
+use crate::pool::{Pool, integrity};
 
 /// Where a volume's record keeps the pause and the rate of a job. `None` if they last only until a restart.
 pub(super) fn stored_settings(
@@ -104,7 +104,7 @@ impl<D: BlockDevice> Subject for JobVolume<D> {
 
 impl<D: BlockDevice> Pool<D> {
     /// Registers a job of `volume`, or returns the one that has this ID. `others` are other volumes whose disks it uses.
-    pub(in crate::pool) fn register_job(
+    pub fn register_job(
         &self,
         volume: &Arc<Volume<D>>,
         id: Uuid,
@@ -164,4 +164,23 @@ impl<D: BlockDevice> Pool<D> {
                 || record.plexes.iter().any(is_lost),
         }
     }
+}
+
+/// The volume's resync in the engine. It has the volume's ID.
+pub fn resync_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Job {
+    let settings = pool.keeper.volume(volume.uuid()).copying.resync_settings();
+    pool.register_job(volume, volume.uuid(), JobName::Resync, settings, &[])
+}
+
+/// The job of the volume's record in the engine, with the record's settings.
+pub fn move_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Option<Job> {
+    let record = volume.record();
+    let stored = record.job.as_ref()?;
+    let settings = Settings {
+        paused: stored.paused || integrity::is_job_held(pool, record.uuid),
+        rate: stored.rate_bytes_per_second,
+    };
+    let job = pool.register_job(volume, stored.uuid, stored.into(), settings, &[]);
+    job.configure(|old| *old = settings);
+    Some(job)
 }

@@ -30,25 +30,39 @@ mod moved;
 mod plexes;
 mod progress;
 mod queue;
-mod repair;
 mod start;
 mod verify;
 
-pub use super::devices::Loss;
-pub use command::{Command, CommandKind, Submitted};
-pub(in crate::pool) use command::{Start, check_not_queued_for, is_busy};
-pub use error::JobError;
-pub use job_engine::DEFAULT_LIMIT as DEFAULT_JOB_LIMIT;
-pub(in crate::pool) use kinds::{settings_of, stored_job};
-pub use plexes::CopyRemoval;
-pub(in crate::pool) use plexes::{devices_of, draft_migration, draft_new_plexes, request_of};
-pub use progress::{ByteRange, JobInfo, JobName, JobState, PlexInfo};
-pub(in crate::pool) use progress::{devices_by_name, move_stall, resync_bytes};
-pub(in crate::pool) use queue::{is_needless, later_copies, stranded_copy};
-pub(in crate::pool) use repair::repair_targets;
-pub use verify::{Mismatch, Verification, Verified, VerifyOptions};
+use super::LayoutRequest;
 
-use crate::pool::LayoutRequest;
+pub use super::devices::Loss;
+pub(super) use cancel::cancel_job;
+pub use command::{Command, CommandKind, Submitted, is_busy, submit};
+pub(super) use command::{Start, check_not_queued_for};
+pub use control::{control, control_of, limit, set_limit};
+pub(super) use dispensable::only_in;
+pub use error::JobError;
+pub(super) use evacuate::{check_not_lost, stale_in_replacement, volumes_on};
+pub use evacuate::{evacuate, replace};
+pub use finish::finish_job;
+pub use job_engine::{DEFAULT_LIMIT, JobState};
+pub use kinds::{move_job, resync_job};
+pub(super) use kinds::{settings_of, stored_job};
+pub use plexes::{
+    CopyRemoval, add_mirror, add_plex, migrate, remove_mirror, remove_mirror_with, remove_plex,
+};
+pub(super) use plexes::{devices_of, draft_migration, draft_new_plexes, new_job, request_of};
+pub use pool_config::VerifyOptions;
+pub use pool_model::{ByteRange, JobName, Mismatch};
+pub use progress::{
+    JobInfo, PlexInfo, job_info, known, list, move_stall, of_volumes, plexes, plexes_of,
+    resync_bytes,
+};
+pub(super) use progress::{devices_by_name, filling_info};
+pub(super) use queue::later_copies;
+pub use queue::{is_needless, start_queued, stranded_copy};
+pub(super) use start::{Draft, retry_when_changed, start_jobs};
+pub use verify::{Verification, Verified, device_to_believe, verification_of, verify};
 
 /// What to migrate, and how.
 #[derive(Clone, Debug, Default)]
@@ -106,7 +120,7 @@ pub enum JobControl {
 
 impl JobControl {
     /// Changes a job's pause and rate accordingly.
-    pub(in crate::pool) fn apply(self, paused: &mut bool, rate: &mut Option<u64>) {
+    pub(super) fn apply(self, paused: &mut bool, rate: &mut Option<u64>) {
         match self {
             JobControl::Pause => *paused = true,
             JobControl::Resume => *paused = false,

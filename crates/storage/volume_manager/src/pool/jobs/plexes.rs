@@ -2,24 +2,26 @@
 
 use std::collections::BTreeSet;
 
-use uuid::Uuid;
-
-use super::start::Draft;
-use super::{CommandKind, JobError, JobInfo, Migrate, Start, WhichPlex, devices_by_name};
-use crate::pool::change::PlexesChange;
-use crate::pool::create::{place_plexes, twice};
-use crate::pool::integrity::Dropping;
-use crate::pool::keeper::region_count;
-use crate::pool::moves::check_not_converting;
-use crate::pool::parts::Jobs;
-use crate::pool::placement::{Placing, PlexRequest, PlexSize, keys_wanted, keys_wanted_after};
-use crate::pool::stores::wanted_copies;
-use crate::pool::thin::servers::in_own_servers;
-use crate::pool::{Inner, LayoutRequest, PoolError};
 use block::BlockDevice;
 use pool_config::{Config, DeviceRole, Job, JobKind, KeysReplica, Plex, PlexLayout, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
 use volume::regions::Regions;
+
+use super::command::{self, CommandKind, Start};
+use super::error::JobError;
+use super::progress::{JobInfo, devices_by_name};
+use super::start::Draft;
+use super::{Migrate, WhichPlex};
+use crate::pool::change::PlexesChange;
+use crate::pool::create::{place_plexes, twice};
+use crate::pool::integrity::{self, Dropping};
+use crate::pool::keeper::region_count;
+use crate::pool::moves::{self, check_not_converting};
+use crate::pool::placement::{Placing, PlexRequest, PlexSize, keys_wanted, keys_wanted_after};
+use crate::pool::stores::wanted_copies;
+use crate::pool::thin::servers::in_own_servers;
+use crate::pool::{Inner, LayoutRequest, Pool, PoolError, block_checksums};
 
 /// The layout of a plex as a request.
 pub(in crate::pool) fn request_of(plex: &Plex) -> LayoutRequest {
@@ -52,7 +54,7 @@ pub enum CopyRemoval {
 }
 
 /// An empty job.
-pub(super) fn new_job(kind: JobKind, record: &VolumeRecord, rate: Option<u64>) -> Job {
+pub(in crate::pool) fn new_job(kind: JobKind, record: &VolumeRecord, rate: Option<u64>) -> Job {
     Job {
         uuid: fresh_uuid(),
         kind,
@@ -69,192 +71,192 @@ pub(super) fn new_job(kind: JobKind, record: &VolumeRecord, rate: Option<u64>) -
     }
 }
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// Adds a copy to a volume, on the named devices or on any that no other copy is on. A thin volume gets it together with all
-    /// that share its chunks. Returns when the job is durable.
-    ///
-    /// # Errors
-    /// [`PoolError`]; the volume is as before then.
-    pub async fn add_mirror(
-        self,
-        volume: &str,
-        on: &[String],
-        rate: Option<u64>,
-    ) -> Result<JobInfo, PoolError> {
-        self.begin_command(
-            volume,
-            CommandKind::AddCopy,
-            &Migrate::onto(on, rate),
-            Start::New(rate),
-        )
-        .await
-    }
+/// Adds a copy to a volume, on the named devices or on any that no other copy is on. A thin volume gets it together with all
+/// that share its chunks. Returns when the job is durable.
+///
+/// # Errors
+/// [`PoolError`]; the volume is as before then.
+pub async fn add_mirror<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    on: &[String],
+    rate: Option<u64>,
+) -> Result<JobInfo, PoolError> {
+    command::begin_command(
+        pool,
+        volume,
+        CommandKind::AddCopy,
+        &Migrate::onto(on, rate),
+        Start::New(rate),
+    )
+    .await
+}
 
-    /// Adds a plex to a volume or a slab. A thin volume's chunks stay where they are, because its slabs get their own plexes.
-    ///
-    /// # Errors
-    /// [`PoolError`]; the volume is as before then.
-    pub async fn add_plex(
-        self,
-        volume: &str,
-        on: &[String],
-        rate: Option<u64>,
-    ) -> Result<JobInfo, PoolError> {
-        self.begin_command(
-            volume,
-            CommandKind::AddPlex,
-            &Migrate::onto(on, rate),
-            Start::New(rate),
-        )
-        .await
-    }
+/// Adds a plex to a volume or a slab. A thin volume's chunks stay where they are, because its slabs get their own plexes.
+///
+/// # Errors
+/// [`PoolError`]; the volume is as before then.
+pub async fn add_plex<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    on: &[String],
+    rate: Option<u64>,
+) -> Result<JobInfo, PoolError> {
+    command::begin_command(
+        pool,
+        volume,
+        CommandKind::AddPlex,
+        &Migrate::onto(on, rate),
+        Start::New(rate),
+    )
+    .await
+}
 
-    /// Moves a volume to other devices or to another layout, its keys too. A thin volume moves together with all that share its
-    /// chunks. Returns when the job is durable.
-    ///
-    /// # Errors
-    /// [`PoolError`]; the volume is as before then.
-    pub async fn migrate(self, volume: &str, request: Migrate) -> Result<JobInfo, PoolError> {
-        self.begin_command(
-            volume,
-            CommandKind::Migrate,
-            &request,
-            Start::New(request.rate),
-        )
-        .await
-    }
+/// Moves a volume to other devices or to another layout, its keys too. A thin volume moves together with all that share its
+/// chunks. Returns when the job is durable.
+///
+/// # Errors
+/// [`PoolError`]; the volume is as before then.
+pub async fn migrate<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    request: Migrate,
+) -> Result<JobInfo, PoolError> {
+    command::begin_command(
+        pool,
+        volume,
+        CommandKind::Migrate,
+        &request,
+        Start::New(request.rate),
+    )
+    .await
+}
 
-    /// [`Jobs::remove_mirror_with`], if no other volume loses a copy.
-    ///
-    /// # Errors
-    /// Those of [`Jobs::remove_mirror_with`].
-    pub async fn remove_mirror(
-        self,
-        volume: &str,
-        which: WhichPlex,
-    ) -> Result<CopyRemoval, PoolError> {
-        self.remove_mirror_with(volume, which, false).await
-    }
+/// [`remove_mirror_with`], if no other volume loses a copy.
+///
+/// # Errors
+/// Those of [`remove_mirror_with`].
+pub async fn remove_mirror<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    which: WhichPlex,
+) -> Result<CopyRemoval, PoolError> {
+    remove_mirror_with(pool, volume, which, false).await
+}
 
-    /// Removes a copy of a volume. For a thin volume that is usually a job. All that share its chunks lose a copy too, which is
-    /// refused without `with_related`.
-    ///
-    /// # Errors
-    /// [`JobError::LastCopy`] when it holds the only valid copy of some data, [`JobError::Busy`] while a job involves it, and
-    /// [`VolumeError::NotServed`](crate::VolumeError::NotServed) when the state of the other copies is unknown. The volume is
-    /// unchanged then.
-    pub async fn remove_mirror_with(
-        self,
-        volume: &str,
-        which: WhichPlex,
-        with_related: bool,
-    ) -> Result<CopyRemoval, PoolError> {
-        let found = self.pool.volume(volume)?;
-        check_not_converting(&found.record())?;
-        if found.record().thin.is_some() {
-            return Box::pin(self.pool.moves().remove_copy(&found, &which, with_related)).await;
-        }
-        let devices = self.remove_plex(volume, which).await?;
-        Ok(CopyRemoval::Done(vec![(volume.to_owned(), devices)]))
+/// Removes a copy of a volume. For a thin volume that is usually a job. All that share its chunks lose a copy too, which is
+/// refused without `with_related`.
+///
+/// # Errors
+/// [`JobError::LastCopy`] when it holds the only valid copy of some data, [`JobError::Busy`] while a job involves it, and
+/// [`VolumeError::NotServed`](crate::VolumeError::NotServed) when the state of the other copies is unknown. The volume is
+/// unchanged then.
+pub async fn remove_mirror_with<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    which: WhichPlex,
+    with_related: bool,
+) -> Result<CopyRemoval, PoolError> {
+    let found = pool.volume(volume)?;
+    check_not_converting(&found.record())?;
+    if found.record().thin.is_some() {
+        return Box::pin(moves::remove_copy(pool, &found, &which, with_related)).await;
     }
+    let devices = remove_plex(pool, volume, which).await?;
+    Ok(CopyRemoval::Done(vec![(volume.to_owned(), devices)]))
+}
 
-    /// Removes a plex of a volume or a slab, and returns its devices. A thin volume's chunks stay where they are.
-    pub(in crate::pool) async fn remove_plex(
-        self,
-        volume: &str,
-        which: WhichPlex,
-    ) -> Result<Vec<String>, PoolError> {
-        let found = self.pool.volume(volume)?;
-        let (plexes, plex, rescued) = loop {
-            // The lock is not kept, because the keeper must be able to detach a plex during the verification.
-            let plex = self
-                .removable(&self.pool.change_plexes(&found).await, &which)
-                .await?;
-            let rescued = Box::pin(self.pool.integrity().rescue(
-                &found,
-                &[plex.uuid],
-                &[],
-                Dropping::Removed,
-            ))
-            .await?;
-            if plex.is_attached() {
-                self.pool.checksums().complete_briefly(&found).await;
-            }
-            let plexes = self.pool.change_plexes(&found).await;
-            if self.removable(&plexes, &which).await?.uuid == plex.uuid
-                && rescued.holds_for(&found.record())
-            {
-                break (plexes, plex, rescued);
-            }
-        };
-        plexes
-            .commit(|record| {
-                record.plexes.retain(|p| p.uuid != plex.uuid);
-                Ok(())
-            })
-            .await?;
-        self.pool.integrity().note_dropped(rescued);
-        Ok(devices_by_name(
-            &self.pool.device_view().await.records,
-            [&plex],
+/// Removes a plex of a volume or a slab, and returns its devices. A thin volume's chunks stay where they are.
+pub async fn remove_plex<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    which: WhichPlex,
+) -> Result<Vec<String>, PoolError> {
+    let found = pool.volume(volume)?;
+    let (plexes, plex, rescued) = loop {
+        // The lock is not kept, because the keeper must be able to detach a plex during the verification.
+        let plex = removable(pool, &pool.change_plexes(&found).await, &which).await?;
+        let rescued = Box::pin(integrity::rescue(
+            pool,
+            &found,
+            &[plex.uuid],
+            &[],
+            Dropping::Removed,
         ))
-    }
+        .await?;
+        if plex.is_attached() {
+            block_checksums::complete_briefly(pool, &found).await;
+        }
+        let plexes = pool.change_plexes(&found).await;
+        if removable(pool, &plexes, &which).await?.uuid == plex.uuid
+            && rescued.holds_for(&found.record())
+        {
+            break (plexes, plex, rescued);
+        }
+    };
+    plexes
+        .commit(|record| {
+            record.plexes.retain(|p| p.uuid != plex.uuid);
+            Ok(())
+        })
+        .await?;
+    integrity::note_dropped(pool, rescued);
+    Ok(devices_by_name(&pool.device_view().await.records, [&plex]))
+}
 
-    /// The plex that `which` names, if the volume can do without it.
-    async fn removable(
-        self,
-        plexes: &PlexesChange<'_, D>,
-        which: &WhichPlex,
-    ) -> Result<Plex, PoolError> {
-        let snapshot = self.pool.device_view().await;
-        let record = plexes.record();
-        let volume = record.name.as_str();
-        let wanted = match which {
-            WhichPlex::Any => record
-                .plexes
-                .iter()
-                .find(|plex| !plex.is_attached())
-                .or(record.plexes.last()),
-            WhichPlex::Position(at) => record.plexes.get(*at),
-            WhichPlex::On(name) => {
-                let device = snapshot.records.values().find(|d| d.name == *name);
-                let device =
-                    device.ok_or_else(|| PoolError::NoSuchDevice { name: name.clone() })?;
-                record.plexes.iter().find(|plex| plex.is_on(device.uuid))
-            }
-        };
-        let plex = wanted.cloned().ok_or_else(|| JobError::NoSuchPlex {
+/// The plex that `which` names, if the volume can do without it.
+async fn removable<D: BlockDevice>(
+    pool: &Pool<D>,
+    plexes: &PlexesChange<'_, D>,
+    which: &WhichPlex,
+) -> Result<Plex, PoolError> {
+    let snapshot = pool.device_view().await;
+    let record = plexes.record();
+    let volume = record.name.as_str();
+    let wanted = match which {
+        WhichPlex::Any => record
+            .plexes
+            .iter()
+            .find(|plex| !plex.is_attached())
+            .or(record.plexes.last()),
+        WhichPlex::Position(at) => record.plexes.get(*at),
+        WhichPlex::On(name) => {
+            let device = snapshot.records.values().find(|d| d.name == *name);
+            let device = device.ok_or_else(|| PoolError::NoSuchDevice { name: name.clone() })?;
+            record.plexes.iter().find(|plex| plex.is_on(device.uuid))
+        }
+    };
+    let plex = wanted.cloned().ok_or_else(|| JobError::NoSuchPlex {
+        volume: volume.into(),
+        which: match which {
+            WhichPlex::Any => "at all".into(),
+            WhichPlex::Position(at) => format!("{at}"),
+            WhichPlex::On(name) => format!("on device {name}"),
+        },
+    })?;
+    if let Some(job) = &record.job {
+        return Err(JobError::Busy {
             volume: volume.into(),
-            which: match which {
-                WhichPlex::Any => "at all".into(),
-                WhichPlex::Position(at) => format!("{at}"),
-                WhichPlex::On(name) => format!("on device {name}"),
-            },
-        })?;
-        if let Some(job) = &record.job {
-            return Err(JobError::Busy {
-                volume: volume.into(),
-                job: super::JobName::from(job).to_string(),
-            }
-            .into());
+            job: pool_model::JobName::from(job).to_string(),
         }
-        if record.plexes.iter().filter(|p| p.is_attached()).count() == 1 && plex.is_attached() {
-            return Err(JobError::LastCopy {
-                volume: volume.into(),
-                what: "that copy".into(),
-                ranges: "everything".into(),
-                advice: match record.plexes.len() {
-                    1 => "add another copy first, or delete the volume",
-                    _ => "bring the other copies back first",
-                },
-            }
-            .into());
-        }
-        plexes
-            .check_others_answer(&[plex.uuid], "that copy")
-            .await?;
-        Ok(plex)
+        .into());
     }
+    if record.plexes.iter().filter(|p| p.is_attached()).count() == 1 && plex.is_attached() {
+        return Err(JobError::LastCopy {
+            volume: volume.into(),
+            what: "that copy".into(),
+            ranges: "everything".into(),
+            advice: match record.plexes.len() {
+                1 => "add another copy first, or delete the volume",
+                _ => "bring the other copies back first",
+            },
+        }
+        .into());
+    }
+    plexes
+        .check_others_answer(&[plex.uuid], "that copy")
+        .await?;
+    Ok(plex)
 }
 
 /// A job that adds a plex, on the named devices or on any that the volume may use.

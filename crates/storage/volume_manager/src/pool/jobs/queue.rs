@@ -9,17 +9,19 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use block::join::boxed;
-use job_engine::{Outcome, Settings};
+use job_engine::{JobState, Outcome, Settings};
 use pool_config::{DeviceRecord, Job, JobKind, QueuedJob, QueuedWork, StoredJob, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::JobName;
 use uuid::Uuid;
 use volume::Volume;
 
-use super::evacuate::{Move, pass_on};
+use super::error::JobError;
+use super::evacuate::{self, Move, pass_on};
 use super::plexes::draft_copy;
-use super::{JobControl, JobError, JobInfo, JobName, JobState};
-use crate::pool::PoolError;
-use crate::pool::parts::Jobs;
+use super::progress::JobInfo;
+use super::{JobControl, cancel, command, start};
+use crate::pool::{Pool, PoolError};
 
 /// The jobs that bring a new volume from the copies that it `has` to those that are `wanted`.
 pub(in crate::pool) fn later_copies(has: usize, wanted: usize) -> Vec<QueuedJob> {
@@ -33,7 +35,7 @@ pub(in crate::pool) fn later_copies(has: usize, wanted: usize) -> Vec<QueuedJob>
 }
 
 /// Whether something else has done the work of a queued job.
-pub(in crate::pool) fn is_needless(record: &VolumeRecord, work: QueuedWork) -> bool {
+pub fn is_needless(record: &VolumeRecord, work: QueuedWork) -> bool {
     match work {
         QueuedWork::AddCopy { copies } => record.job.is_none() && record.plexes.len() >= copies,
         QueuedWork::Command { .. } => false,
@@ -42,7 +44,7 @@ pub(in crate::pool) fn is_needless(record: &VolumeRecord, work: QueuedWork) -> b
 }
 
 /// The volume's current job, if it adds a copy on a dead device that `work` is to leave. It could never end.
-pub(in crate::pool) fn stranded_copy(record: &VolumeRecord, work: QueuedWork) -> Option<&Job> {
+pub fn stranded_copy(record: &VolumeRecord, work: QueuedWork) -> Option<&Job> {
     let (job, from) = (record.job.as_ref()?, work.kind().leaves()?);
     let mut fresh = record
         .plexes
@@ -60,236 +62,229 @@ pub(super) fn waiting(record: &VolumeRecord, id: Uuid) -> Result<&QueuedJob, Job
     })
 }
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// Starts a queued job, or ends it if it has nothing left to do.
-    ///
-    /// # Errors
-    /// As for any job. It stays queued then.
-    pub(in crate::pool) async fn start_queued(
-        self,
-        volume: &Arc<Volume<D>>,
-        id: Uuid,
-    ) -> Result<(), PoolError> {
-        let work = waiting(&volume.record(), id)?.work;
-        if is_needless(&volume.record(), work) {
-            return self
-                .end_queued(volume, id, JobName::from(&work.kind()), Outcome::Done)
-                .await;
-        }
-        let record = volume.record();
-        if let Some(stranded) = stranded_copy(&record, work) {
-            return self.queue_copy_again(volume, stranded, work).await;
-        }
-        let way = match work {
-            QueuedWork::AddCopy { .. } => None,
-            QueuedWork::Leave { from, to } => Some(Move { from, to }),
-            QueuedWork::Command { adds_copy } => {
-                return boxed(self.start_command(volume, id, adds_copy)).await;
-            }
-        };
-        let start = async || {
-            let started = self.start_jobs(
-                vec![volume.clone()],
-                None,
-                |inner, placing, volume, record| {
-                    let QueuedJob {
-                        job: stored,
-                        gives_up,
-                        ..
-                    } = *waiting(record, id)?;
-                    let rate = stored.rate_bytes_per_second;
-                    let mut draft = match way {
-                        None if record.thin_job().is_some() || is_needless(record, work) => {
-                            let volume = record.name.clone();
-                            return Err(JobError::Changed { volume }.into());
-                        }
-                        None => draft_copy(inner, placing, record, &[], rate)?,
-                        Some(way) => {
-                            let devices = self.pool.devices();
-                            devices.draft_move(inner, placing, volume, record, way, rate)?
-                        }
-                    };
-                    (draft.job.uuid, draft.job.paused) = (id, stored.paused);
-                    draft.job.gives_up = gives_up;
-                    Ok(draft)
-                },
-            );
-            started.await
-        };
-        self.pool.with_room(start).await.map(drop)
+/// Starts a queued job, or ends it if it has nothing left to do.
+///
+/// # Errors
+/// As for any job. It stays queued then.
+pub async fn start_queued<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    id: Uuid,
+) -> Result<(), PoolError> {
+    let work = waiting(&volume.record(), id)?.work;
+    if is_needless(&volume.record(), work) {
+        return end_queued(pool, volume, id, JobName::from(&work.kind()), Outcome::Done).await;
     }
-
-    /// Cancels a job that adds a copy, and queues a new one. The queue comes first, so that a crash cannot lose the copy.
-    async fn queue_copy_again(
-        self,
-        volume: &Arc<Volume<D>>,
-        stranded: &Job,
-        leave: QueuedWork,
-    ) -> Result<(), PoolError> {
-        // A store or a slab follows its volumes without a queue.
-        if !volume.is_store() {
-            let queued = self.pool.change_settings(volume, |record| {
-                if record
-                    .job
-                    .as_ref()
-                    .is_none_or(|it| it.uuid != stranded.uuid)
-                {
-                    let volume = record.name.clone();
-                    return Err(JobError::Changed { volume }.into());
-                }
-                let work = QueuedWork::AddCopy {
-                    copies: record.plexes.len(),
+    let record = volume.record();
+    if let Some(stranded) = stranded_copy(&record, work) {
+        return queue_copy_again(pool, volume, stranded, work).await;
+    }
+    let way = match work {
+        QueuedWork::AddCopy { .. } => None,
+        QueuedWork::Leave { from, to } => Some(Move { from, to }),
+        QueuedWork::Command { adds_copy } => {
+            return boxed(command::start_command(pool, volume, id, adds_copy)).await;
+        }
+    };
+    let start = async || {
+        let started = start::start_jobs(
+            pool,
+            vec![volume.clone()],
+            None,
+            |inner, placing, volume, record| {
+                let QueuedJob {
+                    job: stored,
+                    gives_up,
+                    ..
+                } = *waiting(record, id)?;
+                let rate = stored.rate_bytes_per_second;
+                let mut draft = match way {
+                    None if record.thin_job().is_some() || is_needless(record, work) => {
+                        let volume = record.name.clone();
+                        return Err(JobError::Changed { volume }.into());
+                    }
+                    None => draft_copy(inner, placing, record, &[], rate)?,
+                    Some(way) => {
+                        evacuate::draft_move(pool, inner, placing, volume, record, way, rate)?
+                    }
                 };
-                if record.waiting_jobs().all(|it| it.work != work) {
-                    let job = StoredJob {
-                        uuid: fresh_uuid(),
-                        paused: stranded.paused,
-                        rate_bytes_per_second: stranded.rate_bytes_per_second,
-                    };
-                    record.resume.queue.insert(
-                        0,
-                        QueuedJob {
-                            job,
-                            gives_up: false,
-                            options: None,
-                            work,
-                        },
-                    );
-                }
-                record.placement.clone_from(&stranded.placement);
-                if let QueuedWork::Leave {
+                (draft.job.uuid, draft.job.paused) = (id, stored.paused);
+                draft.job.gives_up = gives_up;
+                Ok(draft)
+            },
+        );
+        started.await
+    };
+    pool.with_room(start).await.map(drop)
+}
+
+/// Cancels a job that adds a copy, and queues a new one. The queue comes first, so that a crash cannot lose the copy.
+async fn queue_copy_again<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    stranded: &Job,
+    leave: QueuedWork,
+) -> Result<(), PoolError> {
+    // A store or a slab follows its volumes without a queue.
+    if !volume.is_store() {
+        let queued = pool.change_settings(volume, |record| {
+            if record
+                .job
+                .as_ref()
+                .is_none_or(|it| it.uuid != stranded.uuid)
+            {
+                let volume = record.name.clone();
+                return Err(JobError::Changed { volume }.into());
+            }
+            let work = QueuedWork::AddCopy {
+                copies: record.plexes.len(),
+            };
+            if record.waiting_jobs().all(|it| it.work != work) {
+                let job = StoredJob {
+                    uuid: fresh_uuid(),
+                    paused: stranded.paused,
+                    rate_bytes_per_second: stranded.rate_bytes_per_second,
+                };
+                record.resume.queue.insert(
+                    0,
+                    QueuedJob {
+                        job,
+                        gives_up: false,
+                        options: None,
+                        work,
+                    },
+                );
+            }
+            record.placement.clone_from(&stranded.placement);
+            if let QueuedWork::Leave {
+                from,
+                to: Some(new),
+            } = leave
+            {
+                pass_on(record, from, new);
+            }
+            Ok(())
+        });
+        queued.await?;
+    }
+    cancel::cancel_job(pool, volume, stranded).await
+}
+
+/// Removes a job that has not begun, and records the event.
+async fn end_queued<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    id: Uuid,
+    kind: JobName,
+    outcome: Outcome,
+) -> Result<(), PoolError> {
+    let removed = pool.change_settings(volume, |record| {
+        let work = waiting(record, id)?.work;
+        record.resume.queue.retain(|it| it.job.uuid != id);
+        match (work, &outcome) {
+            (
+                QueuedWork::Leave {
                     from,
                     to: Some(new),
-                } = leave
-                {
-                    pass_on(record, from, new);
-                }
-                Ok(())
-            });
-            queued.await?;
-        }
-        self.cancel_job(volume, stranded).await
-    }
-
-    /// Removes a job that has not begun, and records the event.
-    async fn end_queued(
-        self,
-        volume: &Arc<Volume<D>>,
-        id: Uuid,
-        kind: JobName,
-        outcome: Outcome,
-    ) -> Result<(), PoolError> {
-        let removed = self.pool.change_settings(volume, |record| {
-            let work = waiting(record, id)?.work;
-            record.resume.queue.retain(|it| it.job.uuid != id);
-            match (work, &outcome) {
-                (
-                    QueuedWork::Leave {
-                        from,
-                        to: Some(new),
-                    },
-                    Outcome::Done,
-                ) => pass_on(record, from, new),
-                // Each of the later jobs now leads to one copy fewer.
-                (QueuedWork::AddCopy { copies: cancelled }, Outcome::Cancelled) => {
-                    for later in &mut record.resume.queue {
-                        if let QueuedWork::AddCopy { copies } = &mut later.work {
-                            *copies -= usize::from(*copies > cancelled);
-                        }
+                },
+                Outcome::Done,
+            ) => pass_on(record, from, new),
+            // Each of the later jobs now leads to one copy fewer.
+            (QueuedWork::AddCopy { copies: cancelled }, Outcome::Cancelled) => {
+                for later in &mut record.resume.queue {
+                    if let QueuedWork::AddCopy { copies } = &mut later.work {
+                        *copies -= usize::from(*copies > cancelled);
                     }
                 }
-                _ => {}
             }
-            Ok(())
-        });
-        removed.await?;
-        self.pool
-            .register_job(volume, id, kind, Settings::default(), &[])
-            .end(outcome);
+            _ => {}
+        }
         Ok(())
-    }
+    });
+    removed.await?;
+    pool.register_job(volume, id, kind, Settings::default(), &[])
+        .end(outcome);
+    Ok(())
+}
 
-    /// Controls a job that has not begun.
-    pub(super) async fn control_queued(
-        self,
-        volume: &Arc<Volume<D>>,
-        job: &JobInfo,
-        control: JobControl,
-    ) -> Result<(), PoolError> {
-        if control == JobControl::Cancel {
-            return self
-                .end_queued(volume, job.id, job.kind, Outcome::Cancelled)
-                .await;
-        }
-        let changed = self.pool.change_settings(volume, |record| {
-            waiting(record, job.id)?;
-            if let Some(stored) = record.stored_job_mut(job.id) {
-                control.apply(&mut stored.paused, &mut stored.rate_bytes_per_second);
-            }
-            Ok(())
-        });
-        changed.await
+/// Controls a job that has not begun.
+pub(super) async fn control_queued<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    job: &JobInfo,
+    control: JobControl,
+) -> Result<(), PoolError> {
+    if control == JobControl::Cancel {
+        return end_queued(pool, volume, job.id, job.kind, Outcome::Cancelled).await;
     }
-
-    /// Describes a job that has not begun. `begun` are the volume's other jobs.
-    pub(super) fn queued_info(
-        self,
-        devices: &BTreeMap<Uuid, DeviceRecord>,
-        record: &VolumeRecord,
-        queued: &QueuedJob,
-        begun: &[JobInfo],
-    ) -> JobInfo {
-        let volume = &record.name;
-        let name = |device: Uuid| Some(devices.get(&device)?.name.clone());
-        let (from, to, waits_for) = match queued.work {
-            QueuedWork::AddCopy { .. } => (None, None, "a device or server that can take the copy"),
-            QueuedWork::Command { .. } => (None, None, "its turn"),
-            QueuedWork::Leave { from, to } => (name(from), to.and_then(name), "its turn"),
-        };
-        let named = queued
-            .options
-            .iter()
-            .flat_map(|it| &it.to)
-            .copied()
-            .filter_map(name);
-        let stalled = |reason| JobState::Stalled {
-            reason,
-            ranges: Vec::new(),
-        };
-        let ahead = begun
-            .iter()
-            .find(|it| it.kind.moves_data())
-            .filter(|_| stranded_copy(record, queued.work).is_none())
-            .map(|it| &it.state);
-        let state = match (
-            ahead,
-            self.pool.keeper.queue_trouble(record.uuid, queued.job.uuid),
-        ) {
-            _ if queued.job.paused => JobState::Paused,
-            (Some(JobState::Stalled { reason, .. }), _) => stalled(format!(
-                "the volume's earlier job has stalled ({reason}); `{}` cancels that job, and this one then begins",
-                advice::command!("job cancel {}", volume)
-            )),
-            (Some(_), _) => JobState::Queued {
-                waits_for: format!("the earlier job of volume {volume}"),
-            },
-            (None, Some(reason)) => stalled(reason),
-            (None, None) => JobState::Queued {
-                waits_for: waits_for.into(),
-            },
-        };
-        JobInfo {
-            id: queued.job.uuid,
-            volume: volume.clone(),
-            kind: JobName::from(&queued.work.kind()),
-            device: from.clone(),
-            state,
-            done_bytes: 0,
-            total_bytes: record.plex_bytes(),
-            limit_bytes_per_second: queued.job.rate_bytes_per_second,
-            from: Vec::from_iter(from),
-            to: named.chain(to).collect(),
-            with: Vec::new(),
+    let changed = pool.change_settings(volume, |record| {
+        waiting(record, job.id)?;
+        if let Some(stored) = record.stored_job_mut(job.id) {
+            control.apply(&mut stored.paused, &mut stored.rate_bytes_per_second);
         }
+        Ok(())
+    });
+    changed.await
+}
+
+/// Describes a job that has not begun. `begun` are the volume's other jobs.
+pub(super) fn queued_info<D: BlockDevice>(
+    pool: &Pool<D>,
+    devices: &BTreeMap<Uuid, DeviceRecord>,
+    record: &VolumeRecord,
+    queued: &QueuedJob,
+    begun: &[JobInfo],
+) -> JobInfo {
+    let volume = &record.name;
+    let name = |device: Uuid| Some(devices.get(&device)?.name.clone());
+    let (from, to, waits_for) = match queued.work {
+        QueuedWork::AddCopy { .. } => (None, None, "a device or server that can take the copy"),
+        QueuedWork::Command { .. } => (None, None, "its turn"),
+        QueuedWork::Leave { from, to } => (name(from), to.and_then(name), "its turn"),
+    };
+    let named = queued
+        .options
+        .iter()
+        .flat_map(|it| &it.to)
+        .copied()
+        .filter_map(name);
+    let stalled = |reason| JobState::Stalled {
+        reason,
+        ranges: Vec::new(),
+    };
+    let ahead = begun
+        .iter()
+        .find(|it| it.kind.moves_data())
+        .filter(|_| stranded_copy(record, queued.work).is_none())
+        .map(|it| &it.state);
+    let state = match (
+        ahead,
+        pool.keeper.queue_trouble(record.uuid, queued.job.uuid),
+    ) {
+        _ if queued.job.paused => JobState::Paused,
+        (Some(JobState::Stalled { reason, .. }), _) => stalled(format!(
+            "the volume's earlier job has stalled ({reason}); `{}` cancels that job, and this one then begins",
+            advice::command!("job cancel {}", volume)
+        )),
+        (Some(_), _) => JobState::Queued {
+            waits_for: format!("the earlier job of volume {volume}"),
+        },
+        (None, Some(reason)) => stalled(reason),
+        (None, None) => JobState::Queued {
+            waits_for: waits_for.into(),
+        },
+    };
+    JobInfo {
+        id: queued.job.uuid,
+        volume: volume.clone(),
+        kind: JobName::from(&queued.work.kind()),
+        device: from.clone(),
+        state,
+        done_bytes: 0,
+        total_bytes: record.plex_bytes(),
+        limit_bytes_per_second: queued.job.rate_bytes_per_second,
+        from: Vec::from_iter(from),
+        to: named.chain(to).collect(),
+        with: Vec::new(),
     }
 }

@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::evacuate::Emptying;
-use super::{JobError, JobInfo};
-use crate::pool::change::PlexesChange;
-use crate::pool::keeper::PendingFree;
-use crate::pool::parts::Jobs;
-use crate::pool::placement::Placing;
-use crate::pool::{Inner, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, DeviceRecord, Job, KeysReplica, MAX_PLEXES, Plex, VolumeRecord};
 use pool_device::error::VolumeError;
+use uuid::Uuid;
 use volume::Volume;
 use volume::regions::Regions;
+
+use super::error::JobError;
+use super::evacuate::{self, Emptying};
+use super::kinds;
+use super::progress::{self, JobInfo};
+use crate::pool::change::PlexesChange;
+use crate::pool::keeper::PendingFree;
+use crate::pool::placement::Placing;
+use crate::pool::{Inner, Pool, PoolError, repair};
 
 /// What a job adds to a volume.
 pub(in crate::pool) struct Draft {
     /// Plexes to be filled, and where each is stale.
     pub(in crate::pool) fresh: Vec<(Plex, Regions)>,
     /// Replicas of the keys that are added.
-    pub(super) keys: Vec<KeysReplica>,
+    pub(in crate::pool) keys: Vec<KeysReplica>,
     /// The job. [`Draft::apply`] fills in its lists of fresh plexes and keys.
     pub(in crate::pool) job: Job,
 }
@@ -67,189 +68,181 @@ struct Begun<'a, D> {
     draft: Draft,
 }
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// Runs `begin`, and repeats it if a volume has changed between the draft and the commit. The keeper moves copies of keys
-    /// at any time, and reopens a volume after a device has failed.
-    ///
-    /// # Errors
-    /// The error of `begin`.
-    pub(in crate::pool) async fn retry_when_changed<T>(
-        self,
-        begin: impl AsyncFn() -> Result<T, PoolError>,
-    ) -> Result<T, PoolError> {
-        for _ in 1..DRAFTS {
-            match self.pool.with_room(&begin).await {
-                Err(PoolError::Job(JobError::Changed { volume })) => {
-                    tracing::debug!(volume, "it has changed since its job was drafted");
-                }
-                begun => return begun,
+/// Runs `begin`, and repeats it if a volume has changed between the draft and the commit. The keeper moves copies of keys
+/// at any time, and reopens a volume after a device has failed.
+///
+/// # Errors
+/// The error of `begin`.
+pub(in crate::pool) async fn retry_when_changed<D: BlockDevice, T>(
+    pool: &Pool<D>,
+    begin: impl AsyncFn() -> Result<T, PoolError>,
+) -> Result<T, PoolError> {
+    for _ in 1..DRAFTS {
+        match pool.with_room(&begin).await {
+            Err(PoolError::Job(JobError::Changed { volume })) => {
+                tracing::debug!(volume, "it has changed since its job was drafted");
             }
+            begun => return begun,
         }
-        self.pool.with_room(&begin).await
     }
+    pool.with_room(&begin).await
+}
 
-    /// Starts a job in each of `volumes` with one commit, or in none. `draft` places what a volume's job needs. `emptied` is
-    /// the device that the jobs empty; the same commit closes it, and queues the jobs that have to wait.
-    ///
-    /// # Errors
-    /// [`JobError::Busy`], or the error of `draft`, of a device or of the commit.
-    pub(in crate::pool) async fn start_jobs(
-        self,
-        mut volumes: Vec<Arc<Volume<D>>>,
-        emptied: Option<&Emptying<D>>,
-        draft: impl Fn(
-            &Inner<D>,
-            &mut Placing<'_>,
-            &Volume<D>,
-            &VolumeRecord,
-        ) -> Result<Draft, PoolError>,
-    ) -> Result<Vec<JobInfo>, PoolError> {
-        // Lock in a fixed order, so that two callers cannot deadlock.
-        volumes.sort_by_key(|volume| volume.uuid());
-        let mut changing = Vec::with_capacity(volumes.len());
-        for volume in &volumes {
-            changing.push(self.pool.change_plexes(volume).await);
-        }
-        let inner = self.pool.settled().await?;
-        let mut begun = Vec::with_capacity(volumes.len());
-        let mut placing = inner.placing()?;
-        for volume in changing {
-            let base = ready(&inner, &volume)?;
-            let draft = draft(&inner, &mut placing, &volume, &base)?;
-            let plexes = base.plexes.len() + draft.fresh.len();
-            if plexes > MAX_PLEXES {
-                return Err(JobError::TooManyPlexes {
-                    volume: base.name,
-                    plexes,
-                    max: MAX_PLEXES,
-                }
-                .into());
+/// Starts a job in each of `volumes` with one commit, or in none. `draft` places what a volume's job needs. `emptied` is
+/// the device that the jobs empty; the same commit closes it, and queues the jobs that have to wait.
+///
+/// # Errors
+/// [`JobError::Busy`], or the error of `draft`, of a device or of the commit.
+pub(in crate::pool) async fn start_jobs<D: BlockDevice>(
+    pool: &Pool<D>,
+    mut volumes: Vec<Arc<Volume<D>>>,
+    emptied: Option<&Emptying<D>>,
+    draft: impl Fn(&Inner<D>, &mut Placing<'_>, &Volume<D>, &VolumeRecord) -> Result<Draft, PoolError>,
+) -> Result<Vec<JobInfo>, PoolError> {
+    // Lock in a fixed order, so that two callers cannot deadlock.
+    volumes.sort_by_key(|volume| volume.uuid());
+    let mut changing = Vec::with_capacity(volumes.len());
+    for volume in &volumes {
+        changing.push(pool.change_plexes(volume).await);
+    }
+    let inner = pool.settled().await?;
+    let mut begun = Vec::with_capacity(volumes.len());
+    let mut placing = inner.placing()?;
+    for volume in changing {
+        let base = ready(&inner, &volume)?;
+        let draft = draft(&inner, &mut placing, &volume, &base)?;
+        let plexes = base.plexes.len() + draft.fresh.len();
+        if plexes > MAX_PLEXES {
+            return Err(JobError::TooManyPlexes {
+                volume: base.name,
+                plexes,
+                max: MAX_PLEXES,
             }
-            begun.push(Begun {
-                volume,
-                base,
-                draft,
-            });
+            .into());
         }
-        let reserved = placing.finish();
-        let devices = inner.devices.clone();
-        drop(inner);
-        let mut prepared = 0;
-        let mut outcome = Ok(());
-        for Begun {
+        begun.push(Begun {
             volume,
             base,
             draft,
-        } in &begun
-        {
-            prepared += 1;
-            if draft.fresh.is_empty() {
-                continue;
-            }
-            let mut next = base.clone();
-            draft.apply(&mut next);
-            let stale: Vec<(Uuid, Regions)> = draft
-                .fresh
-                .iter()
-                .map(|(plex, stale)| (plex.uuid, stale.clone()))
-                .collect();
-            outcome = volume
-                .mirror()
-                .prepare_attach(&next, &devices, &stale)
-                .await
-                .map_err(|error| {
-                    PoolError::from(JobError::Copies {
-                        volume: base.name.clone(),
-                        problem: error.to_string(),
-                    })
-                });
-            if outcome.is_err() {
-                break;
-            }
-        }
-        if outcome.is_ok() {
-            outcome = self.commit_jobs(&begun, emptied).await;
-        } else if let Some(gone) = self.deleted(&begun).await {
-            outcome = Err(PoolError::NoSuchVolume { name: gone });
-        }
-        let started = match &outcome {
-            Ok(()) => true,
-            Err(_) => {
-                // The commit may have succeeded after all.
-                let mut all = true;
-                for begun in &begun {
-                    let known = begun.volume.known_record().await;
-                    all &= known.job.as_ref().map(|job| job.uuid) == Some(begun.draft.job.uuid);
-                }
-                all
-            }
-        };
-        if !started {
-            for begun in begun.iter().take(prepared) {
-                begun.volume.mirror().abort_attach(&begun.draft.fresh());
-            }
-            // Writes to the logs may still be in flight.
-            self.pool.retire(PendingFree::unused(reserved));
-            return outcome.map(|()| Vec::new());
-        }
-        reserved.committed();
-        drop(begun);
-        let snapshot = self.pool.device_view().await;
-        let mut infos = Vec::with_capacity(volumes.len());
-        for volume in volumes {
-            let record = volume.record();
-            let info = self.job_info(&snapshot.records, &volume, &record);
-            if let Some((info, job)) = info.zip(self.move_job(&volume)) {
-                job.announce_move(info.device.clone(), info.to.clone());
-                infos.push(info);
-            }
-            self.pool.keeper.job_begins(record.uuid);
-        }
-        self.pool.keeper.wake();
-        Ok(infos)
+        });
     }
-
-    /// The name of a volume that was deleted meanwhile, if there is one.
-    async fn deleted(self, begun: &[Begun<'_, D>]) -> Option<String> {
-        let inner = self.pool.inner.lock().await;
-        let volumes = &inner.config().ok()?.volumes;
-        begun
+    let reserved = placing.finish();
+    let devices = inner.devices.clone();
+    drop(inner);
+    let mut prepared = 0;
+    let mut outcome = Ok(());
+    for Begun {
+        volume,
+        base,
+        draft,
+    } in &begun
+    {
+        prepared += 1;
+        if draft.fresh.is_empty() {
+            continue;
+        }
+        let mut next = base.clone();
+        draft.apply(&mut next);
+        let stale: Vec<(Uuid, Regions)> = draft
+            .fresh
             .iter()
-            .find(|begun| !volumes.contains_key(&begun.base.uuid))
-            .map(|begun| begun.base.name.clone())
-    }
-
-    async fn commit_jobs(
-        self,
-        begun: &[Begun<'_, D>],
-        emptied: Option<&Emptying<D>>,
-    ) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let mut edits = Vec::with_capacity(begun.len());
-        for Begun {
-            volume,
-            base,
-            draft,
-        } in begun
-        {
-            if draft.job.repair {
-                self.pool.repairs().check(&inner, base)?;
-            }
-            edits.push(self.pool.edit(&inner, volume, |record| {
-                if !same_shape(record, base) {
-                    let volume = base.name.clone();
-                    return Err(JobError::Changed { volume }.into());
-                }
-                draft.apply(record);
-                Ok(())
-            })?);
+            .map(|(plex, stale)| (plex.uuid, stale.clone()))
+            .collect();
+        outcome = volume
+            .mirror()
+            .prepare_attach(&next, &devices, &stale)
+            .await
+            .map_err(|error| {
+                PoolError::from(JobError::Copies {
+                    volume: base.name.clone(),
+                    problem: error.to_string(),
+                })
+            });
+        if outcome.is_err() {
+            break;
         }
-        let known: Vec<Uuid> = begun.iter().map(|begun| begun.base.uuid).collect();
-        let closing =
-            emptied.map(|it| self.pool.devices().close_for(&inner, it, known, &mut edits));
-        let closing = closing.transpose()?.into_iter().collect();
-        self.pool.commit(&mut inner, edits, closing).await
     }
+    if outcome.is_ok() {
+        outcome = commit_jobs(pool, &begun, emptied).await;
+    } else if let Some(gone) = deleted(pool, &begun).await {
+        outcome = Err(PoolError::NoSuchVolume { name: gone });
+    }
+    let started = match &outcome {
+        Ok(()) => true,
+        Err(_) => {
+            // The commit may have succeeded after all.
+            let mut all = true;
+            for begun in &begun {
+                let known = begun.volume.known_record().await;
+                all &= known.job.as_ref().map(|job| job.uuid) == Some(begun.draft.job.uuid);
+            }
+            all
+        }
+    };
+    if !started {
+        for begun in begun.iter().take(prepared) {
+            begun.volume.mirror().abort_attach(&begun.draft.fresh());
+        }
+        // Writes to the logs may still be in flight.
+        pool.retire(PendingFree::unused(reserved));
+        return outcome.map(|()| Vec::new());
+    }
+    reserved.committed();
+    drop(begun);
+    let snapshot = pool.device_view().await;
+    let mut infos = Vec::with_capacity(volumes.len());
+    for volume in volumes {
+        let record = volume.record();
+        let info = progress::job_info(pool, &snapshot.records, &volume, &record);
+        if let Some((info, job)) = info.zip(kinds::move_job(pool, &volume)) {
+            job.announce_move(info.device.clone(), info.to.clone());
+            infos.push(info);
+        }
+        pool.keeper.job_begins(record.uuid);
+    }
+    pool.keeper.wake();
+    Ok(infos)
+}
+
+/// The name of a volume that was deleted meanwhile, if there is one.
+async fn deleted<D: BlockDevice>(pool: &Pool<D>, begun: &[Begun<'_, D>]) -> Option<String> {
+    let inner = pool.inner.lock().await;
+    let volumes = &inner.config().ok()?.volumes;
+    begun
+        .iter()
+        .find(|begun| !volumes.contains_key(&begun.base.uuid))
+        .map(|begun| begun.base.name.clone())
+}
+
+async fn commit_jobs<D: BlockDevice>(
+    pool: &Pool<D>,
+    begun: &[Begun<'_, D>],
+    emptied: Option<&Emptying<D>>,
+) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let mut edits = Vec::with_capacity(begun.len());
+    for Begun {
+        volume,
+        base,
+        draft,
+    } in begun
+    {
+        if draft.job.repair {
+            repair::check(pool, &inner, base)?;
+        }
+        edits.push(pool.edit(&inner, volume, |record| {
+            if !same_shape(record, base) {
+                let volume = base.name.clone();
+                return Err(JobError::Changed { volume }.into());
+            }
+            draft.apply(record);
+            Ok(())
+        })?);
+    }
+    let known: Vec<Uuid> = begun.iter().map(|begun| begun.base.uuid).collect();
+    let closing = emptied.map(|it| evacuate::close_for(pool, &inner, it, known, &mut edits));
+    let closing = closing.transpose()?.into_iter().collect();
+    pool.commit(&mut inner, edits, closing).await
 }
 
 impl<D: BlockDevice> Inner<D> {
@@ -294,7 +287,7 @@ pub(super) fn ready<D: BlockDevice>(
     let record = inner.config()?.volumes.get(&volume.uuid());
     let record = record.ok_or(PoolError::NoSuchVolume { name })?;
     if let Some(job) = &record.job {
-        let job = super::JobName::from(job).to_string();
+        let job = pool_model::JobName::from(job).to_string();
         let volume = record.name.clone();
         return Err(JobError::Busy { volume, job }.into());
     }

@@ -14,18 +14,19 @@ use event_listener::Event;
 use futures_lite::future::zip;
 use job_engine::{Job, Outcome, Stopped, in_background};
 use page_store::Finding;
-pub use pool_config::VerifyOptions;
 use pool_config::{StoredJob, VerificationRecord};
 use pool_device::fresh_uuid::fresh_uuid;
-use pool_model::HumanSize;
-pub use pool_model::Mismatch;
+use pool_model::{HumanSize, JobName};
 use volume::Volume;
 
-use self::comparison::{Comparison, copies_needed, merge};
-use super::{JobError, JobName, settings_of, stored_job};
+use super::error::JobError;
+use super::kinds::{settings_of, stored_job};
 use crate::pool::moves::check_not_converting;
-use crate::pool::parts::Jobs;
-use crate::pool::{Pool, PoolError, SnapshotError};
+use crate::pool::{Pool, PoolError, SnapshotError, config_copies, devices, integrity, thin};
+use comparison::{Comparison, copies_needed, merge};
+
+pub use pool_config::VerifyOptions;
+pub use pool_model::Mismatch;
 
 /// A verification that ends sooner than this stores nothing.
 const FIRST_CHECKPOINT: Duration = Duration::from_secs(5);
@@ -88,53 +89,55 @@ pub struct Verification<D> {
     skips_slabs: bool,
 }
 
-impl<D: BlockDevice> Jobs<'_, D> {
-    /// Verifies a volume while guests use it. A block that fails its checksum is rewritten from a copy that passes. With
-    /// `repair`, other copies that differ are made like the majority.
-    ///
-    /// # Errors
-    /// As for [`Verification::run`].
-    pub async fn verify(self, name: &str, repair: bool) -> Result<Verified, PoolError> {
-        let options = VerifyOptions {
-            repair,
-            ..VerifyOptions::default()
-        };
-        Verification::begin(self.pool, self.pool.volume(name)?, options)
-            .run(self.pool)
-            .await
-    }
+/// Verifies a volume while guests use it. A block that fails its checksum is rewritten from a copy that passes. With
+/// `repair`, other copies that differ are made like the majority.
+///
+/// # Errors
+/// As for [`Verification::run`].
+pub async fn verify<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    repair: bool,
+) -> Result<Verified, PoolError> {
+    let options = VerifyOptions {
+        repair,
+        ..VerifyOptions::default()
+    };
+    Verification::begin(pool, pool.volume(name)?, options)
+        .run(pool)
+        .await
+}
 
-    /// A verification of this volume that is running, if there is one.
-    pub fn verification_of(self, volume: &Volume<D>) -> Option<Job> {
-        let mut jobs = self.pool.engine.jobs_of(volume.uuid()).into_iter();
-        jobs.find(|job| job.kind() == JobName::Verify)
-    }
+/// A verification of this volume that is running, if there is one.
+pub fn verification_of<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> Option<Job> {
+    let mut jobs = pool.engine.jobs_of(volume.uuid()).into_iter();
+    jobs.find(|job| job.kind() == JobName::Verify)
+}
 
-    /// The identity of a device that has an attached copy of a volume, for [`VerifyOptions::believe`].
-    ///
-    /// # Errors
-    /// [`JobError::NoSuchPlex`] if it has none.
-    pub async fn device_to_believe(
-        self,
-        name: &str,
-        device: &str,
-    ) -> Result<uuid::Uuid, PoolError> {
-        let record = self.pool.volume(name)?.record();
-        let uuid = self.pool.devices().record(device).await?.uuid;
-        let slabs = self.pool.thin().slabs_read_by(&record).into_iter();
-        let mut records = slabs.map(|slab| slab.record()).chain([record]);
-        match records.any(|it| {
-            it.plexes
-                .iter()
-                .any(|plex| plex.is_attached() && plex.is_on(uuid))
-        }) {
-            true => Ok(uuid),
-            false => Err(JobError::NoSuchPlex {
-                volume: name.into(),
-                which: format!("that is attached on device {device}"),
-            }
-            .into()),
+/// The identity of a device that has an attached copy of a volume, for [`VerifyOptions::believe`].
+///
+/// # Errors
+/// [`JobError::NoSuchPlex`] if it has none.
+pub async fn device_to_believe<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    device: &str,
+) -> Result<uuid::Uuid, PoolError> {
+    let record = pool.volume(name)?.record();
+    let uuid = devices::record(pool, device).await?.uuid;
+    let slabs = thin::slabs_read_by(pool, &record).into_iter();
+    let mut records = slabs.map(|slab| slab.record()).chain([record]);
+    match records.any(|it| {
+        it.plexes
+            .iter()
+            .any(|plex| plex.is_attached() && plex.is_on(uuid))
+    }) {
+        true => Ok(uuid),
+        false => Err(JobError::NoSuchPlex {
+            volume: name.into(),
+            which: format!("that is attached on device {device}"),
         }
+        .into()),
     }
 }
 
@@ -198,7 +201,7 @@ impl<D: BlockDevice> Verification<D> {
     pub async fn run(self, pool: &Pool<D>) -> Result<Verified, PoolError> {
         let _listed = self.job.leave_on_drop();
         let name = self.volume.record().name.clone();
-        let slabs = pool.thin().slabs_read_by(&self.volume.record());
+        let slabs = thin::slabs_read_by(pool, &self.volume.record());
         let has_checksums = slabs
             .iter()
             .chain([&self.volume])
@@ -246,7 +249,7 @@ impl<D: BlockDevice> Verification<D> {
             return Err(SnapshotError::IsFilling { volume }.into());
         }
         let was_whole = self.is_whole(pool);
-        Box::pin(pool.config_copies().verify_for(volume.uuid())).await;
+        Box::pin(config_copies::verify_for(pool, volume.uuid())).await;
         let keys = volume
             .private_region()?
             .verify(self.options().repair)
@@ -326,7 +329,7 @@ impl<D: BlockDevice> Verification<D> {
             mismatched_bytes: found.mismatched_bytes,
             repaired_bytes: found.repaired_bytes,
             undecided_bytes: found.undecided_bytes,
-            damaged: pool.integrity().damage_of(volume),
+            damaged: integrity::damage_of(pool, volume),
             keys,
             stopped,
         })
@@ -337,7 +340,7 @@ impl<D: BlockDevice> Verification<D> {
         if self.start.done_bytes > 0 {
             return self.start.findings.checked_bytes == self.start.done_bytes;
         }
-        let slabs = pool.thin().slabs_read_by(&self.volume.record());
+        let slabs = thin::slabs_read_by(pool, &self.volume.record());
         slabs.iter().chain([&self.volume]).all(|part| {
             let record = part.record();
             let plexes = record.plexes.iter().enumerate();

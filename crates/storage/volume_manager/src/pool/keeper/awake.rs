@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use block::BlockDevice;
+use pool_config::{DeviceRecord, VolumeKey};
 use uuid::Uuid;
+use volume::Volume;
 
 use super::DeviceView;
 use crate::pool::Pool;
 use crate::pool::volumes::LUNS;
-use block::BlockDevice;
-use pool_config::{DeviceRecord, VolumeKey};
-use volume::Volume;
 
 /// The timer marks each LUN once in this time.
 pub(super) const ROUND: Duration = Duration::from_secs(300);
@@ -78,7 +78,7 @@ fn by_the_clock(time: Range<Duration>) -> impl Iterator<Item = u16> {
 
 impl<D: BlockDevice> Pool<D> {
     /// Wakes the volumes that the next scan must visit.
-    pub(super) fn wake_changed(&self, snapshot: &DeviceView<D>, now: Duration) {
+    pub fn wake_changed(&self, snapshot: &DeviceView<D>, now: Duration) {
         let mut marked = self.keeper.reports.change_marks.take();
         let devices = DevicesSeen::of(snapshot);
         let volumes = self.volumes.load();
@@ -108,7 +108,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Lets a volume rest, because there is nothing to do for it.
-    pub(super) fn let_rest(&self, key: VolumeKey) {
+    pub fn let_rest(&self, key: VolumeKey) {
         self.keeper.state.awake().keys.remove(&key);
     }
 }

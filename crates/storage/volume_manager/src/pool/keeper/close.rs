@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use futures_lite::future::or;
-
-use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use block::join::{boxed, join_all};
+use futures_lite::future::or;
 use volume::Volume;
+
+use crate::pool::{Pool, PoolError, integrity, servers};
 
 /// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ impl<D: BlockDevice> Pool<D> {
         self.engine.set_closed(true);
         // Wait for a commit in progress.
         drop(self.inner.lock().await);
-        let settling = boxed(self.integrity().settle_before_stop());
+        let settling = boxed(integrity::settle_before_stop(self));
         if self
             .clock
             .at_most(SETTLE_PATIENCE, settling)
@@ -60,7 +60,7 @@ impl<D: BlockDevice> Pool<D> {
             }))
             .await;
         }
-        self.servers().finish_counters().await;
+        servers::finish_counters(self).await;
         Ok(())
     }
 

@@ -29,7 +29,7 @@ pub(in crate::pool) enum Decision {
 
 /// Decides for each plex. For the position of a plex and a region, `troubled` says whether the region failed there, and `stale`
 /// whether it has no valid data. If failing plexes must stay, the most complete one is kept first.
-pub(in crate::pool) fn decide(
+pub(super) fn decide(
     plexes: &[View],
     regions: u32,
     stale: impl Fn(usize, u32) -> bool,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+
 pub use pool_model::PoolEvent;
 
 /// How many events are kept for a sink that comes later.

@@ -11,7 +11,7 @@ use page_store::ReplicaHealth;
 use pool_config::VolumeRecord;
 use uuid::Uuid;
 
-use super::keys::unneeded;
+use super::keys::unneeded_keys;
 use crate::pool::PoolError;
 use crate::pool::change::KeysChange;
 
@@ -98,7 +98,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         staying.retain(|it| !go.contains(it) && Some(*it) != *temporary);
         if staying.len() == 2 && members.len() > 2 && !devices.machines.exist() {
             // The keeper would remove a tiebreaker beside the only disk right after the job.
-            let unneeded = unneeded(&devices, &self.record());
+            let unneeded = unneeded_keys(&devices, &self.record());
             go.extend(
                 staying
                     .iter()

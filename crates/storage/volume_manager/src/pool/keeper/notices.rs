@@ -6,17 +6,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::DeviceView;
-use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
-use crate::pool::machines::Machines;
-use crate::pool::placement::keys_goal;
-use crate::pool::{Inner, Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{Access, DeviceRecord, VolumeKey, VolumeRecord};
 use private_region::MIN_REGION_BYTES;
+use uuid::Uuid;
 use volume::Volume;
+
+use super::DeviceView;
+use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
+use crate::pool::placement::keys_goal;
+use crate::pool::servers::Machines;
+use crate::pool::{Inner, Pool, PoolError};
 
 /// Bytes of a device that one copy of a volume's keys takes.
 pub const KEYS_COPY_BYTES: u64 = MIN_REGION_BYTES.next_multiple_of(PRIVATE_UNIT_BYTES);
@@ -93,7 +93,7 @@ fn mark(list: &mut BTreeSet<VolumeKey>, key: VolumeKey, is: bool) {
 
 impl<D: BlockDevice> Pool<D> {
     /// Brings the lists up to date for volumes that may have changed.
-    pub(super) fn scan_notices(&self, snapshot: &DeviceView<D>, volumes: &[Arc<Volume<D>>]) {
+    pub fn scan_notices(&self, snapshot: &DeviceView<D>, volumes: &[Arc<Volume<D>>]) {
         if volumes.is_empty() {
             return;
         }

@@ -1,19 +1,20 @@
 //! Extents that a commit removed from a volume. They are reused only when no I/O can reach them.
 
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use crate::pool::jobs::JobInfo;
-use crate::pool::space::Reserved;
-use crate::pool::{Pool, PoolError};
 use block::BlockDevice;
 use pool_config::Extent;
 use pool_device::device::Device;
 use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
 use volume::Volume;
+
+use crate::pool::jobs::JobInfo;
+use crate::pool::space::Reserved;
+use crate::pool::{Pool, PoolError, thin};
 
 /// How often a device with abandoned operations is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,9 +78,9 @@ impl Drop for Return {
 }
 
 /// Extents that no record owns, held until it is safe to free them.
-pub(in crate::pool) struct PendingFree<D> {
+pub struct PendingFree<D> {
     /// The key of its task.
-    pub(in crate::pool) id: Uuid,
+    pub id: Uuid,
     /// Their former volume, if its layouts may still be in use.
     volume: Option<Arc<Volume<D>>>,
     /// The outcome of the commit that removes them is unknown, so the volume's record may still have them.
@@ -134,7 +135,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Notes that a job has ended with the last commit of its volume. It stays in the list of jobs until the space that it left
     /// is free.
-    pub(in crate::pool) fn list_until_free(&self, volume: Uuid, job: JobInfo) {
+    pub fn list_until_free(&self, volume: Uuid, job: JobInfo) {
         let known = &mut self.keeper.volume(volume).releasing;
         known.ending = Some(Box::new((job, known.release.clone())));
     }
@@ -175,7 +176,7 @@ impl<D: BlockDevice> Pool<D> {
         // These futures are large, and calls nest. Without the boxes, an unoptimized build overflows its stack.
         let taken = Box::pin(take()).await;
         if matches!(taken, Err(PoolError::NoSpace { .. })) {
-            block::join::boxed(self.thin().release_room()).await;
+            block::join::boxed(thin::release_room(self)).await;
         }
         match taken {
             Err(PoolError::NoSpace { .. }) if begun.load(SeqCst) > ended_before => {}
@@ -200,7 +201,7 @@ impl<D: BlockDevice> Pool<D> {
     /// Waits until no layout with the extents is in use and their devices have no abandoned operations. It then discards and
     /// frees them. It does nothing if the pool was exported since, because the space may be in use again. The devices belong to
     /// the same opening of the pool, and accept no I/O after an export.
-    pub(super) async fn give_back(&self, retired: PendingFree<D>) {
+    pub async fn give_back(&self, retired: PendingFree<D>) {
         if let Some(volume) = &retired.volume {
             if retired.is_uncertain && !self.is_gone(volume, retired.reserved.extents()).await {
                 // Dropping them rebuilds the free space from the records. The volume may have been deleted meanwhile.

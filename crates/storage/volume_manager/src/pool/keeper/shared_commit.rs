@@ -10,15 +10,15 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use block::{BlockDevice, Clock};
 use event_listener::Event;
 use futures_lite::future::{or, yield_now};
 use parking_lot::Mutex;
+use pool_config::VolumeRecord;
+use volume::Volume;
 
 use crate::pool::change::VolumeChange;
 use crate::pool::{Pool, PoolError};
-use block::{BlockDevice, Clock};
-use pool_config::VolumeRecord;
-use volume::Volume;
 
 /// How long an announced change is waited for. Guests' writes may be waiting for the changes that are ready.
 pub(super) const GATHER: Duration = Duration::from_millis(100);
@@ -176,7 +176,7 @@ fn answer_all<D>(requests: &[Arc<Request<D>>], outcome: &Outcome) {
 
 impl<D: BlockDevice, Of> VolumeChange<'_, D, Of> {
     /// As [`VolumeChange::commit`], but the commit is shared with the changes of other volumes. `change` may be called again.
-    pub(super) async fn commit_shared(
+    pub async fn commit_shared(
         &self,
         change: impl Fn(&mut VolumeRecord) + Send + Sync + 'static,
     ) -> Outcome {

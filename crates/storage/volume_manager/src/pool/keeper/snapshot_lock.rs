@@ -10,7 +10,7 @@ use super::Keeper;
 
 impl<D: BlockDevice> Keeper<D> {
     /// Takes the lock of one volume.
-    pub(in crate::pool) async fn lock_snapshots(&self, volume: Uuid) -> MutexGuardArc<()> {
+    pub async fn lock_snapshots(&self, volume: Uuid) -> MutexGuardArc<()> {
         let turn = self.volume(volume).locks.snapshots();
         turn.lock_arc().await
     }

@@ -9,9 +9,11 @@ use reservation::{InitiatorPort, Key, Nexus, Registrant, State as Keys};
 use super::*;
 use crate::pool::PoolError;
 use crate::pool::jobs::JobError;
+use crate::pool::servers::Head;
 use crate::pool::{CreateVolume, DeviceSource, LayoutRequest};
 use block::aligned_buffer;
 use block::simulation::{SimDevice, SimWorld, spawn};
+use futures_lite::future::or;
 use volume::translate::Area;
 
 mod block_checksums;
@@ -86,7 +88,7 @@ pub(super) fn watch(pool: &TestPool) -> Arc<EventList> {
 /// Starts the keeper beside the test.
 pub(super) fn keep(pool: &TestPool) -> block::simulation::Task<()> {
     let pool = pool.clone();
-    spawn(async move { pool.keep().await })
+    spawn(async move { crate::upkeep::keep(&pool).await })
 }
 
 /// A pool of disks of `mib`, named d0, d1, ..., with its keeper.
@@ -104,8 +106,7 @@ pub(super) async fn pool(world: &SimWorld, mib: &[u64]) -> (TestPool, Arc<EventL
 }
 
 pub(super) async fn add(pool: &TestPool, world: &SimWorld, disk: usize) {
-    pool.devices()
-        .add(&format!("d{disk}"), source(world, disk))
+    crate::pool::devices::add(pool, &format!("d{disk}"), source(world, disk))
         .await
         .unwrap();
 }

@@ -18,11 +18,10 @@ use super::removal::own_parts;
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::place_plexes;
 use crate::pool::jobs::{devices_of, request_of};
-use crate::pool::parts::Moves;
 use crate::pool::placement::{Placing, PlexRequest, PlexSize};
 use crate::pool::space::some_of;
-use crate::pool::thin::{Shape, group_for, is_open};
-use crate::pool::{Inner, LayoutRequest, PoolError};
+use crate::pool::thin::{self, Shape, group_for, is_open};
+use crate::pool::{Inner, LayoutRequest, Pool, PoolError};
 
 /// The most that is added to a job's chunks for the slots that it leaves to guests. A small job gets an eighth of its size.
 const MOST_MARGIN_BYTES: u64 = 128 << 20;
@@ -163,7 +162,7 @@ impl<D: BlockDevice> Trial<'_, D> {
 
     /// Takes a copy of each slab of a group that lacks one. If that fails, it returns their size.
     fn copy_slabs(&mut self, shape: &Shape, group: Uuid) -> Result<Option<u64>, PoolError> {
-        let slabs = super::in_place::slabs_in(self.inner.config()?, group);
+        let slabs = super::slabs_in(self.inner.config()?, group);
         let slabs = Vec::from_iter(slabs.filter(|it| it.plexes.len() < shape.copies));
         for slab in &slabs {
             let request = PlexRequest {
@@ -191,247 +190,243 @@ impl<D: BlockDevice> Trial<'_, D> {
     }
 }
 
-impl<D: BlockDevice> Moves<'_, D> {
-    /// The chunks of a family, for one copy.
-    pub(in crate::pool) fn stored_bytes(self, thin: &ThinRecord) -> u64 {
-        // No slab is of the nil group, so this counts all chunks.
-        self.pool
-            .thin()
-            .map()
-            .bytes_to_move(thin.branch, Move::ToGroup(Uuid::nil()))
-    }
+/// The chunks of a family, for one copy.
+pub fn stored_bytes<D: BlockDevice>(pool: &Pool<D>, thin: &ThinRecord) -> u64 {
+    // No slab is of the nil group, so this counts all chunks.
+    thin::map(pool).bytes_to_move(thin.branch, Move::ToGroup(Uuid::nil()))
+}
 
-    /// What a thin volume has still to get from its snapshot or from a transfer, for one copy.
-    pub(in crate::pool) fn bytes_to_fill(self, record: &VolumeRecord) -> u64 {
-        let Some(thin) = &record.thin else { return 0 };
-        let left_of = |bytes: u64| bytes.saturating_sub(self.stored_bytes(thin));
-        let estimates = &self.pool.thin.claims.estimates;
-        let estimate = filling_job(record).and_then(|job| estimates.lock().get(&job).copied());
-        let origin = record.filling().filter(|it| it.source.is_some());
-        let Some(data_bytes) = estimate.or(origin.and_then(|it| it.data_bytes)) else {
-            return 0;
-        };
-        let filled = self
-            .pool
-            .volume_with(record.uuid)
-            .and_then(|it| it.origin().filled());
-        left_of(data_bytes).min(filled.map_or(u64::MAX, |it| it.missing_count() * it.chunk_bytes))
-    }
+/// What a thin volume has still to get from its snapshot or from a transfer, for one copy.
+pub fn bytes_to_fill<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> u64 {
+    let Some(thin) = &record.thin else { return 0 };
+    let left_of = |bytes: u64| bytes.saturating_sub(stored_bytes(pool, thin));
+    let estimates = &pool.thin.claims.estimates;
+    let estimate = filling_job(record).and_then(|job| estimates.lock().get(&job).copied());
+    let origin = record.filling().filter(|it| it.source.is_some());
+    let Some(data_bytes) = estimate.or(origin.and_then(|it| it.data_bytes)) else {
+        return 0;
+    };
+    let filled = pool
+        .volume_with(record.uuid)
+        .and_then(|it| it.origin().filled());
+    left_of(data_bytes).min(filled.map_or(u64::MAX, |it| it.missing_count() * it.chunk_bytes))
+}
 
-    /// What the conversion or the relocation of a volume has still to put into the slabs of its group, for one copy.
-    pub(super) fn bytes_to_store(self, record: &VolumeRecord) -> u64 {
-        let map = self.pool.thin().map();
-        if let Some((target, job)) = record.conversion_target().zip(record.thin_job()) {
-            return self
-                .pool
-                .thin
-                .claims
-                .estimate(job.uuid)
-                .saturating_sub(self.stored_bytes(target));
-        }
-        let moving = record.thin.filter(|_| record.resume.relocation.is_some());
-        moving.map_or(0, |thin| {
-            map.bytes_to_move(thin.branch, Move::ToGroup(thin.group))
-        })
-    }
-
-    /// Returns the group for the relocation that `record` is about to get. That is its present one if the slabs get a copy in
-    /// place.
-    pub(super) fn admit_relocation(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-        thin: ThinRecord,
-    ) -> Result<Uuid, PoolError> {
-        let config = inner.config()?;
-        let admit = |group| {
-            let record = VolumeRecord {
-                thin: Some(ThinRecord { group, ..thin }),
-                ..record.clone()
-            };
-            self.check_room(inner, &record, self.bytes_to_store(&record))
-                .map(|()| group)
-        };
-        let by_moving = || admit(group_for(config, record, thin.chunk_bytes));
-        match record.is_copied_in_place()
-            && own_parts(config, record.uuid).is_ok()
-            && planted::keeps(planted::Rule::CopyInPlace)
-        {
-            true => admit(thin.group).or_else(|refusal| by_moving().map_err(|_| refusal)),
-            false => by_moving(),
-        }
-    }
-
-    /// Refuses a conversion whose data does not fit. `as_thin` is the volume as it will be.
-    pub(super) fn admit_conversion(
-        self,
-        inner: &Inner<D>,
-        as_thin: &VolumeRecord,
-        job: Uuid,
-        data_bytes: u64,
-    ) -> Result<(), PoolError> {
-        self.check_room(inner, as_thin, data_bytes)?;
-        self.pool
+/// What the conversion or the relocation of a volume has still to put into the slabs of its group, for one copy.
+pub(super) fn bytes_to_store<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> u64 {
+    let map = thin::map(pool);
+    if let Some((target, job)) = record.conversion_target().zip(record.thin_job()) {
+        return pool
             .thin
             .claims
-            .set_estimate(inner.config()?, job, data_bytes);
-        Ok(())
+            .estimate(job.uuid)
+            .saturating_sub(stored_bytes(pool, target));
     }
+    let moving = record.thin.filter(|_| record.resume.relocation.is_some());
+    moving.map_or(0, |thin| {
+        map.bytes_to_move(thin.branch, Move::ToGroup(thin.group))
+    })
+}
 
-    /// Refuses a new thin clone whose data does not fit.
-    pub(in crate::pool) fn admit_clone(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-    ) -> Result<(), PoolError> {
-        self.check_room(inner, record, self.bytes_to_fill(record))
-    }
-
-    /// Fails if the rest of a thin clone no longer fits. Other jobs do not count, or two clones could stop each other.
-    pub(in crate::pool) fn check_rest_fits(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-        rest_bytes: u64,
-    ) -> Result<(), PoolError> {
-        self.check_room_after(inner, &[], record, rest_bytes)
-    }
-
-    /// Replaces the estimate of what a thin volume has still to get.
-    pub(in crate::pool) fn set_rest(self, record: &VolumeRecord, rest_bytes: u64) {
-        if let Some((thin, job)) = record.thin.zip(filling_job(record)) {
-            let bytes = self.stored_bytes(&thin) + rest_bytes;
-            self.pool.thin.claims.estimates.lock().insert(job, bytes);
-        }
-    }
-
-    /// Admits the data of several thin volumes, or of none.
-    pub(in crate::pool) fn admit_together(
-        self,
-        inner: &Inner<D>,
-        volumes: &[(Arc<VolumeRecord>, u64)],
-    ) -> Result<(), PoolError> {
-        let forget = || {
-            for job in volumes.iter().filter_map(|(record, _)| filling_job(record)) {
-                self.pool.thin.claims.estimates.lock().remove(&job);
-            }
+/// Returns the group for the relocation that `record` is about to get. That is its present one if the slabs get a copy in
+/// place.
+pub(super) fn admit_relocation<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    thin: ThinRecord,
+) -> Result<Uuid, PoolError> {
+    let config = inner.config()?;
+    let admit = |group| {
+        let record = VolumeRecord {
+            thin: Some(ThinRecord { group, ..thin }),
+            ..record.clone()
         };
-        forget();
-        for (record, bytes) in volumes {
-            let job = filling_job(record).unwrap_or_default();
-            self.admit_transfer(inner, record, job, *bytes)
-                .inspect_err(|_| forget())?;
-        }
-        Ok(())
+        check_room(pool, inner, &record, bytes_to_store(pool, &record)).map(|()| group)
+    };
+    let by_moving = || admit(group_for(config, record, thin.chunk_bytes));
+    match record.is_copied_in_place()
+        && own_parts(config, record.uuid).is_ok()
+        && planted::keeps(planted::Rule::CopyInPlace)
+    {
+        true => admit(thin.group).or_else(|refusal| by_moving().map_err(|_| refusal)),
+        false => by_moving(),
     }
+}
 
-    /// Refuses a transfer that has more data than fits. A thick volume has its room already.
-    pub(in crate::pool) fn admit_transfer(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-        job: Uuid,
-        data_bytes: u64,
-    ) -> Result<(), PoolError> {
-        let Some(thin) = &record.thin else {
-            return Ok(());
-        };
-        let data_bytes = data_bytes.min(record.size_bytes);
-        self.check_room(inner, record, data_bytes)?;
-        self.pool.thin.claims.set_estimate(
-            inner.config()?,
-            job,
-            self.stored_bytes(thin) + data_bytes,
+/// Refuses a conversion whose data does not fit. `as_thin` is the volume as it will be.
+pub(super) fn admit_conversion<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    as_thin: &VolumeRecord,
+    job: Uuid,
+    data_bytes: u64,
+) -> Result<(), PoolError> {
+    check_room(pool, inner, as_thin, data_bytes)?;
+    pool.thin
+        .claims
+        .set_estimate(inner.config()?, job, data_bytes);
+    Ok(())
+}
+
+/// Refuses a new thin clone whose data does not fit.
+pub(in crate::pool) fn admit_clone<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+) -> Result<(), PoolError> {
+    check_room(pool, inner, record, bytes_to_fill(pool, record))
+}
+
+/// Fails if the rest of a thin clone no longer fits. Other jobs do not count, or two clones could stop each other.
+pub fn check_rest_fits<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    rest_bytes: u64,
+) -> Result<(), PoolError> {
+    check_room_after(pool, inner, &[], record, rest_bytes)
+}
+
+/// Replaces the estimate of what a thin volume has still to get.
+pub fn set_rest<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord, rest_bytes: u64) {
+    if let Some((thin, job)) = record.thin.zip(filling_job(record)) {
+        let bytes = stored_bytes(pool, &thin) + rest_bytes;
+        pool.thin.claims.estimates.lock().insert(job, bytes);
+    }
+}
+
+/// Admits the data of several thin volumes, or of none.
+pub(in crate::pool) fn admit_together<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    volumes: &[(Arc<VolumeRecord>, u64)],
+) -> Result<(), PoolError> {
+    let forget = || {
+        for job in volumes.iter().filter_map(|(record, _)| filling_job(record)) {
+            pool.thin.claims.estimates.lock().remove(&job);
+        }
+    };
+    forget();
+    for (record, bytes) in volumes {
+        let job = filling_job(record).unwrap_or_default();
+        admit_transfer(pool, inner, record, job, *bytes).inspect_err(|_| forget())?;
+    }
+    Ok(())
+}
+
+/// Refuses a transfer that has more data than fits. A thick volume has its room already.
+pub(in crate::pool) fn admit_transfer<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    job: Uuid,
+    data_bytes: u64,
+) -> Result<(), PoolError> {
+    let Some(thin) = &record.thin else {
+        return Ok(());
+    };
+    let data_bytes = data_bytes.min(record.size_bytes);
+    check_room(pool, inner, record, data_bytes)?;
+    pool.thin
+        .claims
+        .set_estimate(inner.config()?, job, stored_bytes(pool, thin) + data_bytes);
+    Ok(())
+}
+
+/// Fails unless `bytes` of a volume's chunks fit beside what the jobs of other volumes have still to store.
+fn check_room<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    bytes: u64,
+) -> Result<(), PoolError> {
+    let config = inner.config()?;
+    let mut moving = thin_jobs(config);
+    if let Some(own) = config
+        .volumes
+        .get(&record.uuid)
+        .and_then(VolumeRecord::thin_job)
+    {
+        moving.remove(&own.uuid);
+    }
+    let moving = moving
+        .into_values()
+        .map(|it| (it, bytes_to_store(pool, it)));
+    let filling = config
+        .volumes
+        .values()
+        .map(|it| (it, bytes_to_fill(pool, it)));
+    let filling = filling.filter(|(it, bytes)| it.uuid != record.uuid && *bytes > 0);
+    check_room_after(
+        pool,
+        inner,
+        &Vec::from_iter(moving.chain(filling)),
+        record,
+        bytes,
+    )
+}
+
+/// The volumes `others` get their bytes first.
+fn check_room_after<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    others: &[(&VolumeRecord, u64)],
+    record: &VolumeRecord,
+    bytes: u64,
+) -> Result<(), PoolError> {
+    let config = inner.config()?;
+    let spare = thin::hold_spare(pool, inner)?;
+    let mut trial = Trial {
+        inner,
+        placing: inner.placing()?,
+        free_bytes: BTreeMap::new(),
+    };
+    for slab in thin::slabs(pool).iter().filter(|it| is_open(it)) {
+        *trial.free_bytes.entry(slab.group).or_default() +=
+            u64::from(slab.free_slots) * slab.chunk_bytes;
+    }
+    for (other, bytes) in others {
+        trial.take(other, *bytes)?;
+    }
+    let lacking = trial.take(record, bytes)?;
+    trial.placing.finish().freed();
+    drop(spare);
+    let (Some(needed_bytes), Some(shape)) = (lacking, Shape::of_member(record)) else {
+        return Ok(());
+    };
+    let devices = inner.data_devices(&shape.placement)?;
+    let capacities = devices
+        .iter()
+        .filter_map(|it| config.devices.get(it))
+        .map(|it| it.data_length_bytes);
+    let spare_bytes = thin::sizes(pool).spare_bytes(capacities.max().unwrap_or(0));
+    let is_filled = record.thin_job().is_none() && filling_job(record).is_some();
+    let what = match record.is_copied_in_place() || shape.copies == 1 {
+        true if is_filled => "the volume's data",
+        true => "a new copy",
+        false => "new copies, each",
+    };
+    let mut refusal = inner
+        .placing()?
+        .no_space(what, needed_bytes + spare_bytes, &devices);
+    if let PoolError::NoSpace { places, .. } = &mut refusal {
+        *places += &format!(
+            "; the size includes {} that slabs leave free on a device",
+            pool_model::HumanSize(spare_bytes)
         );
-        Ok(())
-    }
-
-    /// Fails unless `bytes` of a volume's chunks fit beside what the jobs of other volumes have still to store.
-    fn check_room(
-        self,
-        inner: &Inner<D>,
-        record: &VolumeRecord,
-        bytes: u64,
-    ) -> Result<(), PoolError> {
-        let config = inner.config()?;
-        let mut moving = thin_jobs(config);
-        if let Some(own) = config
-            .volumes
-            .get(&record.uuid)
-            .and_then(VolumeRecord::thin_job)
-        {
-            moving.remove(&own.uuid);
+        if !others.is_empty() {
+            let names = some_of(&Vec::from_iter(
+                others.iter().map(|(it, _)| it.name.clone()),
+            ));
+            *places += &format!("; the jobs of {names} get their room first");
         }
-        let moving = moving.into_values().map(|it| (it, self.bytes_to_store(it)));
-        let filling = config
-            .volumes
-            .values()
-            .map(|it| (it, self.bytes_to_fill(it)));
-        let filling = filling.filter(|(it, bytes)| it.uuid != record.uuid && *bytes > 0);
-        self.check_room_after(inner, &Vec::from_iter(moving.chain(filling)), record, bytes)
-    }
-
-    /// The volumes `others` get their bytes first.
-    fn check_room_after(
-        self,
-        inner: &Inner<D>,
-        others: &[(&VolumeRecord, u64)],
-        record: &VolumeRecord,
-        bytes: u64,
-    ) -> Result<(), PoolError> {
-        let (config, thin) = (inner.config()?, self.pool.thin());
-        let spare = thin.hold_spare(inner)?;
-        let mut trial = Trial {
-            inner,
-            placing: inner.placing()?,
-            free_bytes: BTreeMap::new(),
-        };
-        for slab in thin.slabs().iter().filter(|it| is_open(it)) {
-            *trial.free_bytes.entry(slab.group).or_default() +=
-                u64::from(slab.free_slots) * slab.chunk_bytes;
-        }
-        for (other, bytes) in others {
-            trial.take(other, *bytes)?;
-        }
-        let lacking = trial.take(record, bytes)?;
-        trial.placing.finish().freed();
-        drop(spare);
-        let (Some(needed_bytes), Some(shape)) = (lacking, Shape::of_member(record)) else {
-            return Ok(());
-        };
-        let devices = inner.data_devices(&shape.placement)?;
-        let capacities = devices
-            .iter()
-            .filter_map(|it| config.devices.get(it))
-            .map(|it| it.data_length_bytes);
-        let spare_bytes = thin.sizes().spare_bytes(capacities.max().unwrap_or(0));
-        let is_filled = record.thin_job().is_none() && filling_job(record).is_some();
-        let what = match record.is_copied_in_place() || shape.copies == 1 {
-            true if is_filled => "the volume's data",
-            true => "a new copy",
-            false => "new copies, each",
-        };
-        let mut refusal = inner
-            .placing()?
-            .no_space(what, needed_bytes + spare_bytes, &devices);
-        if let PoolError::NoSpace { places, .. } = &mut refusal {
-            *places += &format!(
-                "; the size includes {} that slabs leave free on a device",
-                pool_model::HumanSize(spare_bytes)
-            );
-            if !others.is_empty() {
-                let names = some_of(&Vec::from_iter(
-                    others.iter().map(|(it, _)| it.name.clone()),
-                ));
-                *places += &format!("; the jobs of {names} get their room first");
+        *places += match is_filled {
+            true => "; make room on these devices or name others",
+            false => {
+                "; the old copies stay until the job ends, so make room on these devices or name others"
             }
-            *places += match is_filled {
-                true => "; make room on these devices or name others",
-                false => {
-                    "; the old copies stay until the job ends, so make room on these devices or name others"
-                }
-            };
-        }
-        Err(refusal)
+        };
     }
+    Err(refusal)
 }

@@ -56,7 +56,7 @@ pub(super) async fn estimate_data<D: BlockDevice>(
 
 /// About how much of a snapshot is not zeroes. What cannot be read counts as data, and the job that copies it reports the error.
 /// The chunks that a clone has `filled` do not count.
-pub(in crate::pool) async fn estimate_snapshot<D: BlockDevice>(
+pub async fn estimate_snapshot<D: BlockDevice>(
     owner: &Volume<D>,
     snapshot: &SnapshotRecord,
     chunk_bytes: u64,

@@ -8,23 +8,23 @@ use pool_config::{
     Config, DeviceRole, MAX_PLEXES, PlexLayout, RelocationGoal, RelocationRecord, ThinRecord,
     VolumeRecord,
 };
+use pool_model::JobName;
 use uuid::Uuid;
 use volume::Volume;
 
-use super::{MoveError, check_not_converting, kind_of};
+use super::error::MoveError;
+use super::{admission, check_not_converting, kind_of, returning};
 use crate::pool::create::place_plexes;
 use crate::pool::jobs::{
-    CommandKind, JobError, JobInfo, JobName, Migrate, Start, devices_of, draft_migration,
-    request_of,
+    CommandKind, JobError, JobInfo, Migrate, Start, devices_of, draft_migration, request_of,
 };
-use crate::pool::parts::Moves;
 use crate::pool::placement::{Placing, PlexSize};
 use crate::pool::stores::wanted_copies;
 use crate::pool::thin::slabs_of;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, Pool, PoolError};
 
 /// The volumes that may share chunks with the readers of `branch`.
-pub(in crate::pool) fn family_of(config: &Config, branch: u32) -> Vec<&VolumeRecord> {
+pub fn family_of(config: &Config, branch: u32) -> Vec<&VolumeRecord> {
     let mut roots = BTreeMap::new();
     // A parent has a lower number than its children.
     for record in config.branches.values() {
@@ -201,149 +201,148 @@ fn goal_of_command<D: BlockDevice>(
     with_copies(inner, placing, record, copies, placement)
 }
 
-impl<D: BlockDevice> Moves<'_, D> {
-    /// Begins the migration or the new copy of a thin volume.
-    pub(in crate::pool) async fn begin_command(
-        self,
-        volume: &Arc<Volume<D>>,
-        kind: CommandKind,
-        request: &Migrate,
-        start: Start,
-    ) -> Result<JobInfo, PoolError> {
-        self.begin_relocation(
-            volume,
-            start,
-            request.with_related,
-            |inner, placing, record| goal_of_command(inner, placing, record, kind, request),
-        )
-        .await
-    }
+/// Begins the migration or the new copy of a thin volume.
+pub(in crate::pool) async fn begin_command<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    kind: CommandKind,
+    request: &Migrate,
+    start: Start,
+) -> Result<JobInfo, PoolError> {
+    begin_relocation(
+        pool,
+        volume,
+        start,
+        request.with_related,
+        |inner, placing, record| goal_of_command(inner, placing, record, kind, request),
+    )
+    .await
+}
 
-    /// Fails as [`Moves::begin_command`] would. It changes nothing.
-    pub(in crate::pool) fn try_command(
-        self,
-        inner: &Inner<D>,
-        volume: &Volume<D>,
-        kind: CommandKind,
-        request: &Migrate,
-    ) -> Result<(), PoolError> {
-        self.plan_relocation(
-            inner,
-            volume,
-            Start::New(None),
-            request.with_related,
-            |inner, placing, record| goal_of_command(inner, placing, record, kind, request),
-        )
-        .map(drop)
-    }
+/// Fails as [`begin_command`] would. It changes nothing.
+pub(in crate::pool) fn try_command<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    volume: &Volume<D>,
+    kind: CommandKind,
+    request: &Migrate,
+) -> Result<(), PoolError> {
+    plan_relocation(
+        pool,
+        inner,
+        volume,
+        Start::New(None),
+        request.with_related,
+        |inner, placing, record| goal_of_command(inner, placing, record, kind, request),
+    )
+    .map(drop)
+}
 
-    /// Gives all volumes of a family the group of a goal, and the job that moves their chunks there, with one commit. The
-    /// others may lose copies only `with_related`.
-    pub(super) async fn begin_relocation(
-        self,
-        volume: &Arc<Volume<D>>,
-        start: Start,
-        with_related: bool,
-        goal: impl Fn(&Inner<D>, &mut Placing<'_>, &VolumeRecord) -> Result<RelocationGoal, PoolError>,
-    ) -> Result<JobInfo, PoolError> {
-        volume.check_served()?;
-        let present = volume.record().resume.relocation.clone();
-        if let Some(returning) = present.filter(RelocationRecord::is_returning) {
-            self.cancel_own_moves(returning.job.uuid).await?;
-        }
-        let mut inner = self.pool.settled().await?;
-        let (thin, relocation) = self.plan_relocation(&inner, volume, start, with_related, goal)?;
-        let returning = self.job(volume);
-        self.commit_relocation(&mut inner, thin.branch, thin.group, relocation)
-            .await?;
-        drop(inner);
-        returning
-            .iter()
-            .for_each(|job| job.end(job_engine::Outcome::Cancelled));
-        self.announce(volume)
+/// Gives all volumes of a family the group of a goal, and the job that moves their chunks there, with one commit. The
+/// others may lose copies only `with_related`.
+pub(super) async fn begin_relocation<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    start: Start,
+    with_related: bool,
+    goal: impl Fn(&Inner<D>, &mut Placing<'_>, &VolumeRecord) -> Result<RelocationGoal, PoolError>,
+) -> Result<JobInfo, PoolError> {
+    volume.check_served()?;
+    let present = volume.record().resume.relocation.clone();
+    if let Some(returning) = present.filter(RelocationRecord::is_returning) {
+        returning::cancel_own_moves(pool, returning.job.uuid).await?;
     }
+    let mut inner = pool.settled().await?;
+    let (thin, relocation) = plan_relocation(pool, &inner, volume, start, with_related, goal)?;
+    let returning = super::job(pool, volume);
+    commit_relocation(pool, &mut inner, thin.branch, thin.group, relocation).await?;
+    drop(inner);
+    returning
+        .iter()
+        .for_each(|job| job.end(job_engine::Outcome::Cancelled));
+    super::announce(pool, volume)
+}
 
-    /// Checks a relocation, and returns what its commit stores.
-    fn plan_relocation(
-        self,
-        inner: &Inner<D>,
-        volume: &Volume<D>,
-        start: Start,
-        with_related: bool,
-        goal: impl Fn(&Inner<D>, &mut Placing<'_>, &VolumeRecord) -> Result<RelocationGoal, PoolError>,
-    ) -> Result<(ThinRecord, Option<RelocationRecord>), PoolError> {
-        let (config, name) = (inner.config()?, volume.record().name.clone());
-        let record = config.volumes.get(&volume.uuid());
-        let mut record = record
-            .cloned()
-            .ok_or_else(|| PoolError::NoSuchVolume { name: name.clone() })?;
-        let thin = record.thin.ok_or_else(|| JobError::Changed {
-            volume: name.clone(),
-        })?;
-        if config.pool.reclaim_held {
-            return Err(MoveError::ReclaimHeld.into());
-        }
-        let family = family_of(config, thin.branch);
-        for member in &family {
-            check_not_converting(member)?;
-            if let Some(member) = self.pool.volume_with(member.uuid) {
-                self.check_not_stopped(&member)?;
-            }
-            // Chunks that return after a cancellation may as well go to the new goal.
-            let relocation = member
-                .resume
-                .relocation
-                .as_ref()
-                .filter(|it| !it.is_returning());
-            if let Some(job) = relocation
-                .map(|_| kind_of(member))
-                .or(member.job.as_ref().map(JobName::from))
-            {
-                return Err(JobError::Busy {
-                    volume: member.name.clone(),
-                    job: job.to_string(),
-                }
-                .into());
-            }
-        }
-        let goal = checked_goal(inner, &record, goal)?;
-        let loses_copies =
-            |it: &&VolumeRecord| it.uuid != record.uuid && wanted_copies(it) > goal.copies;
-        if !with_related && family.iter().any(loses_copies) {
-            check_is_alone(config, &record)?;
-        }
-        record.resume.relocation = Some(RelocationRecord {
-            job: start.stored(&record)?,
-            named: record.uuid,
-            goal: Some(goal),
-            previous_group: Some(thin.group),
-        });
-        let group = self.admit_relocation(inner, &record, thin)?;
-        Ok((ThinRecord { group, ..thin }, record.resume.relocation))
+/// Checks a relocation, and returns what its commit stores.
+fn plan_relocation<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    volume: &Volume<D>,
+    start: Start,
+    with_related: bool,
+    goal: impl Fn(&Inner<D>, &mut Placing<'_>, &VolumeRecord) -> Result<RelocationGoal, PoolError>,
+) -> Result<(ThinRecord, Option<RelocationRecord>), PoolError> {
+    let (config, name) = (inner.config()?, volume.record().name.clone());
+    let record = config.volumes.get(&volume.uuid());
+    let mut record = record
+        .cloned()
+        .ok_or_else(|| PoolError::NoSuchVolume { name: name.clone() })?;
+    let thin = record.thin.ok_or_else(|| JobError::Changed {
+        volume: name.clone(),
+    })?;
+    if config.pool.reclaim_held {
+        return Err(MoveError::ReclaimHeld.into());
     }
-
-    /// Sets the group and the relocation of all volumes of a family.
-    pub(super) async fn commit_relocation(
-        self,
-        inner: &mut Inner<D>,
-        branch: u32,
-        group: Uuid,
-        relocation: Option<RelocationRecord>,
-    ) -> Result<(), PoolError> {
-        let mut edits = Vec::new();
-        for volume in family_of(inner.config()?, branch)
-            .into_iter()
-            .filter_map(|it| self.pool.volume_with(it.uuid))
+    let family = family_of(config, thin.branch);
+    for member in &family {
+        check_not_converting(member)?;
+        if let Some(member) = pool.volume_with(member.uuid) {
+            super::check_not_stopped(pool, &member)?;
+        }
+        // Chunks that return after a cancellation may as well go to the new goal.
+        let relocation = member
+            .resume
+            .relocation
+            .as_ref()
+            .filter(|it| !it.is_returning());
+        if let Some(job) = relocation
+            .map(|_| kind_of(member))
+            .or(member.job.as_ref().map(JobName::from))
         {
-            edits.push(self.pool.edit(inner, &volume, |record| {
-                debug_assert!(record.resume.conversion.is_none(), "{record:?}");
-                record.thin.iter_mut().for_each(|thin| thin.group = group);
-                record.resume.relocation.clone_from(&relocation);
-                let begun = relocation.as_ref().map(|it| it.job.uuid);
-                record.resume.queue.retain(|it| Some(it.job.uuid) != begun);
-                Ok(())
-            })?);
+            return Err(JobError::Busy {
+                volume: member.name.clone(),
+                job: job.to_string(),
+            }
+            .into());
         }
-        self.pool.commit(inner, edits, Vec::new()).await
     }
+    let goal = checked_goal(inner, &record, goal)?;
+    let loses_copies =
+        |it: &&VolumeRecord| it.uuid != record.uuid && wanted_copies(it) > goal.copies;
+    if !with_related && family.iter().any(loses_copies) {
+        check_is_alone(config, &record)?;
+    }
+    record.resume.relocation = Some(RelocationRecord {
+        job: start.stored(&record)?,
+        named: record.uuid,
+        goal: Some(goal),
+        previous_group: Some(thin.group),
+    });
+    let group = admission::admit_relocation(pool, inner, &record, thin)?;
+    Ok((ThinRecord { group, ..thin }, record.resume.relocation))
+}
+
+/// Sets the group and the relocation of all volumes of a family.
+pub(super) async fn commit_relocation<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &mut Inner<D>,
+    branch: u32,
+    group: Uuid,
+    relocation: Option<RelocationRecord>,
+) -> Result<(), PoolError> {
+    let mut edits = Vec::new();
+    for volume in family_of(inner.config()?, branch)
+        .into_iter()
+        .filter_map(|it| pool.volume_with(it.uuid))
+    {
+        edits.push(pool.edit(inner, &volume, |record| {
+            debug_assert!(record.resume.conversion.is_none(), "{record:?}");
+            record.thin.iter_mut().for_each(|thin| thin.group = group);
+            record.resume.relocation.clone_from(&relocation);
+            let begun = relocation.as_ref().map(|it| it.job.uuid);
+            record.resume.queue.retain(|it| Some(it.job.uuid) != begun);
+            Ok(())
+        })?);
+    }
+    pool.commit(inner, edits, Vec::new()).await
 }

@@ -12,14 +12,13 @@ use pool_config::{Config, Plex, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
 
-use super::MoveError;
-use super::goal::{check_is_alone, devices_in_use, family_of, restricted_to, with_copies};
-use crate::pool::PoolError;
-use crate::pool::integrity::Dropping;
+use super::error::MoveError;
+use super::goal::{self, check_is_alone, devices_in_use, family_of, restricted_to, with_copies};
+use crate::pool::integrity::{self, Dropping};
 use crate::pool::jobs::{CopyRemoval, JobError, Start, WhichPlex, devices_by_name, devices_of};
 use crate::pool::keeper::stale_in;
-use crate::pool::parts::Moves;
-use crate::pool::thin::{reading, slabs_of};
+use crate::pool::thin::{self, reading, slabs_of};
+use crate::pool::{Pool, PoolError};
 
 /// The placement of a volume without a copy. A named copy restricts it to its other devices.
 fn placement_without(
@@ -65,7 +64,7 @@ fn placement_without(
 }
 
 /// The family of a volume and its slabs. It fails with a reason if other volumes use those slabs.
-pub(super) fn own_parts(config: &Config, volume: Uuid) -> Result<Vec<&VolumeRecord>, String> {
+pub fn own_parts(config: &Config, volume: Uuid) -> Result<Vec<&VolumeRecord>, String> {
     let thin = config.volumes.get(&volume).and_then(|it| it.thin);
     let thin = thin.ok_or("it has changed meanwhile")?;
     let mut parts = family_of(config, thin.branch);
@@ -110,7 +109,7 @@ fn parts_of(config: &Config, volume: Uuid) -> Result<Vec<&VolumeRecord>, String>
 }
 
 /// The plexes of a volume or a slab that `placement` allows. Complete ones come first, and then those that lie near `device`.
-pub(super) fn by_preference<D: BlockDevice>(
+pub fn by_preference<D: BlockDevice>(
     config: &Config,
     part: &Volume<D>,
     placement: &[Uuid],
@@ -133,147 +132,136 @@ pub(super) fn by_preference<D: BlockDevice>(
     plexes
 }
 
-impl<D: BlockDevice> Moves<'_, D> {
-    /// [`Jobs::remove_mirror`](crate::pool::parts::Jobs::remove_mirror) for a thin volume.
-    pub(in crate::pool) async fn remove_copy(
-        self,
-        volume: &Arc<Volume<D>>,
-        which: &WhichPlex,
-        with_related: bool,
-    ) -> Result<CopyRemoval, PoolError> {
-        // A relocation would wait for the detached copy that it is to remove.
-        for slab in self.pool.thin().slabs_read_by(&volume.record()) {
-            let integrity = self.pool.integrity();
-            let awaited = boxed(integrity.awaited_damage(&slab)).await?;
-            if !awaited.is_empty() {
-                return match boxed(self.drop_copy(volume, which, with_related)).await {
-                    Err(PoolError::Move(MoveError::NoRoomToRemove { .. })) => Err(integrity
-                        .awaits_copy(volume::damage::absent_copies(&slab.record()), &awaited)),
-                    dropped => dropped,
-                };
-            }
-        }
-        let begun = self.begin_relocation(
-            volume,
-            Start::New(None),
-            with_related,
-            |inner, placing, record| {
-                let placement = placement_without(inner.config()?, record, which)?;
-                with_copies(inner, placing, record, record.plexes.len() - 1, placement)
-            },
-        );
-        match boxed(begun).await {
-            Err(PoolError::NoSpace { .. }) => {
-                boxed(self.drop_copy(volume, which, with_related)).await
-            }
-            begun => begun.map(|job| CopyRemoval::Begun(Box::new(job))),
-        }
-    }
-
-    /// Drops a copy of each volume of a family and of each of its slabs, with one commit.
-    async fn drop_copy(
-        self,
-        volume: &Arc<Volume<D>>,
-        which: &WhichPlex,
-        with_related: bool,
-    ) -> Result<CopyRemoval, PoolError> {
-        let name = volume.record().name.clone();
-        let refusal = |why| MoveError::NoRoomToRemove {
-            volume: name.clone(),
-            why,
-        };
-        let changed = || refusal("it has changed meanwhile".into());
-        let inner = self.pool.settled().await?;
-        if !with_related {
-            check_is_alone(inner.config()?, &volume.record())?;
-        }
-        let found = parts_of(inner.config()?, volume.uuid()).map_err(refusal)?;
-        let parts = Vec::from_iter(
-            found
-                .into_iter()
-                .filter_map(|it| self.pool.volume_with(it.uuid)),
-        );
-        let (config, record) = (inner.config()?, volume.record());
-        let (placement, copies) = (
-            placement_without(config, &record, which)?,
-            record.plexes.len() - 1,
-        );
-        let near = by_preference(config, volume, &placement, None)
-            .first()
-            .map(|plex| plex.log.device);
-        let planned = Vec::from_iter(parts.iter().map(|it| it.record().plexes.clone()));
-        let mut going: Vec<Vec<Uuid>> = Vec::new();
-        for part in &parts {
-            let (mut kept, record) = (by_preference(config, part, &placement, near), part.record());
-            if kept.len() < copies.min(record.plexes.len()) {
-                return Err(refusal(format!(
-                    "{} has too few copies on the other devices",
-                    record.name
-                ))
-                .into());
-            }
-            kept.truncate(copies);
-            going.push(
-                record
-                    .plexes
-                    .iter()
-                    .filter(|it| !kept.contains(it))
-                    .map(|it| it.uuid)
-                    .collect(),
-            );
-        }
-        drop(inner);
-        let (mut rescued, mut locked) = (Vec::new(), Vec::new());
-        for (part, going) in parts.iter().zip(&going) {
-            rescued.push(
-                boxed(
-                    self.pool
-                        .integrity()
-                        .rescue(part, going, &[], Dropping::Removed),
-                )
-                .await?,
-            );
-        }
-        for part in &parts {
-            locked.push(self.pool.change_plexes(part).await);
-        }
-        // Together, because no slab can detach a failed copy meanwhile.
-        let probes = locked.iter().zip(&going);
-        let probes =
-            probes.map(|(part, going)| boxed(part.check_others_answer(going, "that copy")));
-        join_all(probes).await.into_iter().try_for_each(|it| it)?;
-
-        let mut inner = self.pool.settled().await?;
-        let config = inner.config()?;
-        let now = parts_of(config, volume.uuid()).map_err(refusal)?;
-        if !now
-            .iter()
-            .map(|it| it.uuid)
-            .eq(parts.iter().map(|it| it.uuid()))
-            || parts
-                .iter()
-                .zip(&planned)
-                .any(|(part, plexes)| part.record().plexes != *plexes)
-        {
-            return Err(changed().into());
-        }
-        let (mut edits, mut removed) = (Vec::new(), Vec::new());
-        for (part, going) in parts.iter().zip(&going) {
-            edits.push(self.pool.edit(&inner, part, |record| {
-                if !record.is_slab() && !going.is_empty() {
-                    let gone = record.plexes.iter().filter(|it| going.contains(&it.uuid));
-                    removed.push((record.name.clone(), devices_by_name(&config.devices, gone)));
+/// `remove_mirror` for a thin volume.
+pub(in crate::pool) async fn remove_copy<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    which: &WhichPlex,
+    with_related: bool,
+) -> Result<CopyRemoval, PoolError> {
+    // A relocation would wait for the detached copy that it is to remove.
+    for slab in thin::slabs_read_by(pool, &volume.record()) {
+        let awaited = boxed(integrity::awaited_damage(pool, &slab)).await?;
+        if !awaited.is_empty() {
+            return match boxed(drop_copy(pool, volume, which, with_related)).await {
+                Err(PoolError::Move(MoveError::NoRoomToRemove { .. })) => {
+                    Err(integrity::awaits_copy(
+                        pool,
+                        volume::damage::absent_copies(&slab.record()),
+                        &awaited,
+                    ))
                 }
-                record.plexes.retain(|it| !going.contains(&it.uuid));
-                record.placement.clone_from(&placement);
-                Ok(())
-            })?);
+                dropped => dropped,
+            };
         }
-        self.pool.commit(&mut inner, edits, Vec::new()).await?;
-        for rescued in rescued {
-            self.pool.integrity().note_dropped(rescued);
-        }
-        removed.sort();
-        Ok(CopyRemoval::Done(removed))
     }
+    let begun = goal::begin_relocation(
+        pool,
+        volume,
+        Start::New(None),
+        with_related,
+        |inner, placing, record| {
+            let placement = placement_without(inner.config()?, record, which)?;
+            with_copies(inner, placing, record, record.plexes.len() - 1, placement)
+        },
+    );
+    match boxed(begun).await {
+        Err(PoolError::NoSpace { .. }) => boxed(drop_copy(pool, volume, which, with_related)).await,
+        begun => begun.map(|job| CopyRemoval::Begun(Box::new(job))),
+    }
+}
+
+/// Drops a copy of each volume of a family and of each of its slabs, with one commit.
+async fn drop_copy<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    which: &WhichPlex,
+    with_related: bool,
+) -> Result<CopyRemoval, PoolError> {
+    let name = volume.record().name.clone();
+    let refusal = |why| MoveError::NoRoomToRemove {
+        volume: name.clone(),
+        why,
+    };
+    let changed = || refusal("it has changed meanwhile".into());
+    let inner = pool.settled().await?;
+    if !with_related {
+        check_is_alone(inner.config()?, &volume.record())?;
+    }
+    let found = parts_of(inner.config()?, volume.uuid()).map_err(refusal)?;
+    let parts = Vec::from_iter(found.into_iter().filter_map(|it| pool.volume_with(it.uuid)));
+    let (config, record) = (inner.config()?, volume.record());
+    let (placement, copies) = (
+        placement_without(config, &record, which)?,
+        record.plexes.len() - 1,
+    );
+    let near = by_preference(config, volume, &placement, None)
+        .first()
+        .map(|plex| plex.log.device);
+    let planned = Vec::from_iter(parts.iter().map(|it| it.record().plexes.clone()));
+    let mut going: Vec<Vec<Uuid>> = Vec::new();
+    for part in &parts {
+        let (mut kept, record) = (by_preference(config, part, &placement, near), part.record());
+        if kept.len() < copies.min(record.plexes.len()) {
+            return Err(refusal(format!(
+                "{} has too few copies on the other devices",
+                record.name
+            ))
+            .into());
+        }
+        kept.truncate(copies);
+        going.push(
+            record
+                .plexes
+                .iter()
+                .filter(|it| !kept.contains(it))
+                .map(|it| it.uuid)
+                .collect(),
+        );
+    }
+    drop(inner);
+    let (mut rescued, mut locked) = (Vec::new(), Vec::new());
+    for (part, going) in parts.iter().zip(&going) {
+        rescued.push(boxed(integrity::rescue(pool, part, going, &[], Dropping::Removed)).await?);
+    }
+    for part in &parts {
+        locked.push(pool.change_plexes(part).await);
+    }
+    // Together, because no slab can detach a failed copy meanwhile.
+    let probes = locked.iter().zip(&going);
+    let probes = probes.map(|(part, going)| boxed(part.check_others_answer(going, "that copy")));
+    join_all(probes).await.into_iter().try_for_each(|it| it)?;
+
+    let mut inner = pool.settled().await?;
+    let config = inner.config()?;
+    let now = parts_of(config, volume.uuid()).map_err(refusal)?;
+    if !now
+        .iter()
+        .map(|it| it.uuid)
+        .eq(parts.iter().map(|it| it.uuid()))
+        || parts
+            .iter()
+            .zip(&planned)
+            .any(|(part, plexes)| part.record().plexes != *plexes)
+    {
+        return Err(changed().into());
+    }
+    let (mut edits, mut removed) = (Vec::new(), Vec::new());
+    for (part, going) in parts.iter().zip(&going) {
+        edits.push(pool.edit(&inner, part, |record| {
+            if !record.is_slab() && !going.is_empty() {
+                let gone = record.plexes.iter().filter(|it| going.contains(&it.uuid));
+                removed.push((record.name.clone(), devices_by_name(&config.devices, gone)));
+            }
+            record.plexes.retain(|it| !going.contains(&it.uuid));
+            record.placement.clone_from(&placement);
+            Ok(())
+        })?);
+    }
+    pool.commit(&mut inner, edits, Vec::new()).await?;
+    for rescued in rescued {
+        integrity::note_dropped(pool, rescued);
+    }
+    removed.sort();
+    Ok(CopyRemoval::Done(removed))
 }

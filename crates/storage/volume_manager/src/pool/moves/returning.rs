@@ -9,12 +9,12 @@ use pool_config::{JobKind, PlexLayout, RelocationGoal, RelocationRecord, StoredJ
 use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 
-use super::goal::family_of;
-use super::relocation::{Relocation, has_reached};
-use crate::pool::PoolError;
-use crate::pool::jobs::{JobControl, JobError};
-use crate::pool::parts::Moves;
+use super::goal::{self, family_of};
+use super::relocation::{self, Relocation, has_reached};
+use super::yielding;
+use crate::pool::jobs::{self, JobControl, JobError};
 use crate::pool::stores::{lasting_plexes, wanted_copies};
+use crate::pool::{Pool, PoolError};
 
 /// The goal that gives other volumes the copies of this one. Their keys stay where they are.
 fn goal_like(record: &VolumeRecord) -> RelocationGoal {
@@ -35,81 +35,82 @@ fn goal_like(record: &VolumeRecord) -> RelocationGoal {
     }
 }
 
-impl<D: BlockDevice> Moves<'_, D> {
-    /// Cancels the jobs with which a relocation moves the own copies of its volumes. They may wait for a device that is gone.
-    pub(super) async fn cancel_own_moves(self, relocation: Uuid) -> Result<(), PoolError> {
-        for volume in self.moving_with(relocation) {
-            let record = volume.record();
-            let Some(own) = record
-                .job
-                .as_ref()
-                .filter(|it| it.kind == JobKind::Migrate && !it.repair)
-            else {
-                continue;
-            };
-            let cancelled =
-                self.pool
-                    .jobs()
-                    .control_of(&record.name, Some(own.uuid), JobControl::Cancel);
-            match Box::pin(cancelled).await {
-                Ok(_)
-                | Err(PoolError::Job(JobError::NoJob { .. }) | PoolError::NoSuchVolume { .. }) => {}
-                Err(error) => return Err(error),
-            }
+/// Cancels the jobs with which a relocation moves the own copies of its volumes. They may wait for a device that is gone.
+pub(super) async fn cancel_own_moves<D: BlockDevice>(
+    pool: &Pool<D>,
+    relocation: Uuid,
+) -> Result<(), PoolError> {
+    for volume in super::moving_with(pool, relocation) {
+        let record = volume.record();
+        let Some(own) = record
+            .job
+            .as_ref()
+            .filter(|it| it.kind == JobKind::Migrate && !it.repair)
+        else {
+            continue;
+        };
+        let cancelled = jobs::control_of(pool, &record.name, Some(own.uuid), JobControl::Cancel);
+        match Box::pin(cancelled).await {
+            Ok(_)
+            | Err(PoolError::Job(JobError::NoJob { .. }) | PoolError::NoSuchVolume { .. }) => {}
+            Err(error) => return Err(error),
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// Ends a job that was cancelled, and starts the one that returns to `group`. If everything has moved, the job is done
-    /// instead.
-    pub(super) async fn turn_back(self, job: &Job, group: Uuid) -> Result<(), PoolError> {
-        self.cancel_own_moves(job.id()).await?;
-        let mut inner = self.pool.settled().await?;
-        let Some(Relocation { thin, record }) = self.relocation(&mut inner, job.id()).await? else {
-            return Ok(());
-        };
-        let config = inner.config()?;
-        let family = family_of(config, thin.branch);
-        let has_moved = |it: &VolumeRecord| {
-            record
-                .goal
-                .as_ref()
-                .is_some_and(|goal| has_reached(config, it, goal))
-        };
-        let unmoved = family.iter().copied().filter(|it| !has_moved(it));
-        let before = unmoved
-            .max_by_key(|it| it.uuid == record.named)
-            .map(goal_like);
-        if before.is_none()
-            && self
-                .unfinished_slab(config, &family, thin.group, 0)
-                .is_none()
-        {
-            return self.conclude(&mut inner, job, thin).await;
-        }
-        let has_yielded = self.pool.thin.claims.has_yielded(job.id());
-        let is_in_place = family.iter().any(|it| it.is_copied_in_place());
-        let before =
-            before.filter(|before| is_in_place || family.iter().any(|it| goal_like(it) != *before));
-        let returning = RelocationRecord {
-            job: StoredJob {
-                uuid: fresh_uuid(),
-                paused: false,
-                // Guests wait for the room of a job that has yielded.
-                rate_bytes_per_second: record.job.rate_bytes_per_second.filter(|_| !has_yielded),
-            },
-            named: record.named,
-            goal: before.map(|goal| RelocationGoal {
-                adds_copy: is_in_place,
-                ..goal
-            }),
-            previous_group: None,
-        };
-        self.commit_relocation(&mut inner, thin.branch, group, Some(returning))
-            .await?;
-        let leader = self.pool.volume_with(record.named);
-        drop(inner);
-        self.end_cancelled(job);
-        leader.map_or(Ok(()), |leader| self.announce(&leader).map(drop))
+/// Ends a job that was cancelled, and starts the one that returns to `group`. If everything has moved, the job is done
+/// instead.
+pub async fn turn_back<D: BlockDevice>(
+    pool: &Pool<D>,
+    job: &Job,
+    group: Uuid,
+) -> Result<(), PoolError> {
+    cancel_own_moves(pool, job.id()).await?;
+    let mut inner = pool.settled().await?;
+    let Some(Relocation { thin, record }) =
+        relocation::relocation(pool, &mut inner, job.id()).await?
+    else {
+        return Ok(());
+    };
+    let config = inner.config()?;
+    let family = family_of(config, thin.branch);
+    let has_moved = |it: &VolumeRecord| {
+        record
+            .goal
+            .as_ref()
+            .is_some_and(|goal| has_reached(config, it, goal))
+    };
+    let unmoved = family.iter().copied().filter(|it| !has_moved(it));
+    let before = unmoved
+        .max_by_key(|it| it.uuid == record.named)
+        .map(goal_like);
+    if before.is_none()
+        && relocation::unfinished_slab(pool, config, &family, thin.group, 0).is_none()
+    {
+        return relocation::conclude(pool, &mut inner, job, thin).await;
     }
+    let has_yielded = pool.thin.claims.has_yielded(job.id());
+    let is_in_place = family.iter().any(|it| it.is_copied_in_place());
+    let before =
+        before.filter(|before| is_in_place || family.iter().any(|it| goal_like(it) != *before));
+    let returning = RelocationRecord {
+        job: StoredJob {
+            uuid: fresh_uuid(),
+            paused: false,
+            // Guests wait for the room of a job that has yielded.
+            rate_bytes_per_second: record.job.rate_bytes_per_second.filter(|_| !has_yielded),
+        },
+        named: record.named,
+        goal: before.map(|goal| RelocationGoal {
+            adds_copy: is_in_place,
+            ..goal
+        }),
+        previous_group: None,
+    };
+    goal::commit_relocation(pool, &mut inner, thin.branch, group, Some(returning)).await?;
+    let leader = pool.volume_with(record.named);
+    drop(inner);
+    yielding::end_cancelled(pool, job);
+    leader.map_or(Ok(()), |leader| super::announce(pool, &leader).map(drop))
 }

@@ -7,8 +7,7 @@ use pool_config::DeviceRole;
 use uuid::Uuid;
 
 use super::Placing;
-use crate::pool::PoolError;
-use crate::pool::parts::Devices;
+use crate::pool::{Pool, PoolError};
 
 /// What the daemon knows about the physical disks below a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,15 +41,13 @@ impl DisksBelow {
     }
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// Tells the pool which disks are below these devices. The pool does not store that.
-    pub async fn set_disks(self, disks: BTreeMap<Uuid, DisksBelow>) {
-        let mut inner = self.pool.inner.lock().await;
-        for (device, below) in disks {
-            if inner.disks.get(&device) != Some(&below) {
-                inner.disks.insert(device, below);
-                inner.shared_disks = None;
-            }
+/// Tells the pool which disks are below these devices. The pool does not store that.
+pub async fn set_disks<D: BlockDevice>(pool: &Pool<D>, disks: BTreeMap<Uuid, DisksBelow>) {
+    let mut inner = pool.inner.lock().await;
+    for (device, below) in disks {
+        if inner.disks.get(&device) != Some(&below) {
+            inner.disks.insert(device, below);
+            inner.shared_disks = None;
         }
     }
 }

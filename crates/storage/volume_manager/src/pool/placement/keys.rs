@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use uuid::Uuid;
-
-use super::Placing;
-use crate::pool::{DEFAULT_KEYS_REPLICAS, Inner, PoolError};
 use block::BlockDevice;
 use page_store::MAX_MEMBERS;
 use pool_config::{DeviceRole, Job, JobKind, KeysReplica, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
 use private_region::MIN_REGION_BYTES;
+use uuid::Uuid;
+
+use super::Placing;
+use crate::pool::{DEFAULT_KEYS_REPLICAS, Inner, PoolError};
 
 /// How many replicas a private region should have on `available` devices: `wanted`, or else the largest odd number that fits.
 pub(in crate::pool) fn keys_goal(wanted: usize, available: usize) -> usize {

@@ -7,7 +7,8 @@ use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::PLEX_LOG_BYTES;
 
-use super::{CHECKSUMS_OF_A_COPY, Placing, area_of};
+use super::Placing;
+use super::checksums::{CHECKSUMS_OF_A_COPY, area_of};
 use crate::pool::PoolError;
 
 impl Placing<'_> {

@@ -7,11 +7,12 @@ use pool_config::{Plex, VolumeRecord};
 use uuid::Uuid;
 use volume::PLEX_LOG_BYTES;
 
-use super::{Placing, PlexSize, Risk};
+use super::Placing;
+use super::checksums::PlexSize;
+use super::choice::Risk;
 use crate::pool::jobs::devices_of;
-use crate::pool::parts::Devices;
 use crate::pool::stores::lasting_plexes;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, Pool, PoolError};
 
 /// Mirrors that have two copies on one physical disk, although another disk has room for one of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,76 +125,77 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> Devices<'_, D> {
-    /// What an operator should know about the disks that a volume is on.
-    pub async fn placement_warnings(self, record: &VolumeRecord) -> Vec<String> {
-        let inner = self.pool.inner.lock().await;
-        // Without a pool there is no volume.
-        inner
-            .placing()
-            .map_or_else(|_| Vec::new(), |placing| placing.warnings(record))
-    }
+/// What an operator should know about the disks that a volume is on.
+pub async fn placement_warnings<D: BlockDevice>(
+    pool: &Pool<D>,
+    record: &VolumeRecord,
+) -> Vec<String> {
+    let inner = pool.inner.lock().await;
+    // Without a pool there is no volume.
+    inner
+        .placing()
+        .map_or_else(|_| Vec::new(), |placing| placing.warnings(record))
+}
 
-    /// The mirrors that lie on one disk while another disk of that server has room, by device.
-    ///
-    /// # Errors
-    /// [`PoolError::Inconsistent`].
-    pub async fn shared_disks(self) -> Result<Vec<SharedDisk>, PoolError> {
-        let mut inner = self.pool.inner.lock().await;
-        if inner.config.is_none() {
-            return Ok(Vec::new());
-        }
-        let mut open = inner.data_devices(&[])?;
-        open.retain(|device| {
-            inner
-                .disks
-                .get(device)
-                .is_some_and(|it| !it.names.is_empty())
-        });
-        let disks = inner.placing()?.by_disk(&open).len();
-        if disks < 2 || disks == open.len() {
-            return Ok(Vec::new());
-        }
-        let volumes = inner.on_shared_disks()?;
-        let (config, placing) = (inner.config()?, inner.placing()?);
-        let rooms = placing.rooms(&open)?;
-        let mut found: BTreeMap<(bool, String), SharedDisk> = BTreeMap::new();
-        for record in volumes.iter().filter_map(|it| config.volumes.get(it)) {
-            let of_data = placing.shared_disk(lasting_plexes(record));
-            let Some((disk, device)) = of_data.or_else(|| placing.disk_of_most_keys(record)) else {
-                continue;
-            };
-            let is_keys = of_data.is_none();
-            let (used, needed_bytes): (BTreeSet<Uuid>, u64) = match is_keys {
-                true => (
-                    record.keys.iter().map(|it| it.extent.device).collect(),
-                    private_region::MIN_REGION_BYTES,
-                ),
-                false => (
-                    devices_of(&record.plexes),
-                    PlexSize::of(record)
-                        .total_bytes()
-                        .saturating_add(PLEX_LOG_BYTES),
-                ),
-            };
-            let better = open.iter().zip(&rooms).find(|(other, room)| {
-                **room >= needed_bytes
-                    && placing.machines.of(**other) == placing.machines.of(device)
-                    && placing.risk(**other, &used) == Risk::default()
-            });
-            if let Some((better, _)) = better {
-                let shared = found
-                    .entry((is_keys, placing.name(device)))
-                    .or_insert_with(|| SharedDisk {
-                        is_keys,
-                        disk: disk.clone(),
-                        device: placing.name(device),
-                        better: placing.name(*better),
-                        volumes: BTreeSet::new(),
-                    });
-                shared.volumes.insert(record.name.clone());
-            }
-        }
-        Ok(found.into_values().collect())
+/// The mirrors that lie on one disk while another disk of that server has room, by device.
+///
+/// # Errors
+/// [`PoolError::Inconsistent`].
+pub async fn shared_disks<D: BlockDevice>(pool: &Pool<D>) -> Result<Vec<SharedDisk>, PoolError> {
+    let mut inner = pool.inner.lock().await;
+    if inner.config.is_none() {
+        return Ok(Vec::new());
     }
+    let mut open = inner.data_devices(&[])?;
+    open.retain(|device| {
+        inner
+            .disks
+            .get(device)
+            .is_some_and(|it| !it.names.is_empty())
+    });
+    let disks = inner.placing()?.by_disk(&open).len();
+    if disks < 2 || disks == open.len() {
+        return Ok(Vec::new());
+    }
+    let volumes = inner.on_shared_disks()?;
+    let (config, placing) = (inner.config()?, inner.placing()?);
+    let rooms = placing.rooms(&open)?;
+    let mut found: BTreeMap<(bool, String), SharedDisk> = BTreeMap::new();
+    for record in volumes.iter().filter_map(|it| config.volumes.get(it)) {
+        let of_data = placing.shared_disk(lasting_plexes(record));
+        let Some((disk, device)) = of_data.or_else(|| placing.disk_of_most_keys(record)) else {
+            continue;
+        };
+        let is_keys = of_data.is_none();
+        let (used, needed_bytes): (BTreeSet<Uuid>, u64) = match is_keys {
+            true => (
+                record.keys.iter().map(|it| it.extent.device).collect(),
+                private_region::MIN_REGION_BYTES,
+            ),
+            false => (
+                devices_of(&record.plexes),
+                PlexSize::of(record)
+                    .total_bytes()
+                    .saturating_add(PLEX_LOG_BYTES),
+            ),
+        };
+        let better = open.iter().zip(&rooms).find(|(other, room)| {
+            **room >= needed_bytes
+                && placing.machines.of(**other) == placing.machines.of(device)
+                && placing.risk(**other, &used) == Risk::default()
+        });
+        if let Some((better, _)) = better {
+            let shared = found
+                .entry((is_keys, placing.name(device)))
+                .or_insert_with(|| SharedDisk {
+                    is_keys,
+                    disk: disk.clone(),
+                    device: placing.name(device),
+                    better: placing.name(*better),
+                    volumes: BTreeSet::new(),
+                });
+            shared.volumes.insert(record.name.clone());
+        }
+    }
+    Ok(found.into_values().collect())
 }

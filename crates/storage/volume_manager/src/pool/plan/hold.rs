@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use uuid::Uuid;
-
-use super::{KEYS_BYTES, Plan, QUORUM_BYTES, Room, VolumePlan, Wanted};
-use crate::pool::create::place_ahead;
-use crate::pool::placement::{CHECKSUMS_OF_A_COPY, area_of};
-use crate::pool::space::{Reserved, Space, Taking, places};
-use crate::pool::{CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, LayoutRequest, Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{ChecksumArea, Column, Config, Extent, KeysReplica, Plex, PlexLayout, PlexState};
 use pool_device::fresh_uuid::fresh_uuid;
+use pool_model::plan::{Plan, VolumePlan};
+use uuid::Uuid;
 use volume::PLEX_LOG_BYTES;
+
+use super::{KEYS_BYTES, Room, Wanted};
+use crate::pool::create::place_ahead;
+use crate::pool::placement::{CHECKSUMS_OF_A_COPY, area_of};
+use crate::pool::quorum::REGION_BYTES as QUORUM_BYTES;
+use crate::pool::space::{Reserved, Space, Taking, places};
+use crate::pool::{CreateVolume, DEFAULT_STRIPE_UNIT_BYTES, LayoutRequest, Pool, PoolError};
 
 /// The extents of a new volume.
 pub(in crate::pool) struct Placed {
@@ -79,7 +81,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Holds the space of `plan` and of the quorum regions, in place of what was held before. [`Pool::volume_create`] and
     /// [`Pool::volumes_fit`] use it up for the volumes of `wanted`, and
-    /// [`QuorumRegions::reserve`](crate::pool::parts::QuorumRegions::reserve) for the regions. The volumes that are not in the
+    /// `reserve` for the regions. The volumes that are not in the
     /// plan are placed one by one, and held too, up to the first that does not fit.
     ///
     /// # Errors

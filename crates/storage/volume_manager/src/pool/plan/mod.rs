@@ -11,10 +11,13 @@
 mod hold;
 mod search;
 
-pub use pool_model::plan::{CopyPlan, Plan, VolumePlan};
 use std::collections::{BTreeMap, BTreeSet};
 
+use pool_config::{DeviceRole, Plex, PlexLayout, VolumeRecord};
+use pool_device::label::Areas;
+use private_region::MIN_REGION_BYTES;
 use uuid::Uuid;
+use volume::PLEX_LOG_BYTES;
 
 use super::create::check_request;
 use super::placement::{column_bytes, keys_goal, keys_wanted};
@@ -24,12 +27,9 @@ use super::{
     WITNESS_BYTES,
 };
 use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
-use pool_config::{DeviceRole, Plex, PlexLayout, VolumeRecord};
-use pool_device::label::Areas;
-use private_region::MIN_REGION_BYTES;
-use volume::PLEX_LOG_BYTES;
 
 pub(super) use hold::{Held, Placed};
+pub use pool_model::plan::{CopyPlan, Plan, VolumePlan};
 pub use search::{find, find_sharing, follow};
 
 /// What one copy of a volume's keys takes of a device.

@@ -7,14 +7,16 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use pool_config::DeviceRole;
+use pool_model::plan::{CopyPlan, Plan, VolumePlan};
+
 use super::{
-    CopyPlan, KEYS_BYTES, Plan, QUORUM_BYTES, Room, VolumePlan, Wanted, bytes_of_column, keys_of,
-    log_and_checksum_bytes, short_of_keys,
+    KEYS_BYTES, Room, Wanted, bytes_of_column, keys_of, log_and_checksum_bytes, short_of_keys,
 };
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::placement::Risk;
+use crate::pool::quorum::REGION_BYTES as QUORUM_BYTES;
 use crate::pool::{CreateVolume, DisksBelow, LayoutRequest, MAX_COLUMNS};
-use pool_config::DeviceRole;
 
 /// The search places at most this many volumes in all its attempts together, within the limits on attempts.
 const MOST_PLACINGS: usize = 200_000;

@@ -9,6 +9,7 @@ use block::simulation::{SimDevice, SimWorld, spawn};
 use super::*;
 use crate::pool::jobs::{Migrate, WhichPlex};
 use crate::pool::{DeviceSource, Pool, VolumeIdentity};
+use crate::pool::{devices, jobs, quorum};
 
 const MIB: u64 = 1 << 20;
 
@@ -18,7 +19,7 @@ async fn new_pool(world: &SimWorld) -> TestPool {
     let pool = Pool::open(Vec::new(), Uuid::from_u128(1), world.clock()).await;
     let pool = Arc::new(pool.unwrap());
     let kept = pool.clone();
-    spawn(async move { kept.keep().await });
+    spawn(async move { crate::upkeep::keep(&kept).await });
     pool
 }
 
@@ -31,15 +32,15 @@ fn new_disk(world: &SimWorld, size_bytes: u64) -> DeviceSource<SimDevice> {
 
 /// Adds the witness as the daemon does.
 async fn add_witness(world: &SimWorld, pool: &TestPool) {
-    if pool.devices().witness_needed().await {
+    if devices::witness_needed(pool).await {
         let disk = new_disk(world, WITNESS_BYTES);
-        pool.devices().witness_add(disk).await.unwrap();
+        devices::witness_add(pool, disk).await.unwrap();
     }
 }
 
 /// Does one thing that an operator might do. The pool refuses many of them.
 async fn random_step(world: &SimWorld, pool: &TestPool, step: u64) {
-    let mut devices = pool.devices().list().await;
+    let mut devices = devices::list(pool).await;
     devices.retain(|device| device.role == DeviceRole::Data);
     let pick = |count: usize| world.chance(0..count as u64) as usize;
     let some = |one_in: u64| -> Vec<String> {
@@ -50,7 +51,7 @@ async fn random_step(world: &SimWorld, pool: &TestPool, step: u64) {
     let kind = world.chance(0..20);
     if devices.is_empty() || (kind < 3 && devices.len() < 5) {
         let disk = new_disk(world, world.chance(16..48) * MIB);
-        pool.devices().add(&format!("d{step}"), disk).await.unwrap();
+        devices::add(pool, &format!("d{step}"), disk).await.unwrap();
         return add_witness(world, pool).await;
     }
     if volumes.is_empty() || kind < 11 {
@@ -86,19 +87,19 @@ async fn random_step(world: &SimWorld, pool: &TestPool, step: u64) {
                 pool.volume_grow(name, size_bytes).await.ok();
             }
         }
-        14 | 15 => drop(pool.jobs().add_mirror(name, &some(3), rate).await),
-        16 => drop(pool.jobs().remove_mirror(name, WhichPlex::Any).await),
+        14 | 15 => drop(jobs::add_mirror(pool, name, &some(3), rate).await),
+        16 => drop(jobs::remove_mirror(pool, name, WhichPlex::Any).await),
         17 => {
             let request = Migrate {
                 to: some(2),
                 rate,
                 ..Migrate::default()
             };
-            pool.jobs().migrate(name, request).await.ok();
+            jobs::migrate(pool, name, request).await.ok();
         }
-        18 => drop(pool.devices().evacuate(device, rate).await),
+        18 => drop(jobs::evacuate(pool, device, rate).await),
         _ => {
-            pool.devices().remove(device).await.ok();
+            devices::remove(pool, device).await.ok();
             add_witness(world, pool).await;
         }
     }
@@ -113,7 +114,7 @@ async fn restore(world: &SimWorld, pool: &TestPool, wanted: Wanted<'_>, plan: &P
         world.clock().sleep(Duration::from_millis(100)).await;
     }
     for device in wanted.quorum {
-        let region = pool.quorum_regions().reserve(device, Uuid::from_u128(7));
+        let region = quorum::reserve(pool, device, Uuid::from_u128(7));
         region.await.unwrap();
     }
     pool.release_plan().await;
@@ -125,13 +126,11 @@ async fn history(world: &SimWorld) -> (bool, bool) {
     for step in 0..world.chance(10..40) {
         random_step(world, &old, step).await;
     }
-    let devices = old.devices().list().await;
+    let devices = devices::list(&old).await;
     let new_devices = NewDevices::like(&devices);
     let mut quorum = Vec::new();
     if let Some(device) = devices.iter().find(|d| d.role == DeviceRole::Data) {
-        let region = old
-            .quorum_regions()
-            .reserve(&device.name, Uuid::from_u128(7));
+        let region = quorum::reserve(&old, &device.name, Uuid::from_u128(7));
         quorum.extend(region.await.ok().map(|_| device.name.clone()));
     } else {
         return (true, false);
@@ -158,7 +157,7 @@ async fn history(world: &SimWorld) -> (bool, bool) {
     let new = new_pool(world).await;
     for device in devices.iter().filter(|d| d.role == DeviceRole::Data) {
         let disk = new_disk(world, device.size_bytes);
-        new.devices().add(&device.name, disk).await.unwrap();
+        devices::add(&new, &device.name, disk).await.unwrap();
     }
     add_witness(world, &new).await;
     let rooms = new.rooms().await.unwrap();
@@ -187,7 +186,7 @@ async fn history(world: &SimWorld) -> (bool, bool) {
     .await;
     for request in &requests {
         let record = new.volume(&request.name).unwrap().record();
-        let again = NewDevices::like(&new.devices().list().await).request(&record);
+        let again = NewDevices::like(&devices::list(&new).await).request(&record);
         let shape = |it: &CreateVolume| (it.size_bytes, it.layout, it.mirrors, it.on.clone());
         assert_eq!(shape(&again), shape(request));
         let mut devices = BTreeSet::new();

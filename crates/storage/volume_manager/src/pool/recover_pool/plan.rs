@@ -1,9 +1,8 @@
 //! Pure functions that change a volume's record after its pool was recovered.
 
-use uuid::Uuid;
-
 use pool_config::{PlexState, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
+use uuid::Uuid;
 
 /// Why a volume with [`VolumeRecord::keys_doubtful`] is not served.
 pub(in crate::pool) fn doubtful(volume: &str) -> String {

@@ -9,27 +9,29 @@
 //! Without a majority of the configuration, the keys of all volumes are doubtful, as in any [recovery](super). Repeating the
 //! recovery changes nothing: the server has the majority then, and the marks of the first commit stay.
 
-pub use pool_model::recovery::{Surviving, SurvivingVolume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Clock};
+use pool_config::{Change, Config, ConfigStore, Plex, PlexState, VolumeKey, VolumeRecord};
+use pool_device::device::Device;
 use pool_model::ByteRange;
 use uuid::Uuid;
+use volume::regions::RegionTracker;
+use volume::regions::complete::Complete;
 
-use super::{LEFT_BEHIND, devices_after, parts_of, trust_only};
+use super::plan::trust_only;
+use super::{LEFT_BEHIND, devices_after, parts_of};
 use crate::pool::history::check_one_history;
 use crate::pool::labels::{Labelled, config_replica, read_label};
 use crate::pool::open::map_of;
 use crate::pool::verdict::{OfferedDevice, pool_of};
 use crate::pool::{DeviceSource, PoolError, thin};
-use pool_config::{Change, Config, ConfigStore, Plex, PlexState, VolumeKey, VolumeRecord};
-use pool_device::device::Device;
-use volume::regions::RegionTracker;
-use volume::regions::complete::Complete;
 
-type Devices<D> = BTreeMap<Uuid, Arc<Device<D>>>;
+pub use pool_model::recovery::{Surviving, SurvivingVolume};
+
+pub(in crate::pool) type Devices<D> = BTreeMap<Uuid, Arc<Device<D>>>;
 
 /// The recovery on one server, before anything is written.
 pub struct Survivor<D> {

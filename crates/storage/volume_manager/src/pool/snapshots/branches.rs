@@ -7,10 +7,9 @@ use pool_config::{BranchRecord, Change, Config, PoolRecord, VolumeRecord};
 use uuid::Uuid;
 use volume::SnapshotReadError;
 
-use super::SnapshotError;
-use crate::pool::PoolError;
-use crate::pool::parts::Snapshots;
+use super::error::SnapshotError;
 use crate::pool::thin::new_branch;
+use crate::pool::{Pool, PoolError};
 
 /// The branches that one commit starts. The pool's lock is held from its creation to that commit.
 pub(in crate::pool) struct NewBranches {
@@ -59,35 +58,35 @@ impl NewBranches {
     }
 }
 
-impl<D: BlockDevice> Snapshots<'_, D> {
-    /// The names of the clones that share chunks with a snapshot, by the snapshot's UUID. A clone counts for the nearest snapshot
-    /// of another volume that it descends from.
-    ///
-    /// # Errors
-    /// The pool has no configuration.
-    pub async fn sharing_clones(self) -> Result<BTreeMap<Uuid, Vec<String>>, PoolError> {
-        let inner = self.pool.inner.lock().await;
-        let config = inner.config()?;
-        let snapshots = config.volumes.values().flat_map(|record| {
-            let good = record.good_snapshots();
-            good.filter_map(|it| Some((it.point()?, (record.uuid, it.uuid))))
-        });
-        let snapshots = BTreeMap::from_iter(snapshots);
-        let parent_of = |branch: u32| config.branches.get(&branch)?.parent;
-        let mut clones = BTreeMap::<Uuid, Vec<String>>::new();
-        for record in config.volumes.values() {
-            let first = record.thin.and_then(|thin| parent_of(thin.branch));
-            let source = std::iter::successors(first, |point| parent_of(point.branch))
-                .filter_map(|point| snapshots.get(&point))
-                .find(|(volume, _)| *volume != record.uuid);
-            if let Some((_, snapshot)) = source {
-                clones
-                    .entry(*snapshot)
-                    .or_default()
-                    .push(record.name.clone());
-            }
+/// The names of the clones that share chunks with a snapshot, by the snapshot's UUID. A clone counts for the nearest snapshot
+/// of another volume that it descends from.
+///
+/// # Errors
+/// The pool has no configuration.
+pub async fn sharing_clones<D: BlockDevice>(
+    pool: &Pool<D>,
+) -> Result<BTreeMap<Uuid, Vec<String>>, PoolError> {
+    let inner = pool.inner.lock().await;
+    let config = inner.config()?;
+    let snapshots = config.volumes.values().flat_map(|record| {
+        let good = record.good_snapshots();
+        good.filter_map(|it| Some((it.point()?, (record.uuid, it.uuid))))
+    });
+    let snapshots = BTreeMap::from_iter(snapshots);
+    let parent_of = |branch: u32| config.branches.get(&branch)?.parent;
+    let mut clones = BTreeMap::<Uuid, Vec<String>>::new();
+    for record in config.volumes.values() {
+        let first = record.thin.and_then(|thin| parent_of(thin.branch));
+        let source = std::iter::successors(first, |point| parent_of(point.branch))
+            .filter_map(|point| snapshots.get(&point))
+            .find(|(volume, _)| *volume != record.uuid);
+        if let Some((_, snapshot)) = source {
+            clones
+                .entry(*snapshot)
+                .or_default()
+                .push(record.name.clone());
         }
-        clones.values_mut().for_each(|names| names.sort());
-        Ok(clones)
     }
+    clones.values_mut().for_each(|names| names.sort());
+    Ok(clones)
 }

@@ -1,10 +1,10 @@
 //! Why an operation on snapshots is refused.
 
+use pool_model::HumanSize;
 use thiserror::Error;
+use volume::SnapshotReadError;
 
 use crate::pool::PoolErrorKind;
-use pool_model::HumanSize;
-use volume::SnapshotReadError;
 
 /// Why an operation on snapshots failed. The text says what to do.
 #[derive(Debug, Error)]
@@ -34,7 +34,7 @@ pub enum SnapshotError {
     /// The volume has the most snapshots that it can have.
     #[error(
         "volume {volume} has {} snapshots, which is the limit; delete some first",
-        super::MAX_SNAPSHOTS
+        super::create::MAX_SNAPSHOTS
     )]
     TooMany {
         /// The volume.

@@ -6,12 +6,12 @@ use std::ops::Range;
 
 use block::BlockDevice;
 use uuid::Uuid;
-
-use super::room::{check_file_system, take_all};
-use super::{SnapshotError, SnapshotsChange, named};
-use crate::pool::PoolError;
-use crate::pool::parts::Snapshots;
 use volume::{SnapshotReadError, Volume};
+
+use super::error::SnapshotError;
+use super::room::{self, check_file_system, take_all};
+use super::{SnapshotsChange, named};
+use crate::pool::{Pool, PoolError};
 
 /// How many ranges are handled at a time.
 const RANGES: usize = 1024;
@@ -24,56 +24,54 @@ pub(super) enum Holes {
     Take,
 }
 
-impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Refuses a rollback to the snapshot `name` if the old data does not fit into the file systems below the volumes.
-    pub(super) async fn room_for_old_data(
-        self,
-        change: &SnapshotsChange<D>,
-        name: &str,
-        mut holes: Holes,
-    ) -> Result<(), PoolError> {
-        for volume in change
-            .volumes
-            .iter()
-            .filter(|it| it.record().thin.is_none())
+/// Refuses a rollback to the snapshot `name` if the old data does not fit into the file systems below the volumes.
+pub(super) async fn room_for_old_data<D: BlockDevice>(
+    pool: &Pool<D>,
+    change: &SnapshotsChange<D>,
+    name: &str,
+    mut holes: Holes,
+) -> Result<(), PoolError> {
+    for volume in change
+        .volumes
+        .iter()
+        .filter(|it| it.record().thin.is_none())
+    {
+        let record = volume.record();
+        let source = named(&record, name)?;
+        let refusal = |reason| SnapshotError::NoRoom {
+            volume: record.name.clone(),
+            what: "the rollback",
+            reason,
+        };
+        let unreadable = |source| SnapshotError::Unreadable {
+            volume: record.name.clone(),
+            source,
+        };
+        let mut at = 0;
+        while let Some(data) = old_data(volume, source.uuid, &mut at)
+            .await
+            .map_err(unreadable)?
         {
-            let record = volume.record();
-            let source = named(&record, name)?;
-            let refusal = |reason| SnapshotError::NoRoom {
-                volume: record.name.clone(),
-                what: "the rollback",
-                reason,
-            };
-            let unreadable = |source| SnapshotError::Unreadable {
-                volume: record.name.clone(),
-                source,
-            };
-            let mut at = 0;
-            while let Some(data) = old_data(volume, source.uuid, &mut at)
-                .await
-                .map_err(unreadable)?
-            {
-                for (device, extents) in self.extents_of(&record, &data).await? {
-                    // A copy on a device that has just failed is about to be detached.
-                    if !device.is_online() {
-                        continue;
-                    }
-                    let check = async |before| {
-                        check_file_system(&device, &extents, &[], before)
-                            .await
-                            .map_err(refusal)
-                    };
-                    if let Holes::Count(taken) = &mut holes {
-                        let before = taken.entry(device.uuid()).or_default();
-                        *before += check(*before).await?;
-                    } else if check(0).await? > 0 {
-                        take_all(&device, &extents).await.map_err(refusal)?;
-                    }
+            for (device, extents) in room::extents_of(pool, &record, &data).await? {
+                // A copy on a device that has just failed is about to be detached.
+                if !device.is_online() {
+                    continue;
+                }
+                let check = async |before| {
+                    check_file_system(&device, &extents, &[], before)
+                        .await
+                        .map_err(refusal)
+                };
+                if let Holes::Count(taken) = &mut holes {
+                    let before = taken.entry(device.uuid()).or_default();
+                    *before += check(*before).await?;
+                } else if check(0).await? > 0 {
+                    take_all(&device, &extents).await.map_err(refusal)?;
                 }
             }
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// The next ranges from `at` on that have changed since `snapshot`, and in which it has data. `None` after the last change.

@@ -13,10 +13,9 @@ use pool_model::Sampler;
 use volume::snapshots::store::Store;
 use volume::{SnapshotReadError, Volume};
 
-use super::SnapshotError;
-use super::room::Need;
-use crate::pool::PoolError;
-use crate::pool::parts::Snapshots;
+use super::error::SnapshotError;
+use super::room::{self, Need};
+use crate::pool::{Pool, PoolError, moves};
 
 /// How long a refusal waits for the room of snapshots that were just deleted, and for a store that is growing.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -89,60 +88,56 @@ async fn hits_in<D: BlockDevice>(
     })
 }
 
-impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Checks that a transfer fits which writes `total_bytes`. The `sample` is in the order of the volumes and their addresses.
-    ///
-    /// # Errors
-    /// [`PoolError::NoSpace`] or [`super::SnapshotError::NoRoom`], with the room that a volume needs.
-    pub async fn admit_incoming(
-        self,
-        sample: &[IncomingChunk<D>],
-        total_bytes: u64,
-    ) -> Result<(), PoolError> {
-        let sample = &sample[..sample.len().min(Sampler::MOST)];
-        let mut found: Vec<Hits<'_, D>> = Vec::new();
-        for chunks in sample.chunk_by(|one, next| Arc::ptr_eq(&one.volume, &next.volume)) {
-            // If a volume cannot be read, its first write reports that.
-            found.extend(in_background(boxed(hits_in(chunks))).await.ok());
+/// Checks that a transfer fits which writes `total_bytes`. The `sample` is in the order of the volumes and their addresses.
+///
+/// # Errors
+/// [`PoolError::NoSpace`] or [`super::SnapshotError::NoRoom`], with the room that a volume needs.
+pub async fn admit_incoming<D: BlockDevice>(
+    pool: &Pool<D>,
+    sample: &[IncomingChunk<D>],
+    total_bytes: u64,
+) -> Result<(), PoolError> {
+    let sample = &sample[..sample.len().min(Sampler::MOST)];
+    let mut found: Vec<Hits<'_, D>> = Vec::new();
+    for chunks in sample.chunk_by(|one, next| Arc::ptr_eq(&one.volume, &next.volume)) {
+        // If a volume cannot be read, its first write reports that.
+        found.extend(in_background(boxed(hits_in(chunks))).await.ok());
+    }
+    let all: usize = found.iter().map(|it| it.count).sum();
+    let hit_bytes = Sampler::least_bytes(total_bytes, all, sample.len()) / all.max(1) as u64;
+    let (mut thick, mut thin) = (Vec::new(), Vec::new());
+    for Hits {
+        volume,
+        store,
+        count,
+    } in found
+    {
+        let bytes = (hit_bytes * count as u64).min(volume.size_bytes());
+        match store {
+            _ if bytes == 0 => {}
+            Some(store) => thick.push(Need {
+                owner: Arc::clone(volume),
+                slots: store.free_and_owed().1 + bytes / store.chunk_bytes,
+                store,
+                is_whole: false,
+                what: "the old data",
+                otherwise: None,
+            }),
+            None => thin.push((volume.record(), bytes)),
         }
-        let all: usize = found.iter().map(|it| it.count).sum();
-        let hit_bytes = Sampler::least_bytes(total_bytes, all, sample.len()) / all.max(1) as u64;
-        let (mut thick, mut thin) = (Vec::new(), Vec::new());
-        for Hits {
-            volume,
-            store,
-            count,
-        } in found
-        {
-            let bytes = (hit_bytes * count as u64).min(volume.size_bytes());
-            match store {
-                _ if bytes == 0 => {}
-                Some(store) => thick.push(Need {
-                    owner: Arc::clone(volume),
-                    slots: store.free_and_owed().1 + bytes / store.chunk_bytes,
-                    store,
-                    is_whole: false,
-                    what: "the old data",
-                    otherwise: None,
-                }),
-                None => thin.push((volume.record(), bytes)),
-            }
-        }
-        let deadline = self.pool.clock.now() + PATIENCE;
-        loop {
-            let admit = async || {
-                let (planned, _held) = boxed(self.try_growth(&thick)).await?;
-                boxed(self.check_file_systems(&thick, planned)).await?;
-                let inner = self.pool.settled().await?;
-                self.pool.moves().admit_together(&inner, &thin)
-            };
-            let is_last = self.pool.clock.now() >= deadline;
-            match boxed(self.pool.with_room(admit)).await {
-                Err(error) if !is_last && is_lack_of_room(&error) => {
-                    self.pool.clock.sleep(RETRY).await
-                }
-                admitted => return admitted,
-            }
+    }
+    let deadline = pool.clock.now() + PATIENCE;
+    loop {
+        let admit = async || {
+            let (planned, _held) = boxed(room::try_growth(pool, &thick)).await?;
+            boxed(room::check_file_systems(pool, &thick, planned)).await?;
+            let inner = pool.settled().await?;
+            moves::admit_together(pool, &inner, &thin)
+        };
+        let is_last = pool.clock.now() >= deadline;
+        match boxed(pool.with_room(admit)).await {
+            Err(error) if !is_last && is_lack_of_room(&error) => pool.clock.sleep(RETRY).await,
+            admitted => return admitted,
         }
     }
 }

@@ -5,173 +5,176 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use futures_lite::future::yield_now;
-use uuid::Uuid;
-
-use super::branches::NewBranches;
-use super::holes::Holes;
-use super::room::Need;
-use super::subject::{Subject, ready};
-use super::{NewSnapshot, SnapshotError, SnapshotsChange, named};
-use crate::pool::PoolError;
-use crate::pool::parts::Snapshots;
+use job_engine::{Job, Outcome};
 use pool_config::{SnapshotRecord, StoreKind, VolumeRecord};
+use pool_model::JobName;
+use uuid::Uuid;
 use volume::damage::absent_copies;
 use volume::snapshots::store::Store;
 use volume::{SnapshotReadError, Volume};
+
+use super::branches::NewBranches;
+use super::create::{self, NewSnapshot};
+use super::error::SnapshotError;
+use super::holes::{self, Holes};
+use super::room::{self, Need};
+use super::subject::{Subject, ready};
+use super::{SnapshotsChange, named};
+use crate::pool::jobs::settings_of;
+use crate::pool::{Pool, PoolError, integrity};
 
 /// How many ranges of changes are asked for at a time.
 const RANGES: usize = 4096;
 /// How many chunks are counted before other tasks get the processor.
 const CHUNKS_PER_STEP: u32 = 4096;
 
-impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Begins to roll each volume back to its snapshot `name`, after taking the snapshot `undo` if there is one. Thin volumes
-    /// are done when this returns. The data of thick ones is not served until their rollback has ended, also after a crash. Keys,
-    /// grants, identity, size and newer snapshots stay. A rollback that is under way is replaced.
-    ///
-    /// # Errors
-    /// [`PoolError`]. No volume has changed then.
-    pub async fn roll_back(
-        self,
-        volumes: &[String],
-        name: &str,
-        undo: Option<&NewSnapshot>,
-    ) -> Result<(), PoolError> {
-        let change = self.change_snapshots(volumes).await?;
-        change.check_no_transfer()?;
-        // No write may use up the room that is counted here.
-        let closed = change.volumes.iter().map(Volume::close_data);
-        let _closed = closed.collect::<Result<Vec<_>, _>>()?;
-        let (sources, needs) = plan(&change, name, undo.is_some()).await?;
-        Box::pin(self.check_no_copy_awaited(&change, name, undo.is_some())).await?;
-        let mut subjects = match undo {
-            Some(undo) => self.prepare(&change, undo).await?,
-            None => change.volumes.iter().map(Subject::of).collect(),
+/// Begins to roll each volume back to its snapshot `name`, after taking the snapshot `undo` if there is one. Thin volumes
+/// are done when this returns. The data of thick ones is not served until their rollback has ended, also after a crash. Keys,
+/// grants, identity, size and newer snapshots stay. A rollback that is under way is replaced.
+///
+/// # Errors
+/// [`PoolError`]. No volume has changed then.
+pub async fn roll_back<D: BlockDevice>(
+    pool: &Pool<D>,
+    volumes: &[String],
+    name: &str,
+    undo: Option<&NewSnapshot>,
+) -> Result<(), PoolError> {
+    let change = super::change_snapshots(pool, volumes).await?;
+    change.check_no_transfer()?;
+    // No write may use up the room that is counted here.
+    let closed = change.volumes.iter().map(Volume::close_data);
+    let _closed = closed.collect::<Result<Vec<_>, _>>()?;
+    let (sources, needs) = plan(&change, name, undo.is_some()).await?;
+    Box::pin(check_no_copy_awaited(pool, &change, name, undo.is_some())).await?;
+    let mut subjects = match undo {
+        Some(undo) => create::prepare(pool, &change, undo).await?,
+        None => change.volumes.iter().map(Subject::of).collect(),
+    };
+    for (subject, source) in subjects.iter_mut().zip(sources) {
+        subject.rollback_to = Some(source);
+    }
+    for need in &needs {
+        room::secure_room(pool, need).await?;
+    }
+    // They are counted first, so that a refusal leaves them as they are.
+    for holes in [Holes::Count(Default::default()), Holes::Take] {
+        holes::room_for_old_data(pool, &change, name, holes).await?;
+    }
+    match undo {
+        Some(undo) => create::take_snapshots(pool, &subjects, undo, None).await?,
+        None => mark_for_rollback(pool, &subjects).await?,
+    }
+    for job in change
+        .volumes
+        .iter()
+        .filter_map(|volume| rollback_job(pool, volume))
+    {
+        job.announce();
+    }
+    pool.keeper.wake();
+    Ok(())
+}
+
+/// Finds out whether [`roll_back`] is possible now. It changes nothing, and the data stays served.
+///
+/// # Errors
+/// [`PoolError`], as the rollback would fail.
+pub async fn check_rollback<D: BlockDevice>(
+    pool: &Pool<D>,
+    volumes: &[String],
+    name: &str,
+    with_undo: bool,
+) -> Result<(), PoolError> {
+    let change = super::change_snapshots(pool, volumes).await?;
+    change.check_no_transfer()?;
+    for volume in &change.volumes {
+        volume.check_served()?;
+    }
+    let (_, needs) = plan(&change, name, with_undo).await?;
+    Box::pin(check_no_copy_awaited(pool, &change, name, with_undo)).await?;
+    let holes = Holes::Count(room::check_room(pool, &needs).await?);
+    holes::room_for_old_data(pool, &change, name, holes).await
+}
+
+/// Refuses a rollback that is known to stall, because it has to copy a damaged block that an absent copy may have. A thick
+/// volume would not be served meanwhile.
+async fn check_no_copy_awaited<D: BlockDevice>(
+    pool: &Pool<D>,
+    change: &SnapshotsChange<D>,
+    name: &str,
+    with_undo: bool,
+) -> Result<(), PoolError> {
+    for volume in &change.volumes {
+        let (record, Some(store)) = (volume.record(), pool.store_of(volume, StoreKind::Snapshots))
+        else {
+            continue;
         };
-        for (subject, source) in subjects.iter_mut().zip(sources) {
-            subject.rollback_to = Some(source);
+        let source = named(&record, name)?.uuid;
+        for (part, is_store) in [(volume, false), (&store, true)] {
+            for range in integrity::awaited_damage(pool, part).await? {
+                let is_copied = match &range.snapshot {
+                    Some(snapshot) => !is_store || snapshot == name,
+                    None => !is_store && with_undo,
+                };
+                let changes = volume
+                    .snapshot_changes(source, None, range.offset_bytes, 1)
+                    .await;
+                let changes = changes.map_err(|source| SnapshotError::Unreadable {
+                    volume: record.name.clone(),
+                    source,
+                })?;
+                let end = range.offset_bytes + range.length_bytes;
+                if is_copied && changes.first().is_some_and(|it| it.start < end) {
+                    return Err(integrity::awaits_copy(
+                        pool,
+                        absent_copies(&part.record()),
+                        &[range],
+                    ));
+                }
+            }
         }
-        for need in &needs {
-            self.secure_room(need).await?;
-        }
-        // They are counted first, so that a refusal leaves them as they are.
-        for holes in [Holes::Count(Default::default()), Holes::Take] {
-            self.room_for_old_data(&change, name, holes).await?;
-        }
-        match undo {
-            Some(undo) => self.take_snapshots(&subjects, undo, None).await?,
-            None => self.mark_for_rollback(&subjects).await?,
-        }
-        for job in change
-            .volumes
+    }
+    Ok(())
+}
+
+/// Begins the rollback without taking a snapshot. The data of the volumes is closed.
+pub(super) async fn mark_for_rollback<D: BlockDevice>(
+    pool: &Pool<D>,
+    subjects: &[Subject<D>],
+) -> Result<(), PoolError> {
+    // A write that is still in flight would land on top of the old data.
+    create::hold_writes(pool, subjects).await?;
+    for subject in subjects {
+        subject.volume.release_writes();
+        subject.check_takes_writes()?;
+    }
+    let mut inner = pool.settled().await?;
+    let mut branches = NewBranches::new(inner.config()?);
+    let edits = subjects.iter().map(|subject| {
+        pool.edit(&inner, &subject.volume, |record| {
+            subject.finish(record, &mut branches)
+        })
+    });
+    let edits = edits.collect::<Result<Vec<_>, _>>()?;
+    let wanted = Vec::from_iter(
+        edits
             .iter()
-            .filter_map(|volume| self.rollback_job(volume))
-        {
-            job.announce();
-        }
-        self.pool.keeper.wake();
-        Ok(())
-    }
-
-    /// Finds out whether [`Snapshots::roll_back`] is possible now. It changes nothing, and the data stays served.
-    ///
-    /// # Errors
-    /// [`PoolError`], as the rollback would fail.
-    pub async fn check_rollback(
-        self,
-        volumes: &[String],
-        name: &str,
-        with_undo: bool,
-    ) -> Result<(), PoolError> {
-        let change = self.change_snapshots(volumes).await?;
-        change.check_no_transfer()?;
-        for volume in &change.volumes {
-            volume.check_served()?;
-        }
-        let (_, needs) = plan(&change, name, with_undo).await?;
-        Box::pin(self.check_no_copy_awaited(&change, name, with_undo)).await?;
-        let holes = Holes::Count(self.check_room(&needs).await?);
-        self.room_for_old_data(&change, name, holes).await
-    }
-
-    /// Refuses a rollback that is known to stall, because it has to copy a damaged block that an absent copy may have. A thick
-    /// volume would not be served meanwhile.
-    async fn check_no_copy_awaited(
-        self,
-        change: &SnapshotsChange<D>,
-        name: &str,
-        with_undo: bool,
-    ) -> Result<(), PoolError> {
-        let integrity = self.pool.integrity();
-        for volume in &change.volumes {
-            let (record, Some(store)) = (
-                volume.record(),
-                self.pool.store_of(volume, StoreKind::Snapshots),
-            ) else {
-                continue;
-            };
-            let source = named(&record, name)?.uuid;
-            for (part, is_store) in [(volume, false), (&store, true)] {
-                for range in integrity.awaited_damage(part).await? {
-                    let is_copied = match &range.snapshot {
-                        Some(snapshot) => !is_store || snapshot == name,
-                        None => !is_store && with_undo,
-                    };
-                    let changes = volume
-                        .snapshot_changes(source, None, range.offset_bytes, 1)
-                        .await;
-                    let changes = changes.map_err(|source| SnapshotError::Unreadable {
-                        volume: record.name.clone(),
-                        source,
-                    })?;
-                    let end = range.offset_bytes + range.length_bytes;
-                    if is_copied && changes.first().is_some_and(|it| it.start < end) {
-                        return Err(integrity.awaits_copy(absent_copies(&part.record()), &[range]));
-                    }
-                }
+            .map(|edit| (edit.record.uuid, mark(&edit.record))),
+    );
+    let committed = pool.commit(&mut inner, edits, branches.changes()).await;
+    drop(inner);
+    if committed.is_err() {
+        // The commit may have happened all the same. The data stays closed until that is known.
+        for (subject, (uuid, wanted)) in subjects.iter().zip(wanted) {
+            pool.known_record(&subject.volume).await;
+            let now = pool.volume_with(uuid).map(|now| mark(&now.record()));
+            if now != Some(wanted) {
+                return committed;
             }
         }
-        Ok(())
     }
-
-    /// Begins the rollback without taking a snapshot. The data of the volumes is closed.
-    pub(super) async fn mark_for_rollback(self, subjects: &[Subject<D>]) -> Result<(), PoolError> {
-        // A write that is still in flight would land on top of the old data.
-        self.hold_writes(subjects).await?;
-        for subject in subjects {
-            subject.volume.release_writes();
-            subject.check_takes_writes()?;
-        }
-        let mut inner = self.pool.settled().await?;
-        let mut branches = NewBranches::new(inner.config()?);
-        let edits = subjects.iter().map(|subject| {
-            self.pool.edit(&inner, &subject.volume, |record| {
-                subject.finish(record, &mut branches)
-            })
-        });
-        let edits = edits.collect::<Result<Vec<_>, _>>()?;
-        let wanted = Vec::from_iter(
-            edits
-                .iter()
-                .map(|edit| (edit.record.uuid, mark(&edit.record))),
-        );
-        let committed = self
-            .pool
-            .commit(&mut inner, edits, branches.changes())
-            .await;
-        drop(inner);
-        if committed.is_err() {
-            // The commit may have happened all the same. The data stays closed until that is known.
-            for (subject, (uuid, wanted)) in subjects.iter().zip(wanted) {
-                self.pool.known_record(&subject.volume).await;
-                let now = self.pool.volume_with(uuid).map(|now| mark(&now.record()));
-                if now != Some(wanted) {
-                    return committed;
-                }
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// What the commit of a rollback changes in the record of a thick volume, and in that of a thin one.
@@ -266,4 +269,67 @@ async fn slots_needed<D: BlockDevice>(
     Ok(with_data
         + (store.slots_for(entries) - entries)
         + u64::from(entries > 0) * store.slots_per_piece())
+}
+
+/// Makes the engine list the rollback that the volume's record has, and no other. Returns its job.
+pub fn rollback_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Option<Job> {
+    // The record of a transfer only says how it would be undone.
+    let (is_receiving, record) = (volume.is_receiving(), volume.record());
+    let stored = record.rollback().filter(|_| !is_receiving);
+    let mut listed = pool.engine.jobs_of(record.uuid);
+    listed.retain(|job| job.kind() == JobName::Rollback);
+    for earlier in listed.extract_if(.., |job| stored.is_none_or(|it| it.job.uuid != job.id())) {
+        let is_done = earlier
+            .status()
+            .is_some_and(|it| it.done_bytes == it.total_bytes);
+        earlier.end(if is_done {
+            Outcome::Done
+        } else {
+            Outcome::Cancelled
+        });
+    }
+    let stored = stored?;
+    let job = pool.register_job(
+        volume,
+        stored.job.uuid,
+        JobName::Rollback,
+        settings_of(&stored.job),
+        &[],
+    );
+    if listed.is_empty() {
+        job.set_progress(stored.done_bytes, record.size_bytes);
+    }
+    let loss = record
+        .rollback_source()
+        .and_then(|source| source.state.loss());
+    if let Some(why) = loss
+        .map(|why| format!("the snapshot is lost, because {why}"))
+        .or(volume.fault())
+    {
+        job.stall(why);
+    }
+    Some(job)
+}
+
+/// Commits the end of a rollback. Returns false if the volume no longer has this job. The caller has flushed a thick volume,
+/// and holds the lock of a thin volume's snapshots.
+pub async fn end_rollback<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    job: Uuid,
+) -> Result<bool, PoolError> {
+    let mut has_ended = false;
+    let mut inner = pool.settled().await?;
+    let mut branches = NewBranches::new(inner.config()?);
+    let edit = pool.edit(&inner, volume, |record| {
+        has_ended = record.rollback().is_some_and(|it| it.job.uuid == job);
+        if has_ended {
+            branches.end_rollback(record)?;
+            record.set_restoring(None);
+        }
+        Ok(())
+    })?;
+    pool.commit(&mut inner, vec![edit], branches.changes())
+        .await?;
+    Ok(has_ended)
 }

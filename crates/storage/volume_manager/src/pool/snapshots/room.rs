@@ -7,22 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use uuid::Uuid;
-
-use super::SnapshotError;
-use crate::allocator::DATA_UNIT_BYTES;
-use crate::pool::PoolError;
-use crate::pool::open::map_of;
-use crate::pool::parts::Snapshots;
-use crate::pool::places::take;
-use crate::pool::space::Reserved;
 use pool_config::{Extent, Plex, VolumeRecord};
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 use pool_model::HumanSize;
+use uuid::Uuid;
 use volume::Volume;
 use volume::snapshots::store::Store;
 use volume::translate::Area;
+
+use super::error::SnapshotError;
+use super::store;
+use crate::allocator::DATA_UNIT_BYTES;
+use crate::pool::devices::take;
+use crate::pool::open::map_of;
+use crate::pool::space::Reserved;
+use crate::pool::{Pool, PoolError, tenants};
 
 /// What a store leaves free in a file system, for the writes of guests. It is twice the amount below which a device counts as
 /// full.
@@ -80,186 +80,185 @@ impl<D: BlockDevice> Need<D> {
     }
 }
 
-impl<D: BlockDevice> Snapshots<'_, D> {
-    /// Gives a store the free slots that it needs, and takes their space in sparse files too.
-    pub(super) async fn secure_room(self, need: &Need<D>) -> Result<(), PoolError> {
-        self.make_room(need).await?;
-        let allocated = self
-            .allocate_slots(&need.store, need.end_bytes(), true)
-            .await;
-        allocated.map_err(|error| need.refusal(error))
-    }
+/// Gives a store the free slots that it needs, and takes their space in sparse files too.
+pub(super) async fn secure_room<D: BlockDevice>(
+    pool: &Pool<D>,
+    need: &Need<D>,
+) -> Result<(), PoolError> {
+    make_room(pool, need).await?;
+    let allocated = allocate_slots(pool, &need.store, need.end_bytes(), true).await;
+    allocated.map_err(|error| need.refusal(error))
+}
 
-    /// Grows a store until it has the free slots, and if possible some more for the writes that arrive meanwhile.
-    async fn make_room(self, need: &Need<D>) -> Result<(), PoolError> {
-        let store = &need.store;
-        let spare_bytes = self.sizes().step_bytes.min(need.owner.size_bytes());
-        let spare = store.slots_for(store.chunks_in(spare_bytes).into());
-        let least_bytes = need.lacking_bytes();
-        let wanted_bytes =
-            (need.slots + spare).saturating_sub(store.free_and_owed().0) * store.chunk_bytes;
-        if wanted_bytes == 0 {
-            return Ok(());
-        }
-        match self
-            .grow_store(store, wanted_bytes, least_bytes.max(store.chunk_bytes))
-            .await
-        {
-            Err(PoolError::NoSpace { .. } | PoolError::OverQuota { .. }) if least_bytes == 0 => {
-                Ok(())
-            }
-            Err(PoolError::NoSpace { .. }) => Err(need.refusal_by_pool()),
-            grown => grown,
-        }
+/// Grows a store until it has the free slots, and if possible some more for the writes that arrive meanwhile.
+async fn make_room<D: BlockDevice>(pool: &Pool<D>, need: &Need<D>) -> Result<(), PoolError> {
+    let store = &need.store;
+    let spare_bytes = store::sizes(pool).step_bytes.min(need.owner.size_bytes());
+    let spare = store.slots_for(store.chunks_in(spare_bytes).into());
+    let least_bytes = need.lacking_bytes();
+    let wanted_bytes =
+        (need.slots + spare).saturating_sub(store.free_and_owed().0) * store.chunk_bytes;
+    if wanted_bytes == 0 {
+        return Ok(());
     }
+    match store::grow_store(
+        pool,
+        store,
+        wanted_bytes,
+        least_bytes.max(store.chunk_bytes),
+    )
+    .await
+    {
+        Err(PoolError::NoSpace { .. } | PoolError::OverQuota { .. }) if least_bytes == 0 => Ok(()),
+        Err(PoolError::NoSpace { .. }) => Err(need.refusal_by_pool()),
+        grown => grown,
+    }
+}
 
-    /// The records of the stores after they have grown, and the room for that. Dropping it frees it.
-    pub(super) async fn try_growth(
-        self,
-        needs: &[Need<D>],
-    ) -> Result<(Vec<VolumeRecord>, Vec<Reserved>), PoolError> {
-        let (mut planned, mut held) = (Vec::new(), Vec::new());
-        let mut wished: BTreeMap<Option<String>, u64> = BTreeMap::new();
-        for need in needs {
-            let mut record = VolumeRecord::clone(&need.store.volume.record());
-            let kept_bytes = self.pool.keeper.earmarked_bytes(need.owner.uuid());
-            let more_bytes = need
-                .lacking_bytes()
-                .next_multiple_of(DATA_UNIT_BYTES)
-                .saturating_sub(kept_bytes.unwrap_or(0));
-            if more_bytes > 0 {
-                let wish = wished
-                    .entry(record.tenant().map(str::to_owned))
-                    .or_default();
-                *wish += more_bytes * record.plexes.len() as u64;
-                self.pool.tenants().check_requested_quota(
-                    &*self.pool.settled().await?,
-                    &record.name,
-                    *wish,
-                )?;
-                let size_bytes = record.size_bytes + more_bytes;
-                let grown = self
-                    .pool
-                    .with_room(async || {
-                        crate::pool::grow::grow(&*self.pool.settled().await?, &record, size_bytes)
-                    })
-                    .await;
-                let grown = grown.map_err(|error| match error {
-                    PoolError::NoSpace { .. } => need.refusal_by_pool(),
-                    error => error,
-                })?;
-                record = grown.record;
-                held.push(grown.reserved);
-            }
-            planned.push(record);
+/// The records of the stores after they have grown, and the room for that. Dropping it frees it.
+pub(super) async fn try_growth<D: BlockDevice>(
+    pool: &Pool<D>,
+    needs: &[Need<D>],
+) -> Result<(Vec<VolumeRecord>, Vec<Reserved>), PoolError> {
+    let (mut planned, mut held) = (Vec::new(), Vec::new());
+    let mut wished: BTreeMap<Option<String>, u64> = BTreeMap::new();
+    for need in needs {
+        let mut record = VolumeRecord::clone(&need.store.volume.record());
+        let kept_bytes = pool.keeper.earmarked_bytes(need.owner.uuid());
+        let more_bytes = need
+            .lacking_bytes()
+            .next_multiple_of(DATA_UNIT_BYTES)
+            .saturating_sub(kept_bytes.unwrap_or(0));
+        if more_bytes > 0 {
+            let wish = wished
+                .entry(record.tenant().map(str::to_owned))
+                .or_default();
+            *wish += more_bytes * record.plexes.len() as u64;
+            tenants::check_requested_quota(pool, &*pool.settled().await?, &record.name, *wish)?;
+            let size_bytes = record.size_bytes + more_bytes;
+            let grown = pool
+                .with_room(async || {
+                    crate::pool::grow::grow(&*pool.settled().await?, &record, size_bytes)
+                })
+                .await;
+            let grown = grown.map_err(|error| match error {
+                PoolError::NoSpace { .. } => need.refusal_by_pool(),
+                error => error,
+            })?;
+            record = grown.record;
+            held.push(grown.reserved);
         }
-        Ok((planned, held))
+        planned.push(record);
     }
+    Ok((planned, held))
+}
 
-    /// Fails as [`Snapshots::secure_room`] would for these stores together. It takes nothing. Returns how many bytes they would
-    /// take in the sparse file of each device.
-    pub(super) async fn check_room(
-        self,
-        needs: &[Need<D>],
-    ) -> Result<BTreeMap<Uuid, u64>, PoolError> {
-        let (planned, held) = self.try_growth(needs).await?;
-        drop(held);
-        self.check_file_systems(needs, planned).await
-    }
+/// Fails as [`secure_room`] would for these stores together. It takes nothing. Returns how many bytes they would
+/// take in the sparse file of each device.
+pub(super) async fn check_room<D: BlockDevice>(
+    pool: &Pool<D>,
+    needs: &[Need<D>],
+) -> Result<BTreeMap<Uuid, u64>, PoolError> {
+    let (planned, held) = try_growth(pool, needs).await?;
+    drop(held);
+    check_file_systems(pool, needs, planned).await
+}
 
-    /// The part of [`Snapshots::check_room`] that concerns sparse files, for the records from [`Snapshots::try_growth`].
-    pub(super) async fn check_file_systems(
-        self,
-        needs: &[Need<D>],
-        planned: Vec<VolumeRecord>,
-    ) -> Result<BTreeMap<Uuid, u64>, PoolError> {
-        let mut taken: BTreeMap<Uuid, u64> = BTreeMap::new();
-        for (need, record) in needs.iter().zip(planned) {
-            let known = need.store.allocated_plexes();
-            for (device, extents) in self.extents_up_to(&record, need.end_bytes()).await? {
-                let before = taken.entry(device.uuid()).or_default();
-                let checked = check_file_system(&device, &extents, &known, *before).await;
-                *before += checked.map_err(|error| need.refusal(error))?;
-            }
+/// The part of [`check_room`] that concerns sparse files, for the records from [`try_growth`].
+pub(super) async fn check_file_systems<D: BlockDevice>(
+    pool: &Pool<D>,
+    needs: &[Need<D>],
+    planned: Vec<VolumeRecord>,
+) -> Result<BTreeMap<Uuid, u64>, PoolError> {
+    let mut taken: BTreeMap<Uuid, u64> = BTreeMap::new();
+    for (need, record) in needs.iter().zip(planned) {
+        let known = need.store.allocated_plexes();
+        for (device, extents) in extents_up_to(pool, &record, need.end_bytes()).await? {
+            let before = taken.entry(device.uuid()).or_default();
+            let checked = check_file_system(&device, &extents, &known, *before).await;
+            *before += checked.map_err(|error| need.refusal(error))?;
         }
-        Ok(taken)
     }
+    Ok(taken)
+}
 
-    /// Takes the space of a whole store in its sparse files, for a reserved snapshot.
-    pub(in crate::pool) async fn allocate_store(self, store: &Store<D>) -> Result<(), PoolError> {
-        // After a start it is not known which space the reservation has taken already, because that looks like holes.
-        let is_checked = !store.allocated_plexes().is_empty();
-        let allocated = self.allocate_slots(store, u64::MAX, is_checked).await;
-        allocated.map_err(|reason| {
-            SnapshotError::NoRoom {
-                volume: store.volume.record().name.clone(),
-                what: "the reservation",
-                reason,
-            }
-            .into()
-        })
-    }
+/// Takes the space of a whole store in its sparse files, for a reserved snapshot.
+pub async fn allocate_store<D: BlockDevice>(
+    pool: &Pool<D>,
+    store: &Store<D>,
+) -> Result<(), PoolError> {
+    // After a start it is not known which space the reservation has taken already, because that looks like holes.
+    let is_checked = !store.allocated_plexes().is_empty();
+    let allocated = allocate_slots(pool, store, u64::MAX, is_checked).await;
+    allocated.map_err(|reason| {
+        SnapshotError::NoRoom {
+            volume: store.volume.record().name.clone(),
+            what: "the reservation",
+            reason,
+        }
+        .into()
+    })
+}
 
-    /// Takes the space of a store up to `end_bytes`. The error says why that is not possible.
-    async fn allocate_slots(
-        self,
-        store: &Store<D>,
-        end_bytes: u64,
-        is_checked: bool,
-    ) -> Result<(), String> {
-        let (record, known) = (store.volume.record(), store.allocated_plexes());
-        let allocation = store.begin_allocation();
-        let extents = self.extents_up_to(&record, end_bytes).await;
-        // Each device is checked in its turn, because several may share a file system.
-        for (device, extents) in extents.map_err(|error| error.to_string())? {
-            if is_checked {
-                check_file_system(&device, &extents, &known, 0).await?;
-            }
-            take_all(&device, &extents).await?;
+/// Takes the space of a store up to `end_bytes`. The error says why that is not possible.
+async fn allocate_slots<D: BlockDevice>(
+    pool: &Pool<D>,
+    store: &Store<D>,
+    end_bytes: u64,
+    is_checked: bool,
+) -> Result<(), String> {
+    let (record, known) = (store.volume.record(), store.allocated_plexes());
+    let allocation = store.begin_allocation();
+    let extents = extents_up_to(pool, &record, end_bytes).await;
+    // Each device is checked in its turn, because several may share a file system.
+    for (device, extents) in extents.map_err(|error| error.to_string())? {
+        if is_checked {
+            check_file_system(&device, &extents, &known, 0).await?;
         }
-        if end_bytes >= record.size_bytes {
-            allocation.has_covered(&record.plexes);
-        }
-        Ok(())
+        take_all(&device, &extents).await?;
     }
+    if end_bytes >= record.size_bytes {
+        allocation.has_covered(&record.plexes);
+    }
+    Ok(())
+}
 
-    /// Where the attached copies of a store have their bytes before `end_bytes`, by device.
-    async fn extents_up_to(
-        self,
-        record: &VolumeRecord,
-        end_bytes: u64,
-    ) -> Result<Vec<(Arc<Device<D>>, Vec<Extent>)>, PoolError> {
-        let bytes = 0..end_bytes.min(record.size_bytes);
-        self.extents_of(record, &[bytes]).await
-    }
+/// Where the attached copies of a store have their bytes before `end_bytes`, by device.
+async fn extents_up_to<D: BlockDevice>(
+    pool: &Pool<D>,
+    record: &VolumeRecord,
+    end_bytes: u64,
+) -> Result<Vec<(Arc<Device<D>>, Vec<Extent>)>, PoolError> {
+    let bytes = 0..end_bytes.min(record.size_bytes);
+    extents_of(pool, record, &[bytes]).await
+}
 
-    /// Where the attached copies of a volume have these ranges, by device.
-    pub(super) async fn extents_of(
-        self,
-        record: &VolumeRecord,
-        wanted: &[Range<u64>],
-    ) -> Result<Vec<(Arc<Device<D>>, Vec<Extent>)>, PoolError> {
-        let (map, mut extents) = (map_of(record)?, Vec::new());
-        for (plex, _) in (0..).zip(&record.plexes).filter(|(_, it)| it.is_attached()) {
-            for bytes in wanted {
-                let ranges =
-                    map.translate(Area::Public { plex }, bytes.start, bytes.end - bytes.start)?;
-                extents.extend(ranges.iter().map(|range| Extent {
-                    device: range.device,
-                    offset_bytes: range.device_offset_bytes,
-                    length_bytes: range.length_bytes,
-                }));
-            }
+/// Where the attached copies of a volume have these ranges, by device.
+pub(super) async fn extents_of<D: BlockDevice>(
+    pool: &Pool<D>,
+    record: &VolumeRecord,
+    wanted: &[Range<u64>],
+) -> Result<Vec<(Arc<Device<D>>, Vec<Extent>)>, PoolError> {
+    let (map, mut extents) = (map_of(record)?, Vec::new());
+    for (plex, _) in (0..).zip(&record.plexes).filter(|(_, it)| it.is_attached()) {
+        for bytes in wanted {
+            let ranges =
+                map.translate(Area::Public { plex }, bytes.start, bytes.end - bytes.start)?;
+            extents.extend(ranges.iter().map(|range| Extent {
+                device: range.device,
+                offset_bytes: range.device_offset_bytes,
+                length_bytes: range.length_bytes,
+            }));
         }
-        let mut by_device = BTreeMap::new();
-        for (device, extent) in self.pool.inner.lock().await.on_devices(extents) {
-            let (_, own) = by_device
-                .entry(extent.device)
-                .or_insert_with(|| (device, Vec::new()));
-            own.push(extent);
-        }
-        Ok(by_device.into_values().collect())
     }
+    let mut by_device = BTreeMap::new();
+    for (device, extent) in pool.inner.lock().await.on_devices(extents) {
+        let (_, own) = by_device
+            .entry(extent.device)
+            .or_insert_with(|| (device, Vec::new()));
+        own.push(extent);
+    }
+    Ok(by_device.into_values().collect())
 }
 
 /// Takes the space of `extents` in a sparse file.

@@ -11,12 +11,13 @@ use volume::snapshots::store::Store;
 use volume::{SnapshotReadError, Volume};
 
 use super::branches::NewBranches;
-use super::{NewSnapshot, SnapshotError};
+use super::create::NewSnapshot;
+use super::error::SnapshotError;
 use crate::pool::PoolError;
 
 /// A volume that gets a snapshot or is rolled back. When this is dropped, its writes continue.
-pub(super) struct Subject<D> {
-    pub(super) volume: Arc<Volume<D>>,
+pub(in crate::pool) struct Subject<D> {
+    pub(in crate::pool) volume: Arc<Volume<D>>,
     /// The snapshot that the commit rolls it back to. The caller has closed its data.
     pub(super) rollback_to: Option<Uuid>,
 }
@@ -52,7 +53,7 @@ pub(super) async fn ready<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> Subject<D> {
-    pub(super) fn of(volume: &Arc<Volume<D>>) -> Self {
+    pub(in crate::pool) fn of(volume: &Arc<Volume<D>>) -> Self {
         Subject {
             volume: volume.clone(),
             rollback_to: None,

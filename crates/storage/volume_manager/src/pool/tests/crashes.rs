@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::pool::devices;
 
 /// What an operator sees: devices, and volumes with size and grants.
 type View = (Vec<String>, BTreeMap<String, (u64, usize)>);
 
 async fn view(pool: &Pool<SimDevice>) -> View {
-    let devices = pool
-        .devices()
-        .list()
+    let devices = devices::list(pool)
         .await
         .into_iter()
         .map(|info| info.name)
@@ -60,9 +59,9 @@ fn a_crash_in_any_operation_leaves_the_pool_before_or_after_it() {
             match step {
                 1 => pool.volume_delete("old").await.unwrap(),
                 2 => drop(pool.volume_create(request("a", 4)).await.unwrap()),
-                3 => drop(pool.devices().add("d1", source(&world, 1)).await.unwrap()),
+                3 => drop(devices::add(&pool, "d1", source(&world, 1)).await.unwrap()),
                 4 => pool.grant("a", "iqn.x", Access::Rw).await.unwrap(),
-                5 => drop(pool.devices().add("d2", source(&world, 2)).await.unwrap()),
+                5 => drop(devices::add(&pool, "d2", source(&world, 2)).await.unwrap()),
                 6 => pool.volume_grow("a", 24 * MIB).await.unwrap(),
                 7 => {
                     let keys_on = vec!["d0".into(), "d1".into(), "d2".into()];
@@ -76,8 +75,8 @@ fn a_crash_in_any_operation_leaves_the_pool_before_or_after_it() {
                 8 => pool.volume_delete("a").await.unwrap(),
                 9 => pool.volume_grow("b", 5 * MIB).await.unwrap(),
                 10 => pool.volume_delete("b").await.unwrap(),
-                11 => pool.devices().remove("d0").await.unwrap(),
-                12 => pool.devices().remove("d2").await.unwrap(),
+                11 => devices::remove(&pool, "d0").await.unwrap(),
+                12 => devices::remove(&pool, "d2").await.unwrap(),
                 _ => break,
             }
             views.push(view(&pool).await);

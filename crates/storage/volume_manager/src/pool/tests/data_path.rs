@@ -4,6 +4,7 @@ use block::simulation::block_on;
 use futures_lite::future::zip;
 
 use crate::VolumeError;
+use crate::pool::devices;
 use crate::pool::{CreateVolume, DeviceSource, Pool};
 use block::simulation::{SimDevice, SimWorld};
 use bytes::BytesMut;
@@ -33,8 +34,7 @@ fn volume(
             let device = world.add(16 * MIB, alignment);
             let path = format!("/disk{disk}");
             let source = DeviceSource { path, device };
-            pool.devices()
-                .add(&format!("d{disk}"), source)
+            devices::add(&pool, &format!("d{disk}"), source)
                 .await
                 .unwrap();
         }

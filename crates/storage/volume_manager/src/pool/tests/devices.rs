@@ -1,6 +1,7 @@
 //! Devices: what is taken, what is not, and what goes.
 
 use super::*;
+use crate::pool::devices;
 
 const EXT4_MAGIC: u64 = 1024 + 0x38;
 
@@ -23,9 +24,7 @@ fn force_erases_what_others_left_at_both_ends() {
         world.overwrite(1, EXT4_MAGIC, b"\x53\xef");
         world.overwrite(1, 300 * 1024, b"more of it");
         world.overwrite(1, 64 * MIB - 512, b"EFI PART");
-        let error = pool
-            .devices()
-            .add("d1", source(&world, 1))
+        let error = devices::add(&pool, "d1", source(&world, 1))
             .await
             .err()
             .unwrap();
@@ -34,16 +33,11 @@ fn force_erases_what_others_left_at_both_ends() {
             "/disk1 carries an ext2 file system; if nobody needs it, add the device with --force, which erases it"
         );
         assert_eq!(error.kind(), PoolErrorKind::Refused);
-        pool.devices()
-            .add_with("d1", source(&world, 1), true)
+        devices::add_with(&pool, "d1", source(&world, 1), true)
             .await
             .unwrap();
         assert!(blank_ends(&world, 1, 64 * MIB));
-        open(&world, &[0, 1])
-            .await
-            .unwrap()
-            .devices()
-            .get("d1")
+        devices::get(&open(&world, &[0, 1]).await.unwrap(), "d1")
             .await
             .unwrap();
     });
@@ -55,9 +49,7 @@ fn a_member_is_not_taken_again_however_much_one_insists() {
     block_on(async {
         let pool = pool(&world, 2).await;
         let image = world.image(1);
-        let error = pool
-            .devices()
-            .add_with("x", source(&world, 1), true)
+        let error = devices::add_with(&pool, "x", source(&world, 1), true)
             .await
             .err()
             .unwrap();
@@ -73,16 +65,12 @@ fn a_member_is_not_taken_again_however_much_one_insists() {
         );
         // Another pool's is, if one insists.
         let other = open(&world, &[]).await.unwrap();
-        let error = other
-            .devices()
-            .add("x", source(&world, 1))
+        let error = devices::add(&other, "x", source(&world, 1))
             .await
             .err()
             .unwrap();
         assert!(error.to_string().contains("belongs to pool"), "{error}");
-        other
-            .devices()
-            .add_with("x", source(&world, 1), true)
+        devices::add_with(&other, "x", source(&world, 1), true)
             .await
             .unwrap();
     });
@@ -101,18 +89,18 @@ fn a_dead_device_that_nothing_needs_can_be_removed_and_is_no_member_when_it_come
         .await
         .unwrap();
         world.fail(2, true, true, true);
-        pool.devices().remove("d2").await.unwrap();
+        devices::remove(&pool, "d2").await.unwrap();
         world.fail(2, false, false, false);
         let pool = open(&world, &[0, 1, 2]).await.unwrap();
-        assert_eq!(pool.devices().list().await.len(), 2);
+        assert_eq!(devices::list(&pool).await.len(), 2);
         // One that is not even there.
         let pool = open(&world, &[0, 1]).await.unwrap();
-        pool.devices().add("d2", source(&world, 2)).await.unwrap();
+        devices::add(&pool, "d2", source(&world, 2)).await.unwrap();
         let pool = open(&world, &[0, 2]).await.unwrap();
-        pool.devices().remove("d1").await.unwrap();
+        devices::remove(&pool, "d1").await.unwrap();
         let pool = open(&world, &[0, 1, 2]).await.unwrap();
-        assert_eq!(pool.devices().list().await.len(), 2);
-        pool.devices().add("d1", source(&world, 1)).await.unwrap();
+        assert_eq!(devices::list(&pool).await.len(), 2);
+        devices::add(&pool, "d1", source(&world, 1)).await.unwrap();
     });
 }
 
@@ -139,16 +127,14 @@ fn what_is_in_use_is_said_by_volume_and_part() {
             ("d0", "device d0 is in use by v (data, log)"),
             ("d1", "device d1 is in use by v (keys), w (data, log, keys)"),
         ] {
-            let error = pool
-                .devices()
-                .remove(device)
+            let error = devices::remove(&pool, device)
                 .await
                 .err()
                 .unwrap()
                 .to_string();
             assert!(error.starts_with(expected), "{error}");
         }
-        pool.devices().remove("d2").await.unwrap();
+        devices::remove(&pool, "d2").await.unwrap();
     });
 }
 
@@ -160,7 +146,7 @@ fn nothing_new_goes_to_a_device_that_failed_or_is_hung() {
     }
     world.run(async {
         let pool = pool(&world, 5).await;
-        let d1 = pool.devices().get("d1").await.unwrap().uuid;
+        let d1 = devices::get(&pool, "d1").await.unwrap().uuid;
         {
             let inner = pool.inner.lock().await;
             inner.devices[&d1].fail("a test says so");
@@ -201,7 +187,7 @@ fn nothing_new_goes_to_a_device_that_failed_or_is_hung() {
         let volume = pool.volume_create(request("v", 4)).await.unwrap();
         assert!(volume.record().extents().all(|extent| extent.device != d1));
         // An operation that was given up may still land.
-        let d2 = pool.devices().get("d2").await.unwrap().uuid;
+        let d2 = devices::get(&pool, "d2").await.unwrap().uuid;
         let device = pool.inner.lock().await.devices[&d2].clone();
         world.hang(2);
         let write = device.write(60 * MIB, aligned_buffer(4096).freeze());
@@ -327,7 +313,7 @@ fn the_whole_way_as_a_table() {
                     // While it was away, so that it keeps its label.
                     drop(pool);
                     let pool = open(&world, &[0, 1]).await.unwrap();
-                    pool.devices().remove("d2").await.unwrap();
+                    devices::remove(&pool, "d2").await.unwrap();
                     let mut bytes = vec![0; 5 << 20];
                     c.read(0, &mut bytes);
                     world.overwrite(2, 0, &bytes);
@@ -359,7 +345,7 @@ fn the_whole_way_as_a_table() {
                 return "empty".to_owned();
             }
             let mut said: Vec<String> = Vec::new();
-            for info in pool.devices().list().await {
+            for info in devices::list(&pool).await {
                 let name = ["a", "b", "c"][usize::from(info.name.as_bytes()[1] - b'0')];
                 said.push(match (info.present, info.config_current) {
                     (true, true) => name.to_owned(),

@@ -4,6 +4,7 @@ use futures_lite::future::zip;
 
 use super::*;
 use crate::pool::{QUORUM_LIMIT, QuorumError};
+use crate::pool::{devices, documents, jobs, quorum};
 use block::simulation::{SimDevice, Stop};
 use pool_config::{DocumentRecord, Extent};
 
@@ -21,16 +22,12 @@ fn document(name: &str, body: &[u8]) -> DocumentRecord {
 
 /// A document with a quorum region on `device`.
 async fn with_region(pool: &Pool<SimDevice>, device: &str, name: &str) -> Extent {
-    let extent = pool
-        .quorum_regions()
-        .reserve(device, DOCUMENT)
-        .await
-        .unwrap();
+    let extent = quorum::reserve(pool, device, DOCUMENT).await.unwrap();
     let record = DocumentRecord {
         extents: vec![extent],
         ..document(name, b"{}")
     };
-    pool.documents().put(record).await.unwrap();
+    documents::put(pool, record).await.unwrap();
     extent
 }
 
@@ -41,37 +38,38 @@ fn documents_of_any_length_outlive_a_restart() {
         let pool = pool(&world, 3).await;
         for length in [0usize, 1, 4000, 4032, 4033, 100_000, 5] {
             let body: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
-            pool.documents().put(document("prod", &body)).await.unwrap();
+            documents::put(&pool, document("prod", &body))
+                .await
+                .unwrap();
             let again = open(&world, &[0, 1, 2]).await.unwrap();
             assert_eq!(
-                again.documents().list("domain").await,
+                documents::list(&again, "domain").await,
                 [document("prod", &body)]
             );
-            assert!(again.documents().list("quorum").await.is_empty());
+            assert!(documents::list(&again, "quorum").await.is_empty());
         }
         let other = DocumentRecord {
             uuid: Uuid::from_u128(1),
             ..document("prod", b"")
         };
-        let taken = pool.documents().put(other.clone()).await;
+        let taken = documents::put(&pool, other.clone()).await;
         assert!(matches!(taken, Err(PoolError::NameTaken { .. })));
         let kind = DocumentRecord {
             kind: "quorum".into(),
             ..other
         };
-        pool.documents().put(kind).await.unwrap();
-        pool.documents()
-            .put(document("test", b"renamed"))
+        documents::put(&pool, kind).await.unwrap();
+        documents::put(&pool, document("test", b"renamed"))
             .await
             .unwrap();
-        pool.documents().remove(Uuid::from_u128(1)).await.unwrap();
-        pool.documents().remove(Uuid::from_u128(1)).await.unwrap();
+        documents::remove(&pool, Uuid::from_u128(1)).await.unwrap();
+        documents::remove(&pool, Uuid::from_u128(1)).await.unwrap();
         let again = open(&world, &[0, 1, 2]).await.unwrap();
         assert_eq!(
-            again.documents().list("domain").await,
+            documents::list(&again, "domain").await,
             [document("test", b"renamed")]
         );
-        assert!(again.documents().list("quorum").await.is_empty());
+        assert!(documents::list(&again, "quorum").await.is_empty());
     });
 }
 
@@ -81,15 +79,15 @@ fn a_document_is_not_put_in_the_place_of_something_else() {
         let world = world(&[64]);
         let pool = pool(&world, 1).await;
         let volume = pool.volume_create(request("v", 1)).await.unwrap();
-        let device = pool.devices().get("d0").await.unwrap().uuid;
+        let device = devices::get(&pool, "d0").await.unwrap().uuid;
         for uuid in [volume.uuid(), device, pool.uuid().await.unwrap()] {
             let record = DocumentRecord {
                 uuid,
                 ..document("x", b"")
             };
-            let put = pool.documents().put(record).await;
+            let put = documents::put(&pool, record).await;
             assert!(matches!(put, Err(PoolError::InvalidDocument { .. })));
-            pool.documents().remove(uuid).await.unwrap();
+            documents::remove(&pool, uuid).await.unwrap();
         }
         assert_eq!(pool.volumes().len(), 1);
         // Nor may it claim an extent that nobody gave it.
@@ -97,7 +95,7 @@ fn a_document_is_not_put_in_the_place_of_something_else() {
             extents: vec![*volume.record().extents().next().unwrap()],
             ..document("x", b"")
         };
-        let put = pool.documents().put(record).await;
+        let put = documents::put(&pool, record).await;
         assert!(matches!(put, Err(PoolError::InvalidDocument { .. })));
         let again = open(&world, &[0]).await.unwrap();
         assert_eq!(again.volumes().len(), 1);
@@ -110,26 +108,17 @@ fn what_is_written_to_a_quorum_region_is_read_after_a_power_cut() {
         let world = world(&[64, 64, 64]);
         let pool = pool(&world, 3).await;
         with_region(&pool, "d1", "prod").await;
-        assert_eq!(pool.quorum_regions().read(DOCUMENT).await.unwrap(), b"");
+        assert_eq!(quorum::read(&pool, DOCUMENT).await.unwrap(), b"");
         for length in [1usize, 32 << 10, 0, 4088, 4089, 77] {
             let content: Vec<u8> = (0..length).map(|at| (at % 13) as u8).collect();
-            pool.quorum_regions()
-                .write(DOCUMENT, &content)
-                .await
-                .unwrap();
+            quorum::write(&pool, DOCUMENT, &content).await.unwrap();
             let after = world.after(Stop::PowerCut, length as u64);
             let again = open(&after, &[0, 1, 2]).await.unwrap();
-            assert_eq!(
-                again.quorum_regions().read(DOCUMENT).await.unwrap(),
-                content
-            );
+            assert_eq!(quorum::read(&again, DOCUMENT).await.unwrap(), content);
         }
-        let long = pool
-            .quorum_regions()
-            .write(DOCUMENT, &[0; (32 << 10) + 1])
-            .await;
+        let long = quorum::write(&pool, DOCUMENT, &[0; (32 << 10) + 1]).await;
         assert!(matches!(long, Err(QuorumError::TooLong(32_769))));
-        let none = pool.quorum_regions().read(Uuid::from_u128(7)).await;
+        let none = quorum::read(&pool, Uuid::from_u128(7)).await;
         assert!(matches!(none, Err(QuorumError::NoRegion(_))));
     });
 }
@@ -139,18 +128,15 @@ fn nobody_gets_the_space_of_a_quorum_region() {
     block_on(async {
         let world = world(&[64]);
         let pool = pool(&world, 1).await;
-        let info = |pool: &Pool<SimDevice>| block_on(pool.devices().get("d0")).unwrap();
+        let info = |pool: &Pool<SimDevice>| block_on(devices::get(pool, "d0")).unwrap();
         let free = info(&pool).free_bytes;
         // Reserved twice, released, and reserved for good: no space is lost.
-        pool.quorum_regions().reserve("d0", DOCUMENT).await.unwrap();
-        pool.quorum_regions().reserve("d0", DOCUMENT).await.unwrap();
-        pool.quorum_regions().release(DOCUMENT).await;
+        quorum::reserve(&pool, "d0", DOCUMENT).await.unwrap();
+        quorum::reserve(&pool, "d0", DOCUMENT).await.unwrap();
+        quorum::release(&pool, DOCUMENT).await;
         assert_eq!(info(&pool).free_bytes, free);
         let extent = with_region(&pool, "d0", "prod").await;
-        pool.quorum_regions()
-            .write(DOCUMENT, b"granted")
-            .await
-            .unwrap();
+        quorum::write(&pool, DOCUMENT, b"granted").await.unwrap();
         assert_eq!(info(&pool).free_bytes, free - extent.length_bytes);
         assert_eq!(info(&pool).volumes, ["domain prod (quorum)"]);
         let again = open(&world, &[0]).await.unwrap();
@@ -168,11 +154,8 @@ fn nobody_gets_the_space_of_a_quorum_region() {
             number += 1;
         }
         assert!(number > 3);
-        assert_eq!(
-            pool.quorum_regions().read(DOCUMENT).await.unwrap(),
-            b"granted"
-        );
-        pool.documents().remove(DOCUMENT).await.unwrap();
+        assert_eq!(quorum::read(&pool, DOCUMENT).await.unwrap(), b"granted");
+        documents::remove(&pool, DOCUMENT).await.unwrap();
         assert!(!info(&pool).volumes.contains(&"domain prod (quorum)".into()));
         assert!(open(&world, &[0]).await.is_ok());
     });
@@ -184,25 +167,25 @@ fn a_device_with_a_quorum_region_is_not_emptied() {
         let world = world(&[64, 64, 64, 64]);
         let pool = pool(&world, 3).await;
         with_region(&pool, "d1", "prod").await;
-        let removed = pool.devices().remove("d1").await.unwrap_err();
+        let removed = devices::remove(&pool, "d1").await.unwrap_err();
         assert!(removed.to_string().contains("domain prod"), "{removed}");
-        let evacuated = pool.devices().evacuate("d1", None).await.unwrap_err();
+        let evacuated = jobs::evacuate(&pool, "d1", None).await.unwrap_err();
         assert!(evacuated.to_string().contains("domain prod"), "{evacuated}");
-        let replaced = pool.devices().replace("d1", "d2", None).await.unwrap_err();
+        let replaced = jobs::replace(&pool, "d1", "d2", None).await.unwrap_err();
         assert!(matches!(replaced, PoolError::QuorumDevice { .. }));
         // To another device: then the first may go.
         with_region(&pool, "d2", "prod").await;
-        pool.devices().remove("d1").await.unwrap();
-        assert_eq!(pool.quorum_regions().read(DOCUMENT).await.unwrap(), b"");
-        pool.devices().remove("d0").await.unwrap();
-        pool.documents().remove(DOCUMENT).await.unwrap();
+        devices::remove(&pool, "d1").await.unwrap();
+        assert_eq!(quorum::read(&pool, DOCUMENT).await.unwrap(), b"");
+        devices::remove(&pool, "d0").await.unwrap();
+        documents::remove(&pool, DOCUMENT).await.unwrap();
         // Documents keep the last device.
-        pool.documents().put(document("prod", b"")).await.unwrap();
-        let last = pool.devices().remove("d2").await.unwrap_err();
+        documents::put(&pool, document("prod", b"")).await.unwrap();
+        let last = devices::remove(&pool, "d2").await.unwrap_err();
         assert!(last.to_string().contains("domain prod"), "{last}");
-        let other = pool.devices().remove_despite("d2", |it| it.name == "test");
+        let other = devices::remove_despite(&pool, "d2", |it| it.name == "test");
         assert!(matches!(other.await, Err(PoolError::DeviceInUse { .. })));
-        let named = pool.devices().remove_despite("d2", |it| it.name == "prod");
+        let named = devices::remove_despite(&pool, "d2", |it| it.name == "prod");
         named.await.unwrap();
         assert_eq!(pool.uuid().await, None);
     });
@@ -215,27 +198,19 @@ fn losing_the_quorum_device_costs_nothing_else() {
         let pool = pool(&world, 3).await;
         let volume = pool.volume_create(request("v", 1)).await.unwrap();
         with_region(&pool, "d2", "prod").await;
-        pool.quorum_regions()
-            .write(DOCUMENT, b"granted")
-            .await
-            .unwrap();
+        quorum::write(&pool, DOCUMENT, b"granted").await.unwrap();
         world.die(2);
-        assert!(pool.quorum_regions().read(DOCUMENT).await.is_err());
-        assert!(
-            pool.quorum_regions()
-                .write(DOCUMENT, b"more")
-                .await
-                .is_err()
-        );
+        assert!(quorum::read(&pool, DOCUMENT).await.is_err());
+        assert!(quorum::write(&pool, DOCUMENT, b"more").await.is_err());
         volume.write(0, vec![1; 4096].into()).await.unwrap();
         // The document can still change, and be read without the device.
-        let mut record = pool.documents().list("domain").await.remove(0);
+        let mut record = documents::list(&pool, "domain").await.remove(0);
         record.body = b"changed".to_vec();
-        pool.documents().put(record.clone()).await.unwrap();
+        documents::put(&pool, record.clone()).await.unwrap();
         let again = open(&world, &[0, 1]).await.unwrap();
-        assert_eq!(again.documents().list("domain").await, [record]);
+        assert_eq!(documents::list(&again, "domain").await, [record]);
         assert!(matches!(
-            again.quorum_regions().read(DOCUMENT).await,
+            quorum::read(&again, DOCUMENT).await,
             Err(QuorumError::Device(PoolError::DeviceMissing { .. }))
         ));
         assert!(again.volume("v").unwrap().fault().is_none());
@@ -246,9 +221,9 @@ fn losing_the_quorum_device_costs_nothing_else() {
 type View = (Option<(String, Vec<u8>)>, Option<Vec<u8>>);
 
 async fn view(pool: &Pool<SimDevice>) -> View {
-    let document = pool.documents().list("domain").await.pop();
+    let document = documents::list(pool, "domain").await.pop();
     let region = match document.as_ref().map(|record| record.extents.len()) {
-        Some(1) => Some(pool.quorum_regions().read(DOCUMENT).await.unwrap()),
+        Some(1) => Some(quorum::read(pool, DOCUMENT).await.unwrap()),
         _ => None,
     };
     (document.map(|record| (record.name, record.body)), region)
@@ -264,36 +239,25 @@ fn a_crash_at_any_write_leaves_documents_and_regions_before_or_after_a_change() 
         views.push(view(&pool).await);
         for step in 1u64.. {
             match step {
-                1 => pool
-                    .documents()
-                    .put(document("a", &[1; 9000]))
+                1 => documents::put(&pool, document("a", &[1; 9000]))
                     .await
                     .unwrap(),
                 2 => drop(with_region(&pool, "d1", "a").await),
                 3..=6 => {
                     let content = vec![step as u8; [9000, 1, 5000, 300][step as usize - 3]];
-                    pool.quorum_regions()
-                        .write(DOCUMENT, &content)
-                        .await
-                        .unwrap();
+                    quorum::write(&pool, DOCUMENT, &content).await.unwrap();
                 }
                 7 => {
-                    let mut record = pool.documents().list("domain").await.remove(0);
+                    let mut record = documents::list(&pool, "domain").await.remove(0);
                     record.body = vec![7; 20_000];
-                    pool.documents().put(record).await.unwrap();
+                    documents::put(&pool, record).await.unwrap();
                 }
                 8 => drop(with_region(&pool, "d2", "b").await),
-                9 => pool
-                    .quorum_regions()
-                    .write(DOCUMENT, b"on d2")
+                9 => quorum::write(&pool, DOCUMENT, b"on d2").await.unwrap(),
+                10 => documents::put(&pool, document("b", b"no region"))
                     .await
                     .unwrap(),
-                10 => pool
-                    .documents()
-                    .put(document("b", b"no region"))
-                    .await
-                    .unwrap(),
-                11 => pool.documents().remove(DOCUMENT).await.unwrap(),
+                11 => documents::remove(&pool, DOCUMENT).await.unwrap(),
                 _ => break,
             }
             views.push(view(&pool).await);
@@ -316,16 +280,10 @@ fn a_crash_at_any_write_leaves_documents_and_regions_before_or_after_a_change() 
                 adopted += 1;
             }
             if found.1.is_some() {
-                pool.quorum_regions()
-                    .write(DOCUMENT, b"after")
-                    .await
-                    .unwrap();
-                assert_eq!(
-                    pool.quorum_regions().read(DOCUMENT).await.unwrap(),
-                    b"after"
-                );
+                quorum::write(&pool, DOCUMENT, b"after").await.unwrap();
+                assert_eq!(quorum::read(&pool, DOCUMENT).await.unwrap(), b"after");
             }
-            pool.documents().put(document("after", b"")).await.unwrap();
+            documents::put(&pool, document("after", b"")).await.unwrap();
         });
     });
     assert!(points > 100 && adopted > 10, "{points} {adopted}");
@@ -340,13 +298,13 @@ fn a_document_changes_while_the_quorum_device_hangs() {
     world.hang(2);
     let asked = world.time();
     let (read, put) = world.run(async {
-        let mut record = pool.documents().list("domain").await.remove(0);
+        let mut record = documents::list(&pool, "domain").await.remove(0);
         record.body = b"changed".to_vec();
         let put = async {
-            pool.documents().put(record).await.unwrap();
+            documents::put(&pool, record).await.unwrap();
             world.time() - asked
         };
-        zip(pool.quorum_regions().read(DOCUMENT), put).await
+        zip(quorum::read(&pool, DOCUMENT), put).await
     });
     assert!(read.is_err());
     assert!(put < QUORUM_LIMIT, "{put:?}");

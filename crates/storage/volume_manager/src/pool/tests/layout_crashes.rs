@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::pool::devices;
 use pool_config::VolumeRecord;
 
 /// Name and size of each volume, and the names of the devices.
@@ -12,12 +13,7 @@ async fn view(pool: &Pool<SimDevice>) -> View {
     let volumes = pool.volumes();
     let volumes = volumes.iter().map(|volume| volume.record());
     let sizes = volumes.map(|record| (record.name.clone(), record.size_bytes));
-    let devices = pool
-        .devices()
-        .list()
-        .await
-        .into_iter()
-        .map(|info| info.name);
+    let devices = devices::list(pool).await.into_iter().map(|info| info.name);
     (sizes.collect(), devices.collect())
 }
 
@@ -29,9 +25,7 @@ async fn plex(
     plex: usize,
 ) -> Vec<u8> {
     // Device `d3` is disk 3.
-    let disks: BTreeMap<Uuid, usize> = pool
-        .devices()
-        .list()
+    let disks: BTreeMap<Uuid, usize> = devices::list(pool)
         .await
         .into_iter()
         .map(|info| (info.uuid, usize::from(info.name.as_bytes()[1] - b'0')))
@@ -97,7 +91,7 @@ fn before_or_after_and_never_what_others_left() {
                 }
                 7 => {
                     let source = source(&world, 4);
-                    drop(pool.devices().add_with("d4", source, true).await.unwrap());
+                    drop(devices::add_with(&pool, "d4", source, true).await.unwrap());
                 }
                 8 => pool.volume_delete("other").await.unwrap(),
                 9 => pool.volume_grow("m3", 3 * MIB).await.unwrap(),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
+use crate::pool::devices;
 use crate::pool::space::free_maps;
 use pool_config::{Config, DeviceRole, PlexLayout, VolumeRecord};
 
@@ -106,7 +107,7 @@ fn check(pool: &Pool<SimDevice>) {
 
 /// Every plex reads as zeroes from `from` on; looked at on the disks, below the data path.
 fn zero_from(world: &SimWorld, pool: &Pool<SimDevice>, record: &VolumeRecord, from: u64) {
-    let disks: Vec<Uuid> = block_on(pool.devices().list())
+    let disks: Vec<Uuid> = block_on(devices::list(pool))
         .iter()
         .map(|info| info.uuid)
         .collect();
@@ -128,7 +129,7 @@ fn zero_from(world: &SimWorld, pool: &Pool<SimDevice>, record: &VolumeRecord, fr
 
 /// Fills the part of every plex that no write has reached: what a job leaves behind the end of what it copied.
 fn soil(world: &SimWorld, pool: &Pool<SimDevice>, record: &VolumeRecord) {
-    let disks: Vec<Uuid> = block_on(pool.devices().list())
+    let disks: Vec<Uuid> = block_on(devices::list(pool))
         .iter()
         .map(|info| info.uuid)
         .collect();
@@ -171,14 +172,14 @@ fn copies_never_grow_onto_one_device() {
         ..request("v", 10)
     };
     let before = block_on(pool.volume_create(request)).unwrap().record();
-    block_on(pool.devices().add("d2", source(&world, 2))).unwrap();
+    block_on(devices::add(&pool, "d2", source(&world, 2))).unwrap();
     let refused = block_on(pool.volume_grow("v", 30 * MIB));
     assert!(
         matches!(refused, Err(PoolError::NoSpace { .. })),
         "{refused:?}"
     );
     assert_eq!(pool.volume("v").unwrap().record(), before);
-    block_on(pool.devices().add("d3", source(&world, 3))).unwrap();
+    block_on(devices::add(&pool, "d3", source(&world, 3))).unwrap();
     block_on(pool.volume_grow("v", 30 * MIB)).unwrap();
     check(&pool);
 }
@@ -208,10 +209,11 @@ fn copies_grow_where_the_others_leave_them_room() {
     };
     block_on(pool.volume_create(request)).unwrap();
     for disk in [2, 3] {
-        block_on(
-            pool.devices()
-                .add(&format!("d{disk}"), source(&world, disk)),
-        )
+        block_on(devices::add(
+            &pool,
+            &format!("d{disk}"),
+            source(&world, disk),
+        ))
         .unwrap();
     }
     block_on(pool.volume_grow("v", 55 * MIB)).unwrap();
@@ -318,7 +320,7 @@ proptest! {
         for volume in pool.volumes() {
             block_on(pool.volume_delete(&volume.record().name)).unwrap();
         }
-        for info in block_on(pool.devices().list()) {
+        for info in block_on(devices::list(&pool)) {
             prop_assert_eq!(info.free_bytes, info.capacity_bytes);
         }
         let _ = created;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::pool::devices;
 
 const ELSEWHERE: Uuid = Uuid::from_u128(0xe15e);
 
@@ -68,7 +69,7 @@ fn an_exported_pool_is_empty_and_comes_up_elsewhere_with_all_that_it_had() {
         let rebooted = open(&world, &[0, 1, 2]).await.unwrap();
         assert_eq!(keys(&rebooted, "v").await.registrants.len(), 0);
         // The empty pool can become another one.
-        pool.devices().add("new", source(&world, 3)).await.unwrap();
+        devices::add(&pool, "new", source(&world, 3)).await.unwrap();
     });
 }
 
@@ -101,7 +102,7 @@ fn a_failed_import_leaves_the_pool_empty() {
         assert_eq!(pool.info().await.unwrap().missing, ["d0"]);
         assert_eq!(pool.volume("v").unwrap().fault().is_some(), {
             let record = pool.volume("v").unwrap().record();
-            let d0 = pool.devices().get("d0").await.unwrap().uuid;
+            let d0 = devices::get(&pool, "d0").await.unwrap().uuid;
             record.plexes[0].is_on(d0)
         });
     });

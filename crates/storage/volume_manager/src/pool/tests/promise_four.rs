@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::pool::devices;
 
 /// Every byte range of the disks that somebody owns, with the owner.
 fn owners(pool: &Pool<SimDevice>, devices: &[Uuid]) -> Vec<(usize, u64, u64, String)> {
@@ -64,7 +65,7 @@ proptest! {
             let pool = pool(&world, 2).await;
             let mut devices = Vec::new();
             for name in ["d0", "d1"] {
-                devices.push(pool.devices().get(name).await.unwrap().uuid);
+                devices.push(devices::get(&pool, name).await.unwrap().uuid);
             }
             for (number, op) in ops.into_iter().enumerate() {
                 let volumes = pool.volumes();

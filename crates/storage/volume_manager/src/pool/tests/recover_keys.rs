@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use reservation::{Lost, LostUntil};
 
 use super::*;
+use crate::pool::recover_keys;
 use block::simulation::Stop;
 
 /// Five disks; the keys of volume `v` on the first three, its data on the fourth.
@@ -63,7 +64,7 @@ fn a_minority_is_shown_and_chosen_and_never_contradicted_by_what_comes_back() {
         let volume = pool.volume("v").unwrap();
         commit(&volume, 4).await;
         world.fail(2, false, false, false);
-        let whole = pool.keys_recovery().inspect("v").await.unwrap();
+        let whole = recover_keys::inspect(&pool, "v").await.unwrap();
         assert_eq!((whole.problem, whole.current), (None, Some(0)));
         assert!(matches!(whole.replicas[2].state, KeysCopy::Stale(_)));
         drop(pool);
@@ -71,7 +72,7 @@ fn a_minority_is_shown_and_chosen_and_never_contradicted_by_what_comes_back() {
         let pool = open(&world, &[2, 3, 4]).await.unwrap();
         let fault = pool.volume("v").unwrap().fault().unwrap();
         assert!(fault.contains("1 of 3"), "{fault}");
-        let said = pool.keys_recovery().inspect("v").await.unwrap();
+        let said = recover_keys::inspect(&pool, "v").await.unwrap();
         assert!(said.problem.as_ref().unwrap().contains("1 of 3"));
         assert_eq!(generations(&said), [(vec!["d2"], 3)]);
         let states: Vec<String> = said.replicas.iter().map(|r| r.state.to_string()).collect();
@@ -84,15 +85,11 @@ fn a_minority_is_shown_and_chosen_and_never_contradicted_by_what_comes_back() {
             ("x", token),
         ] {
             assert!(matches!(
-                pool.keys_recovery()
-                    .recover("v", from, token, LostUntil::Registered)
-                    .await,
+                recover_keys::recover(&pool, "v", from, token, LostUntil::Registered).await,
                 Err(PoolError::KeysNotThere { .. })
             ));
         }
-        let volume = pool
-            .keys_recovery()
-            .recover("v", "d2", token, LostUntil::Registered)
+        let volume = recover_keys::recover(&pool, "v", "d2", token, LostUntil::Registered)
             .await
             .unwrap();
         assert_eq!(volume.fault(), None);
@@ -107,9 +104,7 @@ fn a_minority_is_shown_and_chosen_and_never_contradicted_by_what_comes_back() {
             .collect();
         assert_eq!(on.len(), 3, "on others than those that were named, too");
         assert!(matches!(
-            pool.keys_recovery()
-                .recover("v", "d2", token, LostUntil::Registered)
-                .await,
+            recover_keys::recover(&pool, "v", "d2", token, LostUntil::Registered).await,
             Err(PoolError::KeysHaveQuorum { .. })
         ));
         drop(pool);
@@ -137,10 +132,9 @@ fn a_crash_in_a_recovery_leaves_everything_as_it_was_or_the_volume_served() {
     let token = block_on(async {
         drop(five(&world).await);
         let pool = open(&world, &[2, 3, 4]).await.unwrap();
-        let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
+        let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
         world.record();
-        pool.keys_recovery()
-            .recover("v", "d2", token, LostUntil::Registered)
+        recover_keys::recover(&pool, "v", "d2", token, LostUntil::Registered)
             .await
             .unwrap();
         world.mark(1);
@@ -160,11 +154,9 @@ fn a_crash_in_a_recovery_leaves_everything_as_it_was_or_the_volume_served() {
             }
             before += 1;
             assert_eq!(mark, None, "it was answered and is not there");
-            let said = pool.keys_recovery().inspect("v").await.unwrap();
+            let said = recover_keys::inspect(&pool, "v").await.unwrap();
             assert_eq!(said.versions[0].token, token);
-            let volume = pool
-                .keys_recovery()
-                .recover("v", "d2", token, LostUntil::Registered)
+            let volume = recover_keys::recover(&pool, "v", "d2", token, LostUntil::Registered)
                 .await
                 .unwrap();
             assert!(everything_is_recovered(&loaded(&volume).await));
@@ -198,7 +190,7 @@ fn a_fork_is_shown_with_both_sides_and_either_can_be_chosen() {
             let pool = open(&world, &[0, 1, 2, 3, 4]).await.unwrap();
             let fault = pool.volume("v").unwrap().fault().unwrap();
             assert!(fault.contains("no crash explains"), "{fault}");
-            let said = pool.keys_recovery().inspect("v").await.unwrap();
+            let said = recover_keys::inspect(&pool, "v").await.unwrap();
             assert_eq!(said.current, None);
             let mut sides = generations(&said);
             sides.sort();
@@ -209,9 +201,7 @@ fn a_fork_is_shown_with_both_sides_and_either_can_be_chosen() {
                 .map(|version| version.token)
                 .next()
                 .unwrap();
-            let volume = pool
-                .keys_recovery()
-                .recover("v", chosen, token, LostUntil::Registered)
+            let volume = recover_keys::recover(&pool, "v", chosen, token, LostUntil::Registered)
                 .await
                 .unwrap();
             let state = loaded(&volume).await;
@@ -233,7 +223,7 @@ fn what_was_served_and_lost_its_quorum_is_recovered_too() {
         }
         let region = volume.private_region().unwrap();
         assert!(region.commit(&state(9)).await.is_err());
-        let said = pool.keys_recovery().inspect("v").await.unwrap();
+        let said = recover_keys::inspect(&pool, "v").await.unwrap();
         assert!(said.problem.is_some());
         let unreadable =
             |status: &KeysReplicaStatus| matches!(status.state, KeysCopy::Unreadable(_));
@@ -245,9 +235,7 @@ fn what_was_served_and_lost_its_quorum_is_recovered_too() {
             inner.devices[&record.uuid].fail("dead");
         }
         let token = said.versions[0].token;
-        let new = pool
-            .keys_recovery()
-            .recover("v", "d2", token, LostUntil::Registered)
+        let new = recover_keys::recover(&pool, "v", "d2", token, LostUntil::Registered)
             .await
             .unwrap();
         assert!(
@@ -280,12 +268,11 @@ fn a_recovery_that_fails_leaves_a_served_volume_as_it_was() {
         }
         let region = volume.private_region().unwrap();
         assert!(region.commit(&state(9)).await.is_err());
-        let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
+        let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
         // The only device that is left cannot be written: it is no majority of anything.
         world.fail(2, false, true, false);
         assert!(
-            pool.keys_recovery()
-                .recover("v", "d2", token, LostUntil::Registered)
+            recover_keys::recover(&pool, "v", "d2", token, LostUntil::Registered)
                 .await
                 .is_err()
         );

@@ -3,6 +3,7 @@
 use futures_lite::future::{or, zip};
 
 use super::*;
+use crate::pool::devices;
 use block::simulation;
 
 #[test]
@@ -30,7 +31,7 @@ fn a_volume_that_is_deleted_while_it_grows_stays_deleted() {
                 Err(error) => panic!("{error}"),
             }
             assert!(pool.volume("v").is_err());
-            for info in pool.devices().list().await {
+            for info in devices::list(&pool).await {
                 assert_eq!(info.free_bytes, info.capacity_bytes);
             }
             assert!(open(&world, &[0, 1]).await.unwrap().volumes().is_empty());

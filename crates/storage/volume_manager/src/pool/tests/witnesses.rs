@@ -1,19 +1,20 @@
 //! The witness beside two disks.
 
 use super::*;
+use crate::pool::devices;
 use pool_config::DeviceRole;
 
 /// Two disks of 64 MiB and one of 32 MiB for the witness.
 async fn with_witness(world: &SimWorld) -> Pool<SimDevice> {
     let pool = pool(world, 2).await;
-    assert!(pool.devices().witness_needed().await);
-    let info = pool.devices().witness_add(source(world, 2)).await.unwrap();
+    assert!(devices::witness_needed(&pool).await);
+    let info = devices::witness_add(&pool, source(world, 2)).await.unwrap();
     assert_eq!(
         (info.name.as_str(), info.role),
         ("witness", DeviceRole::Witness)
     );
-    assert!(!pool.devices().witness_needed().await);
-    assert!(pool.devices().witnesses_to_remove().await.is_empty());
+    assert!(!devices::witness_needed(&pool).await);
+    assert!(devices::witnesses_to_remove(&pool).await.is_empty());
     pool
 }
 
@@ -48,7 +49,7 @@ fn it_holds_keys_and_no_data_and_one_of_three_may_be_lost() {
             .unwrap()
             .to_string();
         assert!(error.contains("witness holds no data"), "{error}");
-        let uuid = pool.devices().get("witness").await.unwrap().uuid;
+        let uuid = devices::get(&pool, "witness").await.unwrap().uuid;
         for record in &volumes {
             assert!(record.plexes.iter().all(|plex| !plex.is_on(uuid)));
             assert_eq!(record.keys.len(), 3);
@@ -80,7 +81,7 @@ fn it_holds_keys_and_no_data_and_one_of_three_may_be_lost() {
                     pool.grant(name, "iqn.x", Access::Rw).await.unwrap();
                 }
             }
-            assert_eq!(pool.devices().witness_needed().await, lost == 2);
+            assert_eq!(devices::witness_needed(&pool).await, lost == 2);
         }
     });
 }
@@ -91,13 +92,11 @@ fn a_third_disk_makes_it_superfluous_and_one_disk_alone_too() {
     block_on(async {
         let pool = with_witness(&world).await;
         pool.volume_create(request("v", 4)).await.unwrap();
-        pool.devices().add("d3", source(&world, 3)).await.unwrap();
-        let surplus = pool.devices().witnesses_to_remove().await;
+        devices::add(&pool, "d3", source(&world, 3)).await.unwrap();
+        let surplus = devices::witnesses_to_remove(&pool).await;
         assert_eq!(names(&surplus), ["witness"]);
         assert_eq!(surplus[0].volumes, ["v"]);
-        let error = pool
-            .devices()
-            .remove("witness")
+        let error = devices::remove(&pool, "witness")
             .await
             .err()
             .unwrap()
@@ -105,39 +104,40 @@ fn a_third_disk_makes_it_superfluous_and_one_disk_alone_too() {
         assert!(error.contains("v (keys)"), "{error}");
         // The keeper moves the keys; here the volume goes.
         pool.volume_delete("v").await.unwrap();
-        pool.devices().remove("witness").await.unwrap();
+        devices::remove(&pool, "witness").await.unwrap();
         assert!(
-            pool.devices().witnesses_to_remove().await.is_empty()
-                && !pool.devices().witness_needed().await
+            devices::witnesses_to_remove(&pool).await.is_empty()
+                && !devices::witness_needed(&pool).await
         );
         // Back to two.
-        pool.devices().remove("d3").await.unwrap();
-        assert!(pool.devices().witness_needed().await);
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
-        pool.devices().remove("d1").await.unwrap();
+        devices::remove(&pool, "d3").await.unwrap();
+        assert!(devices::witness_needed(&pool).await);
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
+        devices::remove(&pool, "d1").await.unwrap();
         assert_eq!(
-            names(&pool.devices().witnesses_to_remove().await),
+            names(&devices::witnesses_to_remove(&pool).await),
             ["witness"]
         );
-        let more = pool.devices().witness_add(source(&world, 1)).await.unwrap();
+        let more = devices::witness_add(&pool, source(&world, 1))
+            .await
+            .unwrap();
         assert_eq!(more.name, "witness-2");
         assert_eq!(
-            names(&pool.devices().witnesses_to_remove().await),
+            names(&devices::witnesses_to_remove(&pool).await),
             ["witness", "witness-2"]
         );
         // The last disk takes the pool with it, and the witnesses' labels.
-        pool.devices().remove("d0").await.unwrap();
+        devices::remove(&pool, "d0").await.unwrap();
         assert!(pool.info().await.is_none());
         for disk in [0, 1, 2] {
-            pool.devices()
-                .add("new", source(&world, disk))
+            devices::add(&pool, "new", source(&world, disk))
                 .await
                 .unwrap();
-            pool.devices().remove("new").await.unwrap();
+            devices::remove(&pool, "new").await.unwrap();
         }
-        let error = pool
-            .devices()
-            .witness_add(source(&world, 2))
+        let error = devices::witness_add(&pool, source(&world, 2))
             .await
             .err()
             .unwrap();
@@ -151,24 +151,26 @@ fn one_whose_file_was_lost_is_replaced() {
     block_on(async {
         drop(with_witness(&world).await);
         let pool = open(&world, &[0, 1]).await.unwrap();
-        assert!(pool.devices().witness_needed().await);
+        assert!(devices::witness_needed(&pool).await);
         assert!(
-            pool.devices().witnesses_to_remove().await.is_empty(),
+            devices::witnesses_to_remove(&pool).await.is_empty(),
             "not before there is another"
         );
-        let new = pool.devices().witness_add(source(&world, 3)).await.unwrap();
+        let new = devices::witness_add(&pool, source(&world, 3))
+            .await
+            .unwrap();
         assert_eq!(new.name, "witness-2");
-        assert!(!pool.devices().witness_needed().await);
+        assert!(!devices::witness_needed(&pool).await);
         assert_eq!(
-            names(&pool.devices().witnesses_to_remove().await),
+            names(&devices::witnesses_to_remove(&pool).await),
             ["witness"]
         );
-        pool.devices().remove("witness").await.unwrap();
+        devices::remove(&pool, "witness").await.unwrap();
         assert_eq!(pool.info().await.unwrap().config_members, 3);
         // The old one comes up again: it is outvoted and left out.
         let pool = open(&world, &[0, 1, 2, 3]).await.unwrap();
         assert_eq!(
-            names(&pool.devices().list().await),
+            names(&devices::list(&pool).await),
             ["d0", "d1", "witness-2"]
         );
         for lost in [0, 1, 3] {
@@ -186,15 +188,19 @@ fn crashes() {
         let pool = pool(&world, 2).await;
         pool.volume_create(request("v", 1)).await.unwrap();
         world.record();
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
         world.mark(1);
         drop(pool);
         let pool = open(&world, &[0, 1]).await.unwrap();
-        pool.devices().witness_add(source(&world, 3)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 3))
+            .await
+            .unwrap();
         world.mark(2);
-        pool.devices().remove("witness").await.unwrap();
+        devices::remove(&pool, "witness").await.unwrap();
         world.mark(3);
-        pool.devices().remove("witness-2").await.unwrap();
+        devices::remove(&pool, "witness-2").await.unwrap();
         world.mark(4);
     });
     let mut points = 0;
@@ -210,7 +216,7 @@ fn crashes() {
         };
         block_on(async {
             let pool = open(&world, &[0, 1, 2, 3]).await.unwrap();
-            let devices = pool.devices().list().await;
+            let devices = devices::list(&pool).await;
             let found: Vec<&str> = devices
                 .iter()
                 .filter(|info| info.role == DeviceRole::Witness)
@@ -223,17 +229,16 @@ fn crashes() {
             );
             assert_eq!(pool.volume("v").unwrap().fault(), None);
             // It goes on: the daemon's next round brings what is right.
-            while let Some(info) = pool.devices().witnesses_to_remove().await.first() {
-                pool.devices().remove(&info.name).await.unwrap();
+            while let Some(info) = devices::witnesses_to_remove(&pool).await.first() {
+                devices::remove(&pool, &info.name).await.unwrap();
             }
-            if pool.devices().witness_needed().await {
-                let free = if pool.devices().list().await.len() == 2 {
+            if devices::witness_needed(&pool).await {
+                let free = if devices::list(&pool).await.len() == 2 {
                     3
                 } else {
                     2
                 };
-                pool.devices()
-                    .witness_add(source(&world, free))
+                devices::witness_add(&pool, source(&world, free))
                     .await
                     .unwrap();
             }

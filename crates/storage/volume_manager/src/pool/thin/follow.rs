@@ -8,7 +8,7 @@ use pool_config::{BranchRecord, Change, Config, VolumeRecord};
 use volume::thin::Changed;
 
 use super::groups::group_of;
-use crate::pool::parts::ThinVolumes;
+use crate::pool::Pool;
 
 /// How long a new volume waits for the checksums of its slabs. A slab that moves or lacks room gets them later.
 const CHECKSUM_PATIENCE: Duration = Duration::from_secs(3);
@@ -86,82 +86,85 @@ impl ThinChanges {
     }
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// Hands all branches and their readers to the map. It visits every volume.
-    pub(in crate::pool) fn follow(self, config: &Config) {
-        if self.pool.contradictions.load().concern_chunks {
-            return;
-        }
-        let map = self.map();
-        map.set_reclaim_held(config.pool.reclaim_held);
-        map.follow(config.branches.values(), config.volumes.values());
-        self.note_use(config);
-        self.ask_for_survey();
+/// Hands all branches and their readers to the map. It visits every volume.
+pub(in crate::pool) fn follow<D: BlockDevice>(pool: &Pool<D>, config: &Config) {
+    if pool.contradictions.load().concern_chunks {
+        return;
     }
+    let map = super::map(pool);
+    map.set_reclaim_held(config.pool.reclaim_held);
+    map.follow(config.branches.values(), config.volumes.values());
+    note_use(pool, config);
+    super::ask_for_survey(pool);
+}
 
-    /// Hands what one commit has changed to the map. `config` is its result.
-    pub(in crate::pool) fn follow_commit(self, config: &Config, changes: &ThinChanges) {
-        if changes.is_empty() || self.pool.contradictions.load().concern_chunks {
-            return;
-        }
-        let branches = Vec::from_iter(changes.branches.values().map(borrowed));
-        let volumes = Vec::from_iter(changes.volumes.iter().map(borrowed));
-        let map = self.map();
-        map.set_reclaim_held(config.pool.reclaim_held);
-        map.follow_commit(&branches, &volumes);
-        self.note_use(config);
-        let mut records = changes
-            .volumes
-            .iter()
-            .filter_map(|(_, after)| after.as_ref());
-        if !changes.only_creates() || records.any(|record| self.has_unprotected_slab(record)) {
-            self.ask_for_survey();
-        }
+/// Hands what one commit has changed to the map. `config` is its result.
+pub(in crate::pool) fn follow_commit<D: BlockDevice>(
+    pool: &Pool<D>,
+    config: &Config,
+    changes: &ThinChanges,
+) {
+    if changes.is_empty() || pool.contradictions.load().concern_chunks {
+        return;
     }
-
-    /// Waits until the keeper has given checksums to the slabs of a new volume, so that its first writes are protected.
-    pub(in crate::pool) async fn wait_for_checksums(self, record: &VolumeRecord) {
-        let clock = &self.pool.clock;
-        let deadline = clock.now() + CHECKSUM_PATIENCE;
-        while record.thin.is_some()
-            && self.has_unprotected_slab(record)
-            && self.pool.keeper.is_running()
-            && clock.now() < deadline
-        {
-            clock.sleep(POLL_INTERVAL).await;
-        }
+    let branches = Vec::from_iter(changes.branches.values().map(borrowed));
+    let volumes = Vec::from_iter(changes.volumes.iter().map(borrowed));
+    let map = super::map(pool);
+    map.set_reclaim_held(config.pool.reclaim_held);
+    map.follow_commit(&branches, &volumes);
+    note_use(pool, config);
+    let mut records = changes
+        .volumes
+        .iter()
+        .filter_map(|(_, after)| after.as_ref());
+    if !changes.only_creates() || records.any(|record| has_unprotected_slab(pool, record)) {
+        super::ask_for_survey(pool);
     }
+}
 
-    /// Whether a volume has checksums, and reads or may write a slab without any.
-    fn has_unprotected_slab(self, record: &VolumeRecord) -> bool {
-        if record.checksums.is_none() {
-            return false;
-        }
-        let of_group = self
-            .slabs()
-            .into_iter()
-            .filter(|slab| Some(slab.group) == group_of(record));
-        let mut numbers = of_group
-            .map(|slab| slab.number)
-            .chain(self.map().slabs_of(record.branches()));
-        numbers.any(|number| {
-            self.slab(number)
-                .is_some_and(|slab| slab.record().checksums.is_none())
-        })
+/// Waits until the keeper has given checksums to the slabs of a new volume, so that its first writes are protected.
+pub(in crate::pool) async fn wait_for_checksums<D: BlockDevice>(
+    pool: &Pool<D>,
+    record: &VolumeRecord,
+) {
+    let clock = &pool.clock;
+    let deadline = clock.now() + CHECKSUM_PATIENCE;
+    while record.thin.is_some()
+        && has_unprotected_slab(pool, record)
+        && pool.keeper.is_running()
+        && clock.now() < deadline
+    {
+        clock.sleep(POLL_INTERVAL).await;
     }
+}
 
-    /// Notes whether the keeper of slabs is needed, and what it may do.
-    fn note_use(self, config: &Config) {
-        let is_in_use =
-            !config.branches.is_empty() || config.volumes.values().any(VolumeRecord::is_slab);
-        let was_in_use = {
-            let mut memory = self.memory();
-            memory.is_reclaim_held = config.pool.reclaim_held;
-            std::mem::replace(&mut memory.is_in_use, is_in_use)
-        };
-        if is_in_use && !was_in_use {
-            self.pool.keeper.wake();
-            self.ask_for_survey();
-        }
+/// Whether a volume has checksums, and reads or may write a slab without any.
+fn has_unprotected_slab<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> bool {
+    if record.checksums.is_none() {
+        return false;
+    }
+    let of_group = super::slabs(pool)
+        .into_iter()
+        .filter(|slab| Some(slab.group) == group_of(record));
+    let mut numbers = of_group
+        .map(|slab| slab.number)
+        .chain(super::map(pool).slabs_of(record.branches()));
+    numbers.any(|number| {
+        super::slab(pool, number).is_some_and(|slab| slab.record().checksums.is_none())
+    })
+}
+
+/// Notes whether the keeper of slabs is needed, and what it may do.
+fn note_use<D: BlockDevice>(pool: &Pool<D>, config: &Config) {
+    let is_in_use =
+        !config.branches.is_empty() || config.volumes.values().any(VolumeRecord::is_slab);
+    let was_in_use = {
+        let mut memory = super::memory(pool);
+        memory.is_reclaim_held = config.pool.reclaim_held;
+        std::mem::replace(&mut memory.is_in_use, is_in_use)
+    };
+    if is_in_use && !was_in_use {
+        pool.keeper.wake();
+        super::ask_for_survey(pool);
     }
 }

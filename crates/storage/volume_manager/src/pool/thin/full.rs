@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use block::BlockDevice;
 use pool_config::{GiveUpSnapshots, SnapshotRecord, SnapshotState, VolumeRecord};
+use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::{Demand, FamilyUsage, SlabState};
 
 use super::groups::group_of;
-use super::survey::{Removal, is_empty};
-use crate::pool::PoolError;
-use crate::pool::keeper::PoolEvent;
-use crate::pool::moves::Way;
-use crate::pool::parts::ThinVolumes;
+use super::survey::{self, Removal, is_empty};
+use super::vacated;
+use crate::pool::moves::{self, Way};
+use crate::pool::{Pool, PoolError};
 
 /// How long a write waits for room before the first snapshot is given up, and then before each further one.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const YIELDING: Duration = Duration::from_secs(5);
 
 /// The writes of a group that found no slot.
 #[derive(Clone, Copy)]
-pub(super) struct Waiting {
+pub struct Waiting {
     since: Duration,
     last_seen: Duration,
     last_loss: Option<Duration>,
@@ -100,279 +100,271 @@ fn freed_by(usage: &FamilyUsage, expendable: &BTreeSet<Uuid>) -> (u64, u64) {
     )
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// The groups whose writes have waited for room, since the pool was opened.
-    pub fn shortages(self) -> BTreeMap<Uuid, Shortage> {
-        let now = self.pool.clock.now();
-        let shortage = |waiting: &Waiting| Shortage {
-            lasted: waiting.last_seen.saturating_sub(waiting.since),
-            ended_ago: waiting.ended_ago(now),
-        };
-        let memory = self.memory();
-        memory
-            .shortages
+/// The groups whose writes have waited for room, since the pool was opened.
+pub fn shortages<D: BlockDevice>(pool: &Pool<D>) -> BTreeMap<Uuid, Shortage> {
+    let now = pool.clock.now();
+    let shortage = |waiting: &Waiting| Shortage {
+        lasted: waiting.last_seen.saturating_sub(waiting.since),
+        ended_ago: waiting.ended_ago(now),
+    };
+    let memory = super::memory(pool);
+    memory
+        .shortages
+        .iter()
+        .map(|(group, it)| (*group, shortage(it)))
+        .collect()
+}
+
+/// Whether writes of a group wait for room now. It does not take the pool's lock.
+pub fn is_short<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> bool {
+    let now = pool.clock.now();
+    let waiting = super::memory(pool).shortages.get(&group).copied();
+    waiting.is_some_and(|it| it.ended_ago(now).is_none())
+}
+
+/// Whether slots may soon become free without any help.
+fn is_freeing<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    let mut slabs = super::slabs(pool).into_iter();
+    slabs.any(|it| it.freeing_slots > 0 || matches!(it.state, SlabState::Loading))
+        || super::map(pool).is_collecting()
+}
+
+/// Deletes all empty slabs, because something else needs their room. It first waits for those that are being emptied.
+pub(in crate::pool) async fn release_room<D: BlockDevice>(pool: &Pool<D>) {
+    if !super::is_in_use(pool) || super::is_reclaim_held(pool) {
+        return;
+    }
+    let (clock, began) = (&pool.clock, pool.clock.now());
+    while is_freeing(pool) && pool.keeper.is_running() && clock.now() < began + FREEING_PATIENCE {
+        clock.sleep(POLL_INTERVAL).await;
+    }
+    if let Err(error) = delete_empty_slabs(pool, None).await {
+        tracing::warn!(%error, "the empty slabs could not be deleted");
+    }
+}
+
+/// Deletes the empty slabs of all groups but one, unless a move keeps them. Returns whether there were any.
+pub async fn delete_empty_slabs<D: BlockDevice>(
+    pool: &Pool<D>,
+    except: Option<Uuid>,
+) -> Result<bool, PoolError> {
+    let inner = pool.settled().await?;
+    let mut slabs = survey::finished_slabs(pool);
+    let vacated = vacated::vacated_slabs(pool, &inner)?;
+    slabs.retain(|number, slab| {
+        is_empty(slab) && Some(slab.group) != except && !vacated.contains(number)
+    });
+    let (removal, before) = (
+        Removal::of_slabs(slabs.into_keys().collect()),
+        super::memory(pool).no_spares_until,
+    );
+    super::memory(pool).no_spares_until = pool.clock.now() + YIELDING;
+    let has_deleted = survey::remove_unused(pool, inner, removal).await?;
+    if !has_deleted {
+        super::memory(pool).no_spares_until = before;
+    }
+    Ok(has_deleted)
+}
+
+/// Makes room for the waiting writes of a group that cannot get another slab.
+pub async fn relieve<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> Result<(), PoolError> {
+    if delete_empty_slabs(pool, Some(group)).await? {
+        return Ok(());
+    }
+    let mut demands = super::map(pool).demand();
+    demands.retain(|demand| demand.group == group && demand.is_waiting);
+    if demands.is_empty() || moves::stop_emptying(pool, group).await? {
+        return Ok(());
+    }
+    // A transfer can wait for an operator.
+    demands.retain(|it| {
+        pool.volume_with(it.volume)
+            .is_some_and(|volume| !volume.is_restoring())
+    });
+    let lacks_slots = |it: &Demand| it.needed_slots.unwrap_or(1) > it.free_slots;
+    // The room of slabs that were just deleted may be enough.
+    let may_cancel =
+        demands.iter().any(lacks_slots) && pool.clock.now() >= super::memory(pool).no_spares_until;
+    let way = moves::make_way(pool, group, may_cancel).await?;
+    if way == Way::JustCancelled {
+        return Ok(());
+    }
+    let (now, waiting) = (pool.clock.now(), note_waiting(pool, group));
+    super::map(pool).set_full(group, STILL_WAITING);
+    if way == Way::HeldByJob {
+        if let Some(waiting) = super::memory(pool).shortages.get_mut(&group) {
+            waiting.last_job = Some(now);
+        }
+        return Ok(());
+    }
+    // What a job has given back takes a moment to become free.
+    if waiting
+        .last_job
+        .is_some_and(|at| now < at + FREEING_PATIENCE)
+    {
+        return Ok(());
+    }
+    let patience = match waiting.last_loss {
+        _ if is_freeing(pool) => FREEING_PATIENCE,
+        Some(_) => NEXT_PATIENCE,
+        None => FIRST_PATIENCE,
+    };
+    if now < waiting.last_loss.unwrap_or(waiting.since) + patience || super::is_reclaim_held(pool) {
+        return Ok(());
+    }
+    let whose = pool
+        .settled()
+        .await?
+        .config()?
+        .pool
+        .give_up_snapshots
+        .unwrap_or_default();
+    let Some((volume, snapshot)) = choose_snapshot(pool, &demands, whose).await else {
+        return Ok(());
+    };
+    let reason = "the pool was full, and a write to a thin volume needed its room";
+    give_up(pool, &volume, snapshot, is_expendable, reason).await?;
+    if let Some(waiting) = super::memory(pool).shortages.get_mut(&group) {
+        waiting.last_seen = pool.clock.now();
+        waiting.last_loss = Some(waiting.last_seen);
+    }
+    Ok(())
+}
+
+/// Notes that writes of a group wait now.
+pub fn note_waiting<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> Waiting {
+    let now = pool.clock.now();
+    let fresh = Waiting {
+        since: now,
+        last_seen: now,
+        last_loss: None,
+        last_job: None,
+    };
+    let mut memory = super::memory(pool);
+    let waiting = memory.shortages.entry(group).or_insert(fresh);
+    if now > waiting.last_seen + STILL_WAITING {
+        *waiting = fresh;
+    }
+    waiting.last_seen = now;
+    *waiting
+}
+
+/// Notes that the waiting writes of a group got a slab, so that the next ones begin to wait from the start.
+pub fn end_shortage<D: BlockDevice>(pool: &Pool<D>, group: Uuid) {
+    super::memory(pool).shortages.remove(&group);
+    super::map(pool).set_full(group, Duration::ZERO);
+}
+
+/// The next snapshot to give up for one of the waiting volumes.
+async fn choose_snapshot<D: BlockDevice>(
+    pool: &Pool<D>,
+    demands: &[Demand],
+    whose: GiveUpSnapshots,
+) -> Option<(Arc<Volume<D>>, Uuid)> {
+    let waiting = Vec::from_iter(demands.iter().map(|it| it.volume));
+    for demand in demands {
+        if let Some(chosen) = snapshot_for(pool, demand, &waiting, whose).await {
+            return Some(chosen);
+        }
+    }
+    None
+}
+
+/// The oldest snapshot whose loss frees a slot, if all that may go free enough for a write. Those of the `waiting` volumes
+/// come first. Nobody loses a snapshot for the writes of another owner.
+async fn snapshot_for<D: BlockDevice>(
+    pool: &Pool<D>,
+    demand: &Demand,
+    waiting: &[Uuid],
+    whose: GiveUpSnapshots,
+) -> Option<(Arc<Volume<D>>, Uuid)> {
+    let writer = pool.volume_with(demand.volume)?;
+    let (written, lacking_slots) = (
+        writer.record(),
+        demand.needed_slots?.saturating_sub(demand.free_slots),
+    );
+    let volumes = match whose {
+        // The filling of a clone can wait for an operator.
+        _ if written.origin.is_some() || lacking_slots == 0 => return None,
+        GiveUpSnapshots::None => return None,
+        GiveUpSnapshots::Own => vec![writer],
+        GiveUpSnapshots::Any => pool.volumes(),
+    };
+    let mut candidates = Vec::new();
+    for volume in volumes {
+        let record = volume.record();
+        if group_of(&record) != Some(demand.group)
+            || volume.is_restoring()
+            || record.tenant() != written.tenant()
+        {
+            continue;
+        }
+        for snapshot in record
+            .snapshots
             .iter()
-            .map(|(group, it)| (*group, shortage(it)))
-            .collect()
-    }
-
-    /// Whether writes of a group wait for room now. It does not take the pool's lock.
-    pub fn is_short(self, group: Uuid) -> bool {
-        let now = self.pool.clock.now();
-        let waiting = self.memory().shortages.get(&group).copied();
-        waiting.is_some_and(|it| it.ended_ago(now).is_none())
-    }
-
-    /// Whether slots may soon become free without any help.
-    fn is_freeing(self) -> bool {
-        let mut slabs = self.slabs().into_iter();
-        slabs.any(|it| it.freeing_slots > 0 || matches!(it.state, SlabState::Loading))
-            || self.map().is_collecting()
-    }
-
-    /// Deletes all empty slabs, because something else needs their room. It first waits for those that are being emptied.
-    pub(in crate::pool) async fn release_room(self) {
-        if !self.is_in_use() || self.is_reclaim_held() {
-            return;
-        }
-        let (clock, began) = (&self.pool.clock, self.pool.clock.now());
-        while self.is_freeing()
-            && self.pool.keeper.is_running()
-            && clock.now() < began + FREEING_PATIENCE
+            .filter(|it| is_expendable(&record, it))
         {
-            clock.sleep(POLL_INTERVAL).await;
-        }
-        if let Err(error) = self.delete_empty_slabs(None).await {
-            tracing::warn!(%error, "the empty slabs could not be deleted");
+            let order = (
+                !waiting.contains(&record.uuid),
+                snapshot.time_ms,
+                snapshot.generation,
+            );
+            candidates.extend(
+                snapshot
+                    .branch
+                    .map(|it| (order, it, snapshot.uuid, volume.clone())),
+            );
         }
     }
-
-    /// Deletes the empty slabs of all groups but one, unless a move keeps them. Returns whether there were any.
-    pub(in crate::pool) async fn delete_empty_slabs(
-        self,
-        except: Option<Uuid>,
-    ) -> Result<bool, PoolError> {
-        let inner = self.pool.settled().await?;
-        let mut slabs = self.finished_slabs();
-        let vacated = self.vacated_slabs(&inner)?;
-        slabs.retain(|number, slab| {
-            is_empty(slab) && Some(slab.group) != except && !vacated.contains(number)
-        });
-        let (removal, before) = (
-            Removal::of_slabs(slabs.into_keys().collect()),
-            self.memory().no_spares_until,
-        );
-        self.memory().no_spares_until = self.pool.clock.now() + YIELDING;
-        let has_deleted = self.remove_unused(inner, removal).await?;
-        if !has_deleted {
-            self.memory().no_spares_until = before;
+    candidates.sort_by_key(|(order, ..)| *order);
+    let expendable: BTreeSet<Uuid> = candidates
+        .iter()
+        .map(|(_, _, snapshot, _)| *snapshot)
+        .collect();
+    let (mut chosen, mut counted, mut freed_bytes) = (None, BTreeSet::<Uuid>::new(), 0);
+    for (_, branch, snapshot, volume) in candidates {
+        // A family whose tables cannot be read frees nothing.
+        let Ok(usage) = super::map(pool).usage(branch).await else {
+            continue;
+        };
+        if !counted.contains(&snapshot) {
+            counted.extend(usage.readers.keys());
+            freed_bytes += freed_by(&usage, &expendable).1;
         }
-        Ok(has_deleted)
+        if chosen.is_none() && is_worth_losing(&usage, snapshot, &expendable) {
+            chosen = Some((volume, snapshot));
+        }
+        if chosen.is_some() && freed_bytes >= lacking_slots * demand.chunk_bytes {
+            return chosen;
+        }
     }
+    None
+}
 
-    /// Makes room for the waiting writes of a group that cannot get another slab.
-    pub(super) async fn relieve(self, group: Uuid) -> Result<(), PoolError> {
-        if self.delete_empty_slabs(Some(group)).await? {
-            return Ok(());
-        }
-        let mut demands = self.map().demand();
-        demands.retain(|demand| demand.group == group && demand.is_waiting);
-        if demands.is_empty() || self.pool.moves().stop_emptying(group).await? {
-            return Ok(());
-        }
-        // A transfer can wait for an operator.
-        demands.retain(|it| {
-            self.pool
-                .volume_with(it.volume)
-                .is_some_and(|volume| !volume.is_restoring())
-        });
-        let lacks_slots = |it: &Demand| it.needed_slots.unwrap_or(1) > it.free_slots;
-        // The room of slabs that were just deleted may be enough.
-        let may_cancel = demands.iter().any(lacks_slots)
-            && self.pool.clock.now() >= self.memory().no_spares_until;
-        let way = self.pool.moves().make_way(group, may_cancel).await?;
-        if way == Way::JustCancelled {
-            return Ok(());
-        }
-        let (now, waiting) = (self.pool.clock.now(), self.note_waiting(group));
-        self.map().set_full(group, STILL_WAITING);
-        if way == Way::HeldByJob {
-            if let Some(waiting) = self.memory().shortages.get_mut(&group) {
-                waiting.last_job = Some(now);
-            }
-            return Ok(());
-        }
-        // What a job has given back takes a moment to become free.
-        if waiting
-            .last_job
-            .is_some_and(|at| now < at + FREEING_PATIENCE)
-        {
-            return Ok(());
-        }
-        let patience = match waiting.last_loss {
-            _ if self.is_freeing() => FREEING_PATIENCE,
-            Some(_) => NEXT_PATIENCE,
-            None => FIRST_PATIENCE,
-        };
-        if now < waiting.last_loss.unwrap_or(waiting.since) + patience || self.is_reclaim_held() {
-            return Ok(());
-        }
-        let whose = self
-            .pool
-            .settled()
-            .await?
-            .config()?
-            .pool
-            .give_up_snapshots
-            .unwrap_or_default();
-        let Some((volume, snapshot)) = self.choose_snapshot(&demands, whose).await else {
-            return Ok(());
-        };
-        let reason = "the pool was full, and a write to a thin volume needed its room";
-        self.give_up(&volume, snapshot, is_expendable, reason)
-            .await?;
-        if let Some(waiting) = self.memory().shortages.get_mut(&group) {
-            waiting.last_seen = self.pool.clock.now();
-            waiting.last_loss = Some(waiting.last_seen);
+/// Records a snapshot as lost, unless it was deleted meanwhile, or `may_go` no longer allows it.
+pub(super) async fn give_up<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    snapshot: Uuid,
+    may_go: fn(&VolumeRecord, &SnapshotRecord) -> bool,
+    reason: &str,
+) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let mut lost = None;
+    let edit = pool.edit(&inner, volume, |record| {
+        let is_it = |it: &SnapshotRecord| it.uuid == snapshot && may_go(record, it);
+        if let Some(at) = record.snapshots.iter().position(is_it) {
+            record.snapshots[at].state = SnapshotState::NoRoom;
+            lost = Some(PoolEvent::SnapshotLost {
+                volume: record.name.clone(),
+                snapshot: record.snapshots[at].name.clone(),
+                reason: reason.into(),
+            });
         }
         Ok(())
-    }
-
-    /// Notes that writes of a group wait now.
-    pub(super) fn note_waiting(self, group: Uuid) -> Waiting {
-        let now = self.pool.clock.now();
-        let fresh = Waiting {
-            since: now,
-            last_seen: now,
-            last_loss: None,
-            last_job: None,
-        };
-        let mut memory = self.memory();
-        let waiting = memory.shortages.entry(group).or_insert(fresh);
-        if now > waiting.last_seen + STILL_WAITING {
-            *waiting = fresh;
-        }
-        waiting.last_seen = now;
-        *waiting
-    }
-
-    /// Notes that the waiting writes of a group got a slab, so that the next ones begin to wait from the start.
-    pub(super) fn end_shortage(self, group: Uuid) {
-        self.memory().shortages.remove(&group);
-        self.map().set_full(group, Duration::ZERO);
-    }
-
-    /// The next snapshot to give up for one of the waiting volumes.
-    async fn choose_snapshot(
-        self,
-        demands: &[Demand],
-        whose: GiveUpSnapshots,
-    ) -> Option<(Arc<Volume<D>>, Uuid)> {
-        let waiting = Vec::from_iter(demands.iter().map(|it| it.volume));
-        for demand in demands {
-            if let Some(chosen) = self.snapshot_for(demand, &waiting, whose).await {
-                return Some(chosen);
-            }
-        }
-        None
-    }
-
-    /// The oldest snapshot whose loss frees a slot, if all that may go free enough for a write. Those of the `waiting` volumes
-    /// come first. Nobody loses a snapshot for the writes of another owner.
-    async fn snapshot_for(
-        self,
-        demand: &Demand,
-        waiting: &[Uuid],
-        whose: GiveUpSnapshots,
-    ) -> Option<(Arc<Volume<D>>, Uuid)> {
-        let writer = self.pool.volume_with(demand.volume)?;
-        let (written, lacking_slots) = (
-            writer.record(),
-            demand.needed_slots?.saturating_sub(demand.free_slots),
-        );
-        let volumes = match whose {
-            // The filling of a clone can wait for an operator.
-            _ if written.origin.is_some() || lacking_slots == 0 => return None,
-            GiveUpSnapshots::None => return None,
-            GiveUpSnapshots::Own => vec![writer],
-            GiveUpSnapshots::Any => self.pool.volumes(),
-        };
-        let mut candidates = Vec::new();
-        for volume in volumes {
-            let record = volume.record();
-            if group_of(&record) != Some(demand.group)
-                || volume.is_restoring()
-                || record.tenant() != written.tenant()
-            {
-                continue;
-            }
-            for snapshot in record
-                .snapshots
-                .iter()
-                .filter(|it| is_expendable(&record, it))
-            {
-                let order = (
-                    !waiting.contains(&record.uuid),
-                    snapshot.time_ms,
-                    snapshot.generation,
-                );
-                candidates.extend(
-                    snapshot
-                        .branch
-                        .map(|it| (order, it, snapshot.uuid, volume.clone())),
-                );
-            }
-        }
-        candidates.sort_by_key(|(order, ..)| *order);
-        let expendable: BTreeSet<Uuid> = candidates
-            .iter()
-            .map(|(_, _, snapshot, _)| *snapshot)
-            .collect();
-        let (mut chosen, mut counted, mut freed_bytes) = (None, BTreeSet::<Uuid>::new(), 0);
-        for (_, branch, snapshot, volume) in candidates {
-            // A family whose tables cannot be read frees nothing.
-            let Ok(usage) = self.map().usage(branch).await else {
-                continue;
-            };
-            if !counted.contains(&snapshot) {
-                counted.extend(usage.readers.keys());
-                freed_bytes += freed_by(&usage, &expendable).1;
-            }
-            if chosen.is_none() && is_worth_losing(&usage, snapshot, &expendable) {
-                chosen = Some((volume, snapshot));
-            }
-            if chosen.is_some() && freed_bytes >= lacking_slots * demand.chunk_bytes {
-                return chosen;
-            }
-        }
-        None
-    }
-
-    /// Records a snapshot as lost, unless it was deleted meanwhile, or `may_go` no longer allows it.
-    pub(super) async fn give_up(
-        self,
-        volume: &Arc<Volume<D>>,
-        snapshot: Uuid,
-        may_go: fn(&VolumeRecord, &SnapshotRecord) -> bool,
-        reason: &str,
-    ) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let mut lost = None;
-        let edit = self.pool.edit(&inner, volume, |record| {
-            let is_it = |it: &SnapshotRecord| it.uuid == snapshot && may_go(record, it);
-            if let Some(at) = record.snapshots.iter().position(is_it) {
-                record.snapshots[at].state = SnapshotState::NoRoom;
-                lost = Some(PoolEvent::SnapshotLost {
-                    volume: record.name.clone(),
-                    snapshot: record.snapshots[at].name.clone(),
-                    reason: reason.into(),
-                });
-            }
-            Ok(())
-        })?;
-        self.pool.commit(&mut inner, vec![edit], Vec::new()).await?;
-        lost.into_iter()
-            .for_each(|event| self.pool.keeper.record_event(event));
-        Ok(())
-    }
+    })?;
+    pool.commit(&mut inner, vec![edit], Vec::new()).await?;
+    lost.into_iter()
+        .for_each(|event| pool.keeper.record_event(event));
+    Ok(())
 }

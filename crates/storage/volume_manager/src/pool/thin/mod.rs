@@ -1,13 +1,13 @@
 //! Thin volumes: their branches, and the slabs that hold their chunks.
 //!
-//! The [map](ThinPool) knows what is in the slabs. This part keeps the records, and tells the map about each commit.
+//! The [map](ThinPool) knows what is in the slabs. This module keeps the records, and tells the map about each commit.
 //!
 //! | module | subject |
 //! | --- | --- |
 //! | `volumes` | creating and growing a thin volume |
 //! | `branches`, `groups` | which branches are read, and which volumes share slabs |
 //! | `follow` | telling the map what is committed |
-//! | `keeper` | the background work, as one task for each piece |
+//! | `copies` | the copies of a thin volume as operators see them |
 //! | `supply`, `sizes` | adding slabs, and listing them in branches |
 //! | `survey`, `merge` | removing slabs and branches that are no longer needed |
 //! | `full` | what happens when no slab can be added |
@@ -16,10 +16,10 @@
 //! | `recovery` | a configuration that may be older than the slabs |
 
 mod branches;
+mod copies;
 mod follow;
 mod full;
 mod groups;
-mod keeper;
 mod loss;
 mod merge;
 mod own_copies;
@@ -38,28 +38,52 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use block::{BlockDevice, Clock};
-use event_listener::Event;
-use parking_lot::{Mutex, MutexGuard};
+use event_listener::{Event, EventListener};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use pool_config::VolumeKey;
+use pool_device::error::VolumeError;
 use uuid::Uuid;
 use volume::Volume;
 use volume::thin::{SlabUsage, ThinPool};
 
-use super::parts::ThinVolumes;
+use super::{Pool, PoolError};
 
 pub(super) use branches::{new_branch, reading, slabs_of};
-pub(super) use follow::ThinChanges;
-pub use full::Shortage;
+pub(super) use copies::{add_slab, readers_of};
+pub use copies::{changed_with, slabs_read_by};
+pub(super) use follow::{ThinChanges, follow, follow_commit, wait_for_checksums};
+pub(super) use full::release_room;
+pub use full::{
+    Shortage, Waiting, delete_empty_slabs, end_shortage, is_short, note_waiting, relieve, shortages,
+};
 pub(super) use groups::{Shape, group_for, layout_of};
-pub use loss::SlabTrouble;
+pub use loss::{SlabTrouble, give_up_lost_slabs, load, report_repairs, trouble};
+pub(super) use loss::{
+    accept_reverted_slabs, is_slab_error, unmovable_slab_error, volumes_stopped_by,
+    volumes_that_read,
+};
+pub use merge::merge;
 pub(super) use own_copies::with_advice;
+pub(super) use quota::check_snapshots_fit;
+pub use quota::{enforce_quotas, has_quotas_to_watch};
 pub(super) use recovery::distrust;
+pub use recovery::reclaim;
+pub use servers::on_two_servers;
 pub use sizes::ThinSizes;
 pub(super) use sizes::room_for_each;
-pub(super) use supply::{is_open, used_slots};
-pub(super) use volumes::check_request;
+pub use supply::{
+    Want, free_bytes, is_open, is_oversized, provide, provide_now, supply, used_slots,
+};
+pub(super) use supply::{hold_spare, placement_of};
+pub use survey::{Found, survey};
+pub(super) use vacated::free_vacated_slab;
+pub use vacated::group_being_left;
+pub(super) use volumes::{check_request, give_branch, grow, mark, shape_like};
 
-/// The state of [`ThinVolumes`].
+/// The pause between two steps of long work.
+const STEP_PAUSE: Duration = Duration::from_millis(1);
+
+/// The state of this module.
 pub(super) struct ThinState<D> {
     map: ArcSwap<ThinPool<D>>,
     sizes: Mutex<ThinSizes>,
@@ -68,7 +92,7 @@ pub(super) struct ThinState<D> {
     wake: Event,
     pub(super) emptying: super::moves::Emptying,
     pub(super) claims: super::moves::Claims,
-    pub(super) unwell_slabs: super::thin_copies::UnwellSlabs,
+    pub(super) unwell_slabs: copies::UnwellSlabs,
 }
 
 /// What is remembered about one opening of a pool. A restart may lose all of it.
@@ -110,77 +134,115 @@ impl<D: BlockDevice> ThinState<D> {
     }
 }
 
-impl<'a, D: BlockDevice> ThinVolumes<'a, D> {
-    /// The map of all thin volumes.
-    pub fn map(self) -> Arc<ThinPool<D>> {
-        self.pool.thin.map.load_full()
-    }
+/// The map of all thin volumes.
+pub fn map<D: BlockDevice>(pool: &Pool<D>) -> Arc<ThinPool<D>> {
+    pool.thin.map.load_full()
+}
 
-    /// The state and the usage of each slab.
-    pub fn slabs(self) -> Vec<SlabUsage> {
-        self.map().slabs()
-    }
+/// The state and the usage of each slab.
+pub fn slabs<D: BlockDevice>(pool: &Pool<D>) -> Vec<SlabUsage> {
+    map(pool).slabs()
+}
 
-    /// The slab with this number.
-    pub fn slab(self, number: u16) -> Option<Arc<Volume<D>>> {
-        self.pool.volume_by_key(VolumeKey::slab(number))
-    }
+/// The slab with this number.
+pub fn slab<D: BlockDevice>(pool: &Pool<D>, number: u16) -> Option<Arc<Volume<D>>> {
+    pool.volume_by_key(VolumeKey::slab(number))
+}
 
-    /// The sizes of new chunks and slabs.
-    pub fn sizes(self) -> ThinSizes {
-        *self.pool.thin.sizes.lock()
-    }
+/// The sizes of new chunks and slabs.
+pub fn sizes<D: BlockDevice>(pool: &Pool<D>) -> ThinSizes {
+    *pool.thin.sizes.lock()
+}
 
-    /// Changes the sizes of new chunks and slabs.
-    pub fn set_sizes(self, sizes: ThinSizes) {
-        *self.pool.thin.sizes.lock() = sizes;
-    }
+/// Changes the sizes of new chunks and slabs.
+pub fn set_sizes<D: BlockDevice>(pool: &Pool<D>, sizes: ThinSizes) {
+    *pool.thin.sizes.lock() = sizes;
+}
 
-    /// Whether the pool has a thin volume, or anything that one has left.
-    pub fn is_in_use(self) -> bool {
-        self.memory().is_in_use
-    }
+/// Whether the pool has a thin volume, or anything that one has left.
+pub fn is_in_use<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    memory(pool).is_in_use
+}
 
-    /// Whether nothing in the slabs is erased, because the configuration may be older than they are.
-    pub fn is_reclaim_held(self) -> bool {
-        self.memory().is_reclaim_held
-    }
+/// Whether nothing in the slabs is erased, because the configuration may be older than they are.
+pub fn is_reclaim_held<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    memory(pool).is_reclaim_held
+}
 
-    /// How many surveys there have been.
-    #[cfg(test)]
-    pub(super) fn surveys(self) -> u64 {
-        self.memory().surveys
-    }
+/// How many surveys there have been.
+#[cfg(test)]
+pub(super) fn surveys<D: BlockDevice>(pool: &Pool<D>) -> u64 {
+    memory(pool).surveys
+}
 
-    fn memory(self) -> MutexGuard<'a, Memory> {
-        self.pool.thin.memory.lock()
-    }
+fn memory<D: BlockDevice>(pool: &Pool<D>) -> MutexGuard<'_, Memory> {
+    pool.thin.memory.lock()
+}
 
-    fn ask_for_survey(self) {
-        self.memory().needs_survey = true;
-        self.pool.thin.wake.notify(usize::MAX);
-    }
+/// The work that the last survey found, locked. The keeper removes what it has done.
+pub fn found<D: BlockDevice>(pool: &Pool<D>) -> MappedMutexGuard<'_, survey::Found> {
+    MutexGuard::map(memory(pool), |memory| &mut memory.found)
+}
 
-    /// Forgets a pool that was exported, or could not be opened.
-    pub(super) fn forget_pool(self) {
-        let map = ThinPool::new(self.pool.clock.clone());
-        self.pool.thin.map.store(map);
-        *self.memory() = Memory::default();
-    }
+/// The slabs whose table has to be read.
+pub fn slabs_to_load<D: BlockDevice>(pool: &Pool<D>) -> Vec<u16> {
+    let mut unloaded = map(pool).unloaded_slabs();
+    // A slab that is being created is opened before it is formatted.
+    unloaded.retain(|slab| !memory(pool).making.contains(slab));
+    unloaded
+}
 
-    /// Tells the map that the object of a slab was added, replaced or removed.
-    pub(super) fn slab_has_changed(self, number: u16) {
-        let map = self.map();
-        match self.slab(number) {
-            Some(slab) => {
-                map.open_slab(slab.clone());
-                if let Some(reason) = loss::why_unusable(&slab) {
-                    map.stop_slab(number, reason);
-                }
+/// Resolves when the keeper of slabs may have something to do.
+pub fn next_wake<D: BlockDevice>(pool: &Pool<D>) -> EventListener {
+    pool.thin.wake.listen()
+}
+
+/// Whether anything has changed since the last survey began.
+pub fn needs_survey<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    memory(pool).needs_survey
+}
+
+/// Notes that a survey begins, which sees all changes until now.
+pub fn begin_survey<D: BlockDevice>(pool: &Pool<D>) {
+    memory(pool).needs_survey = false;
+}
+
+/// Makes the keeper compare the records with the slabs again.
+pub fn ask_for_survey<D: BlockDevice>(pool: &Pool<D>) {
+    memory(pool).needs_survey = true;
+    pool.thin.wake.notify(usize::MAX);
+}
+
+/// Forgets a pool that was exported, or could not be opened.
+pub(super) fn forget_pool<D: BlockDevice>(pool: &Pool<D>) {
+    let map = ThinPool::new(pool.clock.clone());
+    pool.thin.map.store(map);
+    *memory(pool) = Memory::default();
+}
+
+/// Tells the map that the object of a slab was added, replaced or removed.
+pub(super) fn slab_has_changed<D: BlockDevice>(pool: &Pool<D>, number: u16) {
+    let map = map(pool);
+    match slab(pool, number) {
+        Some(slab) => {
+            map.open_slab(slab.clone());
+            if let Some(reason) = loss::why_unusable(&slab) {
+                map.stop_slab(number, reason);
             }
-            None => map.remove_slab(number),
         }
-        self.memory().damaged.remove(&number);
-        self.ask_for_survey();
+        None => map.remove_slab(number),
     }
+    memory(pool).damaged.remove(&number);
+    ask_for_survey(pool);
+}
+
+/// Repeats a step of the map until it reports that nothing is left, or the pool is closed.
+pub async fn in_steps<D: BlockDevice>(
+    pool: &Pool<D>,
+    step: impl AsyncFn() -> Result<bool, VolumeError>,
+) -> Result<(), PoolError> {
+    while !pool.keeper.is_closing() && step().await? {
+        pool.clock.sleep(STEP_PAUSE).await;
+    }
+    Ok(())
 }

@@ -13,16 +13,16 @@ use volume::Volume;
 use volume::regions::RegionTracker;
 
 use super::groups::Shape;
+use super::loss;
 use super::supply::is_reached;
 use crate::pool::create::place_plexes;
+use crate::pool::devices::take_space_of_logs;
 use crate::pool::jobs::JobError;
 use crate::pool::open::map_of;
-use crate::pool::parts::ThinVolumes;
 use crate::pool::placement::PlexSize;
-use crate::pool::places::take_space_of_logs;
 use crate::pool::space::Reserved;
 use crate::pool::zeroing::zero;
-use crate::pool::{Inner, LayoutRequest, PoolError};
+use crate::pool::{Inner, LayoutRequest, Pool, PoolError};
 
 /// Whether a volume needs nothing of its own copies but intents. A conversion that was filling them ends with them.
 fn can_replace(record: &VolumeRecord) -> bool {
@@ -76,48 +76,49 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// Gives a thin volume new own copies. It waits for an operator afterwards.
-    pub(super) async fn replace_own_copies(self, volume: &Arc<Volume<D>>) -> Result<(), PoolError> {
-        let (pool, mut fresh) = (self.pool, VolumeRecord::clone(&volume.record()));
-        let inner = pool.settled().await?;
-        let (plexes, reserved) = inner.place_own_copies(&fresh)?;
-        let (extents, devices) = (
-            inner.on_devices(reserved.extents().iter().copied()),
-            inner.devices.clone(),
-        );
-        drop(inner);
-        (fresh.plexes, fresh.job) = (plexes, None);
-        fresh.resume.end_conversion();
-        zero(&extents).await?;
-        take_space_of_logs(&devices, &fresh).await?;
-        RegionTracker::create_if_needed(&fresh, &map_of(&fresh)?, &devices).await?;
-        pool.change_settings(volume, |record| {
-            record.rolled_back.get_or_insert_default().slabs = true;
-            Ok(())
-        })
-        .await?;
-        self.stop_serving(volume).await?;
+/// Gives a thin volume new own copies. It waits for an operator afterwards.
+pub(super) async fn replace_own_copies<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<(), PoolError> {
+    let mut fresh = VolumeRecord::clone(&volume.record());
+    let inner = pool.settled().await?;
+    let (plexes, reserved) = inner.place_own_copies(&fresh)?;
+    let (extents, devices) = (
+        inner.on_devices(reserved.extents().iter().copied()),
+        inner.devices.clone(),
+    );
+    drop(inner);
+    (fresh.plexes, fresh.job) = (plexes, None);
+    fresh.resume.end_conversion();
+    zero(&extents).await?;
+    take_space_of_logs(&devices, &fresh).await?;
+    RegionTracker::create_if_needed(&fresh, &map_of(&fresh)?, &devices).await?;
+    pool.change_settings(volume, |record| {
+        record.rolled_back.get_or_insert_default().slabs = true;
+        Ok(())
+    })
+    .await?;
+    loss::stop_serving(pool, volume).await?;
 
-        let mut inner = pool.settled().await?;
-        let changed = || JobError::Changed {
-            volume: fresh.name.clone(),
-        };
-        let stopped = pool
-            .volume_with(fresh.uuid)
-            .filter(|it| it.fault().is_some());
-        let stopped = stopped.ok_or_else(changed)?;
-        let edit = pool.edit(&inner, &stopped, |record| {
-            if !can_replace(record) || record.rolled_back.is_none() {
-                return Err(changed().into());
-            }
-            (record.plexes, record.job) = (fresh.plexes.clone(), None);
-            record.resume.end_conversion();
-            Ok(())
-        })?;
-        pool.commit(&mut inner, vec![edit], Vec::new()).await?;
-        reserved.committed();
-        let record = VolumeRecord::clone(&stopped.record());
-        pool.open_in_place(&mut inner, record).await.map(drop)
-    }
+    let mut inner = pool.settled().await?;
+    let changed = || JobError::Changed {
+        volume: fresh.name.clone(),
+    };
+    let stopped = pool
+        .volume_with(fresh.uuid)
+        .filter(|it| it.fault().is_some());
+    let stopped = stopped.ok_or_else(changed)?;
+    let edit = pool.edit(&inner, &stopped, |record| {
+        if !can_replace(record) || record.rolled_back.is_none() {
+            return Err(changed().into());
+        }
+        (record.plexes, record.job) = (fresh.plexes.clone(), None);
+        record.resume.end_conversion();
+        Ok(())
+    })?;
+    pool.commit(&mut inner, vec![edit], Vec::new()).await?;
+    reserved.committed();
+    let record = VolumeRecord::clone(&stopped.record());
+    pool.open_in_place(&mut inner, record).await.map(drop)
 }

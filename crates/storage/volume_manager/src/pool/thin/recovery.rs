@@ -11,8 +11,7 @@ use pool_device::fresh_uuid::fresh_uuid;
 
 use super::branches::Readers;
 use crate::pool::jobs::JobError;
-use crate::pool::parts::ThinVolumes;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, Pool, PoolError};
 
 /// The least by which the numbers of branches leap.
 const LEAP: u32 = 1 << 20;
@@ -49,41 +48,37 @@ pub(in crate::pool) fn distrust(config: &mut Config) -> Vec<Change> {
     changes
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// Holds all erasing if a slab has an entry of a branch that the configuration has not given out. It must be old then.
-    pub(super) async fn check_is_known(
-        self,
-        inner: &mut Inner<D>,
-        branch: u32,
-    ) -> Result<(), PoolError> {
-        let mut pool = inner.config()?.pool.clone();
-        if branch < pool.next_branch || pool.next_branch == u32::MAX {
-            return Ok(());
-        }
-        tracing::warn!(
-            branch,
-            "a slab is newer than the configuration, so nothing is erased until `ringfence pool reclaim`"
-        );
-        pool.next_branch = branch;
-        hold(&mut pool);
-        self.pool
-            .commit(inner, Vec::new(), vec![Change::Pool(pool)])
-            .await
+/// Holds all erasing if a slab has an entry of a branch that the configuration has not given out. It must be old then.
+pub(super) async fn check_is_known<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &mut Inner<D>,
+    branch: u32,
+) -> Result<(), PoolError> {
+    let mut pool_record = inner.config()?.pool.clone();
+    if branch < pool_record.next_branch || pool_record.next_branch == u32::MAX {
+        return Ok(());
     }
+    tracing::warn!(
+        branch,
+        "a slab is newer than the configuration, so nothing is erased until `ringfence pool reclaim`"
+    );
+    pool_record.next_branch = branch;
+    hold(&mut pool_record);
+    pool.commit(inner, Vec::new(), vec![Change::Pool(pool_record)])
+        .await
+}
 
-    /// An operator agrees that whatever no volume and no snapshot reads is erased from the slabs.
-    ///
-    /// # Errors
-    /// [`JobError::Nothing`] if nothing waits for that; the error of the commit.
-    pub async fn reclaim(self) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let mut pool = inner.config()?.pool.clone();
-        if !std::mem::take(&mut pool.reclaim_held) {
-            let what = "the pool already reclaims the space of thin volumes by itself".into();
-            return Err(JobError::Nothing { what }.into());
-        }
-        self.pool
-            .commit(&mut inner, Vec::new(), vec![Change::Pool(pool)])
-            .await
+/// An operator agrees that whatever no volume and no snapshot reads is erased from the slabs.
+///
+/// # Errors
+/// [`JobError::Nothing`] if nothing waits for that; the error of the commit.
+pub async fn reclaim<D: BlockDevice>(pool: &Pool<D>) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let mut pool_record = inner.config()?.pool.clone();
+    if !std::mem::take(&mut pool_record.reclaim_held) {
+        let what = "the pool already reclaims the space of thin volumes by itself".into();
+        return Err(JobError::Nothing { what }.into());
     }
+    pool.commit(&mut inner, Vec::new(), vec![Change::Pool(pool_record)])
+        .await
 }

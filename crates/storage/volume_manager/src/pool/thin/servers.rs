@@ -7,8 +7,8 @@ use pool_config::{Config, VolumeRecord};
 use uuid::Uuid;
 
 use super::groups::group_of;
+use crate::pool::Pool;
 use crate::pool::jobs::devices_of;
-use crate::pool::parts::ThinVolumes;
 use crate::pool::stores::lasting_plexes;
 
 /// Which servers a new slab may be on.
@@ -65,25 +65,23 @@ pub(in crate::pool) fn in_own_servers(
     devices.to_vec()
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// The names of the volumes with one copy whose slabs lie in several servers. Those that are moving are left out.
-    pub async fn on_two_servers(self) -> Vec<String> {
-        let mut inner = self.pool.inner.lock().await;
-        let Some(store) = inner.config.as_ref().filter(|_| inner.has_machines()) else {
-            return Vec::new();
-        };
-        // The records are read again only after a commit.
-        let (config, sequence) = (store.config(), store.sequence());
-        if let Some((_, known)) = inner.on_two_servers.as_ref().filter(|it| it.0 == sequence) {
-            return known.clone();
-        }
-        let names = on_two_servers(config);
-        inner.on_two_servers = Some((sequence, names.clone()));
-        names
+/// The names of the volumes with one copy whose slabs lie in several servers. Those that are moving are left out.
+pub async fn on_two_servers<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
+    let mut inner = pool.inner.lock().await;
+    let Some(store) = inner.config.as_ref().filter(|_| inner.has_machines()) else {
+        return Vec::new();
+    };
+    // The records are read again only after a commit.
+    let (config, sequence) = (store.config(), store.sequence());
+    if let Some((_, known)) = inner.on_two_servers.as_ref().filter(|it| it.0 == sequence) {
+        return known.clone();
     }
+    let names = spread_volumes(config);
+    inner.on_two_servers = Some((sequence, names.clone()));
+    names
 }
 
-fn on_two_servers(config: &Config) -> Vec<String> {
+fn spread_volumes(config: &Config) -> Vec<String> {
     let single = || {
         config
             .volumes
@@ -94,7 +92,7 @@ fn on_two_servers(config: &Config) -> Vec<String> {
     let servers =
         BTreeMap::from_iter(slabs.map(|it| (it.lun, servers_of(config, devices_of(&it.plexes)))));
     let spread = single().filter(|record| {
-        let slabs = super::slabs_of(config, record.thin.map(|thin| thin.branch));
+        let slabs = super::branches::slabs_of(config, record.thin.map(|thin| thin.branch));
         BTreeSet::from_iter(slabs.iter().filter_map(|it| servers.get(it)).flatten()).len() > 1
     });
     let mut names = Vec::from_iter(spread.map(|it| it.name.clone()));

@@ -11,26 +11,27 @@ use block::join::boxed;
 use pool_config::{BranchRecord, Change, Config, DeviceRole, StoreKind, StoreRecord, VolumeRecord};
 use pool_device::device::Device;
 use uuid::Uuid;
-use volume::thin::Geometry;
-use volume::thin::{SlabState, SlabUsage};
+use volume::thin::{Geometry, SlabState, SlabUsage};
 
+use super::full;
 use super::groups::{Shape, group_of, groups_with_checksums};
 use super::servers::{Reach, in_own_servers};
 use super::sizes::{ThinSizes, room_for_each};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::Purpose;
-use crate::pool::parts::ThinVolumes;
 use crate::pool::space::Taking;
 use crate::pool::volumes::LUNS;
-use crate::pool::{CreateVolume, Inner, LayoutRequest, PoolError};
+use crate::pool::{CreateVolume, Inner, LayoutRequest, Pool, PoolError, tenants};
 
 /// A branch that has few free slots in the slabs that it lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Want {
-    pub(super) branch: u32,
-    pub(super) free_slots: u64,
+pub struct Want {
+    /// The branch.
+    pub branch: u32,
+    /// The free slots in the slabs that it lists.
+    pub free_slots: u64,
     /// It cannot continue without another slab.
-    pub(super) is_urgent: bool,
+    pub is_urgent: bool,
 }
 
 /// Where the next slab of a group can go.
@@ -45,7 +46,8 @@ struct Room {
     bytes: u64,
 }
 
-pub(super) fn free_bytes(slab: &SlabUsage) -> u64 {
+/// The size of a slab's free slots.
+pub fn free_bytes(slab: &SlabUsage) -> u64 {
     u64::from(slab.free_slots) * slab.chunk_bytes
 }
 
@@ -53,19 +55,20 @@ pub(super) fn capacity_bytes(slab: &SlabUsage) -> u64 {
     u64::from(slab.slots) * slab.chunk_bytes
 }
 
-pub(in crate::pool) fn used_slots(slab: &SlabUsage) -> u64 {
+/// How many slots of a slab are neither free nor being freed.
+pub fn used_slots(slab: &SlabUsage) -> u64 {
     u64::from(
         slab.slots
             .saturating_sub(slab.free_slots + slab.freeing_slots),
     )
 }
 
-pub(super) fn used_bytes(slab: &SlabUsage) -> u64 {
+fn used_bytes(slab: &SlabUsage) -> u64 {
     used_slots(slab) * slab.chunk_bytes
 }
 
 /// Whether the map may put new entries into a slab.
-pub(in crate::pool) fn is_open(slab: &SlabUsage) -> bool {
+pub fn is_open(slab: &SlabUsage) -> bool {
     matches!(slab.state, SlabState::Loaded) && !slab.is_sealed
 }
 
@@ -86,338 +89,357 @@ impl<D: BlockDevice> Inner<D> {
     }
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// Lists one more slab of `group` in a branch, and adds a slab if none has room. It gives up no snapshot.
-    ///
-    /// # Errors
-    /// [`PoolError::NoSpace`], or the error of a commit or of a device.
-    pub async fn provide(self, branch: u32, group: Uuid) -> Result<(), PoolError> {
-        let attempt = async || self.provide_now(branch, group).await;
-        self.pool.with_room(attempt).await
-    }
+/// Lists one more slab of `group` in a branch, and adds a slab if none has room. It gives up no snapshot.
+///
+/// # Errors
+/// [`PoolError::NoSpace`], or the error of a commit or of a device.
+pub async fn provide<D: BlockDevice>(
+    pool: &Pool<D>,
+    branch: u32,
+    group: Uuid,
+) -> Result<(), PoolError> {
+    let attempt = async || provide_now(pool, branch, group).await;
+    pool.with_room(attempt).await
+}
 
-    /// [`ThinVolumes::provide`] for a job that tries again by itself. It deletes no empty slab, and does not wait for space that
-    /// is being freed.
-    pub(in crate::pool) async fn provide_now(
-        self,
-        branch: u32,
-        group: Uuid,
-    ) -> Result<(), PoolError> {
-        let want = Want {
-            branch,
-            free_slots: 0,
-            is_urgent: true,
-        };
-        if self.supply(group, vec![want]).await? {
-            return Ok(());
+/// [`provide`] for a job that tries again by itself. It deletes no empty slab, and does not wait for space that
+/// is being freed.
+pub async fn provide_now<D: BlockDevice>(
+    pool: &Pool<D>,
+    branch: u32,
+    group: Uuid,
+) -> Result<(), PoolError> {
+    let want = Want {
+        branch,
+        free_slots: 0,
+        is_urgent: true,
+    };
+    if supply(pool, group, vec![want]).await? {
+        return Ok(());
+    }
+    let inner = pool.inner.lock().await;
+    let devices = inner.data_devices(&placement_of(inner.config()?, group))?;
+    Err(inner
+        .placing()?
+        .no_space("a slab", DATA_UNIT_BYTES, &devices))
+}
+
+/// Lists slabs for `wants`, and adds one if they need it or the group soon will. Returns false if an urgent one gets none.
+pub async fn supply<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    wants: Vec<Want>,
+) -> Result<bool, PoolError> {
+    let turn = super::memory(pool).turns.entry(group).or_default().clone();
+    let _turn = turn.lock_arc().await;
+    let mut left = list_slabs(pool, group, wants).await?;
+    let is_urgent = |wants: &[Want]| wants.iter().any(|want| want.is_urgent);
+    if add_slab(pool, group, is_urgent(&left), Reach::OwnServers).await?
+        || is_urgent(&left) && add_slab(pool, group, true, Reach::AllServers).await?
+    {
+        left = list_slabs(pool, group, left).await?;
+    } else if is_urgent(&left) {
+        list_for_unmap(pool, group, &left).await?;
+    }
+    Ok(!is_urgent(&left))
+}
+
+/// Whether a slab is far larger than all the data of its group, so that small slabs should take its place. It is not while
+/// writes of the group find no room, or its chunks may be leaving anyway. `all` are the slabs of the pool.
+pub fn is_oversized<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
+    let making = {
+        let memory = super::memory(pool);
+        if !slab.branches.is_empty() && !memory.found.to_repack.contains(&slab.group) {
+            return false;
         }
-        let inner = self.pool.inner.lock().await;
-        let devices = inner.data_devices(&self.placement_of(inner.config()?, group))?;
-        Err(inner
-            .placing()?
-            .no_space("a slab", DATA_UNIT_BYTES, &devices))
-    }
+        memory.making.clone()
+    };
+    let group = all
+        .iter()
+        .filter(|it| it.group == slab.group && !making.contains(&it.number));
+    let data_bytes = group.map(|it| match it.state {
+        SlabState::Loaded => Some(used_bytes(it)),
+        _ => None,
+    });
+    let (sizes, data_bytes) = (super::sizes(pool), data_bytes.sum::<Option<u64>>());
+    data_bytes.is_some_and(|it| sizes.is_oversized(capacity_bytes(slab), it))
+        && !full::is_short(pool, slab.group)
+}
 
-    /// Lists slabs for `wants`, and adds one if they need it or the group soon will. Returns false if an urgent one gets none.
-    pub(super) async fn supply(self, group: Uuid, wants: Vec<Want>) -> Result<bool, PoolError> {
-        let turn = self.memory().turns.entry(group).or_default().clone();
-        let _turn = turn.lock_arc().await;
-        let mut left = self.list_slabs(group, wants).await?;
-        let is_urgent = |wants: &[Want]| wants.iter().any(|want| want.is_urgent);
-        if self
-            .add_slab(group, is_urgent(&left), Reach::OwnServers)
-            .await?
-            || is_urgent(&left) && self.add_slab(group, true, Reach::AllServers).await?
-        {
-            left = self.list_slabs(group, left).await?;
-        } else if is_urgent(&left) {
-            self.list_for_unmap(group, &left).await?;
-        }
-        Ok(!is_urgent(&left))
-    }
+/// The slabs of a group that can take new chunks.
+fn open_slabs<D: BlockDevice>(pool: &Pool<D>, inner: &Inner<D>, group: Uuid) -> Vec<SlabUsage> {
+    let mut slabs = super::slabs(pool);
+    let is_in_reach =
+        |number| super::slab(pool, number).is_some_and(|it| inner.reaches(&it.record()));
+    slabs.retain(|slab| slab.group == group && is_open(slab) && is_in_reach(slab.number));
+    slabs
+}
 
-    /// Whether a slab is far larger than all the data of its group, so that small slabs should take its place. It is not while
-    /// writes of the group find no room, or its chunks may be leaving anyway. `all` are the slabs of the pool.
-    pub(in crate::pool) fn is_oversized(self, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
-        let making = {
-            let memory = self.memory();
-            if !slab.branches.is_empty() && !memory.found.to_repack.contains(&slab.group) {
-                return false;
-            }
-            memory.making.clone()
+/// Lists the emptiest slab that it lacks in each branch, with one commit. Returns the wants that got none.
+async fn list_slabs<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    wants: Vec<Want>,
+) -> Result<Vec<Want>, PoolError> {
+    if wants.is_empty() {
+        return Ok(wants);
+    }
+    let mut inner = pool.settled().await?;
+    let (map, mut slabs) = (super::map(pool), open_slabs(pool, &inner, group));
+    slabs.sort_by_key(|slab| std::cmp::Reverse(slab.free_slots));
+    let (mut changes, mut left) = (Vec::new(), Vec::new());
+    for want in wants {
+        let Some(branch) = inner.config()?.branches.get(&want.branch) else {
+            continue;
         };
-        let group = all
+        let least_slots = if want.is_urgent { 0 } else { want.free_slots };
+        let helps = |slab: &&SlabUsage| {
+            u64::from(slab.free_slots) > least_slots
+                && !branch.slabs.contains(&slab.number)
+                // Entries that the branch has left there would count again.
+                && !map.orphans(slab.number).contains(&want.branch)
+        };
+        match slabs.iter().find(helps) {
+            Some(slab) => changes.push(listing(branch, [slab.number])),
+            None => left.push(want),
+        }
+    }
+    pool.commit(&mut inner, Vec::new(), changes).await?;
+    Ok(left)
+}
+
+/// Lists a full slab in each waiting branch that lists none of the group. An UNMAP needs only a spare entry of its table.
+async fn list_for_unmap<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    wants: &[Want],
+) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    let (map, slabs) = (super::map(pool), open_slabs(pool, &inner, group));
+    let mut changes = Vec::new();
+    for want in wants.iter().filter(|want| want.is_urgent) {
+        let Some(branch) = inner.config()?.branches.get(&want.branch) else {
+            continue;
+        };
+        if slabs.iter().any(|slab| branch.slabs.contains(&slab.number)) {
+            continue;
+        }
+        let clean = slabs
             .iter()
-            .filter(|it| it.group == slab.group && !making.contains(&it.number));
-        let data_bytes = group.map(|it| match it.state {
-            SlabState::Loaded => Some(used_bytes(it)),
-            _ => None,
+            .filter(|slab| !map.orphans(slab.number).contains(&want.branch));
+        let largest = clean.max_by_key(|slab| slab.slots);
+        changes.extend(largest.map(|slab| listing(branch, [slab.number])));
+    }
+    pool.commit(&mut inner, Vec::new(), changes).await
+}
+
+/// Adds a slab if that `is_urgent`, or if little is free in the group. Returns whether it did.
+async fn add_slab<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    is_urgent: bool,
+    reach: Reach,
+) -> Result<bool, PoolError> {
+    let mut all = super::slabs(pool);
+    all.retain(|slab| slab.group == group);
+    // A slab whose table is not read yet may have room.
+    let is_loading = all.iter().any(|it| matches!(it.state, SlabState::Loading));
+    let is_paused = pool.clock.now() < super::memory(pool).no_spares_until;
+    if !is_urgent && (is_loading || is_paused) {
+        return Ok(false);
+    }
+    // A slab that is being emptied counts with its chunks, so that the slabs which take them are no larger than they need be.
+    let counted = |slab: &SlabUsage| match slab.is_sealed {
+        true => used_bytes(slab),
+        false => capacity_bytes(slab),
+    };
+    let (mut sizes, group_bytes) = (super::sizes(pool), all.iter().map(counted).sum());
+    let inner = pool.settled().await?;
+    let free: u64 = open_slabs(pool, &inner, group).iter().map(free_bytes).sum();
+    let is_due =
+        |sizes: ThinSizes, room_bytes| is_urgent || free < sizes.low_bytes(group_bytes, room_bytes);
+    if !is_due(sizes, u64::MAX) {
+        return Ok(false);
+    }
+    let Some(room) = room(pool, &inner, group, sizes.is_small(group_bytes), reach)? else {
+        return Ok(false);
+    };
+    let members = inner
+        .config()?
+        .volumes
+        .values()
+        .filter(|it| group_of(it) == Some(group));
+    let volumes_bytes = members.fold(0, |sum: u64, it| sum.saturating_add(it.size_bytes));
+    sizes = sizes.for_volumes(volumes_bytes, group_bytes);
+    if let Some(tenant) = &room.shape.tenant {
+        let quota_bytes = tenants::quota_of(&inner, tenant)?;
+        sizes = sizes.within_quota(quota_bytes / room.copies.max(1) as u64, group_bytes);
+    }
+    if !is_due(sizes, room.bytes) {
+        return Ok(false);
+    }
+    drop(inner);
+    // A linear slab can use room that a stripe cannot, and that is better than a write that fails.
+    let mut layouts = vec![room.shape.layout, LayoutRequest::Linear];
+    layouts.dedup();
+    for layout in layouts {
+        let fits = |size: &u64| Geometry::new(*size, room.shape.chunk_bytes, true).is_some();
+        for size_bytes in sizes.next_slab(group_bytes, room.bytes).filter(fits) {
+            match boxed(create_slab(pool, group, &room, layout, size_bytes)).await {
+                Err(PoolError::NoSpace { .. }) => {}
+                Err(PoolError::TooFewDevices { .. }) => break,
+                created => return created.map(|()| true),
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Where a group's next slab can go. `None` if the group has no volume. The slabs of a small group stay together.
+fn room<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    group: Uuid,
+    is_small: bool,
+    reach: Reach,
+) -> Result<Option<Room>, PoolError> {
+    let config = inner.config()?;
+    let Some(shape) = Shape::of_group(config, group) else {
+        return Ok(None);
+    };
+    let is_allowed = |uuid: &Uuid| shape.placement.is_empty() || shape.placement.contains(uuid);
+    let mut usable = inner.data_devices(&[])?;
+    usable.retain(is_allowed);
+    let own = in_own_servers(config, group, shape.copies, &usable);
+    match reach {
+        Reach::OwnServers => usable = own,
+        // These devices have just been tried.
+        Reach::AllServers if own == usable => return Ok(None),
+        Reach::AllServers => {}
+    }
+    if is_small {
+        inner.prefer_home(group, &mut usable)?;
+    }
+    let (machines, free) = (inner.machines(), inner.space.free_bytes(config)?);
+    let (sizes, mut devices) = (super::sizes(pool), Vec::new());
+    // The places that can each hold one copy.
+    let mut places: BTreeMap<&str, u64> = BTreeMap::new();
+    for record in usable.iter().filter_map(|uuid| config.devices.get(uuid)) {
+        let server = machines
+            .of(record.uuid)
+            .filter(|_| machines.separates_copies());
+        let free_bytes = free.get(&record.uuid).map_or(0, |it| it.for_data);
+        let spare_bytes = sizes.spare_bytes(record.data_length_bytes);
+        *places.entry(server.unwrap_or(&record.name)).or_default() +=
+            free_bytes.saturating_sub(spare_bytes);
+        devices.push(record.name.clone());
+    }
+    let is_any_out = config.devices.values().any(|record| {
+        record.role == DeviceRole::Data
+            && is_allowed(&record.uuid)
+            && (record.closed || !inner.is_usable(record.uuid))
+    });
+    let mut members = config
+        .volumes
+        .values()
+        .filter(|it| group_of(it) == Some(group));
+    // The device that a volume waits for may have left the pool.
+    let is_any_out = is_any_out || members.any(|it| it.queued_copies() > 0);
+    // A slab gets fewer copies while a server or a disk is down or evacuated, but never for lack of room.
+    let copies = match is_any_out {
+        true => shape.copies.min(places.len()),
+        false => shape.copies,
+    };
+    if copies == 0 {
+        return Err(PoolError::TooFewDevices {
+            what: "a slab".into(),
+            needed: 1,
+            available: 0,
         });
-        let (sizes, data_bytes) = (self.sizes(), data_bytes.sum::<Option<u64>>());
-        data_bytes.is_some_and(|it| sizes.is_oversized(capacity_bytes(slab), it))
-            && !self.is_short(slab.group)
     }
+    Ok(Some(Room {
+        bytes: room_for_each(places.into_values().collect(), copies),
+        shape,
+        copies,
+        has_checksums: groups_with_checksums(config).contains(&group),
+        devices,
+    }))
+}
 
-    /// The slabs of a group that can take new chunks.
-    fn open_slabs(self, inner: &Inner<D>, group: Uuid) -> Vec<SlabUsage> {
-        let mut slabs = self.slabs();
-        let is_in_reach = |number| {
-            self.slab(number)
-                .is_some_and(|it| inner.reaches(&it.record()))
-        };
-        slabs.retain(|slab| slab.group == group && is_open(slab) && is_in_reach(slab.number));
-        slabs
+async fn create_slab<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    room: &Room,
+    layout: LayoutRequest,
+    size_bytes: u64,
+) -> Result<(), PoolError> {
+    let number = take_number(pool)?;
+    let request = CreateVolume {
+        name: StoreKind::slab_name(number),
+        lun: Some(number),
+        size_bytes,
+        layout,
+        mirrors: room.copies,
+        on: room.devices.clone(),
+        checksums: Some(room.has_checksums),
+        ..CreateVolume::default()
+    };
+    let store = StoreRecord {
+        owner: group,
+        kind: StoreKind::Slab,
+        chunk_bytes: room.shape.chunk_bytes,
+        went_back: false,
+        duplicate: None,
+        summed: None,
+    };
+    let created = async {
+        pool.create(request, Purpose::Store(store)).await?;
+        Ok(super::map(pool)
+            .format_slab(number, room.copies == 1)
+            .await?)
     }
+    .await;
+    super::memory(pool).making.remove(&number);
+    super::ask_for_survey(pool);
+    created
+}
 
-    /// Lists the emptiest slab that it lacks in each branch, with one commit. Returns the wants that got none.
-    async fn list_slabs(self, group: Uuid, wants: Vec<Want>) -> Result<Vec<Want>, PoolError> {
-        if wants.is_empty() {
-            return Ok(wants);
-        }
-        let mut inner = self.pool.settled().await?;
-        let (map, mut slabs) = (self.map(), self.open_slabs(&inner, group));
-        slabs.sort_by_key(|slab| std::cmp::Reverse(slab.free_slots));
-        let (mut changes, mut left) = (Vec::new(), Vec::new());
-        for want in wants {
-            let Some(branch) = inner.config()?.branches.get(&want.branch) else {
-                continue;
-            };
-            let least_slots = if want.is_urgent { 0 } else { want.free_slots };
-            let helps = |slab: &&SlabUsage| {
-                u64::from(slab.free_slots) > least_slots
-                    && !branch.slabs.contains(&slab.number)
-                    // Entries that the branch has left there would count again.
-                    && !map.orphans(slab.number).contains(&want.branch)
-            };
-            match slabs.iter().find(helps) {
-                Some(slab) => changes.push(listing(branch, [slab.number])),
-                None => left.push(want),
-            }
-        }
-        self.pool.commit(&mut inner, Vec::new(), changes).await?;
-        Ok(left)
-    }
+/// Takes the number of a new slab. The search starts behind the highest one, so that a name is not soon used again.
+fn take_number<D: BlockDevice>(pool: &Pool<D>) -> Result<u16, PoolError> {
+    let highest = super::slabs(pool).iter().map(|slab| slab.number).max();
+    let first = highest.map_or(0, |number| number + 1).min(LUNS);
+    let mut memory = super::memory(pool);
+    (first..LUNS)
+        .chain(0..first)
+        .find(|number| super::slab(pool, *number).is_none() && memory.making.insert(*number))
+        .ok_or_else(|| PoolError::InvalidLayout {
+            problem: format!("the pool has {LUNS} slabs, and cannot have more"),
+        })
+}
 
-    /// Lists a full slab in each waiting branch that lists none of the group. An UNMAP needs only a spare entry of its table.
-    async fn list_for_unmap(self, group: Uuid, wants: &[Want]) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        let (map, slabs) = (self.map(), self.open_slabs(&inner, group));
-        let mut changes = Vec::new();
-        for want in wants.iter().filter(|want| want.is_urgent) {
-            let Some(branch) = inner.config()?.branches.get(&want.branch) else {
-                continue;
-            };
-            if slabs.iter().any(|slab| branch.slabs.contains(&slab.number)) {
-                continue;
-            }
-            let clean = slabs
-                .iter()
-                .filter(|slab| !map.orphans(slab.number).contains(&want.branch));
-            let largest = clean.max_by_key(|slab| slab.slots);
-            changes.extend(largest.map(|slab| listing(branch, [slab.number])));
-        }
-        self.pool.commit(&mut inner, Vec::new(), changes).await
+/// Holds the space that slabs leave free on each device, while a slab is placed.
+pub(in crate::pool) fn hold_spare<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+) -> Result<Taking, PoolError> {
+    let (config, sizes, mut spare) = (inner.config()?, super::sizes(pool), inner.space.take());
+    for device in config
+        .devices
+        .values()
+        .filter(|it| it.role == DeviceRole::Data)
+    {
+        spare.data(
+            config,
+            device.uuid,
+            sizes.spare_bytes(device.data_length_bytes),
+        )?;
     }
+    Ok(spare)
+}
 
-    /// Adds a slab if that `is_urgent`, or if little is free in the group. Returns whether it did.
-    async fn add_slab(self, group: Uuid, is_urgent: bool, reach: Reach) -> Result<bool, PoolError> {
-        let mut all = self.slabs();
-        all.retain(|slab| slab.group == group);
-        // A slab whose table is not read yet may have room.
-        let is_loading = all.iter().any(|it| matches!(it.state, SlabState::Loading));
-        let is_paused = self.pool.clock.now() < self.memory().no_spares_until;
-        if !is_urgent && (is_loading || is_paused) {
-            return Ok(false);
-        }
-        // A slab that is being emptied counts with its chunks, so that the slabs which take them are no larger than they need be.
-        let counted = |slab: &SlabUsage| match slab.is_sealed {
-            true => used_bytes(slab),
-            false => capacity_bytes(slab),
-        };
-        let (mut sizes, group_bytes) = (self.sizes(), all.iter().map(counted).sum());
-        let inner = self.pool.settled().await?;
-        let free: u64 = self.open_slabs(&inner, group).iter().map(free_bytes).sum();
-        let is_due = |sizes: ThinSizes, room_bytes| {
-            is_urgent || free < sizes.low_bytes(group_bytes, room_bytes)
-        };
-        if !is_due(sizes, u64::MAX) {
-            return Ok(false);
-        }
-        let Some(room) = self.room(&inner, group, sizes.is_small(group_bytes), reach)? else {
-            return Ok(false);
-        };
-        let members = inner
-            .config()?
-            .volumes
-            .values()
-            .filter(|it| group_of(it) == Some(group));
-        let volumes_bytes = members.fold(0, |sum: u64, it| sum.saturating_add(it.size_bytes));
-        sizes = sizes.for_volumes(volumes_bytes, group_bytes);
-        if let Some(tenant) = &room.shape.tenant {
-            let quota_bytes = self.pool.tenants().quota_of(&inner, tenant)?;
-            sizes = sizes.within_quota(quota_bytes / room.copies.max(1) as u64, group_bytes);
-        }
-        if !is_due(sizes, room.bytes) {
-            return Ok(false);
-        }
-        drop(inner);
-        // A linear slab can use room that a stripe cannot, and that is better than a write that fails.
-        let mut layouts = vec![room.shape.layout, LayoutRequest::Linear];
-        layouts.dedup();
-        for layout in layouts {
-            let fits = |size: &u64| Geometry::new(*size, room.shape.chunk_bytes, true).is_some();
-            for size_bytes in sizes.next_slab(group_bytes, room.bytes).filter(fits) {
-                match boxed(self.create_slab(group, &room, layout, size_bytes)).await {
-                    Err(PoolError::NoSpace { .. }) => {}
-                    Err(PoolError::TooFewDevices { .. }) => break,
-                    created => return created.map(|()| true),
-                }
-            }
-        }
-        Ok(false)
-    }
-
-    /// Where a group's next slab can go. `None` if the group has no volume. The slabs of a small group stay together.
-    fn room(
-        self,
-        inner: &Inner<D>,
-        group: Uuid,
-        is_small: bool,
-        reach: Reach,
-    ) -> Result<Option<Room>, PoolError> {
-        let config = inner.config()?;
-        let Some(shape) = Shape::of_group(config, group) else {
-            return Ok(None);
-        };
-        let is_allowed = |uuid: &Uuid| shape.placement.is_empty() || shape.placement.contains(uuid);
-        let mut usable = inner.data_devices(&[])?;
-        usable.retain(is_allowed);
-        let own = in_own_servers(config, group, shape.copies, &usable);
-        match reach {
-            Reach::OwnServers => usable = own,
-            // These devices have just been tried.
-            Reach::AllServers if own == usable => return Ok(None),
-            Reach::AllServers => {}
-        }
-        if is_small {
-            inner.prefer_home(group, &mut usable)?;
-        }
-        let (machines, free) = (inner.machines(), inner.space.free_bytes(config)?);
-        let (sizes, mut devices) = (self.sizes(), Vec::new());
-        // The places that can each hold one copy.
-        let mut places: BTreeMap<&str, u64> = BTreeMap::new();
-        for record in usable.iter().filter_map(|uuid| config.devices.get(uuid)) {
-            let server = machines
-                .of(record.uuid)
-                .filter(|_| machines.separates_copies());
-            let free_bytes = free.get(&record.uuid).map_or(0, |it| it.for_data);
-            let spare_bytes = sizes.spare_bytes(record.data_length_bytes);
-            *places.entry(server.unwrap_or(&record.name)).or_default() +=
-                free_bytes.saturating_sub(spare_bytes);
-            devices.push(record.name.clone());
-        }
-        let is_any_out = config.devices.values().any(|record| {
-            record.role == DeviceRole::Data
-                && is_allowed(&record.uuid)
-                && (record.closed || !inner.is_usable(record.uuid))
-        });
-        let mut members = config
-            .volumes
-            .values()
-            .filter(|it| group_of(it) == Some(group));
-        // The device that a volume waits for may have left the pool.
-        let is_any_out = is_any_out || members.any(|it| it.queued_copies() > 0);
-        // A slab gets fewer copies while a server or a disk is down or evacuated, but never for lack of room.
-        let copies = match is_any_out {
-            true => shape.copies.min(places.len()),
-            false => shape.copies,
-        };
-        if copies == 0 {
-            return Err(PoolError::TooFewDevices {
-                what: "a slab".into(),
-                needed: 1,
-                available: 0,
-            });
-        }
-        Ok(Some(Room {
-            bytes: room_for_each(places.into_values().collect(), copies),
-            shape,
-            copies,
-            has_checksums: groups_with_checksums(config).contains(&group),
-            devices,
-        }))
-    }
-
-    async fn create_slab(
-        self,
-        group: Uuid,
-        room: &Room,
-        layout: LayoutRequest,
-        size_bytes: u64,
-    ) -> Result<(), PoolError> {
-        let number = self.take_number()?;
-        let request = CreateVolume {
-            name: StoreKind::slab_name(number),
-            lun: Some(number),
-            size_bytes,
-            layout,
-            mirrors: room.copies,
-            on: room.devices.clone(),
-            checksums: Some(room.has_checksums),
-            ..CreateVolume::default()
-        };
-        let store = StoreRecord {
-            owner: group,
-            kind: StoreKind::Slab,
-            chunk_bytes: room.shape.chunk_bytes,
-            went_back: false,
-            duplicate: None,
-            summed: None,
-        };
-        let created = async {
-            self.pool.create(request, Purpose::Store(store)).await?;
-            Ok(self.map().format_slab(number, room.copies == 1).await?)
-        }
-        .await;
-        self.memory().making.remove(&number);
-        self.ask_for_survey();
-        created
-    }
-
-    /// Takes the number of a new slab. The search starts behind the highest one, so that a name is not soon used again.
-    fn take_number(self) -> Result<u16, PoolError> {
-        let highest = self.slabs().iter().map(|slab| slab.number).max();
-        let first = highest.map_or(0, |number| number + 1).min(LUNS);
-        let mut memory = self.memory();
-        (first..LUNS)
-            .chain(0..first)
-            .find(|number| self.slab(*number).is_none() && memory.making.insert(*number))
-            .ok_or_else(|| PoolError::InvalidLayout {
-                problem: format!("the pool has {LUNS} slabs, and cannot have more"),
-            })
-    }
-
-    /// Holds the space that slabs leave free on each device, while a slab is placed.
-    pub(in crate::pool) fn hold_spare(self, inner: &Inner<D>) -> Result<Taking, PoolError> {
-        let (config, sizes, mut spare) = (inner.config()?, self.sizes(), inner.space.take());
-        for device in config
-            .devices
-            .values()
-            .filter(|it| it.role == DeviceRole::Data)
-        {
-            spare.data(
-                config,
-                device.uuid,
-                sizes.spare_bytes(device.data_length_bytes),
-            )?;
-        }
-        Ok(spare)
-    }
-
-    /// The devices that the slabs of a group are restricted to.
-    pub(in crate::pool) fn placement_of(self, config: &Config, group: Uuid) -> Vec<Uuid> {
-        Shape::of_group(config, group).map_or_else(Vec::new, |shape| shape.placement)
-    }
+/// The devices that the slabs of a group are restricted to.
+pub(in crate::pool) fn placement_of(config: &Config, group: Uuid) -> Vec<Uuid> {
+    Shape::of_group(config, group).map_or_else(Vec::new, |shape| shape.placement)
 }
 
 /// The change that makes a branch list more slabs.

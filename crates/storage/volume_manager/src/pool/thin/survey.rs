@@ -11,26 +11,26 @@ use volume::thin::{SlabState, SlabUsage};
 use super::branches::{Readers, slabs_of};
 use super::groups::{group_of, groups_with_checksums};
 use super::quota::tenants_with_free_snapshots;
-use super::supply::{capacity_bytes, free_bytes, is_open};
+use super::supply::{self, capacity_bytes, free_bytes, is_open};
+use super::{recovery, vacated};
 use crate::pool::change::extents_of;
 use crate::pool::keeper::PendingFree;
 use crate::pool::lock::PoolGuard;
-use crate::pool::parts::ThinVolumes;
-use crate::pool::{Inner, PoolError};
+use crate::pool::{Inner, Pool, PoolError};
 
-type Slabs = BTreeMap<u16, SlabUsage>;
+pub(super) type Slabs = BTreeMap<u16, SlabUsage>;
 
 /// The work that a survey leaves to other tasks.
 #[derive(Default)]
-pub(super) struct Found {
+pub struct Found {
     /// Slabs with entries of branches that are gone, or that do not list them.
-    pub(super) with_orphans: BTreeSet<u16>,
+    pub with_orphans: BTreeSet<u16>,
     /// Slabs that have fewer copies than the volumes of their group.
-    pub(super) lacking_copies: BTreeSet<u16>,
+    pub lacking_copies: BTreeSet<u16>,
     /// Slabs whose checksums are to be turned on or off.
-    pub(super) checksums: BTreeMap<u16, bool>,
+    pub checksums: BTreeMap<u16, bool>,
     /// Branches that their only child can take over.
-    pub(super) to_merge: BTreeSet<u32>,
+    pub to_merge: BTreeSet<u32>,
     /// Tenants that have snapshots which their quota does not count.
     pub(super) with_free_snapshots: BTreeSet<String>,
     /// Groups whose chunks may move to new slabs. There are none while volumes move between groups.
@@ -175,190 +175,205 @@ fn lacks(slab: &SlabUsage, branch: u32) -> bool {
     matches!(slab.state, SlabState::Loaded) && !slab.branches.contains(&branch)
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// The slabs that have a table, or never will, by their numbers.
-    pub(super) fn finished_slabs(self) -> Slabs {
-        let mut slabs: Slabs = self.slabs().into_iter().map(|it| (it.number, it)).collect();
-        let memory = self.memory();
-        slabs.retain(|number, _| !memory.making.contains(number));
-        slabs
-    }
+/// The slabs that have a table, or never will, by their numbers.
+pub(super) fn finished_slabs<D: BlockDevice>(pool: &Pool<D>) -> Slabs {
+    let mut slabs: Slabs = super::slabs(pool)
+        .into_iter()
+        .map(|it| (it.number, it))
+        .collect();
+    let memory = super::memory(pool);
+    slabs.retain(|number, _| !memory.making.contains(number));
+    slabs
+}
 
-    pub(super) async fn survey(self) -> Result<(), PoolError> {
-        let mut inner = self.pool.settled().await?;
-        #[cfg(test)]
-        {
-            self.memory().surveys += 1;
-        }
-        let (map, slabs) = (self.map(), self.finished_slabs());
-        let orphans: BTreeMap<u16, u32> = slabs
-            .keys()
-            .filter_map(|slab| Some((*slab, map.orphans(*slab).into_iter().max()?)))
-            .collect();
-        if let Some(newest) = orphans.values().max() {
-            self.check_is_known(&mut inner, *newest).await?;
-        }
-        let config = inner.config()?;
-        let (readers, groups) = (Readers::of(config), copies_of_groups(config));
-        let lacks_copies = |slab: &&SlabUsage| {
-            let record = self.slab(slab.number).map(|it| it.record());
-            let wanted = groups.get(&slab.group).copied().unwrap_or(0);
-            is_open(slab) && record.is_some_and(|it| it.job.is_none() && it.plexes.len() < wanted)
-        };
-        let mut found = Found {
-            lacking_copies: slabs
-                .values()
-                .filter(lacks_copies)
-                .map(|it| it.number)
-                .collect(),
-            checksums: self.checksums_to_set(config, &slabs),
-            with_free_snapshots: tenants_with_free_snapshots(config),
-            ..Found::default()
-        };
-        let mut removal = Removal::default();
-        if !config.pool.reclaim_held {
-            let branches = config.branches.keys().copied();
-            found.to_merge = branches.filter(|it| readers.heir(*it).is_some()).collect();
-            if !config
-                .volumes
-                .values()
-                .any(|it| it.resume.relocation.is_some())
-            {
-                found.to_repack = groups.keys().copied().collect();
-            }
-            found.with_orphans = orphans.into_keys().collect();
-            removal.branches = self.unread_branches(config, &readers, &slabs);
-            removal.listings = idle_listings(config, &readers, &slabs);
-            removal.slabs = surplus(&slabs, &groups);
-            let all = self.slabs();
-            let oversized = slabs
-                .values()
-                .filter(|it| is_empty(it) && self.is_oversized(it, &all));
-            removal.slabs.extend(oversized.map(|it| it.number));
-            removal.slabs = &removal.slabs - &self.vacated_slabs(&inner)?;
-        }
-        {
-            let mut memory = self.memory();
-            memory.found = found;
-            memory.turns.retain(|group, _| groups.contains_key(group));
-            memory
-                .shortages
-                .retain(|group, _| groups.contains_key(group));
-        }
-        self.remove_unused(inner, removal).await.map(drop)
+/// Compares the records with the slabs. It removes what is no longer needed, and notes the remaining work in [`Found`].
+pub async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Result<(), PoolError> {
+    let mut inner = pool.settled().await?;
+    #[cfg(test)]
+    {
+        super::memory(pool).surveys += 1;
     }
-
-    /// The slabs whose checksums have to change. A slab has them if a volume with checksums reads it, or may write to it.
-    fn checksums_to_set(self, config: &Config, slabs: &Slabs) -> BTreeMap<u16, bool> {
-        let wanting = config.volumes.values().filter(|it| it.checksums.is_some());
-        let (read, groups) = (
-            self.map().slabs_of(wanting.flat_map(|it| it.branches())),
-            groups_with_checksums(config),
-        );
-        let differs = |slab: &SlabUsage| {
-            let is_wanted = read.contains(&slab.number) || groups.contains(&slab.group);
-            (self.slab(slab.number)?.record().checksums.is_some() != is_wanted)
-                .then_some((slab.number, is_wanted))
-        };
-        slabs
+    let (map, slabs) = (super::map(pool), finished_slabs(pool));
+    let orphans: BTreeMap<u16, u32> = slabs
+        .keys()
+        .filter_map(|slab| Some((*slab, map.orphans(*slab).into_iter().max()?)))
+        .collect();
+    if let Some(newest) = orphans.values().max() {
+        recovery::check_is_known(pool, &mut inner, *newest).await?;
+    }
+    let config = inner.config()?;
+    let (readers, groups) = (Readers::of(config), copies_of_groups(config));
+    let lacks_copies = |slab: &&SlabUsage| {
+        let record = super::slab(pool, slab.number).map(|it| it.record());
+        let wanted = groups.get(&slab.group).copied().unwrap_or(0);
+        is_open(slab) && record.is_some_and(|it| it.job.is_none() && it.plexes.len() < wanted)
+    };
+    let mut found = Found {
+        lacking_copies: slabs
             .values()
-            .filter(|slab| !is_broken(slab))
-            .filter_map(differs)
-            .collect()
-    }
-
-    /// The branches that nobody reads, and whose entries are erased or cannot be.
-    fn unread_branches(self, config: &Config, readers: &Readers, slabs: &Slabs) -> BTreeSet<u32> {
-        let (map, mut unread) = (self.map(), BTreeSet::new());
-        for (&number, branch) in config.branches.iter().rev() {
-            let mut listed = branch.slabs.iter().filter_map(|slab| slabs.get(slab));
-            if !readers.is_read(number)
-                && readers
-                    .children(number)
-                    .iter()
-                    .all(|it| unread.contains(it))
-                && (listed.any(is_broken) || map.is_branch_empty(number))
-            {
-                unread.insert(number);
-            }
-        }
-        unread
-    }
-
-    /// Commits the part of `removal` that no entry needs, and deletes the broken slabs that no branch lists. The slabs concerned
-    /// are sealed meanwhile, so that they get no entry. Returns whether a slab was deleted.
-    pub(super) async fn remove_unused(
-        self,
-        mut inner: PoolGuard<'_, D>,
-        mut removal: Removal,
-    ) -> Result<bool, PoolError> {
-        if inner.config()?.pool.reclaim_held {
-            return Ok(false);
-        }
-        let (map, before) = (self.map(), self.finished_slabs());
-        let mut sealed: BTreeSet<u16> = removal.listings.iter().map(|it| it.1).collect();
-        sealed.iter().for_each(|slab| map.seal_slab(*slab, true));
-        if !removal.slabs.is_empty() {
-            // The job would add such a slab again at once.
-            let kept = slabs_being_filled(inner.config()?, &before);
-            removal.slabs.retain(|slab| !kept.contains(slab));
-        }
-        removal.slabs.retain(|slab| map.seal_if_empty(*slab));
-        sealed.extend(&removal.slabs);
-        sealed.retain(|slab| before.get(slab).is_some_and(|it| !it.is_sealed));
-        if !removal.listings.is_empty() {
-            let now = self.finished_slabs();
-            let is_idle = |it: &(u32, u16)| now.get(&it.1).is_some_and(|slab| lacks(slab, it.0));
-            removal.listings.retain(is_idle);
-        }
-        let branches = &inner.config()?.branches;
-        let is_listed = |slab: &u16| branches.values().any(|it| it.slabs.contains(slab));
-        let broken = before.values().filter(|slab| is_broken(slab));
-        removal
-            .slabs
-            .extend(broken.map(|it| it.number).filter(|it| !is_listed(it)));
-
-        let sealed: Vec<_> = sealed.into_iter().filter_map(|it| self.slab(it)).collect();
-        let removed = self.remove(&mut inner, &removal).await;
-        if let (Err(_), Some(slab)) = (&removed, sealed.first()) {
-            // The commit may have succeeded after all, and an entry that was written now would be lost.
-            drop(inner);
-            self.pool.known_record(slab).await;
-        }
-        for slab in sealed
-            .iter()
-            .filter_map(|it| self.pool.volume_with(it.uuid()))
+            .filter(lacks_copies)
+            .map(|it| it.number)
+            .collect(),
+        checksums: checksums_to_set(pool, config, &slabs),
+        with_free_snapshots: tenants_with_free_snapshots(config),
+        ..Found::default()
+    };
+    let mut removal = Removal::default();
+    if !config.pool.reclaim_held {
+        let branches = config.branches.keys().copied();
+        found.to_merge = branches.filter(|it| readers.heir(*it).is_some()).collect();
+        if !config
+            .volumes
+            .values()
+            .any(|it| it.resume.relocation.is_some())
         {
-            map.seal_slab(slab.lun(), false);
+            found.to_repack = groups.keys().copied().collect();
         }
-        removed.map(|()| !removal.slabs.is_empty())
+        found.with_orphans = orphans.into_keys().collect();
+        removal.branches = unread_branches(pool, config, &readers, &slabs);
+        removal.listings = idle_listings(config, &readers, &slabs);
+        removal.slabs = surplus(&slabs, &groups);
+        let all = super::slabs(pool);
+        let oversized = slabs
+            .values()
+            .filter(|it| is_empty(it) && supply::is_oversized(pool, it, &all));
+        removal.slabs.extend(oversized.map(|it| it.number));
+        removal.slabs = &removal.slabs - &vacated::vacated_slabs(pool, &inner)?;
     }
+    {
+        let mut memory = super::memory(pool);
+        memory.found = found;
+        memory.turns.retain(|group, _| groups.contains_key(group));
+        memory
+            .shortages
+            .retain(|group, _| groups.contains_key(group));
+    }
+    remove_unused(pool, inner, removal).await.map(drop)
+}
 
-    /// Commits a removal. The keeper frees the extents of its slabs.
-    pub(super) async fn remove(
-        self,
-        inner: &mut Inner<D>,
-        removal: &Removal,
-    ) -> Result<(), PoolError> {
-        if removal.branches.is_empty() && removal.listings.is_empty() && removal.slabs.is_empty() {
-            return Ok(());
-        }
-        let mut changes = removal.changes(inner.config()?);
-        let mut doomed = Vec::new();
-        for slab in removal.slabs.iter().filter_map(|number| self.slab(*number)) {
-            changes.push(Change::Remove(slab.uuid()));
-            doomed.push((inner.space.hold(extents_of(&slab.record())), slab));
-        }
-        self.pool.commit(inner, Vec::new(), changes).await?;
-        self.pool.update_volumes(|volumes| {
-            doomed
+/// The slabs whose checksums have to change. A slab has them if a volume with checksums reads it, or may write to it.
+fn checksums_to_set<D: BlockDevice>(
+    pool: &Pool<D>,
+    config: &Config,
+    slabs: &Slabs,
+) -> BTreeMap<u16, bool> {
+    let wanting = config.volumes.values().filter(|it| it.checksums.is_some());
+    let (read, groups) = (
+        super::map(pool).slabs_of(wanting.flat_map(|it| it.branches())),
+        groups_with_checksums(config),
+    );
+    let differs = |slab: &SlabUsage| {
+        let is_wanted = read.contains(&slab.number) || groups.contains(&slab.group);
+        (super::slab(pool, slab.number)?.record().checksums.is_some() != is_wanted)
+            .then_some((slab.number, is_wanted))
+    };
+    slabs
+        .values()
+        .filter(|slab| !is_broken(slab))
+        .filter_map(differs)
+        .collect()
+}
+
+/// The branches that nobody reads, and whose entries are erased or cannot be.
+fn unread_branches<D: BlockDevice>(
+    pool: &Pool<D>,
+    config: &Config,
+    readers: &Readers,
+    slabs: &Slabs,
+) -> BTreeSet<u32> {
+    let (map, mut unread) = (super::map(pool), BTreeSet::new());
+    for (&number, branch) in config.branches.iter().rev() {
+        let mut listed = branch.slabs.iter().filter_map(|slab| slabs.get(slab));
+        if !readers.is_read(number)
+            && readers
+                .children(number)
                 .iter()
-                .for_each(|(_, slab)| volumes.remove(slab.key()));
-        });
-        for (reserved, slab) in doomed {
-            slab.shut();
-            self.pool.retire(PendingFree::of(slab, reserved));
+                .all(|it| unread.contains(it))
+            && (listed.any(is_broken) || map.is_branch_empty(number))
+        {
+            unread.insert(number);
         }
-        Ok(())
     }
+    unread
+}
+
+/// Commits the part of `removal` that no entry needs, and deletes the broken slabs that no branch lists. The slabs concerned
+/// are sealed meanwhile, so that they get no entry. Returns whether a slab was deleted.
+pub(super) async fn remove_unused<D: BlockDevice>(
+    pool: &Pool<D>,
+    mut inner: PoolGuard<'_, D>,
+    mut removal: Removal,
+) -> Result<bool, PoolError> {
+    if inner.config()?.pool.reclaim_held {
+        return Ok(false);
+    }
+    let (map, before) = (super::map(pool), finished_slabs(pool));
+    let mut sealed: BTreeSet<u16> = removal.listings.iter().map(|it| it.1).collect();
+    sealed.iter().for_each(|slab| map.seal_slab(*slab, true));
+    if !removal.slabs.is_empty() {
+        // The job would add such a slab again at once.
+        let kept = slabs_being_filled(inner.config()?, &before);
+        removal.slabs.retain(|slab| !kept.contains(slab));
+    }
+    removal.slabs.retain(|slab| map.seal_if_empty(*slab));
+    sealed.extend(&removal.slabs);
+    sealed.retain(|slab| before.get(slab).is_some_and(|it| !it.is_sealed));
+    if !removal.listings.is_empty() {
+        let now = finished_slabs(pool);
+        let is_idle = |it: &(u32, u16)| now.get(&it.1).is_some_and(|slab| lacks(slab, it.0));
+        removal.listings.retain(is_idle);
+    }
+    let branches = &inner.config()?.branches;
+    let is_listed = |slab: &u16| branches.values().any(|it| it.slabs.contains(slab));
+    let broken = before.values().filter(|slab| is_broken(slab));
+    removal
+        .slabs
+        .extend(broken.map(|it| it.number).filter(|it| !is_listed(it)));
+
+    let sealed: Vec<_> = sealed
+        .into_iter()
+        .filter_map(|it| super::slab(pool, it))
+        .collect();
+    let removed = remove(pool, &mut inner, &removal).await;
+    if let (Err(_), Some(slab)) = (&removed, sealed.first()) {
+        // The commit may have succeeded after all, and an entry that was written now would be lost.
+        drop(inner);
+        pool.known_record(slab).await;
+    }
+    for slab in sealed.iter().filter_map(|it| pool.volume_with(it.uuid())) {
+        map.seal_slab(slab.lun(), false);
+    }
+    removed.map(|()| !removal.slabs.is_empty())
+}
+
+/// Commits a removal. The keeper frees the extents of its slabs.
+pub(super) async fn remove<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &mut Inner<D>,
+    removal: &Removal,
+) -> Result<(), PoolError> {
+    if removal.branches.is_empty() && removal.listings.is_empty() && removal.slabs.is_empty() {
+        return Ok(());
+    }
+    let mut changes = removal.changes(inner.config()?);
+    let mut doomed = Vec::new();
+    for slab in removal
+        .slabs
+        .iter()
+        .filter_map(|number| super::slab(pool, *number))
+    {
+        changes.push(Change::Remove(slab.uuid()));
+        doomed.push((inner.space.hold(extents_of(&slab.record())), slab));
+    }
+    pool.commit(inner, Vec::new(), changes).await?;
+    pool.update_volumes(|volumes| {
+        doomed
+            .iter()
+            .for_each(|(_, slab)| volumes.remove(slab.key()));
+    });
+    for (reserved, slab) in doomed {
+        slab.shut();
+        pool.retire(PendingFree::of(slab, reserved));
+    }
+    Ok(())
 }

@@ -10,12 +10,11 @@ use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::Volume;
 
+use super::branches::new_branch;
 use super::groups::Shape;
-use super::new_branch;
 use super::servers::is_beside;
-use crate::pool::parts::ThinVolumes;
 use crate::pool::volumes::padding_of;
-use crate::pool::{CreateVolume, Inner, PoolError};
+use crate::pool::{CreateVolume, Inner, Pool, PoolError, tenants};
 
 /// Checks what a request says about thin provisioning.
 pub(in crate::pool) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
@@ -50,105 +49,99 @@ fn fork_of(config: &Config, source: Source) -> Option<(Point, ThinRecord)> {
     Some((snapshot.point()?, volume.thin?))
 }
 
-impl<D: BlockDevice> ThinVolumes<'_, D> {
-    /// Gives the request for a thin clone the layout and the placement of its source.
-    pub(in crate::pool) fn shape_like(
-        self,
-        config: &Config,
-        source: Source,
-        request: &mut CreateVolume,
-    ) {
-        request.thin = true;
-        if let Some(shape) = config
-            .volumes
-            .get(&source.volume)
-            .and_then(Shape::of_member)
-        {
-            let devices = shape
-                .placement
-                .iter()
-                .filter_map(|it| config.devices.get(it));
-            request.on = devices.map(|device| device.name.clone()).collect();
-            request.inherits_devices = true;
-            (request.layout, request.chunk_bytes) = (shape.layout, Some(shape.chunk_bytes));
-        }
+/// Gives the request for a thin clone the layout and the placement of its source.
+pub(in crate::pool) fn shape_like(config: &Config, source: Source, request: &mut CreateVolume) {
+    request.thin = true;
+    if let Some(shape) = config
+        .volumes
+        .get(&source.volume)
+        .and_then(Shape::of_member)
+    {
+        let devices = shape
+            .placement
+            .iter()
+            .filter_map(|it| config.devices.get(it));
+        request.on = devices.map(|device| device.name.clone()).collect();
+        request.inherits_devices = true;
+        (request.layout, request.chunk_bytes) = (shape.layout, Some(shape.chunk_bytes));
     }
+}
 
-    /// Marks a new volume as thin. It gets its branch and its group from [`ThinVolumes::give_branch`].
-    pub(in crate::pool) fn mark(self, record: &mut VolumeRecord, chunk_bytes: Option<u32>) {
-        record.thin = Some(ThinRecord {
-            branch: 0,
-            generation: 1,
-            group: Uuid::nil(),
-            chunk_bytes: chunk_bytes.unwrap_or(self.sizes().chunk_bytes),
-        });
-        record.region_bytes = volume::region_bytes_for(record.plex_bytes());
-    }
+/// Marks a new volume as thin. It gets its branch and its group from [`give_branch`].
+pub(in crate::pool) fn mark<D: BlockDevice>(
+    pool: &Pool<D>,
+    record: &mut VolumeRecord,
+    chunk_bytes: Option<u32>,
+) {
+    record.thin = Some(ThinRecord {
+        branch: 0,
+        generation: 1,
+        group: Uuid::nil(),
+        chunk_bytes: chunk_bytes.unwrap_or(super::sizes(pool).chunk_bytes),
+    });
+    record.region_bytes = volume::region_bytes_for(record.plex_bytes());
+}
 
-    /// Gives a new thin volume its branch and its group, for the commit that creates it. With a `source`, it shares the chunks of
-    /// that snapshot. Returns `None` for a thick volume.
-    pub(in crate::pool) fn give_branch(
-        self,
-        inner: &Inner<D>,
-        pool: &mut PoolRecord,
-        record: &mut VolumeRecord,
-        source: Option<Source>,
-    ) -> Result<Option<BranchRecord>, PoolError> {
-        let Some(mut thin) = record.thin else {
-            return Ok(None);
+/// Gives a new thin volume its branch and its group, for the commit that creates it. With a `source`, it shares the chunks of
+/// that snapshot. Returns `None` for a thick volume.
+pub(in crate::pool) fn give_branch<D: BlockDevice>(
+    inner: &Inner<D>,
+    pool_record: &mut PoolRecord,
+    record: &mut VolumeRecord,
+    source: Option<Source>,
+) -> Result<Option<BranchRecord>, PoolError> {
+    let Some(mut thin) = record.thin else {
+        return Ok(None);
+    };
+    let mut parent = None;
+    if let Some(source) = source {
+        let (point, of_source) =
+            fork_of(inner.config()?, source).ok_or_else(|| PoolError::UnderWay {
+                what: format!(
+                    "the snapshot for volume {} was deleted or lost meanwhile",
+                    record.name
+                ),
+            })?;
+        parent = Some(point);
+        // The clone shares the chunks that are moving, so it has their job from its first commit.
+        let owner = inner.config()?.volumes.get(&source.volume);
+        record.resume.relocation = owner.and_then(|it| it.resume.relocation.clone());
+        thin = ThinRecord {
+            generation: point.generation + 1,
+            ..of_source
         };
-        let mut parent = None;
-        if let Some(source) = source {
-            let (point, of_source) =
-                fork_of(inner.config()?, source).ok_or_else(|| PoolError::UnderWay {
-                    what: format!(
-                        "the snapshot for volume {} was deleted or lost meanwhile",
-                        record.name
-                    ),
-                })?;
-            parent = Some(point);
-            // The clone shares the chunks that are moving, so it has their job from its first commit.
-            let owner = inner.config()?.volumes.get(&source.volume);
-            record.resume.relocation = owner.and_then(|it| it.resume.relocation.clone());
-            thin = ThinRecord {
-                generation: point.generation + 1,
-                ..of_source
-            };
-        } else {
-            let shape = Shape::of(record, thin.chunk_bytes);
-            let (config, totals) = (inner.config()?, inner.totals()?);
-            let is_beside =
-                |group: &Uuid| is_beside(config, record, totals.home_of(*group).iter().copied());
-            thin.group = totals
-                .group_with(&shape, is_beside)
-                .unwrap_or_else(fresh_uuid);
-        }
-        check_chunks(record.size_bytes, thin.chunk_bytes)?;
-        let branch = new_branch(pool, parent, thin.chunk_bytes)?;
-        thin.branch = branch.number;
-        record.thin = Some(thin);
-        Ok(Some(branch))
+    } else {
+        let shape = Shape::of(record, thin.chunk_bytes);
+        let (config, totals) = (inner.config()?, inner.totals()?);
+        let is_beside =
+            |group: &Uuid| is_beside(config, record, totals.home_of(*group).iter().copied());
+        thin.group = totals
+            .group_with(&shape, is_beside)
+            .unwrap_or_else(fresh_uuid);
     }
+    check_chunks(record.size_bytes, thin.chunk_bytes)?;
+    let branch = new_branch(pool_record, parent, thin.chunk_bytes)?;
+    thin.branch = branch.number;
+    record.thin = Some(thin);
+    Ok(Some(branch))
+}
 
-    /// Makes a thin volume larger. Its new chunks have no entries, so they read as zeroes.
-    pub(in crate::pool) async fn grow(
-        self,
-        inner: &mut Inner<D>,
-        volume: &Arc<Volume<D>>,
-        capacity_bytes: u64,
-    ) -> Result<(), PoolError> {
-        let edit = self.pool.edit(inner, volume, |record| {
-            let padding_bytes = padding_of(capacity_bytes);
-            let size_bytes = capacity_bytes + padding_bytes;
-            if let Some(thin) = record.thin {
-                check_chunks(size_bytes, thin.chunk_bytes)?;
-            }
-            self.pool
-                .tenants()
-                .check_growth(inner, record, size_bytes)?;
-            (record.size_bytes, record.padding_bytes) = (size_bytes, padding_bytes);
-            Ok(())
-        })?;
-        self.pool.commit(inner, vec![edit], Vec::new()).await
-    }
+/// Makes a thin volume larger. Its new chunks have no entries, so they read as zeroes.
+pub(in crate::pool) async fn grow<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &mut Inner<D>,
+    volume: &Arc<Volume<D>>,
+    capacity_bytes: u64,
+) -> Result<(), PoolError> {
+    let edit = pool.edit(inner, volume, |record| {
+        let padding_bytes = padding_of(capacity_bytes);
+        let size_bytes = capacity_bytes + padding_bytes;
+        if let Some(thin) = record.thin {
+            check_chunks(size_bytes, thin.chunk_bytes)?;
+        }
+        tenants::check_growth(pool, inner, record, size_bytes)?;
+        (record.size_bytes, record.padding_bytes) = (size_bytes, padding_bytes);
+        Ok(())
+    })?;
+    pool.commit(inner, vec![edit], Vec::new()).await
 }

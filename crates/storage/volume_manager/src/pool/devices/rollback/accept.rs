@@ -6,19 +6,19 @@
 
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::Handles;
-use crate::pool::jobs::JobError;
-use crate::pool::keeper::PoolEvent;
-use crate::pool::open::map_of;
-use crate::pool::recover_pool::trust_only;
-use crate::pool::{Inner, Pool, PoolError};
 use block::BlockDevice;
 use pool_config::{Change, Plex, PlexState, RolledBack, VolumeRecord};
+use pool_model::PoolEvent;
+use uuid::Uuid;
 use volume::Volume;
 use volume::regions::RegionTracker;
 use volume::regions::complete::Complete;
+
+use super::Handles;
+use crate::pool::jobs::JobError;
+use crate::pool::open::map_of;
+use crate::pool::recover_pool::trust_only;
+use crate::pool::{Inner, Pool, PoolError, thin};
 
 /// Why the other plexes are detached.
 const REASON: &str = "an operator accepted the older data of another copy";
@@ -37,13 +37,13 @@ impl<D: BlockDevice> Pool<D> {
     ) -> Result<Arc<Volume<D>>, PoolError> {
         let volume = self.volume(name)?;
         if volume.key().is_slab() {
-            return Err(self.thin().is_slab_error(volume.lun()));
+            return Err(thin::is_slab_error(self, volume.lun()));
         }
-        let has_accepted = self.thin().accept_reverted_slabs(&volume, believe).await?;
+        let has_accepted = thin::accept_reverted_slabs(self, &volume, believe).await?;
         let volume = self.volume(name)?;
         match (
             volume.record().rolled_back.is_some(),
-            self.thin().trouble(&volume),
+            thin::trouble(self, &volume),
         ) {
             // Only its snapshots have read those slabs.
             (false, _) if has_accepted => Ok(volume),
@@ -118,7 +118,7 @@ impl<D: BlockDevice> Pool<D> {
         inner
             .commit(vec![Change::Volume(Box::new(record.clone()))])
             .await?;
-        self.thin().follow(inner.config()?);
+        thin::follow(self, inner.config()?);
         devices.sort();
         self.keeper.record_event(PoolEvent::RollbackAccepted {
             volume: name.into(),

@@ -17,9 +17,9 @@ use volume::damage::{absent_copies, mark_text};
 use volume::regions::compare::{Compared, Repair};
 use volume::thin::SlabContent;
 
-use crate::pool::jobs::JobError;
+use crate::pool::jobs::error::JobError;
 use crate::pool::keeper::{self, stale_in};
-use crate::pool::{Pool, PoolError, SnapshotError};
+use crate::pool::{Pool, PoolError, SnapshotError, filling, integrity, thin};
 
 /// How many mismatches are listed. Further ones are only counted.
 const LISTED: usize = 1000;
@@ -70,15 +70,16 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         job: &'a Job,
         options: &'a VerifyOptions,
     ) -> Result<Self, PoolError> {
-        let used = match volume.key().is_slab() {
-            true => Some(pool.thin().map().used_ranges(volume.lun()).ok_or_else(|| {
-                JobError::Copies {
-                    volume: volume.record().name.clone(),
-                    problem: "not compared, because its table is not read".into(),
-                }
-            })?),
-            false => None,
-        };
+        let used =
+            match volume.key().is_slab() {
+                true => Some(thin::map(pool).used_ranges(volume.lun()).ok_or_else(|| {
+                    JobError::Copies {
+                        volume: volume.record().name.clone(),
+                        problem: "not compared, because its table is not read".into(),
+                    }
+                })?),
+                false => None,
+            };
         Ok(Self {
             pool,
             volume,
@@ -155,10 +156,12 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         if stopped != Some(Stopped::Ended) {
             let is_complete =
                 position.borrow().findings.checked_bytes >= self.volume.record().plex_bytes();
-            self.pool
-                .integrity()
-                .end_verification(self.volume, if is_complete { lost_bytes } else { 0 })
-                .await;
+            integrity::end_verification(
+                self.pool,
+                self.volume,
+                if is_complete { lost_bytes } else { 0 },
+            )
+            .await;
         }
         Ok(stopped)
     }
@@ -274,7 +277,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         if now.plexes.iter().filter(|plex| plex.is_attached()).count() < self.copies {
             findings.checked_bytes = 0;
         }
-        let map = self.pool.thin().map();
+        let map = thin::map(self.pool);
         let is_table = |range: &mut Range<u64>| {
             record.is_slab()
                 && map.locate(record.lun, range, &|_| false)
@@ -303,19 +306,22 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         let Some(reader) = self.reader.filter(|_| self.volume.key().is_slab()) else {
             return ranges.to_vec();
         };
-        let (integrity, reader) = (self.pool.integrity(), reader.record());
+        let reader = reader.record();
         ranges
             .iter()
-            .flat_map(|range| integrity.without_foreign(self.volume, range, &reader))
+            .flat_map(|range| integrity::without_foreign(self.pool, self.volume, range, &reader))
             .collect()
     }
 
     /// Says what guests read where the marks of lost blocks were accepted.
     fn marks_in_words(&self, range: &Range<u64>) -> String {
-        let located =
-            self.pool
-                .integrity()
-                .locate(self.volume, std::slice::from_ref(range), None, None);
+        let located = integrity::locate(
+            self.pool,
+            self.volume,
+            std::slice::from_ref(range),
+            None,
+            None,
+        );
         format!(
             "the data was lost before it was copied here, so guests now read the text {:?} in {}",
             mark_text(),
@@ -342,8 +348,8 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         bytes: &Range<u64>,
         repair: Repair,
     ) -> Result<Option<Compared>, PoolError> {
-        let (volume, integrity) = (self.volume, self.pool.integrity());
-        let at_rest = integrity.checksums_at_rest(volume, region).await;
+        let volume = self.volume;
+        let at_rest = integrity::checksums_at_rest(self.pool, volume, region).await;
         match Box::pin(volume.mirror().compare_range(
             region,
             bytes.clone(),
@@ -354,7 +360,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
         .await
         {
             Ok(compared) => {
-                integrity.note_compared(volume, &compared);
+                integrity::note_compared(self.pool, volume, &compared);
                 Ok((!compared.stopped).then_some(compared))
             }
             Err(error) => {
@@ -450,7 +456,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                 .collect());
         }
         if self.volume.record().zeroing().is_some() {
-            let loaded = self.pool.filling().load(self.volume).await;
+            let loaded = filling::load(self.pool, self.volume).await;
             return self.volume.origin().filled_within(bytes).ok_or_else(|| {
                 let problem = format!("not compared: {}", loaded.err().unwrap_or_default().reason);
                 JobError::Copies {

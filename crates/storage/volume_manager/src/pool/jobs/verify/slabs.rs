@@ -9,8 +9,8 @@ use volume::Volume;
 
 use super::Verification;
 use super::comparison::{Comparison, merge_part};
-use crate::pool::jobs::JobError;
-use crate::pool::{Pool, PoolError};
+use crate::pool::jobs::error::JobError;
+use crate::pool::{Pool, PoolError, thin};
 
 impl<D: BlockDevice> Verification<D> {
     /// Compares the slabs from `position` on, and advances it after each. Returns why it ended early.
@@ -20,7 +20,7 @@ impl<D: BlockDevice> Verification<D> {
         position: &RefCell<VerificationRecord>,
     ) -> Result<Option<Stopped>, PoolError> {
         self.volume.thin().ready().await?;
-        let mut slabs = pool.thin().slabs_read_by(&self.volume.record());
+        let mut slabs = thin::slabs_read_by(pool, &self.volume.record());
         slabs.sort_by_key(|slab| slab.uuid());
         let total_bytes = slabs.iter().map(|slab| slab.size_bytes()).sum();
         let (mut before_bytes, last) = (0, position.borrow().slab);

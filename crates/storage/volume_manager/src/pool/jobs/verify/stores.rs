@@ -9,7 +9,7 @@ use pool_config::{Findings, VerificationRecord, VerifyOptions};
 
 use super::Verification;
 use super::comparison::{Comparison, add, merge_part};
-use crate::pool::{Pool, PoolError, SnapshotError};
+use crate::pool::{Pool, PoolError, SnapshotError, maps, thin};
 
 impl<D: BlockDevice> Verification<D> {
     /// Verifies and repairs the tables and maps of the volume, or that of the store itself. It runs before any comparison,
@@ -17,14 +17,14 @@ impl<D: BlockDevice> Verification<D> {
     pub(super) async fn verify_maps(&self, pool: &Pool<D>) -> Result<Findings, PoolError> {
         let mut findings = Findings::default();
         let mut stores = pool.stores_of(&self.volume);
-        stores.extend(pool.thin().slabs_read_by(&self.volume.record()));
+        stores.extend(thin::slabs_read_by(pool, &self.volume.record()));
         for store in stores
             .iter()
             .filter(|_| !self.skips_slabs)
             .chain([&self.volume])
         {
             let all = std::slice::from_ref(&(0..u64::MAX));
-            let bad = match pool.maps().verify(store, all, &self.job).await {
+            let bad = match maps::verify(pool, store, all, &self.job).await {
                 // The last snapshot was deleted, or the volume is filled.
                 Err(_) if pool.volume_with(store.uuid()).is_none() => continue,
                 bad => bad?,

@@ -8,15 +8,15 @@ use job_engine::{Settings, Stall};
 use pool_config::VolumeRecord;
 use volume::regions::Regions;
 
-use super::Backoff;
+use super::timers::Backoff;
 use crate::pool::jobs::JobControl;
 use crate::pool::keeper::pass::Pass;
 
 /// The state of the copier in a volume.
-pub(in crate::pool) struct CopyStatus {
+pub struct CopyStatus {
     pub(in crate::pool) stall: Option<Stall>,
     /// What an operator has set for the resyncs of the volume.
-    pub(in crate::pool) resync: Settings,
+    pub resync: Settings,
     /// The bytes that are copied of regions that are not valid yet, by region.
     ahead: BTreeMap<u32, u64>,
 }
@@ -31,7 +31,7 @@ impl CopyStatus {
 
 /// The running pass of a volume's copier, and what holds up the next pass or the end of the job.
 #[derive(Default)]
-pub(in crate::pool::keeper) struct Copying {
+pub struct Copying {
     /// The record of the layout that is known to be the only one in use.
     drained: Option<Arc<VolumeRecord>>,
     pass: Option<Arc<Pass>>,
@@ -42,7 +42,7 @@ pub(in crate::pool::keeper) struct Copying {
 }
 
 impl Copying {
-    pub fn status(&self) -> CopyStatus {
+    pub(in crate::pool) fn status(&self) -> CopyStatus {
         CopyStatus {
             stall: self.stall.clone(),
             resync: self.resync,
@@ -50,10 +50,12 @@ impl Copying {
         }
     }
 
+    /// Why the last pass, or the end of the job, has failed.
     pub fn stall(&self) -> Option<Stall> {
         self.stall.clone()
     }
 
+    /// Forgets why the copier has stalled.
     pub fn clear_stall(&mut self) {
         self.stall = None;
     }
@@ -64,7 +66,7 @@ impl Copying {
     }
 
     /// Follows an operator's command for the resync or for the job.
-    pub fn control(&mut self, control: JobControl, is_resync: bool) {
+    pub(in crate::pool) fn control(&mut self, control: JobControl, is_resync: bool) {
         if is_resync {
             control.apply(&mut self.resync.paused, &mut self.resync.rate);
         }
@@ -88,18 +90,22 @@ impl Copying {
             .is_some_and(|drained| std::ptr::eq(&raw const **drained, record))
     }
 
+    /// Notes the record whose layout is the only one in use.
     pub fn set_drained(&mut self, record: Option<Arc<VolumeRecord>>) {
         self.drained = record;
     }
 
+    /// Whether the next pass may begin.
     pub fn is_pass_due(&self, now: Duration) -> bool {
         self.next_pass.is_over(now)
     }
 
+    /// Begins a pass, which commands can stop.
     pub fn begin_pass(&mut self) -> Arc<Pass> {
         self.pass.insert(Arc::default()).clone()
     }
 
+    /// The running pass.
     pub fn pass(&self) -> Option<Arc<Pass>> {
         self.pass.clone()
     }
@@ -123,6 +129,7 @@ impl Copying {
         self.stall = stall;
     }
 
+    /// Whether the next attempt to end the job is due.
     pub fn is_finish_due(&self, now: Duration) -> bool {
         self.finish.is_over(now)
     }
@@ -147,7 +154,7 @@ impl Copying {
     }
 
     /// Ends both delays.
-    pub fn retry_now(&mut self) {
+    pub(in crate::pool) fn retry_now(&mut self) {
         self.retry_pass();
         self.retry_finish();
     }

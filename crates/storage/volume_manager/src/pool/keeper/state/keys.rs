@@ -6,11 +6,11 @@ use std::time::Duration;
 use page_store::{ReplicaHealth, ReplicaInfo};
 use uuid::Uuid;
 
-use super::{Backoff, Timer};
+use super::timers::{Backoff, Timer};
 
 /// When the keys of a volume are checked, and what the last checks have found.
 #[derive(Default)]
-pub(in crate::pool) struct KeysCare {
+pub struct KeysCare {
     backoff: Backoff,
     check: Timer,
     /// How often the volume was marked as changed.
@@ -24,6 +24,7 @@ pub(in crate::pool) struct KeysCare {
 }
 
 impl KeysCare {
+    /// Makes the keys need another check.
     pub fn mark_changed(&mut self) {
         self.change_marks += 1;
     }
@@ -105,7 +106,10 @@ impl KeysCare {
     }
 
     /// Splits devices into those that are tried first, and those that have refused a replica. If all have refused, all are tried.
-    pub fn split_by_refusal(&mut self, devices: Vec<Uuid>) -> (Vec<Uuid>, Vec<Uuid>) {
+    pub(in crate::pool) fn split_by_refusal(
+        &mut self,
+        devices: Vec<Uuid>,
+    ) -> (Vec<Uuid>, Vec<Uuid>) {
         if devices.iter().all(|device| self.refused.contains(device)) {
             self.refused.clear();
         }

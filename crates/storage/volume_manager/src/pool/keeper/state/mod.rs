@@ -3,6 +3,7 @@
 //! Each subject has a type with private fields, and a lock that is held only for a few statements.
 
 mod copying;
+mod devices;
 mod keys;
 mod plexes;
 mod stores;
@@ -11,7 +12,8 @@ mod timers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -20,29 +22,33 @@ use uuid::Uuid;
 use super::awake::Awake;
 use super::notices::Notices;
 use super::pending_free::Releasing;
-use super::repair::{Downtime, RepairMemory};
-use super::troubled_devices::DeviceTrouble;
+use crate::pool::repair::{Downtime, RepairMemory};
 
-pub(in crate::pool) use copying::CopyStatus;
-pub(in crate::pool) use plexes::Trouble;
-pub(super) use timers::{Backoff, Timer};
+pub use copying::{CopyStatus, Copying};
+pub use devices::DeviceTrouble;
+pub use keys::KeysCare;
+pub use plexes::{PlexTroubles, Trouble};
+pub use stores::StoreDelays;
+pub use timers::{Backoff, Timer};
 
 /// The keeper's state of a volume, by subject.
 #[derive(Default)]
-pub(super) struct VolumeKeeper {
+pub struct VolumeKeeper {
     pub(super) locks: ChangeLocks,
-    pub(super) plexes: plexes::PlexTroubles,
-    pub(super) copying: copying::Copying,
-    pub(super) queue: super::queue::Attempts,
-    pub(super) keys: keys::KeysCare,
-    pub(super) stores: stores::StoreDelays,
-    pub(super) room: stores::KeptRoom,
+    /// Its failing and its detached plexes.
+    pub plexes: plexes::PlexTroubles,
+    /// Its copier.
+    pub copying: copying::Copying,
+    /// Why each queued job could not begin although it was its turn.
+    pub queue_troubles: BTreeMap<Uuid, String>,
+    /// The checks of its keys.
+    pub keys: keys::KeysCare,
+    /// The delays after failed changes of its stores.
+    pub stores: stores::StoreDelays,
+    pub(in crate::pool) room: stores::KeptRoom,
     pub(super) releasing: Releasing,
-    pub(super) log_format: super::log_format::Attempt,
-    /// The next sweep of its region log.
-    pub(super) sweep: Timer,
-    /// The next attempt to finish stuck atomic writes.
-    pub(super) intents: Timer,
+    /// Why the last change of the format of its region log has failed.
+    pub log_format_failure: Option<String>,
 }
 
 /// The locks that serialize the changes of one volume.
@@ -79,21 +85,22 @@ impl ChangeLocks {
 
 /// The keeper's state of a device, by subject.
 #[derive(Default)]
-pub(super) struct DeviceKeeper {
-    pub(super) trouble: DeviceTrouble,
-    pub(super) downtime: Downtime,
+pub struct DeviceKeeper {
+    /// Its errors and its hangs.
+    pub trouble: DeviceTrouble,
+    pub(in crate::pool) downtime: Downtime,
     /// The next attempt to write its copy of the configuration.
-    pub(super) config: Backoff,
+    pub(in crate::pool) config: Backoff,
     /// The next attempt to remove it from the pool, after it was replaced.
-    pub(super) removal: Backoff,
+    pub removal: Backoff,
 }
 
 /// The volumes that have shared the last verification of the labels and the configuration.
 #[derive(Default)]
-pub(super) struct MetadataRound {
-    pub(super) volumes: BTreeSet<Uuid>,
+pub(in crate::pool) struct MetadataRound {
+    pub(in crate::pool) volumes: BTreeSet<Uuid>,
     /// Until when more volumes may share it.
-    pub(super) until: Duration,
+    pub(in crate::pool) until: Duration,
 }
 
 /// All state of the keeper. A caller must not lock a subject that it has locked already. It locks volumes and devices last.
@@ -105,7 +112,7 @@ pub(super) struct State {
     notices: Mutex<Notices>,
     repairs: Mutex<RepairMemory>,
     config_check: Mutex<Timer>,
-    metadata_check: Mutex<Option<Duration>>,
+    generation: AtomicU64,
     metadata_round: Mutex<MetadataRound>,
     is_config_lost: AtomicBool,
     is_closing: AtomicBool,
@@ -159,11 +166,6 @@ impl State {
         self.config_check.lock()
     }
 
-    /// When the labels, the configuration and the keys are verified next.
-    pub(super) fn metadata_check(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.metadata_check.lock()
-    }
-
     pub(super) fn metadata_round(&self) -> MutexGuard<'_, MetadataRound> {
         self.metadata_round.lock()
     }
@@ -193,6 +195,11 @@ impl State {
         self.is_closing.store(is_closing, SeqCst);
     }
 
+    /// How often the state was cleared.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(SeqCst)
+    }
+
     /// Forgets everything but whether the pool is being closed.
     pub(super) fn clear(&self) {
         // The reserved space of the volumes is dropped outside the lock.
@@ -203,7 +210,7 @@ impl State {
         take(&mut *self.notices());
         take(&mut *self.repairs());
         take(&mut *self.config_check());
-        take(&mut *self.metadata_check());
+        self.generation.fetch_add(1, SeqCst);
         take(&mut *self.metadata_round());
         self.set_config_lost(false);
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::Backoff;
+use super::timers::Backoff;
 
 /// The reported failures of a plex.
 #[derive(Clone, Debug)]
-pub(in crate::pool) struct Trouble {
+pub struct Trouble {
     /// The whole plex has failed, whichever regions were also reported.
     whole: bool,
     regions: Vec<Range<u32>>,
@@ -19,7 +19,7 @@ pub(in crate::pool) struct Trouble {
 
 impl Trouble {
     /// A failure of the whole plex.
-    pub fn of_all(reason: impl Into<String>) -> Trouble {
+    pub(in crate::pool) fn of_all(reason: impl Into<String>) -> Trouble {
         Trouble {
             whole: true,
             regions: Vec::new(),
@@ -27,24 +27,24 @@ impl Trouble {
         }
     }
 
-    pub fn concerns(&self, region: u32) -> bool {
+    pub(in crate::pool) fn concerns(&self, region: u32) -> bool {
         self.whole || self.regions.iter().any(|range| range.contains(&region))
     }
 
     /// The regions that were reported.
-    pub fn regions(&self) -> impl Iterator<Item = u32> {
+    pub(in crate::pool) fn regions(&self) -> impl Iterator<Item = u32> {
         self.regions.iter().cloned().flatten()
     }
 
     /// The first reason, for people.
-    pub fn reason(&self) -> &str {
+    pub(in crate::pool) fn reason(&self) -> &str {
         &self.reason
     }
 }
 
 /// The plexes of a volume that wait for a decision, or for their return.
 #[derive(Default)]
-pub(in crate::pool) struct PlexTroubles {
+pub struct PlexTroubles {
     reported: BTreeMap<Uuid, Trouble>,
     /// Failing plexes that cannot be detached now, and when to decide again.
     undetachable: BTreeMap<Uuid, Backoff>,
@@ -54,7 +54,12 @@ pub(in crate::pool) struct PlexTroubles {
 
 impl PlexTroubles {
     /// Notes a failure of some regions of a plex. `None` stands for the whole plex.
-    pub fn report(&mut self, plex: Uuid, regions: Option<Range<u32>>, reason: String) {
+    pub(in crate::pool) fn report(
+        &mut self,
+        plex: Uuid,
+        regions: Option<Range<u32>>,
+        reason: String,
+    ) {
         let trouble = self.reported.entry(plex).or_insert_with(|| Trouble {
             whole: false,
             regions: Vec::new(),
@@ -65,41 +70,43 @@ impl PlexTroubles {
     }
 
     /// The reports that are not decided yet, by plex.
-    pub fn reports(&self) -> &BTreeMap<Uuid, Trouble> {
+    pub(in crate::pool) fn reports(&self) -> &BTreeMap<Uuid, Trouble> {
         &self.reported
     }
 
     /// Takes the reports, for a decision.
-    pub fn take_reports(&mut self) -> BTreeMap<Uuid, Trouble> {
+    pub(in crate::pool) fn take_reports(&mut self) -> BTreeMap<Uuid, Trouble> {
         std::mem::take(&mut self.reported)
     }
 
+    /// Drops the reports of failures of these plexes.
     pub fn forget_reports(&mut self, plexes: &[Uuid]) {
         self.reported.retain(|plex, _| !plexes.contains(plex));
     }
 
     /// Notes that a failing plex must stay attached. Returns whether an event is due for it.
-    pub fn note_undetachable(&mut self, plex: Uuid, now: Duration) -> bool {
+    pub(in crate::pool) fn note_undetachable(&mut self, plex: Uuid, now: Duration) -> bool {
         let is_due = self.is_decision_due(plex, now);
         self.undetachable.entry(plex).or_default().failed(now);
         is_due
     }
 
     /// False while the last decision to keep this plex is recent.
-    pub fn is_decision_due(&self, plex: Uuid, now: Duration) -> bool {
+    pub(in crate::pool) fn is_decision_due(&self, plex: Uuid, now: Duration) -> bool {
         self.undetachable
             .get(&plex)
             .is_none_or(|delay| delay.is_over(now))
     }
 
-    pub fn has_undetachable(&self) -> bool {
+    pub(in crate::pool) fn has_undetachable(&self) -> bool {
         !self.undetachable.is_empty()
     }
 
-    pub fn retry_detaching(&mut self) {
+    pub(in crate::pool) fn retry_detaching(&mut self) {
         self.undetachable.clear();
     }
 
+    /// Whether the next attempt to attach a plex is due.
     pub fn is_attach_due(&self, plex: Uuid, now: Duration) -> bool {
         self.attach
             .get(&plex)
@@ -114,7 +121,7 @@ impl PlexTroubles {
     }
 
     /// Ends all delays.
-    pub fn retry_now(&mut self) {
+    pub(in crate::pool) fn retry_now(&mut self) {
         self.attach.clear();
         self.undetachable.clear();
     }

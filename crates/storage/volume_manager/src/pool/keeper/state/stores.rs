@@ -1,12 +1,12 @@
 //! What the keeper remembers about the stores of a volume.
 
-use super::Backoff;
+use super::timers::Backoff;
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::space::Reserved;
 
 /// When the stores of a volume may be changed again.
 #[derive(Default)]
-pub(in crate::pool) struct StoreDelays {
+pub struct StoreDelays {
     step: Backoff,
     map_move: Backoff,
 }
@@ -21,7 +21,7 @@ impl StoreDelays {
     }
 
     /// Makes all steps due at once.
-    pub fn retry_steps(&mut self) {
+    pub(in crate::pool) fn retry_steps(&mut self) {
         self.step.worked();
         self.map_move.worked();
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// A delay that grows while something keeps failing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::pool) struct Backoff {
+pub struct Backoff {
     /// The earliest time of the next attempt.
     until: Duration,
     step: Duration,
@@ -37,7 +37,7 @@ impl Backoff {
 
 /// The time at which periodic work is due. At first it is due at once.
 #[derive(Default)]
-pub(in crate::pool) struct Timer {
+pub struct Timer {
     at: Duration,
 }
 

@@ -4,6 +4,7 @@ use pool_config::Access;
 
 use super::*;
 use crate::pool::NewSnapshot;
+use crate::pool::{devices, documents, jobs, snapshots};
 
 fn is_refused<T>(result: Result<T, PoolError>) -> bool {
     match result {
@@ -18,11 +19,7 @@ pub(super) async fn fill_up(pool: &TestPool) {
     for size in [1 << 18, 1 << 14, 1] {
         for count in 0.. {
             let name = format!("{size}-{count}");
-            if is_refused(
-                pool.documents()
-                    .keep("schedules", &name, vec![0; size])
-                    .await,
-            ) {
+            if is_refused(documents::keep(pool, "schedules", &name, vec![0; size]).await) {
                 break;
             }
         }
@@ -61,7 +58,7 @@ fn a_full_configuration_still_revokes_fences_detaches_and_replaces() {
             ..NewSnapshot::default()
         };
         assert!(is_refused(
-            pool.snapshots().create(&names(&["v0"]), &snapshot).await
+            snapshots::create(&pool, &names(&["v0"]), &snapshot).await
         ));
 
         assert!(is_refused(
@@ -75,13 +72,12 @@ fn a_full_configuration_still_revokes_fences_detaches_and_replaces() {
                 .await
                 .unwrap();
         }
-        pool.documents()
-            .keep("domain", "web", vec![0; 16384])
+        documents::keep(&pool, "domain", "web", vec![0; 16384])
             .await
             .unwrap();
         world.add(256 * MIB, 512);
         add(&pool, &world, 3).await;
-        pool.devices().replace("d1", "d3", None).await.unwrap();
+        jobs::replace(&pool, "d1", "d3", None).await.unwrap();
         until(&world, 300, "all have two copies", || {
             pool.volumes().iter().all(|it| is_whole(it))
         })
@@ -109,7 +105,7 @@ fn the_advice_makes_a_full_configuration_larger() {
 
         world.add(16384 * MIB, 512);
         add(&pool, &world, 1).await;
-        pool.devices().replace("d0", "d1", None).await.unwrap();
+        jobs::replace(&pool, "d0", "d1", None).await.unwrap();
         event(&world, &events, "replacement", |it| {
             matches!(it, PoolEvent::DeviceReplaced { .. })
         })
@@ -122,14 +118,11 @@ fn the_advice_makes_a_full_configuration_larger() {
         client.check_all().await;
 
         // The records would fit on a small device, but the reserve would not.
-        pool.documents()
-            .keep("schedules", "more", vec![0; 20 * 4000])
+        documents::keep(&pool, "schedules", "more", vec![0; 20 * 4000])
             .await
             .unwrap();
         world.add(256 * MIB, 512);
-        let refusal = pool
-            .devices()
-            .add("d2", source(&world, 2))
+        let refusal = devices::add(&pool, "d2", source(&world, 2))
             .await
             .unwrap_err();
         assert!(refusal.to_string().contains("d2 is too small"), "{refusal}");
@@ -141,23 +134,22 @@ fn only_a_promotion_gets_a_mailbox_from_the_reserve_and_nobody_a_site_or_a_membe
     let world = SimWorld::seeded(6303);
     world.run(async {
         let (pool, _) = pool(&world, &[256]).await;
-        let documents = pool.documents();
-        documents.check_room().await.unwrap();
+        documents::check_room(&pool).await.unwrap();
         fill_up(&pool).await;
-        assert!(is_refused(documents.check_room().await));
-        assert!(is_refused(documents.keep("sites", "all", vec![0]).await));
+        assert!(is_refused(documents::check_room(&pool).await));
+        assert!(is_refused(
+            documents::keep(&pool, "sites", "all", vec![0]).await
+        ));
         let mut mailbox = request("web-mailbox", 1, 1, &[]);
         assert!(is_refused(pool.volume_create(mailbox.clone()).await));
         for count in 0.. {
-            if is_refused(
-                documents
-                    .keep("quorum", &format!("q{count}"), vec![0])
-                    .await,
-            ) {
+            if is_refused(documents::keep(&pool, "quorum", &format!("q{count}"), vec![0]).await) {
                 break;
             }
         }
-        documents.keep("quorum", "q0", vec![0; 5000]).await.unwrap();
+        documents::keep(&pool, "quorum", "q0", vec![0; 5000])
+            .await
+            .unwrap();
         mailbox.is_urgent = true;
         pool.volume_create(mailbox).await.unwrap();
     });
@@ -182,14 +174,14 @@ fn a_round_of_verifications_covers_the_whole_configuration_once() {
             })
         };
         let intact = read();
-        pool.jobs().verify("a", false).await.unwrap();
+        jobs::verify(&pool, "a", false).await.unwrap();
         for at in places {
             world.rot(0, at, 0);
         }
         let rotten = read();
-        pool.jobs().verify("b", false).await.unwrap();
+        jobs::verify(&pool, "b", false).await.unwrap();
         assert_eq!(read(), rotten);
-        pool.jobs().verify("a", false).await.unwrap();
+        jobs::verify(&pool, "a", false).await.unwrap();
         assert_eq!(read(), intact);
     });
 }
@@ -199,9 +191,12 @@ fn the_addresses_of_a_known_site_may_use_the_reserve() {
     let world = SimWorld::seeded(6305);
     world.run(async {
         let (pool, _) = pool(&world, &[256]).await;
-        let documents = pool.documents();
-        documents.keep("sites", "all", vec![0]).await.unwrap();
+        documents::keep(&pool, "sites", "all", vec![0])
+            .await
+            .unwrap();
         fill_up(&pool).await;
-        documents.keep("sites", "all", vec![0; 5000]).await.unwrap();
+        documents::keep(&pool, "sites", "all", vec![0; 5000])
+            .await
+            .unwrap();
     });
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::{JobControl, Migrate};
+use crate::pool::{devices, jobs, repair};
 use block::simulation::Stop;
 
 /// What happens to the volume while clients write.
@@ -35,7 +36,7 @@ async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
     match story {
         Story::AddMirror => {
             let on = names(&["d3"]);
-            drop(pool.jobs().add_mirror("v", &on, None).await.unwrap());
+            drop(jobs::add_mirror(pool, "v", &on, None).await.unwrap());
         }
         Story::Migrate => {
             let request = Migrate {
@@ -43,35 +44,35 @@ async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
                 mirrors: Some(2),
                 ..Migrate::default()
             };
-            drop(pool.jobs().migrate("v", request).await.unwrap());
+            drop(jobs::migrate(pool, "v", request).await.unwrap());
         }
-        Story::Evacuate => drop(pool.devices().evacuate("d0", None).await.unwrap()),
-        Story::Replace => drop(pool.devices().replace("d0", "d3", None).await.unwrap()),
+        Story::Evacuate => drop(jobs::evacuate(pool, "d0", None).await.unwrap()),
+        Story::Replace => drop(jobs::replace(pool, "d0", "d3", None).await.unwrap()),
         Story::Cancel => {
             let request = Migrate {
                 to: names(&["d2", "d3"]),
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", request).await.unwrap();
+            jobs::migrate(pool, "v", request).await.unwrap();
             clock
                 .sleep(Duration::from_millis(world.chance(0..200)))
                 .await;
             // It may be done already.
-            let _ = pool.jobs().control("v", JobControl::Cancel).await;
+            let _ = jobs::control(pool, "v", JobControl::Cancel).await;
         }
         Story::Detach => {
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(pool, "d1").await.unwrap();
             clock.sleep(Duration::from_millis(50)).await;
-            pool.devices().online("d1", source(world, 1)).await.unwrap();
+            devices::online(pool, "d1", source(world, 1)).await.unwrap();
         }
         // The repair has just begun: see `begin_repair`.
         Story::Repair => {}
         Story::RepairAbandoned => {
-            drop(pool.devices().online("d1", source(world, 1)).await.unwrap())
+            drop(devices::online(pool, "d1", source(world, 1)).await.unwrap())
         }
         Story::Grow => {
             let on = names(&["d3"]);
-            pool.jobs().add_mirror("v", &on, None).await.unwrap();
+            jobs::add_mirror(pool, "v", &on, None).await.unwrap();
             pool.volume_grow("v", 6 * MIB).await.unwrap();
         }
     }
@@ -80,17 +81,17 @@ async fn run_story(story: Story, pool: &TestPool, world: &SimWorld) {
 /// Fails a device, and returns a moment before its copy is rebuilt, or when that has begun.
 async fn begin_repair(story: Story, pool: &TestPool, world: &SimWorld) {
     let after = pool_config::RepairAfter::Seconds(1);
-    pool.repairs().set_after(after).await.unwrap();
-    pool.repairs().suspend(0).await.unwrap();
-    pool.devices().fail("d1").await.unwrap();
+    repair::set_after(pool, after).await.unwrap();
+    repair::suspend(pool, 0).await.unwrap();
+    devices::fail(pool, "d1").await.unwrap();
     world.clock().sleep(Duration::from_secs(2)).await;
-    pool.repairs().resume().await.unwrap();
+    repair::resume(pool).await.unwrap();
     if matches!(story, Story::RepairAbandoned) {
         let volume = pool.volume("v").unwrap();
         for _ in (0..10_000).take_while(|_| volume.record().job.is_none()) {
             world.clock().sleep(Duration::from_millis(1)).await;
         }
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(pool, "v", JobControl::Pause).await.unwrap();
     }
 }
 
@@ -106,7 +107,7 @@ pub(super) async fn space_adds_up(pool: &TestPool) -> Result<(), String> {
             *used.entry(extent.device).or_default() += extent.length_bytes;
         }
     }
-    for info in pool.devices().list().await {
+    for info in devices::list(pool).await {
         let used = used.get(&info.uuid).copied().unwrap_or(0);
         if info.free_bytes + used != info.capacity_bytes {
             return Err(format!("{info:?}: {used} bytes used"));
@@ -176,14 +177,11 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         client.check_all().await;
         keep(&pool);
         if !matches!(story, Story::Repair)
-            && pool
-                .devices()
-                .get("d1")
+            && devices::get(&pool, "d1")
                 .await
                 .is_ok_and(|info| info.failed.is_some())
         {
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
         }
@@ -197,8 +195,8 @@ fn one_crash(story: Story, seed: u64, stop: Stop) {
         assert!(
             is_whole(&volume),
             "{story:?} {seed} {stop:?}: {:#?} {:#?} {:#?}",
-            pool.jobs().list().await,
-            pool.jobs().plexes("v").await,
+            jobs::list(&pool).await,
+            jobs::plexes(&pool, "v").await,
             events.all()
         );
         client.stop();
@@ -255,7 +253,7 @@ fn a_repair_that_was_told_of_outlives_a_power_cut() {
         });
         cut.run(async {
             let (pool, _) = open(&cut, &[0, 1, 2, 3]).await;
-            let verified = pool.jobs().verify("v", false).await.unwrap();
+            let verified = jobs::verify(&pool, "v", false).await.unwrap();
             assert_eq!(verified.mismatched_bytes, 0, "seed {seed}");
         });
     }

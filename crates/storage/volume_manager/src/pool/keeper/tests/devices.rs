@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::{JobControl, WhichPlex};
+use crate::pool::{devices, jobs};
 
 const PAUSE: Duration = Duration::from_millis(3);
 
@@ -36,7 +37,7 @@ fn a_device_that_dies_is_detached_without_an_error_and_resynchronized_when_it_is
                 |event| matches!(event, PoolEvent::DeviceFailed { device, .. } if device == "d1"),
             )
             .await;
-            let info = pool.devices().get("d1").await.unwrap();
+            let info = devices::get(&pool, "d1").await.unwrap();
             assert!(info.failed.is_some());
             let before = client.writes.get();
             world.clock().sleep(Duration::from_secs(2)).await;
@@ -44,8 +45,7 @@ fn a_device_that_dies_is_detached_without_an_error_and_resynchronized_when_it_is
             assert_eq!(client.errors.get(), 0);
             // The keys found a third device long ago; those on d1 went elsewhere or wait.
             world.revive(1);
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
             event(&world, &events, "attach", is_attached).await;
@@ -115,16 +115,19 @@ fn what_hangs_in_one_volume_holds_up_no_other() {
             .unwrap();
         Client::new(&volume).fill().await;
         for number in 0..5 {
-            pool.jobs()
-                .add_mirror(&format!("stuck{number}"), &names(&["d3"]), Some(10_000))
-                .await
-                .unwrap();
+            jobs::add_mirror(
+                &pool,
+                &format!("stuck{number}"),
+                &names(&["d3"]),
+                Some(10_000),
+            )
+            .await
+            .unwrap();
         }
         // The only copies of five volumes hang, in the middle of being copied.
         world.hang(4);
         world.clock().sleep(Duration::from_secs(30)).await;
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), None)
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), None)
             .await
             .unwrap();
         event(
@@ -155,16 +158,14 @@ fn the_last_copy_is_never_detached() {
         client.fill().await;
         let refused = pool.volume_create(request("w", 4, 1, &["d1"])).await;
         refused.unwrap();
-        let error = pool.devices().fail("d1").await.unwrap_err().to_string();
+        let error = devices::fail(&pool, "d1").await.unwrap_err().to_string();
         assert!(error.contains("volume w"), "{error}");
         pool.volume_delete("w").await.unwrap();
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         assert!(events.any(is_detached), "it is detached on return");
-        let error = pool.devices().fail("d0").await.unwrap_err().to_string();
+        let error = devices::fail(&pool, "d0").await.unwrap_err().to_string();
         assert!(error.contains("only valid copy"), "{error}");
-        let error = pool
-            .jobs()
-            .remove_mirror("v", crate::pool::jobs::WhichPlex::Position(0))
+        let error = jobs::remove_mirror(&pool, "v", crate::pool::jobs::WhichPlex::Position(0))
             .await
             .unwrap_err()
             .to_string();
@@ -248,7 +249,7 @@ fn a_device_that_is_missing_at_open_is_detached_before_anything_is_served() {
             )),
             "{detached:?}"
         );
-        let refused = pool.devices().replace("d1", "d2", None).await.unwrap_err();
+        let refused = jobs::replace(&pool, "d1", "d2", None).await.unwrap_err();
         assert!(
             matches!(
                 &refused,
@@ -263,8 +264,7 @@ fn a_device_that_is_missing_at_open_is_detached_before_anything_is_served() {
         for block in [0, 7, 1000] {
             assert!(client.write(block).await);
         }
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         event(&world, &events, "attach", is_attached).await;
@@ -367,7 +367,9 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
         // Too small would not do: a witness has the size of the largest configuration there may be.
         world.add(crate::pool::WITNESS_BYTES, 512);
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
         let volume = pool
             .volume_create(request("v", 4, 2, &["d0", "d1"]))
             .await
@@ -379,31 +381,33 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
         let (pool, events) = open(&world, &[0, 1]).await;
         keep(&pool);
         world.clock().sleep(Duration::from_secs(5)).await;
-        assert!(pool.devices().witness_needed().await);
-        pool.devices().witness_add(source(&world, 3)).await.unwrap();
+        assert!(devices::witness_needed(&pool).await);
+        devices::witness_add(&pool, source(&world, 3))
+            .await
+            .unwrap();
         event(&world, &events, "rebuilt", |event| {
             matches!(event, PoolEvent::KeysReplicaRebuilt { .. })
         })
         .await;
         world.clock().sleep(Duration::from_secs(5)).await;
-        let gone = pool.devices().witnesses_to_remove().await;
+        let gone = devices::witnesses_to_remove(&pool).await;
         assert_eq!(gone.len(), 1, "{gone:?}");
         assert!(gone[0].volumes.is_empty() && !gone[0].present, "{gone:?}");
-        pool.devices().remove(&gone[0].name).await.unwrap();
+        devices::remove(&pool, &gone[0].name).await.unwrap();
         // A third disk: the witness is not needed, and its replica goes there.
         world.add(64 * MIB, 512);
-        pool.devices().add("d4", source(&world, 4)).await.unwrap();
+        devices::add(&pool, "d4", source(&world, 4)).await.unwrap();
         for _ in 0..100 {
-            let gone = pool.devices().witnesses_to_remove().await;
+            let gone = devices::witnesses_to_remove(&pool).await;
             if gone.len() == 1 && gone[0].volumes.is_empty() {
-                pool.devices().remove(&gone[0].name).await.unwrap();
+                devices::remove(&pool, &gone[0].name).await.unwrap();
                 return;
             }
             world.clock().sleep(Duration::from_secs(1)).await;
         }
         panic!(
             "{:?} {:#?}",
-            pool.devices().witnesses_to_remove().await,
+            devices::witnesses_to_remove(&pool).await,
             events.all()
         );
     });
@@ -418,7 +422,9 @@ fn of_two_witnesses_one_stays() {
             let (pool, _) = pool(&world, &[64, 64]).await;
             world.add(crate::pool::WITNESS_BYTES, 512);
             world.add(crate::pool::WITNESS_BYTES, 512);
-            pool.devices().witness_add(source(&world, 2)).await.unwrap();
+            devices::witness_add(&pool, source(&world, 2))
+                .await
+                .unwrap();
             pool.volume_create(request("v", 4, 2, &["d0", "d1"]))
                 .await
                 .unwrap();
@@ -428,10 +434,11 @@ fn of_two_witnesses_one_stays() {
             keep(&pool);
             let clock = world.clock();
             clock.sleep(Duration::from_secs(5)).await;
-            pool.devices().witness_add(source(&world, 3)).await.unwrap();
+            devices::witness_add(&pool, source(&world, 3))
+                .await
+                .unwrap();
             clock.sleep(Duration::from_secs(pause_s)).await;
-            pool.devices()
-                .online("witness", source(&world, 2))
+            devices::online(&pool, "witness", source(&world, 2))
                 .await
                 .unwrap();
             // Keys of new volumes may go to either.
@@ -441,18 +448,18 @@ fn of_two_witnesses_one_stays() {
                     .unwrap();
             }
             for second in 0.. {
-                let gone = pool.devices().witnesses_to_remove().await;
+                let gone = devices::witnesses_to_remove(&pool).await;
                 assert!(gone.len() == 1 && second < 60, "{gone:?}");
                 if gone[0].present && gone[0].volumes.is_empty() {
                     break;
                 }
                 clock.sleep(Duration::from_secs(1)).await;
             }
-            let gone = pool.devices().witnesses_to_remove().await;
-            pool.devices().remove(&gone[0].name).await.unwrap();
+            let gone = devices::witnesses_to_remove(&pool).await;
+            devices::remove(&pool, &gone[0].name).await.unwrap();
             assert!(
-                !pool.devices().witness_needed().await
-                    && pool.devices().witnesses_to_remove().await.is_empty()
+                !devices::witness_needed(&pool).await
+                    && devices::witnesses_to_remove(&pool).await.is_empty()
             );
         });
     }
@@ -476,7 +483,7 @@ fn one_device_after_the_other_fails_and_comes_back() {
             let clock = world.clock();
             for disk in [0, 2, 0] {
                 let name = format!("d{disk}");
-                pool.devices().fail(&name).await.unwrap();
+                devices::fail(&pool, &name).await.unwrap();
                 clock.sleep(Duration::from_secs(2)).await;
                 until(&world, 30, "three replicas elsewhere", || {
                     volume.record().keys.len() == 3
@@ -490,8 +497,7 @@ fn one_device_after_the_other_fails_and_comes_back() {
                     "{health:?} {:#?}",
                     events.all()
                 );
-                pool.devices()
-                    .online(&name, source(&world, disk))
+                devices::online(&pool, &name, source(&world, disk))
                     .await
                     .unwrap();
                 until(&world, 60, "whole", || is_whole(&volume)).await;
@@ -527,7 +533,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
                 .unwrap();
             let client = Client::new(&old);
             client.fill().await;
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(&pool, "d1").await.unwrap();
             for block in 0..50 {
                 assert!(client.write(block).await);
             }
@@ -538,8 +544,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             world.fail(0, false, false, true);
             assert!(old.flush().await.is_err());
             world.fail(0, false, false, false);
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             // Nothing reaches a device through the old object any more.
@@ -559,8 +564,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             let client = client.again(&volume);
             client.check_all().await;
             client.check_all().await;
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
@@ -570,8 +574,7 @@ fn a_device_with_the_only_copy_comes_back_with_a_volume_that_is_opened_anew() {
             assert!(client.write(4).await);
             client.flush().await;
             world.fail(0, false, false, false);
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             assert!(Arc::ptr_eq(&volume, &pool.volume("v").unwrap()));
@@ -606,19 +609,18 @@ fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() 
             let client = Client::new(&old);
             client.fill().await;
             client.flush().await;
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(&pool, "d1").await.unwrap();
             // Half of it is only on d0 from then on.
             for block in (0..client.limit.get() / 2).step_by(8) {
                 assert!(client.write(block).await);
             }
             client.flush().await;
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
             client.load(&world, 3, PAUSE);
             let paused = loop {
-                if let Ok(info) = pool.jobs().control("v", JobControl::Pause).await {
+                if let Ok(info) = jobs::control(&pool, "v", JobControl::Pause).await {
                     break info;
                 }
                 world.clock().sleep(Duration::from_micros(500)).await;
@@ -628,21 +630,20 @@ fn a_device_with_a_part_of_the_only_copy_comes_back_in_the_middle_of_a_resync() 
             world.fail(0, false, false, true);
             // Whoever flushes first finds out.
             drop(old.flush().await);
-            while pool.devices().get("d0").await.unwrap().online {
+            while devices::get(&pool, "d0").await.unwrap().online {
                 world.clock().sleep(PAUSE).await;
             }
             world.fail(0, false, false, false);
             client.stop();
             world.clock().sleep(Duration::from_secs(1)).await;
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             client.model.borrow_mut().power_failed();
             let volume = pool.volume("v").unwrap();
             assert!(!Arc::ptr_eq(&old, &volume));
             let client = client.again(&volume);
-            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
             until(&world, 120, "whole", || is_whole(&volume)).await;
             client.check_all().await;
             plexes_are_the_same(&world, &pool, &volume).await;
@@ -662,28 +663,26 @@ fn a_device_that_comes_back_may_be_what_the_configuration_lacks() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        pool.devices().fail("d0").await.unwrap();
+        devices::fail(&pool, "d0").await.unwrap();
         // It hangs, so that there is no quorum; out of use it can be taken all the same, without waiting for ever.
         world.hang(1);
         let hung = pool.volume_rename("v", "x").await;
         assert!(hung.is_err());
-        let error = pool.devices().fail("d1").await.unwrap_err().to_string();
+        let error = devices::fail(&pool, "d1").await.unwrap_err().to_string();
         assert!(error.contains("could not be recorded"), "{error}");
-        assert!(!pool.devices().get("d1").await.unwrap().online);
-        let offered = pool.devices().online("d1", source(&world, 1)).await;
+        assert!(!devices::get(&pool, "d1").await.unwrap().online);
+        let offered = devices::online(&pool, "d1", source(&world, 1)).await;
         let error = offered.unwrap_err().to_string();
         assert!(error.contains("no answer"), "{error}");
         world.resume(1);
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         for name in ["d0", "d1"] {
-            let info = pool.devices().get(name).await.unwrap();
+            let info = devices::get(&pool, name).await.unwrap();
             assert!(info.online && info.failed.is_none(), "{info:?}");
         }
         pool.volume_rename("v", "w").await.unwrap();
@@ -704,11 +703,10 @@ fn a_device_is_removed_right_after_the_mirror_on_it() {
         let volume = pool.volume_create(request).await.unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        pool.jobs()
-            .remove_mirror("v", WhichPlex::On("d4".into()))
+        jobs::remove_mirror(&pool, "v", WhichPlex::On("d4".into()))
             .await
             .unwrap();
-        pool.devices().remove("d4").await.unwrap();
+        devices::remove(&pool, "d4").await.unwrap();
         client.check_all().await;
     });
 }
@@ -725,11 +723,11 @@ fn a_device_that_the_quorum_needs_is_not_failed() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        pool.devices().fail("d0").await.unwrap();
-        let before = pool.devices().get("d1").await.unwrap();
-        let error = pool.devices().fail("d1").await.unwrap_err().to_string();
+        devices::fail(&pool, "d0").await.unwrap();
+        let before = devices::get(&pool, "d1").await.unwrap();
+        let error = devices::fail(&pool, "d1").await.unwrap_err().to_string();
         assert!(error.contains("1 of the 2 copies"), "{error}");
-        assert_eq!(pool.devices().get("d1").await.unwrap(), before);
+        assert_eq!(devices::get(&pool, "d1").await.unwrap(), before);
         assert!(!events.any(is_detached), "nothing was changed");
         client.check_all().await;
         assert!(client.write(3).await);
@@ -759,10 +757,9 @@ fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
         })
         .await;
         let began = world.time();
-        assert!(pool.devices().fail("d1").await.is_err());
+        assert!(devices::fail(&pool, "d1").await.is_err());
         assert!(
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .is_err()
         );
@@ -772,8 +769,7 @@ fn a_detach_that_cannot_be_recorded_is_told_and_finished_later() {
         event(&world, &events, "detach", is_detached).await;
         assert!(client.write(3).await);
         world.revive(1);
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         until(&world, 60, "whole", || is_whole(&volume)).await;

@@ -8,6 +8,7 @@ use super::rolled_back::{
 };
 use super::*;
 use crate::pool::Recovery;
+use crate::pool::{devices, recover_keys, servers};
 use block::simulation::{Image, Stop};
 use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, DIVERGED, MAX_SPANS, ROLLED_BACK};
 use pool_device::device::FailureCause;
@@ -103,9 +104,9 @@ async fn d0_is_refused(world: &SimWorld, pool: &TestPool, events: &EventList, cl
     let says_why = |event: &PoolEvent| event.to_string().contains(DIVERGED);
     event(world, events, "failure of d0", says_why).await;
     world.clock().sleep(RECORDED).await;
-    let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
+    let failed = devices::get(pool, "d0").await.unwrap().failed.unwrap();
     assert!(failed.contains(DIVERGED), "{failed}");
-    let refused = pool.devices().online("d0", source(world, 0)).await;
+    let refused = devices::online(pool, "d0", source(world, 0)).await;
     assert!(refused.unwrap_err().to_string().contains(DIVERGED));
     world.clock().sleep(RECORDED).await;
     assert_eq!(written.load(Ordering::SeqCst), 0);
@@ -123,7 +124,7 @@ fn a_device_of_a_served_copy_is_failed_at_a_start_and_at_a_takeover() {
         }
         site
     });
-    let (known, own) = (site.pool.servers().counters(), world.image(0));
+    let (known, own) = (servers::counters(&site.pool), world.image(0));
     // For a shorter and a longer time than the original, and with many restarts.
     for (openings, rounds) in [(1, 0), (1, 12), (MAX_SPANS as u64 - 2, 0)] {
         let copy = drill(&site.snapshots, openings, rounds);
@@ -135,7 +136,9 @@ fn a_device_of_a_served_copy_is_failed_at_a_start_and_at_a_takeover() {
                 assert_eq!(written.load(Ordering::SeqCst), 0);
                 d0_is_refused(&next, &pool, &events, &site.client).await;
                 next.swap(0, own.clone());
-                pool.devices().online("d0", source(&next, 0)).await.unwrap();
+                devices::online(&pool, "d0", source(&next, 0))
+                    .await
+                    .unwrap();
                 is_current(&next, &pool, &site.client).await;
                 assert_eq!(pool.info().await.unwrap().config_current, 3);
             });
@@ -169,12 +172,12 @@ fn a_missing_device_does_not_come_online_from_a_served_copy() {
     let next = mixed(&world, &drill(&site.snapshots, 1, 8), &[0]);
     next.run(async {
         let (pool, _) = start(&next, &[1, 2], Counters::new()).await;
-        let (known, written) = (pool.servers().counters(), landings(&next, 0, 0));
-        let refused = pool.devices().online("d0", source(&next, 0)).await;
+        let (known, written) = (servers::counters(&pool), landings(&next, 0, 0));
+        let refused = devices::online(&pool, "d0", source(&next, 0)).await;
         assert!(refused.unwrap_err().to_string().contains(DIVERGED));
         assert_eq!(written.load(Ordering::SeqCst), 0);
-        let d0 = pool.devices().get("d0").await.unwrap().uuid;
-        assert_eq!(pool.servers().counters()[&d0], known[&d0]);
+        let d0 = devices::get(&pool, "d0").await.unwrap().uuid;
+        assert_eq!(servers::counters(&pool)[&d0], known[&d0]);
     });
 }
 
@@ -202,17 +205,16 @@ fn a_majority_from_a_served_copy_does_not_win_and_the_rest_can_be_recovered() {
     let (world, site) = original(1040);
     let next = mixed(&world, &drill(&site.snapshots, 1, 8), &[0, 2]);
     next.run(async {
-        let known = site.pool.servers().counters();
+        let known = servers::counters(&site.pool);
         let error = serve(&next, &ALL, None, known.clone()).await.err().unwrap();
         assert!(error.to_string().contains(&format!("/disk2: {DIVERGED}")));
         assert!(matches!(error, PoolError::NotOpened { devices, .. } if devices == ["/disk1"]));
         let recovery = Recovery::survey(sources(&next, &[1]), None, next.clock()).await;
         recovery.unwrap().go_on().await.unwrap();
         let (pool, _) = serve(&next, &ALL, None, known).await.unwrap();
-        let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
+        let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
         let recovered =
-            pool.keys_recovery()
-                .recover("v", "d1", token, reservation::LostUntil::Replaced);
+            recover_keys::recover(&pool, "v", "d1", token, reservation::LostUntil::Replaced);
         site.client
             .again(&recovered.await.unwrap())
             .check_all()
@@ -226,7 +228,7 @@ fn a_whole_served_copy_waits_for_an_operator_whenever_the_power_fails() {
         let disks: Vec<usize> = (0..2 * on.len() - 1).collect();
         let world = SimWorld::seeded(1050);
         let site = world.run(site(&world, disks.len(), on));
-        let (known, copy) = (site.pool.servers().counters(), drill(&site.snapshots, 1, 8));
+        let (known, copy) = (servers::counters(&site.pool), drill(&site.snapshots, 1, 8));
         for landed in 1.. {
             let next = mixed(&world, &copy, &disks);
             let events = next.run(or(
@@ -244,13 +246,12 @@ fn a_whole_served_copy_waits_for_an_operator_whenever_the_power_fails() {
                 assert!(fault.contains("copy of the pool"), "{fault}");
                 cut.clock().sleep(RECORDED).await;
                 assert!(
-                    pool.devices()
-                        .list()
+                    devices::list(&pool)
                         .await
                         .iter()
                         .all(|device| device.online)
                 );
-                pool.servers().counters()
+                servers::counters(&pool)
             });
             let Some(events) = events else { continue };
             assert!(
@@ -261,11 +262,9 @@ fn a_whole_served_copy_waits_for_an_operator_whenever_the_power_fails() {
             back.run(async {
                 let (pool, _) = start(&back, &disks, kept).await;
                 pool.volume_accept_rollback("v", None).await.unwrap();
-                let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
+                let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
                 let lost = reservation::LostUntil::Replaced;
-                let volume = pool
-                    .keys_recovery()
-                    .recover("v", "d0", token, lost)
+                let volume = recover_keys::recover(&pool, "v", "d0", token, lost)
                     .await
                     .unwrap();
                 site.client.again(&volume).check_all().await;
@@ -282,7 +281,7 @@ fn no_crash_absence_or_change_of_machine_looks_like_another_history() {
     for (seed, disks) in [(1060, 3), (1061, 3), (1062, 9)] {
         let mut world = SimWorld::seeded(seed);
         let site = world.run(site(&world, disks, &["d0", "d1"]));
-        let mut kept = vec![site.pool.servers().counters(); 3];
+        let mut kept = vec![servers::counters(&site.pool); 3];
         let openings = 3 * MAX_SPANS as u64;
         for opening in 0..=openings {
             world = world.after(Stop::PowerCut, seed * 1000 + opening);
@@ -298,10 +297,10 @@ fn no_crash_absence_or_change_of_machine_looks_like_another_history() {
                 let landed = world.chance(1..12 * disks as u64);
                 or(world.landings(landed), world.clock().sleep(RECORDED)).await;
                 assert!(rollbacks(&events).is_empty(), "opening {opening}");
-                let devices = pool.devices().list().await;
+                let devices = devices::list(&pool).await;
                 let failed: Vec<_> = devices.into_iter().filter_map(|d| d.failed).collect();
                 assert_eq!(failed, [""; 0], "opening {opening}");
-                pool.servers().counters()
+                servers::counters(&pool)
             });
         }
         assert_eq!(kept[0].len(), disks);
@@ -316,11 +315,11 @@ fn a_head_that_missed_a_restore_and_its_acceptance_raises_no_alarm() {
     let of_first = next.run(async {
         let (pool, _) = serve(&next, &ALL, Some(1), Counters::new()).await.unwrap();
         next.clock().sleep(RECORDED).await;
-        pool.servers().counters()
+        servers::counters(&pool)
     });
     let restored = mixed(&next, &site.snapshots, &ALL);
     restored.run(async {
-        let served = serve(&restored, &ALL, Some(2), site.pool.servers().counters()).await;
+        let served = serve(&restored, &ALL, Some(2), servers::counters(&site.pool)).await;
         let (pool, _) = served.unwrap();
         pool.volume_accept_rollback("v", None).await.unwrap();
         restored.clock().sleep(RECORDED).await;
@@ -332,8 +331,7 @@ fn a_head_that_missed_a_restore_and_its_acceptance_raises_no_alarm() {
         assert!(rollbacks(&events).is_empty());
         assert_eq!(pool.volume("v").unwrap().record().rolled_back, None);
         assert!(
-            pool.devices()
-                .list()
+            devices::list(&pool)
                 .await
                 .iter()
                 .all(|device| device.online)
@@ -360,7 +358,7 @@ fn serve_once(world: &mut SimWorld, seed: u64, disks: &[usize], known: Counters)
     world.run(async {
         let (pool, _) = start(world, disks, known).await;
         world.clock().sleep(2 * RECORDED).await;
-        pool.servers().counters()
+        servers::counters(&pool)
     })
 }
 
@@ -371,18 +369,20 @@ fn a_recovered_snapshot_does_not_outvote_the_current_devices() {
     copy.run(recover(&copy, &[0]));
     let copy = [copy.image(0)];
     world = mixed(&world, &old, &ALL);
-    let known = serve_once(&mut world, 3, &ALL, site.pool.servers().counters());
+    let known = serve_once(&mut world, 3, &ALL, servers::counters(&site.pool));
     for known in [known, Counters::new()] {
         let next = mixed(&world, &copy, &[0]);
         next.run(async {
             let (pool, events) = start(&next, &ALL, known).await;
             assert_eq!(pool.volume("v").unwrap().fault(), None);
             next.clock().sleep(RECORDED).await;
-            let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
+            let failed = devices::get(&pool, "d0").await.unwrap().failed.unwrap();
             assert!(failed.contains(ROLLED_BACK), "{failed}");
-            let cause = pool.devices().get("d0").await.unwrap().failure_cause;
+            let cause = devices::get(&pool, "d0").await.unwrap().failure_cause;
             assert_eq!(cause, Some(FailureCause::Reverted));
-            pool.devices().online("d0", source(&next, 0)).await.unwrap();
+            devices::online(&pool, "d0", source(&next, 0))
+                .await
+                .unwrap();
             assert_eq!(rollbacks(&events), ["d0"]);
             is_current(&next, &pool, &site.client).await;
             assert_eq!(pool.info().await.unwrap().config_current, 3);
@@ -396,7 +396,7 @@ fn devices_that_a_recovery_left_behind_do_not_win_when_the_survivor_goes_back() 
     let mut world = world.after(Stop::Kill, 3);
     world.run(recover(&world, &[0]));
     let snapshot = [world.image(0)];
-    let known = serve_once(&mut world, 4, &[0], site.pool.servers().counters());
+    let known = serve_once(&mut world, 4, &[0], servers::counters(&site.pool));
     let next = mixed(&world, &snapshot, &[0]);
     next.run(async {
         let (pool, _) = start(&next, &ALL, known).await;
@@ -408,21 +408,22 @@ fn devices_that_a_recovery_left_behind_do_not_win_when_the_survivor_goes_back() 
 #[test]
 fn a_device_that_was_away_during_a_rollback_may_know_a_later_opening() {
     let (mut world, site, _) = stopped(1100);
-    serve_once(&mut world, 3, &ALL, site.pool.servers().counters());
+    serve_once(&mut world, 3, &ALL, servers::counters(&site.pool));
     world = mixed(&world, &site.snapshots, &[0, 1]);
-    let known = serve_once(&mut world, 4, &[0, 1], site.pool.servers().counters());
+    let known = serve_once(&mut world, 4, &[0, 1], servers::counters(&site.pool));
     for disks in [&ALL[..], &[0, 1]] {
         let next = world.after(Stop::Kill, 5);
         next.run(async {
             let (pool, _) = start(&next, disks, known.clone()).await;
             waits(&pool);
             if disks.len() < ALL.len() {
-                pool.devices().online("d2", source(&next, 2)).await.unwrap();
+                devices::online(&pool, "d2", source(&next, 2))
+                    .await
+                    .unwrap();
             }
             next.clock().sleep(RECORDED).await;
             assert!(
-                pool.devices()
-                    .list()
+                devices::list(&pool)
                     .await
                     .iter()
                     .all(|device| device.online)
@@ -435,10 +436,10 @@ fn a_device_that_was_away_during_a_rollback_may_know_a_later_opening() {
 fn a_served_copy_whose_counters_leapt_is_still_refused() {
     let (mut world, site, old) = stopped(1110);
     let mut copy = mixed(&world, &site.snapshots, &ALL);
-    serve_once(&mut copy, 3, &ALL, site.pool.servers().counters());
+    serve_once(&mut copy, 3, &ALL, servers::counters(&site.pool));
     let copy = [copy.image(0)];
     world = mixed(&world, &old, &ALL);
-    let known = serve_once(&mut world, 4, &ALL, site.pool.servers().counters());
+    let known = serve_once(&mut world, 4, &ALL, servers::counters(&site.pool));
     let next = mixed(&world, &copy, &[0]);
     next.run(async {
         let (pool, events) = start(&next, &ALL, known).await;
@@ -459,7 +460,7 @@ fn a_copy_of_an_idle_pool_stays_refused_after_a_restart_and_the_original_does_no
         world.clock().sleep(RECORDED).await;
         (site, own, copy)
     });
-    let known = site.pool.servers().counters();
+    let known = servers::counters(&site.pool);
     let next = mixed(&world, &copy, &ALL);
     next.run(async { waits(&start(&next, &ALL, known.clone()).await.0) });
     // Another machine may even have served the original meanwhile.

@@ -4,10 +4,11 @@
 use super::*;
 use crate::pool::jobs::JobControl;
 use crate::pool::{CreateVolume, DeviceClosed};
+use crate::pool::{devices, jobs};
 use block::simulation::Stop;
 
 async fn closed(pool: &TestPool, device: &str) -> Option<DeviceClosed> {
-    pool.devices().get(device).await.unwrap().closed
+    devices::get(pool, device).await.unwrap().closed
 }
 
 /// Names of the devices that hold keys of a volume.
@@ -42,7 +43,7 @@ fn an_evacuated_device_takes_nothing_by_itself_until_it_is_taken_into_use() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        pool.devices().evacuate("d2", None).await.unwrap();
+        jobs::evacuate(&pool, "d2", None).await.unwrap();
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptying));
         no_job(&world, &pool).await;
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptied));
@@ -59,21 +60,21 @@ fn an_evacuated_device_takes_nothing_by_itself_until_it_is_taken_into_use() {
         assert!(!keys_on(&pool, "v").await.contains(&"d2".to_owned()));
         // It has the most room, and is not taken.
         let other = pool.volume_create(request("w", 8, 1, &[])).await.unwrap();
-        let d2 = pool.devices().get("d2").await.unwrap();
+        let d2 = devices::get(&pool, "d2").await.unwrap();
         assert_eq!(d2.volumes, [""; 0]);
         pool.volume_grow("v", 130 * MIB).await.unwrap_err();
-        let mirror = pool.jobs().add_mirror("w", &[], None).await;
+        let mirror = jobs::add_mirror(&pool, "w", &[], None).await;
         mirror.unwrap();
         no_job(&world, &pool).await;
-        let third = pool.jobs().add_mirror("w", &[], None).await.unwrap_err();
+        let third = jobs::add_mirror(&pool, "w", &[], None).await.unwrap_err();
         assert!(third.to_string().contains("no space") || third.to_string().contains("devices"));
         assert!(!other.record().plexes.iter().any(|plex| plex.is_on(d2.uuid)));
 
-        pool.devices().reopen("d2").await.unwrap();
+        devices::reopen(&pool, "d2").await.unwrap();
         assert_eq!(closed(&pool, "d2").await, None);
         wait(&world, 30).await;
         assert_eq!(keys_on(&pool, "v").await, ["d0", "d1", "d2"]);
-        let again = pool.devices().reopen("d2").await.unwrap_err();
+        let again = devices::reopen(&pool, "d2").await.unwrap_err();
         assert!(matches!(again, PoolError::Job(JobError::InService { .. })));
         client.again(&pool.volume("v").unwrap()).check_all().await;
     });
@@ -88,13 +89,13 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
             .await
             .unwrap();
         // Nobody has anything on it: it is empty at once.
-        let begun = pool.devices().evacuate("d3", None).await;
+        let begun = jobs::evacuate(&pool, "d3", None).await;
         // But for keys, which are moved.
         begun.unwrap();
         no_job(&world, &pool).await;
         assert_eq!(closed(&pool, "d3").await, Some(DeviceClosed::Emptied));
-        pool.devices().evacuate("d2", Some(1 << 20)).await.unwrap();
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::evacuate(&pool, "d2", Some(1 << 20)).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         for refused in [
             pool.volume_create(request("w", 4, 1, &["d2"])).await.err(),
             pool.volume_create(CreateVolume {
@@ -103,8 +104,8 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
             })
             .await
             .err(),
-            pool.devices().replace("d0", "d2", None).await.err(),
-            pool.devices().reopen("d2").await.err(),
+            jobs::replace(&pool, "d0", "d2", None).await.err(),
+            devices::reopen(&pool, "d2").await.err(),
         ] {
             let refused = refused.unwrap().to_string();
             assert!(refused.contains("being emptied"), "{refused}");
@@ -114,7 +115,7 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
         let on = |name: &'static str| {
             let (pool, chosen) = (pool.clone(), chosen.clone());
             async move {
-                let uuid = pool.devices().get(name).await.unwrap().uuid;
+                let uuid = devices::get(&pool, name).await.unwrap().uuid;
                 let record = chosen.record();
                 record.extents().any(|extent| extent.device == uuid)
             }
@@ -127,11 +128,11 @@ fn what_is_named_is_opened_and_what_is_being_emptied_is_not() {
             .unwrap();
         assert_eq!(closed(&pool, "d3").await, None);
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptying));
-        pool.jobs().control("v", JobControl::Resume).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
         no_job(&world, &pool).await;
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptied));
         drop(named);
-        pool.devices().remove("d2").await.unwrap();
+        devices::remove(&pool, "d2").await.unwrap();
     });
 }
 
@@ -145,14 +146,14 @@ fn an_evacuation_that_leaves_something_behind_leaves_the_device_open() {
                 .await
                 .unwrap();
         }
-        pool.devices().evacuate("d2", Some(1 << 20)).await.unwrap();
+        jobs::evacuate(&pool, "d2", Some(1 << 20)).await.unwrap();
         // The first is cancelled, the other one goes on: it is being emptied still.
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         assert_eq!(closed(&pool, "d2").await, Some(DeviceClosed::Emptying));
         no_job(&world, &pool).await;
         assert_eq!(closed(&pool, "d2").await, None);
-        pool.devices().evacuate("d2", Some(1 << 20)).await.unwrap();
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::evacuate(&pool, "d2", Some(1 << 20)).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         assert_eq!(closed(&pool, "d2").await, None);
         drop(pool);
         let (pool, _events) = open(&world, &[0, 1, 2, 3]).await;
@@ -170,7 +171,7 @@ fn an_evacuation_that_leaves_something_behind_leaves_the_device_open() {
         pool.volume_create(request("huge", 40, 1, &["d3"]))
             .await
             .unwrap();
-        pool.devices().evacuate("d0", None).await.unwrap_err();
+        jobs::evacuate(&pool, "d0", None).await.unwrap_err();
         assert_eq!(closed(&pool, "d0").await, None);
     });
 }
@@ -186,16 +187,15 @@ fn a_replacement_that_was_cancelled_in_part_does_not_take_the_device_away_later(
                 .await
                 .unwrap();
         }
-        pool.devices()
-            .replace("d2", "d4", Some(1 << 20))
+        jobs::replace(&pool, "d2", "d4", Some(1 << 20))
             .await
             .unwrap();
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         no_job(&world, &pool).await;
         wait(&world, 5).await;
         assert_eq!(closed(&pool, "d2").await, None);
         pool.volume_delete("v").await.unwrap();
-        pool.devices().evacuate("d2", None).await.unwrap();
+        jobs::evacuate(&pool, "d2", None).await.unwrap();
         no_job(&world, &pool).await;
         wait(&world, 30).await;
         assert_eq!(
@@ -222,12 +222,12 @@ fn a_dead_device_is_replaced_when_what_was_lost_with_it_is_deleted() {
         drop(first);
         let (pool, events) = open(&world, &[0, 2, 3]).await;
         keep(&pool);
-        let refused = pool.devices().replace("d1", "d3", None).await.unwrap_err();
+        let refused = jobs::replace(&pool, "d1", "d3", None).await.unwrap_err();
         assert!(refused.to_string().contains("part of a, b,"), "{refused}");
         for name in ["a", "b"] {
             pool.volume_delete(name).await.unwrap();
         }
-        pool.devices().replace("d1", "d3", None).await.unwrap();
+        jobs::replace(&pool, "d1", "d3", None).await.unwrap();
         event(
             &world,
             &events,
@@ -250,10 +250,10 @@ fn a_replaced_device_leaves_the_pool_after_a_restart() {
             .volume_create(request("v", 4, 1, &["d0"]))
             .await
             .unwrap();
-        let old = pool.devices().get("d0").await.unwrap().uuid;
+        let old = devices::get(&pool, "d0").await.unwrap().uuid;
         let extent = *volume.record().extents().next().unwrap();
         let held = pool.inner.lock().await.space.hold(vec![extent]);
-        pool.devices().replace("d0", "d2", None).await.unwrap();
+        jobs::replace(&pool, "d0", "d2", None).await.unwrap();
         event(&world, &events, "done", |event| {
             matches!(event, PoolEvent::JobDone { .. })
         })
@@ -261,7 +261,7 @@ fn a_replaced_device_leaves_the_pool_after_a_restart() {
         wait(&world, 5).await;
         assert!(!volume.record().extents().any(|extent| extent.device == old));
         assert!(
-            pool.devices().get("d0").await.is_ok(),
+            devices::get(&pool, "d0").await.is_ok(),
             "something is held there"
         );
         drop(held);
@@ -274,6 +274,6 @@ fn a_replaced_device_leaves_the_pool_after_a_restart() {
             matches!(event, PoolEvent::DeviceReplaced { device, with } if device == "d0" && with == "d2")
         })
         .await;
-        assert!(pool.devices().get("d0").await.is_err());
+        assert!(devices::get(&pool, "d0").await.is_err());
     });
 }

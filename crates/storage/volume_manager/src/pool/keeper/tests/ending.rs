@@ -1,6 +1,7 @@
 //! The end of jobs when something has died meanwhile.
 
 use super::*;
+use crate::pool::{devices, jobs};
 
 /// A device that only new keys were to go to dies before they do: the job ends without it.
 #[test]
@@ -22,7 +23,7 @@ fn a_job_ends_although_a_device_for_its_new_keys_has_died() {
             keys_to: names(&["d4", "d5", "d6"]),
             ..Default::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
         world.die(5);
         event(&world, &events, "done", |event| {
             matches!(event, PoolEvent::JobDone { .. })
@@ -70,11 +71,11 @@ fn what_needs_the_room_that_a_job_leaves_waits_for_it() {
             };
             let hang = Effect::Hang(comes.then_some(Duration::from_secs(3)));
             world.inject(0, Fault::new(hang).on(zeroes).once());
-            pool.jobs().migrate("v", to("d1")).await.unwrap();
+            jobs::migrate(&pool, "v", to("d1")).await.unwrap();
             until(&world, 60, "the end", || volume.record().job.is_none()).await;
             let ended = world.time();
             let done = match next {
-                "migrate" => pool.jobs().migrate("v", to("d0")).await.map(drop),
+                "migrate" => jobs::migrate(&pool, "v", to("d0")).await.map(drop),
                 "create" => (pool.volume_create(request("w", 16, 1, &["d0"])).await).map(drop),
                 "fit" => {
                     let fit = pool.volumes_fit(vec![request("w", 16, 1, &["d0"])]).await;
@@ -113,28 +114,28 @@ fn the_space_is_free_when_the_job_is_gone() {
                 ..Operations::CHANGES
             };
             let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(8)))).on(zeroes);
-            let free = async |name| pool.devices().get(name).await.unwrap().free_bytes;
+            let free = async |name| devices::get(&pool, name).await.unwrap().free_bytes;
             if how == "cancelled" {
                 let before = free("d1").await;
-                pool.jobs().migrate("v", to("d1")).await.unwrap();
-                pool.jobs().control("v", JobControl::Pause).await.unwrap();
+                jobs::migrate(&pool, "v", to("d1")).await.unwrap();
+                jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
                 world.clock().sleep(Duration::from_secs(1)).await;
                 world.inject(1, slow.times(2));
-                pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+                jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
                 assert_eq!(free("d1").await, before);
                 return;
             }
             world.inject(0, slow.times(2));
-            pool.jobs().migrate("v", to("d1")).await.unwrap();
+            jobs::migrate(&pool, "v", to("d1")).await.unwrap();
             until(&world, 60, "the end", || volume.record().job.is_none()).await;
             if how == "listed" {
-                assert_eq!(pool.jobs().list().await.len(), 1);
-                while !pool.jobs().list().await.is_empty() {
+                assert_eq!(jobs::list(&pool).await.len(), 1);
+                while !jobs::list(&pool).await.is_empty() {
                     world.clock().sleep(Duration::from_millis(5)).await;
                 }
                 assert!(free("d0").await > 16 * MIB);
             }
-            pool.jobs().migrate("v", to("d0")).await.unwrap();
+            jobs::migrate(&pool, "v", to("d0")).await.unwrap();
         });
     }
 }

@@ -1,6 +1,7 @@
 //! A pool that was exported belongs to somebody else, and comes back as it is then.
 
 use super::*;
+use crate::pool::keeper::detach;
 
 /// Space that was about to be given back is in use when the pool comes back: it had not been when it left, or whoever was to
 /// give it back comes late.
@@ -85,9 +86,7 @@ fn a_stop_waits_for_a_commit_and_an_export_ends_a_detach() {
         let (plexes, snapshot) = (pool.change_plexes(&volume).await, pool.device_view().await);
         let (going, trouble) = ([volume.record().plexes[1].uuid], BTreeMap::new());
         pool.export().await.unwrap();
-        let detach = pool
-            .upkeep()
-            .commit_detach(&plexes, &going, &trouble, &snapshot);
+        let detach = detach::commit_detach(&pool, &plexes, &going, &trouble, &snapshot);
         assert!(clock.at_most(limit, detach).await.is_some());
     });
 }

@@ -1,13 +1,15 @@
 //! Devices that fail, or that an operator fails, although something needs them.
 
 use super::*;
-use crate::pool::jobs::{JobControl, Loss, WhichPlex};
+use crate::pool::devices::Loss;
+use crate::pool::jobs::{JobControl, WhichPlex};
+use crate::pool::{devices, jobs};
 use block::simulation::{Effect, Fault, Operations};
 use page_store::StoreError;
 use private_region::PrivateRegionError;
 
 async fn losses(pool: &TestPool, device: &str) -> Vec<Loss> {
-    match pool.devices().fail(device).await {
+    match devices::fail(pool, device).await {
         Ok(()) => Vec::new(),
         Err(PoolError::Job(JobError::WouldLose { losses, .. })) => losses,
         Err(error) => panic!("{error}"),
@@ -45,20 +47,24 @@ fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
             .commit(&keys(1))
             .await
             .unwrap();
-        let before = pool.devices().get("d4").await.unwrap();
+        let before = devices::get(&pool, "d4").await.unwrap();
         let lost = [keys_of("one", 0, 1), keys_of("two", 0, 1)];
         assert_eq!(losses(&pool, "d4").await, lost);
-        let error = pool.devices().fail("d4").await.unwrap_err().to_string();
+        let error = devices::fail(&pool, "d4").await.unwrap_err().to_string();
         assert!(
             error.contains("the keys of volume one have 0 of the 1 copies")
                 && error.contains("volume two"),
             "{error}"
         );
-        assert_eq!(pool.devices().get("d4").await.unwrap(), before, "as it was");
+        assert_eq!(
+            devices::get(&pool, "d4").await.unwrap(),
+            before,
+            "as it was"
+        );
         assert!(!events.any(|event| matches!(event, PoolEvent::DeviceFailed { .. })));
 
-        assert_eq!(pool.devices().fail_forced("d4").await.unwrap(), lost);
-        let info = pool.devices().get("d4").await.unwrap();
+        assert_eq!(devices::fail_forced(&pool, "d4").await.unwrap(), lost);
+        let info = devices::get(&pool, "d4").await.unwrap();
         let failed = info.failed.unwrap();
         assert!(
             !info.online && failed.contains("although the keys of volume one"),
@@ -79,8 +85,7 @@ fn a_device_with_the_majority_of_keys_is_failed_only_when_that_is_meant() {
                 "{changed:?}"
             );
         }
-        pool.devices()
-            .online("d4", source(&world, 4))
+        devices::online(&pool, "d4", source(&world, 4))
             .await
             .unwrap();
         let clock = world.clock();
@@ -102,10 +107,9 @@ fn the_second_of_two_devices_with_keys_is_refused_while_the_first_is_away() {
             ..request("v", 4, 1, &["d0"])
         };
         let volume = pool.volume_create(request).await.unwrap();
-        pool.devices().fail("d3").await.unwrap();
+        devices::fail(&pool, "d3").await.unwrap();
         assert_eq!(losses(&pool, "d4").await, [keys_of("v", 1, 2)]);
-        pool.devices()
-            .online("d3", source(&world, 3))
+        devices::online(&pool, "d3", source(&world, 3))
             .await
             .unwrap();
         let current = async || {
@@ -143,7 +147,7 @@ fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
         mirrored.fill().await;
         alone.flush().await;
         mirrored.flush().await;
-        pool.devices().fail("d0").await.unwrap();
+        devices::fail(&pool, "d0").await.unwrap();
         let lost = losses(&pool, "d1").await;
         let told: Vec<String> = lost.iter().map(Loss::to_string).collect();
         assert_eq!(
@@ -155,7 +159,7 @@ fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
                 "the configuration has 1 of the 2 copies that it needs",
             ]
         );
-        assert_eq!(pool.devices().fail_forced("d1").await.unwrap(), lost);
+        assert_eq!(devices::fail_forced(&pool, "d1").await.unwrap(), lost);
         assert!(events.any(
             |event| matches!(event, PoolEvent::DeviceFailed { device, .. } if device == "d1")
         ));
@@ -170,12 +174,10 @@ fn the_last_copy_and_the_quorum_of_the_configuration_go_when_that_is_meant() {
         let (pool, _events) = open(&world, &[0, 1, 2]).await;
         keep(&pool);
         assert!(pool.volume("only").unwrap().fault().is_some());
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
         let again = alone.again(&pool.volume("only").unwrap());
@@ -211,7 +213,7 @@ fn the_last_copy_that_answers_is_not_given_up() {
                 Effect::Error
             };
             world.inject(1, Fault::new(broken).on(Operations::CHANGES));
-            let removed = pool.jobs().remove_mirror("v", WhichPlex::On("d0".into()));
+            let removed = jobs::remove_mirror(&pool, "v", WhichPlex::On("d0".into()));
             let refused = removed.await.unwrap_err();
             assert!(refused.to_string().contains("does not answer"), "{refused}");
             event(&world, &events, "detach", |event| {
@@ -220,8 +222,7 @@ fn the_last_copy_that_answers_is_not_given_up() {
             .await;
             client.check_all().await;
             // The one that is broken can go.
-            pool.jobs()
-                .remove_mirror("v", WhichPlex::Any)
+            jobs::remove_mirror(&pool, "v", WhichPlex::Any)
                 .await
                 .unwrap();
             client.check_all().await;
@@ -245,8 +246,7 @@ fn a_job_is_not_cancelled_when_only_its_copy_answers() {
         client.fill().await;
         client.flush().await;
         // The rate leaves time between the last region and the end of the job.
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), Some(2 * MIB))
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();
         let fresh = volume.record().plexes[1].uuid;
@@ -254,9 +254,9 @@ fn a_job_is_not_cancelled_when_only_its_copy_answers() {
             volume.mirror().stale_count(fresh) < 4
         })
         .await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         world.inject(0, Fault::new(Effect::Error).on(Operations::CHANGES));
-        let cancelled = pool.jobs().control("v", JobControl::Cancel).await;
+        let cancelled = jobs::control(&pool, "v", JobControl::Cancel).await;
         let refused = cancelled.unwrap_err().to_string();
         assert!(refused.contains("does not answer"), "{refused}");
         assert_eq!(volume.record().plexes.len(), 2);
@@ -271,7 +271,7 @@ fn a_new_device_with_slow_flushes_is_waited_for() {
         world.add(64 * MIB, 512);
         let slow = Fault::new(Effect::Hang(Some(Duration::from_millis(2500))));
         world.inject(1, slow.on(Operations::FLUSHES));
-        pool.devices().add("d1", source(&world, 1)).await.unwrap();
+        devices::add(&pool, "d1", source(&world, 1)).await.unwrap();
         let mirror = request("v", 4, 2, &["d0", "d1"]);
         pool.volume_create(mirror).await.unwrap();
     });
@@ -292,7 +292,7 @@ fn a_new_device_that_hangs_holds_up_nobody_else() {
         // It gets its label, and then does nothing more.
         let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
         world.inject(3, hang.after(2));
-        let adding = pool.devices().add("d3", source(&world, 3)).await;
+        let adding = devices::add(&pool, "d3", source(&world, 3)).await;
         assert!(adding.is_err());
         assert!(pool.inner.try_lock().is_some());
         world.die(1);

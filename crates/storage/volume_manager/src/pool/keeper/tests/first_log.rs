@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::LayoutRequest;
+use crate::pool::jobs;
 use block::simulation::Stop;
 
 const WRITES: u64 = 64;
@@ -47,8 +48,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
                     }
                 }
             });
-            pool.jobs()
-                .add_mirror("v", &names(&["d2", "d3"]), None)
+            jobs::add_mirror(&pool, "v", &names(&["d2", "d3"]), None)
                 .await
                 .unwrap();
             let moment = Duration::from_micros(world.chance(0..20_000));
@@ -63,7 +63,7 @@ fn what_a_crash_took_does_not_come_back_from_the_first_mirror() {
             keep(&pool);
             until(&after, 60, "whole", || is_whole(&volume)).await;
             assert_eq!(contents(&volume).await, found);
-            let verified = pool.jobs().verify("v", false).await.unwrap();
+            let verified = jobs::verify(&pool, "v", false).await.unwrap();
             assert!(verified.mismatches.is_empty(), "{:?}", verified.mismatches);
         });
     }

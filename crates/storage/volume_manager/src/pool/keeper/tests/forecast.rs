@@ -7,11 +7,12 @@ use pool_config::Reader;
 
 use super::*;
 use crate::pool::{Feature, Forecast, Lack, NewClone, NewSnapshot, WITNESS_BYTES};
+use crate::pool::{devices, forecast, jobs, servers, snapshots};
 
 async fn uuids(pool: &TestPool, disks: &[usize]) -> BTreeSet<Uuid> {
     let mut found = BTreeSet::new();
     for disk in disks {
-        found.insert(pool.devices().get(&format!("d{disk}")).await.unwrap().uuid);
+        found.insert(devices::get(pool, &format!("d{disk}")).await.unwrap().uuid);
     }
     found
 }
@@ -34,8 +35,7 @@ async fn crowded(world: &SimWorld) -> TestPool {
         name: "s".into(),
         ..Default::default()
     };
-    pool.snapshots()
-        .create(&names(&["plain"]), &new)
+    snapshots::create(&pool, &names(&["plain"]), &new)
         .await
         .unwrap();
     let of = NewClone {
@@ -43,8 +43,7 @@ async fn crowded(world: &SimWorld) -> TestPool {
         snapshot: "s".into(),
         reader: Reader::View,
     };
-    pool.snapshots()
-        .create_clone(request("view", 0, 1, &["d4"]), &of)
+    snapshots::create_clone(&pool, request("view", 0, 1, &["d4"]), &of)
         .await
         .unwrap();
     pool
@@ -65,10 +64,10 @@ async fn unserved_by_takeover(world: &SimWorld, disks: &[usize]) -> Option<Vec<S
     let pool = Arc::new(opened.ok()?);
     pool.withhold(BTreeSet::new());
     let beating = pool.clone();
-    spawn(async move { beating.servers().run_heartbeat().await });
+    spawn(async move { servers::run_heartbeat(&beating).await });
     keep(&pool);
     clock.sleep(Duration::from_secs(1)).await;
-    if !pool.servers().lease().is_in_force(clock.now()) {
+    if !servers::lease(&pool).is_in_force(clock.now()) {
         return None;
     }
     let (mut volumes, mut unserved) = (pool.volumes_and_stores(), Vec::new());
@@ -92,17 +91,16 @@ fn the_forecast_is_what_a_takeover_serves_for_every_subset_of_the_devices() {
             let (pool, mut cases) = (crowded(&world).await, Vec::new());
             if is_degraded {
                 // One copy has missed a write, and another is still being filled.
-                pool.devices().fail("d2").await.unwrap();
+                devices::fail(&pool, "d2").await.unwrap();
                 thin::put(&pool.volume("mirrored").unwrap(), 0..32, 2).await;
-                pool.jobs()
-                    .add_mirror("mirrored", &names(&["d3"]), Some(MIB / 16))
+                jobs::add_mirror(&pool, "mirrored", &names(&["d3"]), Some(MIB / 16))
                     .await
                     .unwrap();
             }
             world.clock().sleep(Duration::from_millis(5100)).await;
             for set in 1..1_usize << DISKS {
                 let mut disks = Vec::from_iter((0..DISKS).filter(|disk| set & (1 << disk) != 0));
-                let forecast = pool.forecasts().with(&uuids(&pool, &disks).await).await;
+                let forecast = forecast::with(&pool, &uuids(&pool, &disks).await).await;
                 // The forecast does not rely on a device that has failed.
                 disks.retain(|disk| !is_degraded || *disk != 2);
                 cases.push((disks, forecast, world.after(Stop::Kill, 1)));
@@ -142,18 +140,18 @@ fn a_forecast_judges_only_what_may_have_changed() {
         world.clock().sleep(2 * TICK).await;
         until(&world, 20, "rest", || pool.awake_volumes().is_empty()).await;
         let reached = uuids(&pool, &[1, 2]).await;
-        assert_eq!(pool.forecasts().counting(&reached, &[]).await.1, 6);
-        let (forecast, judged) = pool.forecasts().counting(&reached, &[]).await;
+        assert_eq!(forecast::counting(&pool, &reached, &[]).await.1, 6);
+        let (forecast, judged) = forecast::counting(&pool, &reached, &[]).await;
         assert!(forecast.is_complete() && judged == 0, "{judged}");
         assert!(Client::new(&volumes[3]).write(0).await);
         world.clock().sleep(2 * TICK).await;
-        assert_eq!(pool.forecasts().counting(&reached, &[]).await.1, 1);
+        assert_eq!(forecast::counting(&pool, &reached, &[]).await.1, 1);
         // The only copy that the other head reaches goes away.
         let record = volumes[3].record();
         let d1 = uuids(&pool, &[1]).await.pop_first().unwrap();
         assert!(record.plexes.iter().any(|plex| plex.is_on(d1)));
-        pool.devices().fail("d1").await.unwrap();
-        assert!(!pool.forecasts().with(&reached).await.is_complete());
+        devices::fail(&pool, "d1").await.unwrap();
+        assert!(!forecast::with(&pool, &reached).await.is_complete());
     });
 }
 
@@ -163,23 +161,24 @@ fn a_shared_pool_gives_its_witness_up() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 2]).await;
         world.add(WITNESS_BYTES.min(256 * MIB), 512);
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
         let volume = pool.volume_create(request("v", 2, 2, &[])).await.unwrap();
         assert_eq!(volume.record().keys.len(), 3);
-        assert!(pool.devices().witnesses_to_remove().await.is_empty());
-        pool.servers().share(7).await.unwrap();
+        assert!(devices::witnesses_to_remove(&pool).await.is_empty());
+        servers::share(&pool, 7).await.unwrap();
         until(&world, 30, "two copies", || volume.record().keys.len() == 2).await;
-        assert_eq!(pool.devices().witnesses_to_remove().await.len(), 1);
-        pool.devices().remove("witness").await.unwrap();
-        assert!(!pool.devices().witness_needed().await);
+        assert_eq!(devices::witnesses_to_remove(&pool).await.len(), 1);
+        devices::remove(&pool, "witness").await.unwrap();
+        assert!(!devices::witness_needed(&pool).await);
         assert!(
-            pool.forecasts()
-                .with(&uuids(&pool, &[0, 1]).await)
+            forecast::with(&pool, &uuids(&pool, &[0, 1]).await)
                 .await
                 .is_complete()
         );
-        pool.servers().share_no_more().await;
-        assert!(pool.devices().witness_needed().await);
+        servers::share_no_more(&pool).await;
+        assert!(devices::witness_needed(&pool).await);
     });
 }
 
@@ -188,9 +187,9 @@ fn a_device_that_leaves_a_shared_pool_is_released() {
     let world = SimWorld::seeded(42);
     world.run(async {
         let (pool, _) = pool(&world, &[64; 4]).await;
-        pool.servers().share(7).await.unwrap();
+        servers::share(&pool, 7).await.unwrap();
         assert!(world.device(3).is_taken_with(7).await.unwrap());
-        pool.devices().remove("d3").await.unwrap();
+        devices::remove(&pool, "d3").await.unwrap();
         assert!(!world.device(3).is_taken_with(7).await.unwrap());
         assert!(world.device(2).is_taken_with(7).await.unwrap());
     });
@@ -203,7 +202,7 @@ fn a_head_writes_no_feature_until_it_knows_the_other_heads() {
         let (pool, _) = pool(&world, &[64]).await;
         let allowed = || Feature::ALL.map(|feature| pool.may_write(feature));
         assert!(allowed().iter().all(|allowed| *allowed));
-        pool.servers().share(7).await.unwrap();
+        servers::share(&pool, 7).await.unwrap();
         assert!(allowed().iter().all(|allowed| !allowed));
         pool.withhold(BTreeSet::from([Feature::PrefixGrants]));
         assert!(pool.may_write(Feature::DeviceCounters) && !pool.may_write(Feature::PrefixGrants));

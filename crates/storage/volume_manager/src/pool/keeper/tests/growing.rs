@@ -2,6 +2,7 @@
 
 use super::without_quorum::on_config;
 use super::*;
+use crate::pool::devices;
 use block::simulation::Effect;
 
 /// Grows v with a commit that reaches one disk of three; nothing more can be committed until their faults are cleared.
@@ -25,14 +26,14 @@ fn a_growth_that_is_found_later_is_taken_back() {
                 .unwrap();
             let client = Client::new(&volume);
             client.fill().await;
-            let free = pool.devices().list().await[0].free_bytes;
+            let free = devices::list(&pool).await[0].free_bytes;
             grow_without_a_word(&pool, &world, 20).await;
             assert!(client.write(1).await);
             (1..3).for_each(|disk| world.clear_faults(disk));
             // Whoever changes anything next finds it.
             pool.volume_rename("v", "v").await.unwrap();
             assert_eq!(volume.size_bytes(), 8 * MIB);
-            assert_eq!(pool.devices().list().await[0].free_bytes, free);
+            assert_eq!(devices::list(&pool).await[0].free_bytes, free);
             if mirrors > 1 {
                 world.die(1);
                 assert!(client.write(2).await, "the other copy goes");
@@ -41,8 +42,7 @@ fn a_growth_that_is_found_later_is_taken_back() {
                 })
                 .await;
                 world.revive(1);
-                pool.devices()
-                    .online("d1", source(&world, 1))
+                devices::online(&pool, "d1", source(&world, 1))
                     .await
                     .unwrap();
                 until(&world, 60, "whole", || is_whole(&volume)).await;
@@ -70,7 +70,7 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
                 ..request("v", 8, 2, &["d0", "d3"])
             };
             let volume = pool.volume_create(request).await.unwrap();
-            pool.devices().fail("d3").await.unwrap();
+            devices::fail(&pool, "d3").await.unwrap();
             // The keeper replaces the keys on it first, so that the next commit is that of the growth.
             world.clock().sleep(Duration::from_secs(10)).await;
             let start = volume.record().plexes[1].columns[0].extents[0].offset_bytes;
@@ -87,8 +87,7 @@ fn the_new_part_is_copied_to_a_copy_that_was_away() {
             }
             let volume = pool.volume("v").unwrap();
             assert_eq!(volume.size_bytes(), 20 * MIB);
-            pool.devices()
-                .online("d3", source(&world, 3))
+            devices::online(&pool, "d3", source(&world, 3))
                 .await
                 .unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
@@ -103,7 +102,7 @@ fn space_that_a_failed_change_holds_is_free_after_its_volume_was_deleted() {
     let world = SimWorld::seeded(380);
     world.run(async {
         let (pool, _) = pool(&world, &[64]).await;
-        let free = async || pool.devices().list().await[0].free_bytes;
+        let free = async || devices::list(&pool).await[0].free_bytes;
         let before = free().await;
         let creating = pool.volume_create(request("v", 8, 1, &["d0"]));
         let volume = creating.await.unwrap();
@@ -111,7 +110,9 @@ fn space_that_a_failed_change_holds_is_free_after_its_volume_was_deleted() {
         let held = pool.inner.lock().await.space.hold(extents);
         pool.volume_delete("v").await.unwrap();
         assert_eq!(free().await, before - 8 * MIB);
-        pool.retire(crate::pool::keeper::PendingFree::perhaps_of(volume, held));
+        pool.retire(crate::pool::keeper::pending_free::PendingFree::perhaps_of(
+            volume, held,
+        ));
         world.clock().sleep(Duration::from_secs(1)).await;
         assert_eq!(free().await, before);
     });

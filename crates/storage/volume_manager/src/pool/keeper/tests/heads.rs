@@ -3,6 +3,7 @@
 use futures_lite::future::or;
 
 use super::*;
+use crate::pool::{devices, documents, servers};
 use crate::standby::{self, PROMPT, Takeover, Watch};
 use block::simulation::{Effect, Fault, Operations, Task};
 use pool_device::lease::Lease;
@@ -38,7 +39,7 @@ pub(super) async fn prepare(world: &SimWorld) {
         .await
         .unwrap();
     pool.close().await.unwrap();
-    pool.servers().leave().await;
+    servers::leave(&pool).await;
 }
 
 /// Looks at the marks until it is this head's turn.
@@ -108,7 +109,7 @@ impl Serving {
         Rc::new(Serving {
             number,
             world: world.clone(),
-            lease: pool.servers().lease(),
+            lease: servers::lease(&pool),
             life: RefCell::new(Some(live(&pool))),
             frozen_until: Cell::default(),
             over: Cell::new(false),
@@ -155,7 +156,7 @@ impl Serving {
 
 fn live(pool: &TestPool) -> Task<()> {
     let pool = pool.clone();
-    spawn(async move { pool.servers().run_heartbeat().await })
+    spawn(async move { servers::run_heartbeat(&pool).await })
 }
 
 /// What an initiator knows.
@@ -204,7 +205,7 @@ impl Truth {
         let known = self.noted.get();
         let Some(head) = self.pick(world) else { return };
         head.awake().await;
-        let found = head.pool.documents().get("test", "number").await;
+        let found = documents::get(&head.pool, "test", "number").await;
         head.awake().await;
         if !head.may_answer() {
             return;
@@ -228,7 +229,7 @@ impl Truth {
         // A change that has begun is run to its end, whoever waits for it.
         let noting = spawn(async move {
             let body = value.to_le_bytes().to_vec();
-            pool.documents().keep("test", "number", body).await.is_ok()
+            documents::keep(&pool, "test", "number", body).await.is_ok()
         });
         let late = async {
             world.clock().sleep(Duration::from_secs(5)).await;
@@ -391,7 +392,7 @@ fn who_was_taken_over_from_writes_nothing_more() {
             "{took:?}"
         );
         assert!(volume.write(0, block()).await.is_err());
-        assert!(!old.servers().lease().is_in_force(world.time()));
+        assert!(!servers::lease(&old).is_in_force(world.time()));
         let _life = live(&new);
         new.volume("v").unwrap().write(0, block()).await.unwrap();
     });
@@ -409,17 +410,17 @@ fn a_head_that_was_named_goes_on_at_once() {
             spawn(async move { (number, take_over(&world, number).await) })
         });
         world.clock().sleep(Duration::from_secs(10)).await;
-        let opening = first.servers().last_sign().0;
-        first.servers().leave_to(3);
+        let opening = servers::last_sign(&first).0;
+        servers::leave_to(&first, 3);
         first.close().await.unwrap();
-        first.servers().leave().await;
+        servers::leave(&first).await;
         let began = world.time();
         let [second, third] = others;
         let (number, pool) = third.await;
         assert!(number == 3 && world.time() - began < Duration::from_secs(1));
         let _life = live(&pool);
         world.clock().sleep(Duration::from_secs(10)).await;
-        assert_eq!(pool.servers().last_sign().0, opening + 1);
+        assert_eq!(servers::last_sign(&pool).0, opening + 1);
         second.cancel();
     });
 }
@@ -434,7 +435,7 @@ fn a_pool_is_shared_and_no_more() {
             .unwrap();
         let pool = Arc::new(pool);
         let _life = live(&pool);
-        pool.servers().share(1).await.unwrap();
+        servers::share(&pool, 1).await.unwrap();
         assert!(world.device(0).is_taken_with(1).await.unwrap());
         let stranger = world.device(0);
         assert!(
@@ -444,7 +445,7 @@ fn a_pool_is_shared_and_no_more() {
                 .is_err()
         );
         world.clock().sleep(Duration::from_secs(5)).await;
-        assert!(pool.servers().lease().is_in_force(world.time()));
+        assert!(servers::lease(&pool).is_in_force(world.time()));
         // A disk that comes later is taken too, one that cannot be is not added.
         world.add(64 * MIB, 512);
         add(&pool, &world, DISKS).await;
@@ -453,14 +454,14 @@ fn a_pool_is_shared_and_no_more() {
         world.add(64 * MIB, 512);
         world.overwrite(DISKS + 1, 0x438, &[0x53, 0xef]);
         world.device(DISKS + 1).take(77).await.unwrap();
-        let foreign = pool.devices().add("foreign", source(&world, DISKS + 1));
+        let foreign = devices::add(&pool, "foreign", source(&world, DISKS + 1));
         assert!(matches!(foreign.await, Err(PoolError::Foreign { .. })));
         assert!(world.device(DISKS + 1).is_taken_with(77).await.unwrap());
         // A target that lost power and did not keep it.
-        assert!(pool.servers().not_taken_any_more().await.is_empty());
+        assert!(servers::not_taken_any_more(&pool).await.is_empty());
         world.device(1).let_go(1).await.unwrap();
-        assert_eq!(pool.servers().not_taken_any_more().await, ["d1"]);
-        pool.servers().share_no_more().await;
+        assert_eq!(servers::not_taken_any_more(&pool).await, ["d1"]);
+        servers::share_no_more(&pool).await;
         assert!(
             stranger
                 .write(MIB, aligned_buffer(512).freeze())
@@ -485,7 +486,7 @@ fn a_busy_disk_is_waited_for_when_a_pool_is_shared_and_the_pool_goes_on_meanwhil
     world.run(async {
         let pool = with_slow_disk(&world, Some(Duration::from_secs(20))).await;
         let shared = pool.clone();
-        let sharing = spawn(async move { shared.servers().share(1).await });
+        let sharing = spawn(async move { servers::share(&shared, 1).await });
         world.clock().sleep(Duration::from_secs(1)).await;
         pool.volume_rename("v", "w").await.unwrap();
         assert!(!sharing.is_done());
@@ -513,8 +514,8 @@ fn a_disk_that_is_being_added_is_taken_and_let_go_with_the_others() {
             let changing = async {
                 world.clock().sleep(Duration::from_secs(1)).await;
                 match shares {
-                    true => pool.servers().share(1).await.unwrap(),
-                    false => pool.servers().share_no_more().await,
+                    true => servers::share(&pool, 1).await.unwrap(),
+                    false => servers::share_no_more(&pool).await,
                 }
             };
             futures_lite::future::zip(adding, changing).await;
@@ -530,17 +531,16 @@ fn a_disk_that_comes_back_during_a_join_is_taken_with_the_others() {
         prepare(&world).await;
         let pool = Pool::open_as(sources(&world), machine(1), world.clock()).await;
         let pool = Arc::new(pool.unwrap());
-        pool.devices().fail("d2").await.unwrap();
+        devices::fail(&pool, "d2").await.unwrap();
         let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(5))));
         world.inject(0, slow.once());
         let coming = async {
             world.clock().sleep(Duration::from_secs(1)).await;
-            pool.devices()
-                .online("d2", source(&world, 2))
+            devices::online(&pool, "d2", source(&world, 2))
                 .await
                 .unwrap();
         };
-        let (shared, ()) = futures_lite::future::zip(pool.servers().share(1), coming).await;
+        let (shared, ()) = futures_lite::future::zip(servers::share(&pool, 1), coming).await;
         shared.unwrap();
         assert!(world.device(2).is_taken_with(1).await.unwrap());
     });
@@ -551,7 +551,7 @@ fn a_pool_with_a_disk_that_never_answers_stays_as_it_was() {
     let world = SimWorld::seeded(5);
     world.run(async {
         let pool = with_slow_disk(&world, None).await;
-        let refused = pool.servers().share(1).await.unwrap_err().to_string();
+        let refused = servers::share(&pool, 1).await.unwrap_err().to_string();
         assert!(refused.contains("does not answer"), "{refused}");
         assert!(!pool.life.is_head());
         for disk in 0..DISKS {

@@ -1,6 +1,7 @@
 //! Atomic writes that fail: the volume goes on by itself when its devices do.
 
 use super::*;
+use crate::pool::devices;
 use block::simulation::{Effect, Fault, Operations};
 
 /// One write of the disk fails, whichever of an atomic write's it is; and with several copies, of one or of both.
@@ -79,9 +80,8 @@ fn a_device_that_is_brought_back_takes_what_was_stuck() {
             refused += u32::from(volume.has_stuck_intents());
             world.clear_faults(0);
             world.clock().sleep(Duration::from_secs(5)).await;
-            if !pool.devices().get("d0").await.unwrap().online {
-                pool.devices()
-                    .online("d0", source(&world, 0))
+            if !devices::get(&pool, "d0").await.unwrap().online {
+                devices::online(&pool, "d0", source(&world, 0))
                     .await
                     .unwrap();
             }

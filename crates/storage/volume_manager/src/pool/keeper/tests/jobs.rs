@@ -3,6 +3,7 @@
 use super::*;
 use crate::pool::LayoutRequest;
 use crate::pool::jobs::{JobControl, JobName, JobState, Migrate, WhichPlex};
+use crate::pool::{devices, jobs};
 
 const PAUSE: Duration = Duration::from_millis(3);
 
@@ -12,7 +13,7 @@ fn is_done(event: &PoolEvent) -> bool {
 
 /// Every byte of a device is free.
 async fn is_empty(pool: &TestPool, device: &str) -> bool {
-    let info = pool.devices().get(device).await.unwrap();
+    let info = devices::get(pool, device).await.unwrap();
     info.volumes.is_empty() && info.free_bytes == info.capacity_bytes
 }
 
@@ -28,20 +29,17 @@ fn mirrors_are_added_and_removed_under_load() {
         let client = Client::new(&volume);
         client.fill().await;
         client.load(&world, 4, PAUSE);
-        let info = pool
-            .jobs()
-            .add_mirror("v", &names(&["d1"]), None)
+        let info = jobs::add_mirror(&pool, "v", &names(&["d1"]), None)
             .await
             .unwrap();
         assert_eq!((info.kind, info.total_bytes), (JobName::AddMirror, 8 * MIB));
         assert_eq!((info.from, info.to), (names(&["d0"]), names(&["d1"])));
-        let busy = pool.jobs().add_mirror("v", &[], None).await.unwrap_err();
+        let busy = jobs::add_mirror(&pool, "v", &[], None).await.unwrap_err();
         assert!(busy.to_string().contains("has a job already"), "{busy}");
         event(&world, &events, "done", is_done).await;
-        assert!(pool.jobs().list().await.is_empty());
+        assert!(jobs::list(&pool).await.is_empty());
         assert_eq!(volume.record().plexes.len(), 2);
-        pool.jobs()
-            .remove_mirror("v", WhichPlex::On("d0".into()))
+        jobs::remove_mirror(&pool, "v", WhichPlex::On("d0".into()))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
@@ -50,7 +48,7 @@ fn mirrors_are_added_and_removed_under_load() {
         assert_eq!(volume.record().plexes.len(), 1);
         client.check_all().await;
         assert_eq!(client.errors.get(), 0);
-        let info = pool.devices().get("d0").await.unwrap();
+        let info = devices::get(&pool, "d0").await.unwrap();
         let keys = volume
             .record()
             .keys
@@ -103,7 +101,7 @@ fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
                 mirrors: Some(2),
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", request).await.unwrap();
+            jobs::migrate(&pool, "v", request).await.unwrap();
             event(&world, &events, "done", is_done).await;
             fencing.await;
             client.stop();
@@ -122,7 +120,7 @@ fn a_volume_migrates_with_its_keys_to_another_layout_under_load() {
             );
             // The old devices are not needed any more.
             for device in ["d0", "d1", "d2"] {
-                pool.devices().remove(device).await.unwrap();
+                devices::remove(&pool, device).await.unwrap();
             }
             let (again, _) = open(&world, &[3, 4, 5, 6]).await;
             let volume = again.volume("v").unwrap();
@@ -145,43 +143,40 @@ fn a_job_is_paused_resumed_slowed_and_cancelled() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        assert!(pool.jobs().control("v", JobControl::Pause).await.is_err());
+        assert!(jobs::control(&pool, "v", JobControl::Pause).await.is_err());
         let rate = Some(MIB);
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), rate)
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), rate)
             .await
             .unwrap();
         let clock = world.clock();
         clock.sleep(Duration::from_secs(6)).await;
-        let info = pool.jobs().list().await.remove(0);
+        let info = jobs::list(&pool).await.remove(0);
         assert_eq!(info.limit_bytes_per_second, rate);
         assert!(
             (3 * MIB..=8 * MIB).contains(&info.done_bytes),
             "{}",
             info.done_bytes
         );
-        let info = pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        let info = jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         assert_eq!(info.state, JobState::Paused);
         clock.sleep(Duration::from_secs(2)).await;
-        let done = pool.jobs().list().await.remove(0).done_bytes;
+        let done = jobs::list(&pool).await.remove(0).done_bytes;
         clock.sleep(Duration::from_secs(10)).await;
-        assert_eq!(pool.jobs().list().await.remove(0).done_bytes, done);
-        let info = pool.jobs().control("v", JobControl::Resume).await.unwrap();
+        assert_eq!(jobs::list(&pool).await.remove(0).done_bytes, done);
+        let info = jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
         assert_eq!(info.state, JobState::Running);
         clock.sleep(Duration::from_secs(3)).await;
-        assert!(pool.jobs().list().await.remove(0).done_bytes > done);
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
-        assert!(pool.jobs().list().await.is_empty());
+        assert!(jobs::list(&pool).await.remove(0).done_bytes > done);
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
+        assert!(jobs::list(&pool).await.is_empty());
         assert_eq!(volume.record().plexes.len(), 1);
         clock.sleep(Duration::from_secs(5)).await;
         client.check_all().await;
         // And again, without a rate.
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), rate)
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), rate)
             .await
             .unwrap();
-        pool.jobs()
-            .control("v", JobControl::Rate(None))
+        jobs::control(&pool, "v", JobControl::Rate(None))
             .await
             .unwrap();
         event(&world, &events, "done", is_done).await;
@@ -226,7 +221,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
         client.fill().await;
         client.load(&world, 2, PAUSE);
         clients.push(client);
-        let jobs = pool.devices().evacuate("d0", None).await.unwrap();
+        let jobs = jobs::evacuate(&pool, "d0", None).await.unwrap();
         assert!(jobs.len() >= 3, "{jobs:?}");
         for _ in 0..2000 {
             if is_empty(&pool, "d0").await {
@@ -239,7 +234,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
             pool.volumes().iter().all(|volume| is_whole(volume))
         })
         .await;
-        pool.devices().remove("d0").await.unwrap();
+        devices::remove(&pool, "d0").await.unwrap();
         // And one in the place of another.
         let disk = world.disks();
         world.add(64 * MIB, 4096);
@@ -250,8 +245,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
             .find(|device| device.name() == "d1")
             .unwrap();
         let below = replaced.bare().unwrap();
-        pool.devices()
-            .replace("d1", &format!("d{disk}"), None)
+        jobs::replace(&pool, "d1", &format!("d{disk}"), None)
             .await
             .unwrap();
         event(
@@ -261,7 +255,7 @@ fn a_device_is_evacuated_and_replaced_under_load() {
             |event| matches!(event, PoolEvent::DeviceReplaced { device, .. } if device == "d1"),
         )
         .await;
-        assert!(pool.devices().get("d1").await.is_err());
+        assert!(devices::get(&pool, "d1").await.is_err());
         // Although somebody still has it.
         assert!(!replaced.is_online() && below.is_closed());
         for client in &clients {
@@ -304,8 +298,7 @@ fn a_dead_device_is_replaced_from_the_mirror() {
         let disk = world.disks();
         world.add(64 * MIB, 4096);
         add(&pool, &world, disk).await;
-        pool.devices()
-            .replace("d0", &format!("d{disk}"), None)
+        jobs::replace(&pool, "d0", &format!("d{disk}"), None)
             .await
             .unwrap();
         event(
@@ -341,18 +334,17 @@ fn when_the_only_source_dies_the_job_stalls_says_what_is_lost_and_goes_on_when_i
             rate: Some(MIB),
             ..Migrate::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
         world.clock().sleep(Duration::from_secs(3)).await;
         world.fail(0, true, true, false);
-        pool.jobs()
-            .control("v", JobControl::Rate(None))
+        jobs::control(&pool, "v", JobControl::Rate(None))
             .await
             .unwrap();
         event(&world, &events, "stalled", |event| {
             matches!(event, PoolEvent::JobStalled { .. })
         })
         .await;
-        let info = pool.jobs().list().await.remove(0);
+        let info = jobs::list(&pool).await.remove(0);
         let JobState::Stalled { ranges, .. } = &info.state else {
             panic!("{info:?}");
         };
@@ -379,8 +371,7 @@ fn growing_and_punching_holes_while_a_mirror_is_added() {
         client.fill().await;
         client.limit.set((4 * MIB / BLOCK) as usize);
         client.load(&world, 4, PAUSE);
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), Some(2 * MIB))
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
@@ -389,8 +380,7 @@ fn growing_and_punching_holes_while_a_mirror_is_added() {
             client.model.borrow_mut().zeroed(block);
         }
         pool.volume_grow("v", 12 * MIB).await.unwrap();
-        pool.jobs()
-            .control("v", JobControl::Rate(None))
+        jobs::control(&pool, "v", JobControl::Rate(None))
             .await
             .unwrap();
         event(&world, &events, "done", is_done).await;
@@ -419,7 +409,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             .unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        let clean = pool.jobs().verify("v", false).await.unwrap();
+        let clean = jobs::verify(&pool, "v", false).await.unwrap();
         assert_eq!((clean.checked_bytes, clean.mismatched_bytes), (24 * MIB, 0));
         // Wrong bytes in the second copy, in two places.
         let map = volume.map();
@@ -427,7 +417,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             let place = map.translate(Area::Public { plex: 1 }, at, 512).unwrap()[0];
             world.overwrite(1, place.device_offset_bytes, &[0xdd; 512]);
         }
-        let found = pool.jobs().verify("v", false).await.unwrap();
+        let found = jobs::verify(&pool, "v", false).await.unwrap();
         let places: Vec<_> = found
             .mismatches
             .iter()
@@ -440,7 +430,7 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
         assert_eq!((found.mismatched_bytes, found.repaired_bytes), (12_288, 0));
         let repaired = pool.volume_repair_believing("v", "d0").await.unwrap();
         assert_eq!(repaired.repaired_bytes, 12_288);
-        let clean = pool.jobs().verify("v", false).await.unwrap();
+        let clean = jobs::verify(&pool, "v", false).await.unwrap();
         assert!(clean.mismatches.is_empty());
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
@@ -461,24 +451,23 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
                 spawn(async move {
                     clock.sleep(Duration::from_millis(delay_ms)).await;
                     let any = WhichPlex::Any;
-                    pool.jobs().remove_mirror("v", any).await.unwrap();
+                    jobs::remove_mirror(&pool, "v", any).await.unwrap();
                 })
             };
             while volume.record().plexes.len() > 1 {
-                let left = pool.jobs().verify("v", false).await.unwrap();
+                let left = jobs::verify(&pool, "v", false).await.unwrap();
                 assert!(left.mismatches.is_empty(), "{left:?}");
                 in_the_middle += u32::from(left.skipped_bytes > 0);
             }
             removing.await;
-            pool.jobs().add_mirror("v", &[], None).await.unwrap();
+            jobs::add_mirror(&pool, "v", &[], None).await.unwrap();
             until(&world, 60, "whole", || is_whole(&volume)).await;
         }
         assert!(in_the_middle > 0);
-        pool.jobs()
-            .remove_mirror("v", WhichPlex::Any)
+        jobs::remove_mirror(&pool, "v", WhichPlex::Any)
             .await
             .unwrap();
-        let alone = pool.jobs().verify("v", false).await.unwrap();
+        let alone = jobs::verify(&pool, "v", false).await.unwrap();
         assert_eq!((alone.checked_bytes, alone.mismatched_bytes), (0, 0));
         client.check_all().await;
     });
@@ -505,10 +494,10 @@ fn a_job_that_is_cancelled_while_its_end_waits_leaves_no_keys_that_the_record_do
             keys_to: names(&["d3"]),
             ..Migrate::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
         let cancelling = {
             let pool = pool.clone();
-            spawn(async move { pool.jobs().control("v", JobControl::Cancel).await })
+            spawn(async move { jobs::control(&pool, "v", JobControl::Cancel).await })
         };
         // Everything is copied, and the end waits behind the one who cancels.
         until(&world, 30, "copied", || {
@@ -559,7 +548,7 @@ fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends()
             keys_to: names(&["d1"]),
             ..Migrate::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
         let record = volume.record();
         let job = record.job.as_ref().unwrap();
         let change = pool.change_keys(&volume).await;
@@ -578,7 +567,7 @@ fn keys_that_moved_before_a_crash_let_go_of_their_old_device_when_the_job_ends()
             .collect::<Vec<_>>();
         devices.retain(|device| device.name() == "d0");
         let old = Arc::downgrade(&devices.remove(0));
-        again.devices().remove("d0").await.unwrap();
+        devices::remove(&again, "d0").await.unwrap();
         until(&world, 30, "let go", || old.strong_count() == 0).await;
         let volume = again.volume("v").unwrap();
         let found = volume.private_region().unwrap().load().await.unwrap();
@@ -616,7 +605,7 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
             rate: Some(4096),
             ..Migrate::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
         let job = volume.record().job.clone().unwrap();
         assert!(job.keys_retire.contains(&lost.uuid), "{job:?}");
         world.die(disk);
@@ -628,7 +617,7 @@ fn a_job_is_cancelled_after_keys_that_it_was_to_move_were_lost() {
         world.clock().sleep(Duration::from_secs(5)).await;
         let record = volume.record();
         assert!(record.keys.iter().all(|keys| keys.uuid != lost.uuid));
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         assert_eq!(volume.record().job, None);
         assert_eq!(region.load().await.unwrap(), keys(2));
     });
@@ -653,7 +642,7 @@ fn a_job_begins_while_keys_come_to_the_new_disk() {
             add(&pool, &world, disk).await;
             world.clock().sleep(delay).await;
             let before = keys();
-            let begun = pool.jobs().add_mirror("v", &names(&["d1"]), None).await;
+            let begun = jobs::add_mirror(&pool, "v", &names(&["d1"]), None).await;
             assert!(begun.is_ok(), "after {delay:?}: {begun:?}");
             beside += u32::from(before != keys());
         });

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::Migrate;
+use crate::pool::{devices, jobs};
 use page_store::ReplicaHealth;
 
 /// A device that nobody uses may be dead without anybody knowing.
@@ -43,7 +44,7 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
         let world = SimWorld::seeded(243);
         world.run(async {
             let (pool, _) = pool(&world, &[64; 4]).await;
-            pool.devices().remove("d3").await.unwrap();
+            devices::remove(&pool, "d3").await.unwrap();
             let request = CreateVolume {
                 keys_on: names(named),
                 ..request("v", 4, 1, &["d0"])
@@ -55,7 +56,7 @@ fn a_migration_leaves_no_fewer_copies_of_the_keys() {
                 to: names(&["d1"]),
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", to).await.unwrap();
+            jobs::migrate(&pool, "v", to).await.unwrap();
             while volume.record().job.is_some() {
                 let health = region.health_now().await.unwrap();
                 assert!(health.len() >= 3, "{health:?}");
@@ -85,16 +86,15 @@ fn a_change_of_the_keys_that_was_cut_off_goes_on() {
         let volume = pool.volume_create(request).await.unwrap();
         let region = volume.private_region().unwrap();
         let before = region.load().await.unwrap();
-        pool.devices().fail_forced("d3").await.unwrap();
-        pool.devices().evacuate("d3", None).await.unwrap();
+        devices::fail_forced(&pool, "d3").await.unwrap();
+        jobs::evacuate(&pool, "d3", None).await.unwrap();
         until(&world, 60, "a change that was cut off", || {
             region.is_unsettled() == Some(true)
         })
         .await;
         world.clock().sleep(Duration::from_secs(30)).await;
         assert!(volume.record().job.is_some());
-        pool.devices()
-            .online("d3", source(&world, 3))
+        devices::online(&pool, "d3", source(&world, 3))
             .await
             .unwrap();
         until(&world, 60, "the end of the job", || {
@@ -209,7 +209,7 @@ fn a_migration_makes_a_copy_of_the_keys_on_each_device_it_names() {
                 keys_to: names(keys_to),
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", to).await.unwrap();
+            jobs::migrate(&pool, "v", to).await.unwrap();
             until(&world, 60, "the end of the job", || {
                 volume.record().job.is_none()
             })
@@ -236,14 +236,13 @@ fn named_devices_of_the_keys_are_preferred_and_not_needed() {
         let volume = pool.volume_create(made).await.unwrap();
         let region = volume.private_region().unwrap();
         region.commit(&keys(1)).await.unwrap();
-        pool.devices().fail("d3").await.unwrap();
+        devices::fail(&pool, "d3").await.unwrap();
         until_current_on(&world, &volume, &["d0", "d1", "d2"]).await;
-        pool.devices()
-            .online("d3", source(&world, 3))
+        devices::online(&pool, "d3", source(&world, 3))
             .await
             .unwrap();
         until_current_on(&world, &volume, &["d1", "d2", "d3"]).await;
-        pool.devices().evacuate("d1", None).await.unwrap();
+        jobs::evacuate(&pool, "d1", None).await.unwrap();
         until(&world, 60, "the end of the job", || {
             volume.record().job.is_none()
         })
@@ -282,10 +281,10 @@ fn an_evacuated_device_does_not_leave_keys_that_a_second_loss_ends() {
         region.commit(&keys(1)).await.unwrap();
         let client = Client::new(&volume);
         client.fill().await;
-        pool.devices().evacuate("d2", None).await.unwrap();
+        jobs::evacuate(&pool, "d2", None).await.unwrap();
         until(&world, 600, "evacuated", || volume.record().job.is_none()).await;
         assert!(
-            pool.devices().witness_needed().await,
+            devices::witness_needed(&pool).await,
             "as the third for the keys"
         );
         world.die(1);
@@ -306,7 +305,9 @@ fn keys_do_not_need_a_witness_beside_the_only_disk_that_is_not_evacuated() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 2]).await;
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
         let volume = pool
             .volume_create(request("v", 4, 1, &["d0"]))
             .await
@@ -317,10 +318,10 @@ fn keys_do_not_need_a_witness_beside_the_only_disk_that_is_not_evacuated() {
             .commit(&keys(1))
             .await
             .unwrap();
-        pool.devices().evacuate("d1", None).await.unwrap();
+        jobs::evacuate(&pool, "d1", None).await.unwrap();
         until(&world, 600, "alone", || volume.record().keys.len() == 1).await;
         assert!(
-            pool.devices().witnesses_to_remove().await.is_empty(),
+            devices::witnesses_to_remove(&pool).await.is_empty(),
             "the configuration needs it"
         );
         pool.close().await.unwrap();
@@ -345,12 +346,12 @@ fn a_migration_ends_although_one_of_three_copies_of_the_keys_is_on_a_failed_devi
                 .unwrap();
             let region = volume.private_region().unwrap();
             region.commit(&keys(1)).await.unwrap();
-            pool.devices().fail(failed).await.unwrap();
+            devices::fail(&pool, failed).await.unwrap();
             let request = Migrate {
                 to: names(&[to]),
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", request).await.unwrap();
+            jobs::migrate(&pool, "v", request).await.unwrap();
             let is_done = |event: &PoolEvent| matches!(event, PoolEvent::JobDone { .. });
             event(&world, &events, "done", is_done).await;
             assert_eq!(region.load().await.unwrap(), keys(1));
@@ -382,7 +383,7 @@ fn keys_that_go_from_three_copies_to_one_never_depend_on_a_device_that_they_leav
                 keys_to: names(&[last]),
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", request).await.unwrap();
+            jobs::migrate(&pool, "v", request).await.unwrap();
             world.record();
             until(&world, 30, "the job is done", || {
                 volume.record().job.is_none()
@@ -421,8 +422,7 @@ async fn end_job_with_temporary_copy(world: &SimWorld, cancels: bool) -> u32 {
         return 0;
     }
     if cancels {
-        pool.jobs()
-            .control("v", crate::pool::jobs::JobControl::Cancel)
+        jobs::control(&pool, "v", crate::pool::jobs::JobControl::Cancel)
             .await
             .unwrap();
     }
@@ -447,14 +447,16 @@ fn keys_do_not_depend_on_the_tiebreaker_while_one_of_two_disks_is_evacuated() {
     world.run(async {
         let (pool, _) = pool(&world, &[32; 2]).await;
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
         let volume = pool
             .volume_create(request("v", 1, 1, &["d0"]))
             .await
             .unwrap();
         assert_eq!(volume.record().keys.len(), 3);
         world.record();
-        pool.devices().evacuate("d1", None).await.unwrap();
+        jobs::evacuate(&pool, "d1", None).await.unwrap();
         until(&world, 120, "one copy is left", || {
             volume.record().keys.len() == 1
         })
@@ -495,7 +497,7 @@ fn a_job_that_removes_copies_of_the_keys_ends_although_one_of_their_devices_has_
                 rate,
                 ..Migrate::default()
             };
-            pool.jobs().migrate("v", request).await.unwrap();
+            jobs::migrate(&pool, "v", request).await.unwrap();
             world.die(dead);
             if rate.is_some() {
                 region.commit(&keys(1)).await.unwrap();
@@ -520,10 +522,12 @@ fn a_tiebreaker_that_came_during_an_evacuation_gets_the_keys_before_the_third_co
             .await
             .unwrap();
         Client::new(&volume).fill().await;
-        pool.devices().evacuate("d2", Some(32 << 10)).await.unwrap();
+        jobs::evacuate(&pool, "d2", Some(32 << 10)).await.unwrap();
         let held = pool.change_keys(&volume).await;
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.devices().witness_add(source(&world, 3)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 3))
+            .await
+            .unwrap();
         let record = volume.record();
         let job = record.job.as_ref().unwrap();
         held.move_members(&record, &job.keys_fresh, &job.keys_retire)
@@ -547,7 +551,7 @@ fn a_migration_that_leaves_the_last_copy_of_the_keys_on_a_full_device_is_refused
         pool.volume_create(request("v", 1, 1, &["d1"]))
             .await
             .unwrap();
-        let full = [pool.devices().get("d0").await.unwrap().uuid];
+        let full = [devices::get(&pool, "d0").await.unwrap().uuid];
         let taken = {
             let inner = pool.inner.lock().await;
             let mut placing = inner.placing().unwrap();
@@ -559,12 +563,12 @@ fn a_migration_that_leaves_the_last_copy_of_the_keys_on_a_full_device_is_refused
             keys_to: names(&["d0"]),
             ..Migrate::default()
         };
-        let error = pool.jobs().migrate("v", to()).await.err().unwrap();
+        let error = jobs::migrate(&pool, "v", to()).await.err().unwrap();
         assert!(
             error.to_string().contains("temporary second copy"),
             "{error}"
         );
         taken.freed();
-        pool.jobs().migrate("v", to()).await.unwrap();
+        jobs::migrate(&pool, "v", to()).await.unwrap();
     });
 }

@@ -1,6 +1,7 @@
 //! Disks that are well, and slow for a while.
 
 use super::*;
+use crate::pool::jobs;
 use block::simulation::{Effect, Fault, Operations};
 
 /// The disk of a device.
@@ -36,8 +37,7 @@ fn nothing_is_copied_to_where_the_copy_that_is_replaced_has_its_data() {
         let data = stays.offset_bytes..stays.offset_bytes + stays.length_bytes;
         world.inject(disk, late.range(data).once());
         let goes = disk_of(&pool, columns[1].extents[0].device).await;
-        pool.devices()
-            .evacuate(&format!("d{goes}"), None)
+        jobs::evacuate(&pool, &format!("d{goes}"), None)
             .await
             .unwrap();
         clock.sleep(Duration::from_secs(8)).await;

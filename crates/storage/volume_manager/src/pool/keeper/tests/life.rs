@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::Recovery;
+use crate::pool::{devices, servers};
 use block::simulation::Task;
 use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server};
 
@@ -23,7 +24,7 @@ async fn open_as(world: &SimWorld, disks: &[usize], server: Server) -> Result<Te
 /// What a daemon runs; ends with the task.
 fn live(pool: &TestPool) -> Task<()> {
     let pool = pool.clone();
-    spawn(async move { pool.servers().run_heartbeat().await })
+    spawn(async move { servers::run_heartbeat(&pool).await })
 }
 
 /// A pool on new disks, served by `stor1`.
@@ -66,7 +67,7 @@ fn what_a_machine_serves_no_other_one_takes() {
         world.add(64 * MIB, 512);
         let other = open_as(&world, &[], machine("stor2", 2)).await.unwrap();
         add(&other, &world, 3).await;
-        let forced = other.devices().add_with("stolen", source(&world, 0), true);
+        let forced = devices::add_with(&other, "stolen", source(&world, 0), true);
         refuses(forced.await);
 
         for (disk, before) in before.iter().enumerate() {
@@ -99,7 +100,7 @@ fn a_device_that_another_machine_serves_does_not_come_back() {
                 writer.clock().sleep(Duration::from_secs(1)).await;
             }
         });
-        refuses(second.devices().online("d2", source(&world, 2)).await);
+        refuses(devices::online(&second, "d2", source(&world, 2)).await);
     });
 }
 
@@ -177,7 +178,7 @@ fn a_stop_in_order_and_an_export_set_the_mark_free() {
                 pool.export().await.unwrap();
                 pool.resume();
             } else {
-                pool.servers().leave().await;
+                servers::leave(&pool).await;
             }
             world.clock().sleep(Duration::from_secs(5)).await;
             for disk in 0..3 {
@@ -256,7 +257,7 @@ fn old_bytes_are_no_mark() {
         for bytes in [[0x5a; MARK_BYTES], damaged] {
             world.overwrite(0, MARK_OFFSET_BYTES, &bytes);
             let pool = open_as(&world, &[0], machine("stor2", 2)).await.unwrap();
-            pool.servers().leave().await;
+            servers::leave(&pool).await;
             assert_eq!(mark(&world, 0).unwrap().server.machine, "stor2");
         }
     });

@@ -1,6 +1,7 @@
 //! Repairing copies that differ.
 
 use super::*;
+use crate::pool::jobs;
 
 /// Damages a sector of a plex, which is on the disk of its own number.
 fn rot(world: &SimWorld, volume: &Volume<SimDevice>, plex: usize, at: u64, byte: u8) {
@@ -28,7 +29,7 @@ impl<D: block::BlockDevice> Pool<D> {
         name: &str,
         device: &str,
     ) -> Result<crate::pool::jobs::Verified, PoolError> {
-        let believe = Some(self.jobs().device_to_believe(name, device).await?);
+        let believe = Some(jobs::device_to_believe(self, name, device).await?);
         let options = pool_config::VerifyOptions {
             repair: true,
             believe,
@@ -49,7 +50,7 @@ fn two_good_copies_outvote_a_rotten_one_wherever_it_is() {
         for plex in 0..3 {
             rot(&world, &client.volume, plex, plex as u64 * 8192, 0xdd);
         }
-        let found = pool.jobs().verify("v", true).await.unwrap();
+        let found = jobs::verify(&pool, "v", true).await.unwrap();
         let blamed: Vec<_> = found.mismatches.iter().map(|m| m.plexes.clone()).collect();
         assert_eq!(blamed, [[0], [1], [2]]);
         assert_eq!((found.repaired_bytes, found.undecided_bytes), (3 * 4096, 0));
@@ -70,7 +71,7 @@ fn without_a_majority_nothing_is_written_until_a_device_is_believed() {
                 rot(&world, &client.volume, plex, 4096, plex as u8 + 1);
             }
             for _ in 0..2 {
-                let found = pool.jobs().verify("v", true).await.unwrap();
+                let found = jobs::verify(&pool, "v", true).await.unwrap();
                 let bytes = (
                     found.mismatched_bytes,
                     found.undecided_bytes,

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::keeper::shared_commit::GATHER;
+use crate::pool::{devices, documents, servers};
 use pool_config::Access;
 
 const VOLUMES: usize = 100;
@@ -69,9 +70,8 @@ fn a_lost_device_is_detached_from_all_volumes_in_one_commit_and_attached_in_few(
             .filter(|it| matches!(it, PoolEvent::PlexDetached { .. }));
         assert_eq!(detached.count(), VOLUMES);
 
-        pool.devices().release("d1").await.unwrap();
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::release(&pool, "d1").await.unwrap();
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         let steps = steps_to(&world, &pool, 0).await;
@@ -86,7 +86,7 @@ fn the_keys_of_many_volumes_move_with_few_commits() {
         let (pool, _) = mirrored(&world, 4, VOLUMES).await;
         let (before, lost) = (
             commits(&pool).await,
-            pool.devices().get("d1").await.unwrap().uuid,
+            devices::get(&pool, "d1").await.unwrap().uuid,
         );
         let on_lost = || {
             let volumes = pool.volumes();
@@ -175,8 +175,8 @@ fn the_heartbeat_and_the_states_of_devices_need_no_lock() {
         let (pool, _) = mirrored(&world, 2, 0).await;
         let _held = pool.inner.lock().await;
         let living = pool.clone();
-        spawn(async move { living.servers().run_heartbeat().await });
-        assert_eq!(pool.devices().states().await.len(), 2);
+        spawn(async move { servers::run_heartbeat(&living).await });
+        assert_eq!(devices::states(&pool).await.len(), 2);
         // The heartbeat also checks that each disk is still the same one.
         world.blank(1);
         let published = pool.inner.published();
@@ -218,7 +218,7 @@ fn a_record_that_does_not_fit_fails_alone() {
         for (size, number) in [1 << 20, 1 << 16, 1].into_iter().zip(0..) {
             for count in 0.. {
                 let name = format!("{number}-{count}");
-                match pool.documents().keep("filler", &name, vec![0; size]).await {
+                match documents::keep(&pool, "filler", &name, vec![0; size]).await {
                     Ok(()) => {}
                     Err(PoolError::ConfigFull { .. }) => break,
                     Err(error) => panic!("{error}"),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::{JobControl, JobName, JobState};
+use crate::pool::{devices, jobs};
 
 fn is_done(event: &PoolEvent) -> bool {
     matches!(event, PoolEvent::JobDone { .. })
@@ -39,8 +40,7 @@ fn a_copy_gives_way_to_clients_of_other_volumes_on_its_disks() {
                 client.load(&world, 2, Duration::from_millis(3));
             }
             let began = world.time();
-            pool.jobs()
-                .add_mirror("v", &names(&["d1"]), None)
+            jobs::add_mirror(&pool, "v", &names(&["d1"]), None)
                 .await
                 .unwrap();
             event(&world, &events, "done", is_done).await;
@@ -65,21 +65,19 @@ fn volumes_that_leave_a_device_share_the_rate() {
             without_holes(&volume).await;
         }
         let done = async || -> u64 {
-            pool.jobs()
-                .list()
+            jobs::list(&pool)
                 .await
                 .iter()
                 .map(|job| job.done_bytes)
                 .sum()
         };
         let rate = Some(2 * MIB);
-        assert_eq!(pool.devices().evacuate("d0", rate).await.unwrap().len(), 4);
+        assert_eq!(jobs::evacuate(&pool, "d0", rate).await.unwrap().len(), 4);
         world.clock().sleep(Duration::from_secs(10)).await;
         let all = done().await;
         assert!((15 * MIB..26 * MIB).contains(&all), "{all}");
         // One that gets another rate has it for itself.
-        pool.jobs()
-            .control("b", JobControl::Rate(Some(4 * MIB)))
+        jobs::control(&pool, "b", JobControl::Rate(Some(4 * MIB)))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
@@ -102,14 +100,13 @@ fn a_copy_of_large_regions_gets_on() {
         // It reports no holes, which the rate would not count.
         world.hard_disk(0, 1000 * MIB);
         let rate = Some(10 * MIB);
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), rate)
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), rate)
             .await
             .unwrap();
         let mut before = 0;
         for _ in 0..4 {
             world.clock().sleep(Duration::from_secs(5)).await;
-            let done = pool.jobs().list().await[0].done_bytes;
+            let done = jobs::list(&pool).await[0].done_bytes;
             let more = done - before;
             assert!((40 * MIB..60 * MIB).contains(&more), "{more}");
             before = done;
@@ -118,7 +115,7 @@ fn a_copy_of_large_regions_gets_on() {
 }
 
 async fn states(pool: &Pool<SimDevice>) -> Vec<(JobName, bool)> {
-    let jobs = pool.jobs().list().await.into_iter();
+    let jobs = jobs::list(pool).await.into_iter();
     let is_queued = |state: &JobState| matches!(state, JobState::Queued { .. });
     jobs.map(|job| (job.kind, is_queued(&job.state))).collect()
 }
@@ -128,7 +125,7 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
     let world = SimWorld::seeded(273);
     world.run(async {
         let (pool, events) = pool(&world, &[256; 4]).await;
-        pool.jobs().set_limit(Some(1)).await.unwrap();
+        jobs::set_limit(&pool, Some(1)).await.unwrap();
         let (slow, second) = (Some(2 * MIB), Duration::from_secs(1));
         pool.volume_create(request("a", 32, 1, &["d0"]))
             .await
@@ -138,39 +135,35 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
             .await
             .unwrap();
         for name in ["a", "v"] {
-            pool.jobs()
-                .add_mirror(name, &names(&["d2"]), slow)
+            jobs::add_mirror(&pool, name, &names(&["d2"]), slow)
                 .await
                 .unwrap();
         }
         world.clock().sleep(second).await;
         let adding = JobName::AddMirror;
         assert_eq!(states(&pool).await, [(adding, false), (adding, true)]);
-        assert_eq!(pool.jobs().list().await[1].done_bytes, 0);
+        assert_eq!(jobs::list(&pool).await[1].done_bytes, 0);
 
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         without_holes(&volume).await;
         pool.keeper
             .volume(volume.uuid())
             .copying
             .control(JobControl::Rate(slow), true);
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         world.clock().sleep(2 * second).await;
         let resyncing = [(adding, true), (adding, true), (JobName::Resync, false)];
         assert_eq!(states(&pool).await, resyncing);
-        let before = pool.jobs().list().await;
+        let before = jobs::list(&pool).await;
         world.clock().sleep(second).await;
-        let after = pool.jobs().list().await;
+        let after = jobs::list(&pool).await;
         assert_eq!(after[0].done_bytes, before[0].done_bytes);
         assert!(after[2].done_bytes > before[2].done_bytes);
 
         let resync = Some(volume.uuid());
-        let paused = pool
-            .jobs()
-            .control_of("v", resync, JobControl::Pause)
+        let paused = jobs::control_of(&pool, "v", resync, JobControl::Pause)
             .await
             .unwrap();
         assert_eq!(
@@ -178,10 +171,9 @@ fn a_resync_takes_the_place_of_a_new_copy_and_each_job_of_a_volume_is_controlled
             (JobName::Resync, JobState::Paused)
         );
         world.clock().sleep(second).await;
-        assert!(pool.jobs().list().await[0].done_bytes > before[0].done_bytes);
+        assert!(jobs::list(&pool).await[0].done_bytes > before[0].done_bytes);
         assert!(!volume.record().job.as_ref().unwrap().paused);
-        pool.jobs()
-            .control_of("v", resync, JobControl::Resume)
+        jobs::control_of(&pool, "v", resync, JobControl::Resume)
             .await
             .unwrap();
         world.clock().sleep(60 * second).await;
@@ -196,7 +188,7 @@ fn a_job_that_has_lost_its_place_is_listed_as_queued() {
     let world = SimWorld::seeded(274);
     world.run(async {
         let (pool, _events) = pool(&world, &[64]).await;
-        pool.jobs().set_limit(Some(1)).await.unwrap();
+        jobs::set_limit(&pool, Some(1)).await.unwrap();
         let volume = pool.volume_create(request("v", 2, 1, &[])).await.unwrap();
         let kind = JobName::Verify;
         // The second job gets the place when the first has been idle for a second.

@@ -3,25 +3,26 @@
 use super::thin::{prepare, put, thin};
 use super::*;
 use crate::pool::DisksBelow;
+use crate::pool::{devices, filling, jobs, placement, repair};
 
 /// A pool whose devices have these sizes and lie on these disks. A disk with `!` in its name is failing.
 async fn pool_on(world: &SimWorld, devices: &[(u64, &str)]) -> TestPool {
     let (pool, _) = pool(world, &Vec::from_iter(devices.iter().map(|it| it.0))).await;
     for (at, (_, disk)) in devices.iter().enumerate() {
-        let device = pool.devices().get(&format!("d{at}")).await.unwrap().uuid;
+        let device = devices::get(&pool, &format!("d{at}")).await.unwrap().uuid;
         let below = DisksBelow {
             names: [(*disk).to_owned()].into(),
             is_failing: disk.contains('!'),
             is_file: false,
         };
-        pool.devices().set_disks([(device, below)].into()).await;
+        placement::set_disks(&pool, [(device, below)].into()).await;
     }
     pool
 }
 
 /// The devices of each copy, like `d0+d1 d2`.
 pub(super) async fn copies(pool: &TestPool, volume: &str) -> String {
-    let plexes = pool.jobs().plexes(volume).await.unwrap().into_iter();
+    let plexes = jobs::plexes(pool, volume).await.unwrap().into_iter();
     let mut all = Vec::from_iter(plexes.map(|mut it| {
         it.devices.sort();
         it.devices.join("+")
@@ -38,11 +39,11 @@ fn data_keys_slabs_and_added_copies_go_to_different_disks() {
         let db = pool.volume_create(request("db", 2, 2, &[])).await.unwrap();
         assert_eq!(copies(&pool, "db").await, "d0 d2");
         assert_eq!(
-            pool.devices().placement_warnings(&db.record()).await,
+            placement::placement_warnings(&pool, &db.record()).await,
             [""; 0]
         );
         pool.volume_create(request("one", 2, 1, &[])).await.unwrap();
-        pool.jobs().add_mirror("one", &[], None).await.unwrap();
+        jobs::add_mirror(&pool, "one", &[], None).await.unwrap();
         assert_eq!(copies(&pool, "one").await, "d0 d2");
         prepare(&pool).await;
         put(
@@ -52,9 +53,9 @@ fn data_keys_slabs_and_added_copies_go_to_different_disks() {
         )
         .await;
         assert_eq!(copies(&pool, "t").await, "d0 d2");
-        assert_eq!(pool.devices().get("d1").await.unwrap().volumes, [""; 0]);
+        assert_eq!(devices::get(&pool, "d1").await.unwrap().volumes, [""; 0]);
 
-        pool.devices().evacuate("d2", None).await.unwrap();
+        jobs::evacuate(&pool, "d2", None).await.unwrap();
         until(&world, 60, "the evacuation", || is_whole(&db)).await;
         assert_eq!(copies(&pool, "db").await, "d0 d3");
     });
@@ -66,12 +67,10 @@ fn a_repair_avoids_the_disk_of_the_other_copy() {
     world.run(async {
         let pool = pool_on(&world, &[(256, "a"), (192, "a"), (128, "b"), (64, "c")]).await;
         let db = pool.volume_create(request("db", 2, 2, &[])).await.unwrap();
-        let repairs = pool.repairs();
-        repairs
-            .change(|it| it.after = pool_config::RepairAfter::NEW_POOL)
+        repair::change(&pool, |it| it.after = pool_config::RepairAfter::NEW_POOL)
             .await
             .unwrap();
-        pool.devices().fail("d2").await.unwrap();
+        devices::fail(&pool, "d2").await.unwrap();
         until(&world, 700, "the repair", || is_whole(&db)).await;
         assert_eq!(copies(&pool, "db").await, "d0 d3");
     });
@@ -108,26 +107,26 @@ fn a_mirror_on_one_disk_is_named_while_another_disk_has_room() {
             .volume_create(request("db", 16, 2, &["d0", "d1"]))
             .await
             .unwrap();
-        let warnings = pool.devices().placement_warnings(&db.record()).await;
+        let warnings = placement::placement_warnings(&pool, &db.record()).await;
         assert!(
             warnings[0].starts_with("two copies of the data are on the physical disk a"),
             "{warnings:?}"
         );
-        assert_eq!(pool.devices().shared_disks().await.unwrap(), []);
+        assert_eq!(placement::shared_disks(&pool).await.unwrap(), []);
 
         pool.volume_delete("big").await.unwrap();
         world.clock().sleep(Duration::from_secs(10)).await;
-        let found = pool.devices().shared_disks().await.unwrap().remove(0);
+        let found = placement::shared_disks(&pool).await.unwrap().remove(0);
         assert_eq!(
             [&found.disk, &found.device, &found.better],
             ["a", "d1", "d2"]
         );
         assert_eq!(Vec::from_iter(found.volumes), ["db"]);
 
-        pool.devices().evacuate(&found.device, None).await.unwrap();
+        jobs::evacuate(&pool, &found.device, None).await.unwrap();
         until(&world, 60, "the evacuation", || is_whole(&db)).await;
-        pool.devices().reopen(&found.device).await.unwrap();
-        assert_eq!(pool.devices().shared_disks().await.unwrap(), []);
+        devices::reopen(&pool, &found.device).await.unwrap();
+        assert_eq!(placement::shared_disks(&pool).await.unwrap(), []);
     });
 }
 
@@ -138,18 +137,18 @@ fn a_failing_disk_is_the_last_choice() {
         let pool = pool_on(&world, &[(256, "a!"), (64, "b"), (48, "c")]).await;
         let db = pool.volume_create(request("db", 2, 1, &[])).await.unwrap();
         assert_eq!(copies(&pool, "db").await, "d1");
-        pool.devices().evacuate("d1", None).await.unwrap();
+        jobs::evacuate(&pool, "d1", None).await.unwrap();
         until(&world, 60, "the evacuation", || is_whole(&db)).await;
         assert_eq!(copies(&pool, "db").await, "d2");
-        pool.devices().reopen("d1").await.unwrap();
-        pool.filling().grow("db", 60 * MIB).await.unwrap();
+        devices::reopen(&pool, "d1").await.unwrap();
+        filling::grow(&pool, "db", 60 * MIB).await.unwrap();
         assert_eq!(copies(&pool, "db").await, "d1+d2");
 
         let big = pool
             .volume_create(request("big", 64, 1, &[]))
             .await
             .unwrap();
-        let warnings = pool.devices().placement_warnings(&big.record()).await;
+        let warnings = placement::placement_warnings(&pool, &big.record()).await;
         assert!(
             warnings[0].contains("device d0, whose disk is failing"),
             "{warnings:?}"
@@ -190,14 +189,14 @@ fn keys_with_their_majority_on_one_disk_are_named_until_the_advice_is_followed()
             ..request("db", 1, 2, &["d1", "d2"])
         };
         let db = pool.volume_create(request).await.unwrap();
-        let found = pool.devices().shared_disks().await.unwrap().remove(0);
+        let found = placement::shared_disks(&pool).await.unwrap().remove(0);
         assert_eq!(
             (found.is_keys, &*found.device, &*found.better),
             (true, "d0", "d3")
         );
-        pool.devices().evacuate("d0", None).await.unwrap();
+        jobs::evacuate(&pool, "d0", None).await.unwrap();
         until(&world, 60, "the evacuation", || db.record().job.is_none()).await;
-        pool.devices().reopen("d0").await.unwrap();
-        assert_eq!(pool.devices().shared_disks().await.unwrap(), []);
+        devices::reopen(&pool, "d0").await.unwrap();
+        assert_eq!(placement::shared_disks(&pool).await.unwrap(), []);
     });
 }

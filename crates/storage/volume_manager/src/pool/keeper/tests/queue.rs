@@ -5,6 +5,7 @@ use super::thin::{assert_holds, prepare, put, thin};
 use super::*;
 use crate::pool::DeviceClosed;
 use crate::pool::jobs::{JobControl, JobInfo, JobState};
+use crate::pool::{capacity, devices, filling, jobs};
 
 /// `db` and `x` are mirrored on d0 and d1. `x` has a paused job that adds a copy on d2.
 async fn with_busy_volume(world: &SimWorld) -> (TestPool, Client) {
@@ -20,11 +21,10 @@ async fn with_busy_volume(world: &SimWorld) -> (TestPool, Client) {
     );
     x.fill().await;
     x.flush().await;
-    pool.jobs()
-        .add_mirror("x", &names(&["d2"]), Some(MIB))
+    jobs::add_mirror(&pool, "x", &names(&["d2"]), Some(MIB))
         .await
         .unwrap();
-    pool.jobs().control("x", JobControl::Pause).await.unwrap();
+    jobs::control(&pool, "x", JobControl::Pause).await.unwrap();
     (pool, x)
 }
 
@@ -50,15 +50,12 @@ fn a_dead_disk_is_replaced_while_a_volume_has_a_job_and_the_queue_survives_a_res
     let world = SimWorld::seeded(1);
     let (x, job) = world.run(async {
         let (pool, x) = with_busy_volume(&world).await;
-        pool.devices().fail("d0").await.unwrap();
-        let job = queued(
-            &pool.devices().replace("d0", "d3", None).await.unwrap(),
-            "x",
-        );
+        devices::fail(&pool, "d0").await.unwrap();
+        let job = queued(&jobs::replace(&pool, "d0", "d3", None).await.unwrap(), "x");
         wait(&world).await;
         assert_eq!(copies(&pool, "db").await, "d1 d3");
         assert_eq!(
-            pool.devices().get("d0").await.unwrap().closed,
+            devices::get(&pool, "d0").await.unwrap().closed,
             Some(DeviceClosed::Emptying)
         );
         assert!(x.volume.record().needs().contains(&"queued-jobs"));
@@ -68,11 +65,11 @@ fn a_dead_disk_is_replaced_while_a_volume_has_a_job_and_the_queue_survives_a_res
     world.run(async {
         let (pool, events) = open(&world, &[1, 2, 3]).await;
         keep(&pool);
-        pool.jobs().control("x", JobControl::Resume).await.unwrap();
+        jobs::control(&pool, "x", JobControl::Resume).await.unwrap();
         wait(&world).await;
         assert!(events.any(|it| matches!(it, PoolEvent::JobDone { id, .. } if *id == job)));
         assert_eq!(copies(&pool, "x").await, "d1 d2 d3");
-        assert!(pool.devices().get("d0").await.is_err());
+        assert!(devices::get(&pool, "d0").await.is_err());
         let volume = pool.volume("x").unwrap();
         assert!(volume.record().resume.is_empty());
         x.again(&volume).check_all().await;
@@ -85,19 +82,18 @@ fn a_volume_grows_while_its_evacuation_waits_and_a_cancel_opens_the_device() {
     let world = SimWorld::seeded(2);
     world.run(async {
         let (pool, _) = with_busy_volume(&world).await;
-        let job = queued(&pool.devices().evacuate("d0", None).await.unwrap(), "x");
+        let job = queued(&jobs::evacuate(&pool, "d0", None).await.unwrap(), "x");
         wait(&world).await;
-        let again = pool.devices().evacuate("d0", None).await;
+        let again = jobs::evacuate(&pool, "d0", None).await;
         assert!(
             matches!(again, Err(PoolError::Job(JobError::Busy { .. }))),
             "{again:?}"
         );
-        pool.filling().grow("x", 10 * MIB).await.unwrap();
-        pool.jobs()
-            .control_of("x", Some(job), JobControl::Cancel)
+        filling::grow(&pool, "x", 10 * MIB).await.unwrap();
+        jobs::control_of(&pool, "x", Some(job), JobControl::Cancel)
             .await
             .unwrap();
-        assert_eq!(pool.devices().get("d0").await.unwrap().closed, None);
+        assert_eq!(devices::get(&pool, "d0").await.unwrap().closed, None);
         assert!(pool.volume("x").unwrap().record().job.is_some());
     });
 }
@@ -107,19 +103,16 @@ fn a_copy_that_was_being_added_on_a_dead_disk_goes_to_its_replacement() {
     let world = SimWorld::seeded(3);
     world.run(async {
         let (pool, _) = with_busy_volume(&world).await;
-        pool.devices().fail("d2").await.unwrap();
-        pool.jobs().control("x", JobControl::Resume).await.unwrap();
+        devices::fail(&pool, "d2").await.unwrap();
+        jobs::control(&pool, "x", JobControl::Resume).await.unwrap();
         pool.volume_delete("db").await.unwrap();
-        let taken = pool.devices().replace("d2", "d1", None).await;
+        let taken = jobs::replace(&pool, "d2", "d1", None).await;
         assert!(matches!(taken, Err(PoolError::NoSpace { .. })), "{taken:?}");
-        queued(
-            &pool.devices().replace("d2", "d3", None).await.unwrap(),
-            "x",
-        );
+        queued(&jobs::replace(&pool, "d2", "d3", None).await.unwrap(), "x");
         wait(&world).await;
         assert_eq!(copies(&pool, "x").await, "d0 d1 d3");
-        assert!(pool.devices().get("d2").await.is_err());
-        assert_eq!(pool.jobs().list().await, []);
+        assert!(devices::get(&pool, "d2").await.is_err());
+        assert_eq!(jobs::list(&pool).await, []);
     });
 }
 
@@ -134,7 +127,7 @@ fn a_copy_waits_only_for_a_device_that_is_down_and_goes_to_its_replacement() {
                 .await
                 .is_err()
         );
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         assert!(
             pool.volume_create(degraded(request("three", 2, 3, &on)))
                 .await
@@ -147,13 +140,13 @@ fn a_copy_waits_only_for_a_device_that_is_down_and_goes_to_its_replacement() {
             .unwrap();
         Client::new(&v).fill().await;
         wait(&world).await;
-        queued(&pool.jobs().list().await, "v");
-        let report = pool.capacity().report().await.unwrap().unwrap();
+        queued(&jobs::list(&pool).await, "v");
+        let report = capacity::report(&pool).await.unwrap().unwrap();
         assert_eq!(report.promised_bytes, 4 * MIB);
         assert_eq!(report.rooms[2].thick_bytes, 0);
         assert!(report.rooms[2].degraded.unwrap().0 > 48 * MIB);
 
-        pool.devices().replace("d1", "d2", None).await.unwrap();
+        jobs::replace(&pool, "d1", "d2", None).await.unwrap();
         wait(&world).await;
         assert_eq!(copies(&pool, "v").await, "d0 d2");
         plexes_are_the_same(&world, &pool, &v).await;
@@ -166,15 +159,15 @@ fn a_thin_volume_takes_writes_after_the_device_that_it_waits_for_was_removed() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 3]).await;
         prepare(&pool).await;
-        pool.devices().fail("d2").await.unwrap();
+        devices::fail(&pool, "d2").await.unwrap();
         let t = pool
             .volume_create(degraded(thin("t", 16, 3, &[])))
             .await
             .unwrap();
-        pool.devices().remove("d2").await.unwrap();
+        devices::remove(&pool, "d2").await.unwrap();
         put(&t, 0..70, 1).await;
         wait(&world).await;
-        let jobs = pool.jobs().list().await;
+        let jobs = jobs::list(&pool).await;
         assert!(
             matches!(jobs[0].state, JobState::Stalled { .. }),
             "{jobs:?}"
@@ -193,7 +186,7 @@ fn a_migration_to_fewer_copies_ends_the_wait_for_one() {
     let world = SimWorld::seeded(6);
     world.run(async {
         let (pool, _) = pool(&world, &[64; 3]).await;
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         pool.volume_create(degraded(request("v", 2, 2, &["d0", "d1"])))
             .await
             .unwrap();
@@ -202,9 +195,9 @@ fn a_migration_to_fewer_copies_ends_the_wait_for_one() {
             mirrors: Some(1),
             ..Default::default()
         };
-        pool.jobs().migrate("v", single).await.unwrap();
+        jobs::migrate(&pool, "v", single).await.unwrap();
         wait(&world).await;
-        assert_eq!(pool.jobs().list().await, []);
+        assert_eq!(jobs::list(&pool).await, []);
     });
 }
 
@@ -224,13 +217,13 @@ fn the_replacement_of_a_dead_disk_passes_a_queued_migration() {
             checksums: false,
             may_wait: true,
         };
-        let slow = pool.jobs().submit("x", command).await.unwrap().job.id;
-        pool.devices().fail("d0").await.unwrap();
-        pool.devices().replace("d0", "d3", None).await.unwrap();
-        pool.jobs().control("x", JobControl::Resume).await.unwrap();
+        let slow = jobs::submit(&pool, "x", command).await.unwrap().job.id;
+        devices::fail(&pool, "d0").await.unwrap();
+        jobs::replace(&pool, "d0", "d3", None).await.unwrap();
+        jobs::control(&pool, "x", JobControl::Resume).await.unwrap();
         wait(&world).await;
-        assert!(pool.devices().get("d0").await.is_err());
-        let job = pool.jobs().list().await.remove(0);
+        assert!(devices::get(&pool, "d0").await.is_err());
+        let job = jobs::list(&pool).await.remove(0);
         assert_eq!(
             (job.id, job.to, job.state),
             (slow, names(&["d3"]), JobState::Running)

@@ -4,6 +4,7 @@ use reservation::LostUntil;
 
 use super::*;
 use crate::pool::Recovery;
+use crate::pool::{devices, jobs, recover_keys};
 use block::simulation::Stop;
 use pool_config::PlexState;
 
@@ -15,7 +16,7 @@ async fn mirrored(world: &SimWorld) -> (TestPool, Client) {
     let pool = Arc::new(Pool::open(Vec::new(), BOOT, world.clock()).await.unwrap());
     add(&pool, world, 0).await;
     add(&pool, world, 1).await;
-    pool.devices().witness_add(source(world, 2)).await.unwrap();
+    devices::witness_add(&pool, source(world, 2)).await.unwrap();
     let volume = pool.volume_create(request("v", 8, 2, &[])).await.unwrap();
     let client = Client::new(&volume);
     client.fill().await;
@@ -41,13 +42,11 @@ async fn survey(world: &SimWorld, disks: &[usize]) -> Result<Recovery<SimDevice>
 async fn choose_keys(pool: &TestPool, name: &str, device: &str) -> Arc<Volume<SimDevice>> {
     let fault = pool.volume(name).unwrap().fault().unwrap();
     assert!(fault.contains("keys recover"), "{fault}");
-    let said = pool.keys_recovery().inspect(name).await.unwrap();
+    let said = recover_keys::inspect(pool, name).await.unwrap();
     assert!(said.problem.is_some() && said.current.is_none());
     let has = |version: &&crate::pool::KeysVersion| version.devices.iter().any(|d| d == device);
     let token = said.versions.iter().find(has).unwrap().token;
-    let volume = pool
-        .keys_recovery()
-        .recover(name, device, token, LostUntil::Registered)
+    let volume = recover_keys::recover(pool, name, device, token, LostUntil::Registered)
         .await
         .unwrap();
     assert_eq!(volume.fault(), None);
@@ -98,13 +97,10 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
             region.load().await.unwrap().registrants,
             keys(7).registrants
         );
-        assert!(
-            !pool.devices().witness_needed().await,
-            "one disk needs none"
-        );
+        assert!(!devices::witness_needed(&pool).await, "one disk needs none");
 
         add(&pool, &world, 3).await;
-        pool.devices().replace("d1", "d3", None).await.unwrap();
+        jobs::replace(&pool, "d1", "d3", None).await.unwrap();
         until(&world, 60, "the new mirror", || is_whole(&volume)).await;
         plexes_are_the_same(&world, &pool, &volume).await;
         client.check_all().await;
@@ -116,14 +112,16 @@ fn the_disk_that_is_left_goes_on_and_a_new_one_mirrors_it() {
         )
         .await;
         assert!(
-            pool.devices().witness_needed().await,
+            devices::witness_needed(&pool).await,
             "two disks need one again"
         );
         assert!(
-            pool.devices().witnesses_to_remove().await.is_empty(),
+            devices::witnesses_to_remove(&pool).await.is_empty(),
             "not before there is another"
         );
-        pool.devices().witness_add(source(&world, 4)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 4))
+            .await
+            .unwrap();
         assert_eq!(pool.info().await.unwrap().config_members, 3);
     });
 }
@@ -155,8 +153,7 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         assert!(!is_whole(&volume), "not by itself");
         assert_eq!(pool.info().await.unwrap().config_members, 1);
 
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         event(&world, &events, "attach", |event| {
@@ -174,7 +171,7 @@ fn what_comes_back_is_copied_to_and_never_believed() {
         )
         .await;
         assert_eq!(pool.info().await.unwrap().config_members, 2);
-        assert!(pool.devices().witness_needed().await);
+        assert!(devices::witness_needed(&pool).await);
         // From here on it counts: both are needed.
         drop(pool);
         let world = world.after(Stop::Kill, 3);
@@ -205,8 +202,7 @@ fn a_volume_without_a_complete_copy_waits_for_the_device_that_has_it() {
             clients.push(client);
         }
         let slowly = Some(MIB / 4);
-        pool.jobs()
-            .add_mirror("half", &names(&["d0"]), slowly)
+        jobs::add_mirror(&pool, "half", &names(&["d0"]), slowly)
             .await
             .unwrap();
         let half = pool.volume("half").unwrap();
@@ -223,16 +219,13 @@ fn a_volume_without_a_complete_copy_waits_for_the_device_that_has_it() {
         let (pool, _) = open(&world, &[0]).await;
         keep(&pool);
         for name in ["alone", "half"] {
-            let said = pool.keys_recovery().inspect(name).await.unwrap();
+            let said = recover_keys::inspect(&pool, name).await.unwrap();
             let token = said.versions[0].token;
-            let refused = pool
-                .keys_recovery()
-                .recover(name, "d0", token, LostUntil::Registered)
-                .await;
+            let refused =
+                recover_keys::recover(&pool, name, "d0", token, LostUntil::Registered).await;
             assert!(matches!(refused, Err(PoolError::DataAway { missing, .. }) if missing == "d1"));
         }
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         for (name, client) in ["alone", "half"].into_iter().zip(&clients) {
@@ -304,7 +297,7 @@ fn a_device_that_failed_counts_only_alone() {
         pool.volume_create(request("v", 2, 2, &["d0", "d1"]))
             .await
             .unwrap();
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         drop(pool);
         // At the next start its copy is brought up to date, and then it is failed again.
         let world = world.after(Stop::Kill, 1);
@@ -317,7 +310,7 @@ fn a_device_that_failed_counts_only_alone() {
             let (pool, _) = open(&world, disks).await;
             assert_eq!(pool.info().await.unwrap().config_members, 1);
             pool.volume_rename("v", "w").await.unwrap();
-            let failed = pool.devices().get("d1").await.unwrap().failed;
+            let failed = devices::get(&pool, "d1").await.unwrap().failed;
             assert_eq!(failed.is_some(), disks.len() == 2);
             drop(pool);
             open(&world, disks).await;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::{JobControl, WhichPlex};
+use crate::pool::{block_checksums, devices, jobs, moves};
 use block::simulation::{Effect, Fault, Operations};
 
 /// Where a block of the first extent of a plex is.
@@ -22,13 +23,13 @@ async fn half_copied(world: &SimWorld, pool: &TestPool) -> Client {
     // What is dirty when a copy leaves has to be copied to it again.
     until(world, 30, "idle", || old.mirror().dirty().is_empty()).await;
     let blocks = client.limit.get();
-    pool.devices().fail("d1").await.unwrap();
+    devices::fail(pool, "d1").await.unwrap();
     for block in (0..blocks / 2).step_by(8) {
         assert!(client.write(block).await);
     }
     client.flush().await;
-    pool.devices().online("d1", source(world, 1)).await.unwrap();
-    while pool.jobs().control("v", JobControl::Pause).await.is_err() {
+    devices::online(pool, "d1", source(world, 1)).await.unwrap();
+    while jobs::control(pool, "v", JobControl::Pause).await.is_err() {
         world.clock().sleep(Duration::from_micros(500)).await;
     }
     until(world, 30, "both take part", || {
@@ -50,7 +51,7 @@ async fn lose_a_flush(world: &SimWorld, pool: &TestPool) {
     let volume = pool.volume("v").unwrap();
     // With a majority elsewhere it is no error.
     drop(volume.private_region().unwrap().commit(&keys(1)).await);
-    while pool.devices().get("d0").await.unwrap().online {
+    while devices::get(pool, "d0").await.unwrap().online {
         world.clock().sleep(Duration::from_millis(1)).await;
     }
     world.fail(0, false, false, false);
@@ -81,14 +82,13 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
                 return;
             }
             stuck += 1;
-            let refused = pool.devices().online("d0", source(&world, 0)).await;
+            let refused = devices::online(&pool, "d0", source(&world, 0)).await;
             assert!(
                 matches!(refused, Err(PoolError::Job(JobError::NotAtRest { .. }))),
                 "{refused:?}"
             );
             world.resume(1);
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             assert!(!writing.await, "nobody was told that it was written");
@@ -97,7 +97,7 @@ fn a_write_that_is_stuck_does_not_reach_the_volume_that_is_opened_anew() {
             assert_eq!(volume.fault(), None);
             let client = client.again(&volume);
             assert!(client.write(block).await);
-            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
             until(&world, 120, "whole", || is_whole(&volume)).await;
             client.check_all().await;
             plexes_are_the_same(&world, &pool, &volume).await;
@@ -133,8 +133,7 @@ fn a_flush_that_is_under_way_when_the_volume_closes_does_not_succeed() {
             }
             world.clock().sleep(Duration::from_secs(1)).await;
             world.forget(0);
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             stop.set(true);
@@ -157,8 +156,7 @@ fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
             let at = log.offset_bytes + at;
             let hang = Fault::new(Effect::Hang(None)).on(Operations::READS);
             world.inject(1, hang.range(at..at + 4096).once());
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             assert_eq!(world.going_wrong(1), 1);
@@ -178,7 +176,7 @@ fn a_copy_that_hangs_while_the_volume_is_opened_anew_is_left_out() {
                 |event| matches!(event, PoolEvent::PlexAttached { volume, .. } if volume == "w"),
             )
             .await;
-            drop(pool.jobs().control("w", JobControl::Resume).await);
+            drop(jobs::control(&pool, "w", JobControl::Resume).await);
             until(&world, 120, "whole", || is_whole(&volume)).await;
             client.check_all().await;
             plexes_are_the_same(&world, &pool, &volume).await;
@@ -239,7 +237,7 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
             );
             let evacuating = {
                 let pool = pool.clone();
-                spawn(async move { pool.devices().evacuate("d0", None).await.map(drop) })
+                spawn(async move { jobs::evacuate(&pool, "d0", None).await.map(drop) })
             };
             until(&world, 10, "it hangs", || world.going_wrong(0) > 0).await;
             world.hang(0);
@@ -256,12 +254,11 @@ fn a_device_that_hangs_while_it_is_evacuated_is_taken_out_of_its_mirrors() {
             .await;
             assert!(evacuating.await.is_err());
             // Not as long as it may land in what a job writes there.
-            let refused = pool.jobs().add_mirror("s", &names(&["d2"]), None).await;
+            let refused = jobs::add_mirror(&pool, "s", &names(&["d2"]), None).await;
             assert!(refused.is_err());
             world.resume(0);
             until(&world, 120, "whole", || is_whole(&volume)).await;
-            pool.jobs()
-                .add_mirror("s", &names(&["d2"]), None)
+            jobs::add_mirror(&pool, "s", &names(&["d2"]), None)
                 .await
                 .unwrap();
             until(&world, 120, "mirrored", || is_whole(&single)).await;
@@ -283,7 +280,7 @@ fn no_copy_is_taken_away_from_a_volume_that_is_not_served() {
         let (pool, _) = open(&world, &[1, 2, 3]).await;
         assert!(pool.volume("v").unwrap().fault().is_some());
         for which in [WhichPlex::On("d0".into()), WhichPlex::Any] {
-            let removed = pool.jobs().remove_mirror("v", which).await;
+            let removed = jobs::remove_mirror(&pool, "v", which).await;
             assert!(removed.is_err(), "{removed:?}");
         }
         drop(pool);
@@ -297,19 +294,15 @@ async fn change_layout(pool: TestPool, change: &str) {
     let thin = crate::pool::Convert::Thin { chunk_bytes: None };
     match change {
         "grow" => drop(pool.volume_grow("v", 3 * MIB).await),
-        "checksums" => drop(pool.checksums().set("v", false).await),
-        "thin" => drop(pool.moves().convert("v", thin, None).await),
-        "thick" => drop(
-            pool.moves()
-                .convert("v", crate::pool::Convert::Thick, None)
-                .await,
-        ),
+        "checksums" => drop(block_checksums::set(&pool, "v", false).await),
+        "thin" => drop(moves::convert(&pool, "v", thin, None).await),
+        "thick" => drop(moves::convert(&pool, "v", crate::pool::Convert::Thick, None).await),
         _ => {
             let request = crate::pool::jobs::Migrate {
                 to: names(&["d0"]),
                 ..Default::default()
             };
-            drop(pool.jobs().migrate("v", request).await);
+            drop(jobs::migrate(&pool, "v", request).await);
         }
     }
 }
@@ -370,7 +363,7 @@ fn fail_only_device_during(change: &'static str) {
             }
             clock.sleep(Duration::from_secs(20)).await;
             world.revive(0);
-            let back = pool.devices().online("d0", source(&world, 0)).await;
+            let back = devices::online(&pool, "d0", source(&world, 0)).await;
             back.unwrap();
             until(&world, 120, "the end of the change", || changing.is_done()).await;
             clock.sleep(Duration::from_secs(20)).await;

@@ -5,6 +5,7 @@ use super::*;
 use crate::pool::Feature;
 use crate::pool::jobs::{JobControl, JobName};
 use crate::pool::repair::{RepairAfter, RepairState};
+use crate::pool::{devices, documents, jobs, repair};
 use block::simulation::Stop;
 use pool_config::{Change, RepairRecord};
 
@@ -21,8 +22,7 @@ async fn mirrored(
     on: &[&str],
 ) -> (TestPool, Arc<EventList>, TestVolume, Client) {
     let (pool, events) = pool(world, mib).await;
-    pool.repairs()
-        .set_after(RepairAfter::Seconds(5))
+    repair::set_after(&pool, RepairAfter::Seconds(5))
         .await
         .unwrap();
     let volume = pool.volume_create(request("v", 4, 2, on)).await.unwrap();
@@ -34,18 +34,18 @@ async fn mirrored(
 
 /// The devices of each copy.
 async fn copies(pool: &TestPool, volume: &str) -> Vec<String> {
-    let plexes = pool.jobs().plexes(volume).await.unwrap().into_iter();
+    let plexes = jobs::plexes(pool, volume).await.unwrap().into_iter();
     plexes.map(|plex| plex.devices.join("+")).collect()
 }
 
 async fn states(pool: &TestPool) -> Vec<RepairState> {
-    let volumes = pool.repairs().status().await.unwrap().volumes;
+    let volumes = repair::status(pool).await.unwrap().volumes;
     volumes.into_iter().map(|volume| volume.state).collect()
 }
 
 /// Fails a device, and waits until the repair of `v` runs, so slowly that it takes minutes.
 async fn slow_repair(world: &SimWorld, pool: &TestPool, device: &str) {
-    pool.devices().fail_forced(device).await.unwrap();
+    devices::fail_forced(pool, device).await.unwrap();
     let volume = pool.volume("v").unwrap();
     for _ in 0..20_000 {
         if volume.record().job.is_some() {
@@ -53,10 +53,7 @@ async fn slow_repair(world: &SimWorld, pool: &TestPool, device: &str) {
         }
         world.clock().sleep(Duration::from_millis(1)).await;
     }
-    let job = pool
-        .jobs()
-        .control("v", JobControl::Rate(Some(16 << 10)))
-        .await;
+    let job = jobs::control(pool, "v", JobControl::Rate(Some(16 << 10))).await;
     assert_eq!(job.unwrap().kind, JobName::Repair);
 }
 
@@ -85,7 +82,7 @@ fn a_new_pool_rebuilds_a_copy_after_ten_minutes_and_not_before() {
         let client = Client::new(&volume);
         client.fill().await;
         client.load(&world, 2, Duration::from_millis(500));
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         sleep(&world, 598).await;
         assert_eq!(states(&pool).await, [RepairState::Waiting]);
         assert_eq!(copies(&pool, "v").await, ["d0", "d1"]);
@@ -94,9 +91,7 @@ fn a_new_pool_rebuilds_a_copy_after_ten_minutes_and_not_before() {
         assert_eq!(count(&events, "v: repair to d2 began"), 1);
         assert_eq!(count(&events, "v: repair done"), 1);
         // The device is of use again when it is back.
-        let back = pool
-            .devices()
-            .online("d1", source(&world, 1))
+        let back = devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         assert_eq!(back.closed, None);
@@ -108,8 +103,8 @@ fn a_pool_of_an_older_version_is_told_and_stays_as_it_is() {
     let world = SimWorld::seeded(2);
     let world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
-        let document = pool.documents().get("repair", "pool").await.unwrap();
-        pool.documents().remove(document.uuid).await.unwrap();
+        let document = documents::get(&pool, "repair", "pool").await.unwrap();
+        documents::remove(&pool, document.uuid).await.unwrap();
         world.after(Stop::Kill, 2)
     });
     world.run(async {
@@ -118,9 +113,8 @@ fn a_pool_of_an_older_version_is_told_and_stays_as_it_is() {
         sleep(&world, 700).await;
         assert_eq!(states(&pool).await, [RepairState::Off]);
         assert_eq!(count(&events, "does not rebuild lost copies"), 1);
-        assert_eq!(pool.documents().list("repair").await, []);
-        pool.repairs()
-            .set_after(RepairAfter::NEW_POOL)
+        assert_eq!(documents::list(&pool, "repair").await, []);
+        repair::set_after(&pool, RepairAfter::NEW_POOL)
             .await
             .unwrap();
         let volume = pool.volume("v").unwrap();
@@ -133,8 +127,7 @@ fn the_delay_continues_over_restarts() {
     let world = SimWorld::seeded(3);
     let mut world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
-        pool.repairs()
-            .set_after(RepairAfter::NEW_POOL)
+        repair::set_after(&pool, RepairAfter::NEW_POOL)
             .await
             .unwrap();
         world.after(Stop::Kill, 3)
@@ -157,24 +150,24 @@ fn the_delay_does_not_run_while_the_device_is_locked() {
     let world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
         let after = RepairAfter::NEW_POOL;
-        pool.repairs().set_after(after).await.unwrap();
+        repair::set_after(&pool, after).await.unwrap();
         world.after(Stop::Kill, 5)
     });
     world.run(async {
         let (pool, _) = open(&world, &[0, 2]).await;
         keep(&pool);
         sleep(&world, 500).await;
-        let locked = pool.devices().get("d1").await.unwrap().uuid;
-        pool.repairs().wait_for_locked([locked].into());
+        let locked = devices::get(&pool, "d1").await.unwrap().uuid;
+        repair::wait_for_locked(&pool, [locked].into());
         sleep(&world, 700).await;
-        let repair = pool.repairs().status().await.unwrap().volumes.remove(0);
+        let repair = repair::status(&pool).await.unwrap().volumes.remove(0);
         assert_eq!(
             (repair.state, repair.starts_in),
             (RepairState::Waiting, None)
         );
         assert!(repair.reason.contains("locked"), "{}", repair.reason);
         // The disk was pulled out.
-        pool.repairs().wait_for_locked(BTreeSet::new());
+        repair::wait_for_locked(&pool, BTreeSet::new());
         sleep(&world, 590).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d1"]);
         let volume = pool.volume("v").unwrap();
@@ -188,15 +181,13 @@ fn the_delay_starts_again_when_the_device_was_back() {
     let world = SimWorld::seeded(4);
     world.run(async {
         let (pool, events, ..) = mirrored(&world, &[32; 3], &[]).await;
-        pool.repairs()
-            .set_after(RepairAfter::Seconds(60))
+        repair::set_after(&pool, RepairAfter::Seconds(60))
             .await
             .unwrap();
         for _ in 0..3 {
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(&pool, "d1").await.unwrap();
             sleep(&world, 50).await;
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
             sleep(&world, 20).await;
@@ -225,7 +216,7 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
             confined.record().keys.clone(),
             volume.record().placement.clone(),
         );
-        pool.devices().fail_forced("d1").await.unwrap();
+        devices::fail_forced(&pool, "d1").await.unwrap();
         sleep(&world, 30).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d3"]);
         assert_eq!(volume.record().placement, placement);
@@ -241,9 +232,9 @@ fn repair_keeps_to_the_named_devices_and_says_when_there_is_none() {
 
         // The replacement takes the place of d1 for both, although `v` has nothing there any more.
         pool.volume_delete("single").await.unwrap();
-        pool.devices().replace("d1", "d4", None).await.unwrap();
+        jobs::replace(&pool, "d1", "d4", None).await.unwrap();
         until(&world, 60, "replaced", || is_whole(&confined)).await;
-        pool.devices().fail("d3").await.unwrap();
+        devices::fail(&pool, "d3").await.unwrap();
         ends_whole(&world, &pool, &volume, &client).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d4"]);
     });
@@ -261,7 +252,7 @@ fn a_repair_without_room_says_so_and_starts_when_there_is_room() {
                 ..request("filler", filler_mib, 1, &["d2"])
             };
             pool.volume_create(filler).await.unwrap();
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(&pool, "d1").await.unwrap();
             sleep(&world, 100).await;
             assert_eq!(states(&pool).await, [RepairState::NoRoom], "{filler_mib}");
             assert_eq!(
@@ -287,13 +278,12 @@ fn a_device_that_returns_keeps_its_copy() {
         let client = client.again(&volume);
         slow_repair(&world, &pool, "d1").await;
         let rate = JobControl::Rate(Some(MIB));
-        pool.jobs().control("v", rate).await.unwrap();
+        jobs::control(&pool, "v", rate).await.unwrap();
         // The region of the write has been copied to the new plex by then.
         sleep(&world, 15).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d1", "d2"]);
         assert!(client.write(7).await);
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         until(&world, 600, "the end", || volume.record().job.is_none()).await;
@@ -330,17 +320,15 @@ fn a_repair_whose_source_dies_keeps_the_old_copy() {
         let (pool, _, volume, client) = mirrored(&world, &[32; 5], &[]).await;
         slow_repair(&world, &pool, "d1").await;
         sleep(&world, 10).await;
-        pool.devices().fail_forced("d0").await.unwrap();
-        pool.jobs()
-            .control("v", JobControl::Rate(None))
+        devices::fail_forced(&pool, "d0").await.unwrap();
+        jobs::control(&pool, "v", JobControl::Rate(None))
             .await
             .unwrap();
         sleep(&world, 100).await;
         assert_eq!(states(&pool).await, [RepairState::Stalled]);
         assert_eq!(copies(&pool, "v").await[..2], ["d0", "d1"]);
         drop(volume);
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
         let volume = pool.volume("v").unwrap();
@@ -353,8 +341,7 @@ fn a_stripe_that_lost_two_devices_gets_one_for_each_column() {
     let world = SimWorld::seeded(10);
     world.run(async {
         let (pool, _) = pool(&world, &[32; 7]).await;
-        pool.repairs()
-            .set_after(RepairAfter::Seconds(30))
+        repair::set_after(&pool, RepairAfter::Seconds(30))
             .await
             .unwrap();
         let striped = CreateVolume {
@@ -369,9 +356,9 @@ fn a_stripe_that_lost_two_devices_gets_one_for_each_column() {
         let client = Client::new(&volume);
         client.fill().await;
         client.load(&world, 2, Duration::from_millis(200));
-        pool.devices().fail("d3").await.unwrap();
+        devices::fail(&pool, "d3").await.unwrap();
         sleep(&world, 10).await;
-        pool.devices().fail("d4").await.unwrap();
+        devices::fail(&pool, "d4").await.unwrap();
         sleep(&world, 40).await;
         assert_eq!(states(&pool).await, [RepairState::NoDevice]);
         world.add(32 * MIB, 512);
@@ -386,15 +373,14 @@ fn many_volumes_are_repaired_a_few_at_a_time() {
     let world = SimWorld::seeded(11);
     world.run(async {
         let (pool, events) = pool(&world, &[64; 3]).await;
-        pool.repairs()
-            .set_after(RepairAfter::Seconds(5))
+        repair::set_after(&pool, RepairAfter::Seconds(5))
             .await
             .unwrap();
         for number in 0..10 {
             let volume = request(&format!("v{number}"), 1, 2, &["d0", "d1", "d2"]);
             pool.volume_create(volume).await.unwrap();
         }
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         until(&world, 60, "whole", || {
             pool.volumes().iter().all(|v| is_whole(v))
         })
@@ -419,7 +405,7 @@ fn a_cancelled_repair_stays_cancelled_over_a_restart_until_it_is_resumed() {
     let world = world.run(async {
         let (pool, ..) = mirrored(&world, &[32; 3], &[]).await;
         slow_repair(&world, &pool, "d1").await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         sleep(&world, 30).await;
         assert_eq!(states(&pool).await, [RepairState::Cancelled]);
         world.after(Stop::PowerCut, 12)
@@ -429,7 +415,7 @@ fn a_cancelled_repair_stays_cancelled_over_a_restart_until_it_is_resumed() {
         keep(&pool);
         sleep(&world, 30).await;
         assert_eq!(states(&pool).await, [RepairState::Cancelled]);
-        pool.repairs().resume().await.unwrap();
+        repair::resume(&pool).await.unwrap();
         let volume = pool.volume("v").unwrap();
         until(&world, 30, "whole", || is_whole(&volume)).await;
     });
@@ -441,13 +427,12 @@ fn a_cancellation_ends_with_the_failure() {
     world.run(async {
         let (pool, _, volume, client) = mirrored(&world, &[32; 3], &[]).await;
         slow_repair(&world, &pool, "d1").await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
-        pool.devices()
-            .online("d1", source(&world, 1))
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         sleep(&world, 30).await;
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         ends_whole(&world, &pool, &volume, &client).await;
     });
 }
@@ -462,21 +447,21 @@ fn nothing_starts_while_suspended_off_or_beside_an_old_head_or_another_job() {
             assert_eq!(states(&pool).await, [state]);
             assert_eq!(count(&events, "repair to"), 0);
         };
-        pool.jobs().add_mirror("v", &[], Some(1024)).await.unwrap();
-        pool.devices().fail("d1").await.unwrap();
+        jobs::add_mirror(&pool, "v", &[], Some(1024)).await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         stays(RepairState::Busy).await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         stays(RepairState::BlockedByJob).await;
-        pool.repairs().suspend(7).await.unwrap();
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        repair::suspend(&pool, 7).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         stays(RepairState::Suspended).await;
-        pool.repairs().set_after(RepairAfter::Never).await.unwrap();
-        pool.repairs().resume().await.unwrap();
+        repair::set_after(&pool, RepairAfter::Never).await.unwrap();
+        repair::resume(&pool).await.unwrap();
         stays(RepairState::Off).await;
 
         // The setting was made before the old head joined.
         pool.withhold([Feature::AutomaticRepair].into());
-        let refused = pool.repairs().set_after(RepairAfter::Seconds(5)).await;
+        let refused = repair::set_after(&pool, RepairAfter::Seconds(5)).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         let mut inner = pool.inner.lock().await;
         let record = RepairRecord {
@@ -508,14 +493,14 @@ fn an_operator_who_replaces_the_device_goes_first() {
         slow_repair(&world, &pool, "d1").await;
         world.add(32 * MIB, 512);
         add(&pool, &world, 3).await;
-        let refused = pool.devices().replace("d1", "d3", None).await;
+        let refused = jobs::replace(&pool, "d1", "d3", None).await;
         assert!(matches!(
             refused,
             Err(PoolError::Job(JobError::OnlyOnDead { .. }))
         ));
         assert_eq!(count(&events, "repair abandoned"), 0);
         pool.volume_delete("single").await.unwrap();
-        pool.devices().replace("d1", "d3", None).await.unwrap();
+        jobs::replace(&pool, "d1", "d3", None).await.unwrap();
         assert_eq!(count(&events, "repair abandoned"), 1);
         ends_whole(&world, &pool, &volume, &client).await;
         assert_eq!(copies(&pool, "v").await, ["d0", "d3"]);

@@ -1,6 +1,7 @@
 //! Volumes in which nothing is to be done are not looked at, and what gives the keeper work wakes them.
 
 use super::*;
+use crate::pool::jobs;
 use crate::pool::jobs::{JobControl, Migrate};
 use crate::pool::keeper::awake::ROUND;
 use block::simulation::{Effect, Fault, Operations};
@@ -110,15 +111,13 @@ fn a_job_is_carried_to_its_end() {
             to: names(&["d3"]),
             ..Migrate::default()
         };
-        pool.jobs().migrate("plain", to).await.unwrap();
-        pool.jobs()
-            .control("plain", JobControl::Pause)
+        jobs::migrate(&pool, "plain", to).await.unwrap();
+        jobs::control(&pool, "plain", JobControl::Pause)
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(20)).await;
         assert_eq!(awake(&pool), [plain.lun()], "also when it is paused");
-        pool.jobs()
-            .control("plain", JobControl::Resume)
+        jobs::control(&pool, "plain", JobControl::Resume)
             .await
             .unwrap();
         until(&world, 20, "the end", || plain.record().job.is_none()).await;

@@ -1,6 +1,7 @@
 //! Devices that were away when the pool was opened, and come back.
 
 use super::*;
+use crate::pool::{devices, documents};
 use pool_config::DocumentRecord;
 
 fn document(name: &str, length_bytes: usize) -> DocumentRecord {
@@ -27,20 +28,18 @@ fn the_configuration_does_not_outgrow_a_small_device_that_is_away() {
         drop((made, volume));
         let (pool, _) = open(&world, &[0, 1]).await;
         keep(&pool);
-        pool.documents()
-            .put(document("one", 1 << 20))
+        documents::put(&pool, document("one", 1 << 20))
             .await
             .unwrap();
-        let more = pool.documents().put(document("two", 2 << 20)).await;
+        let more = documents::put(&pool, document("two", 2 << 20)).await;
         assert!(
             matches!(more, Err(PoolError::ConfigFull { .. })),
             "{more:?}"
         );
-        pool.devices()
-            .online("d2", source(&world, 2))
+        devices::online(&pool, "d2", source(&world, 2))
             .await
             .unwrap();
-        while !pool.devices().get("d2").await.unwrap().config_current {
+        while !devices::get(&pool, "d2").await.unwrap().config_current {
             world.clock().sleep(Duration::from_secs(1)).await;
         }
         let volume = pool.volume("small").unwrap();
@@ -76,8 +75,7 @@ fn a_device_that_was_missing_at_the_start_makes_a_majority_again() {
         };
         region.commit(&next).await.unwrap_err();
         region.recover().await.unwrap_err();
-        pool.devices()
-            .online("d2", source(&world, 2))
+        devices::online(&pool, "d2", source(&world, 2))
             .await
             .unwrap();
         until(&world, 600, "a majority", || {
@@ -107,7 +105,7 @@ fn what_was_created_while_one_of_three_disks_was_out_gets_three_copies_of_its_ke
                 pool = open(&world, &[0, 1]).await.0;
                 keep(&pool);
             } else {
-                pool.devices().fail("d2").await.unwrap();
+                devices::fail(&pool, "d2").await.unwrap();
             }
             pool.volume_create(request("thick", 2, 2, &[]))
                 .await
@@ -121,8 +119,7 @@ fn what_was_created_while_one_of_three_disks_was_out_gets_three_copies_of_its_ke
             };
             assert_eq!(copies(), [1; 3]);
 
-            pool.devices()
-                .online("d2", source(&world, 2))
+            devices::online(&pool, "d2", source(&world, 2))
                 .await
                 .unwrap();
             let thick = pool.volume("thick").unwrap();

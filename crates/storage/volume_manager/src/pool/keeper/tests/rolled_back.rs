@@ -6,6 +6,7 @@ use reservation::LostUntil;
 
 use super::*;
 use crate::pool::Feature;
+use crate::pool::{devices, recover_keys, servers};
 use block::simulation::{Image, Stop};
 use pool_config::{Change, VolumeRecord};
 use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, ROLLED_BACK};
@@ -17,7 +18,7 @@ pub(super) const RECORDED: Duration = Duration::from_secs(5);
 
 pub(super) fn live(pool: &TestPool) {
     let pool = pool.clone();
-    spawn(async move { pool.servers().run_heartbeat().await });
+    spawn(async move { servers::run_heartbeat(&pool).await });
 }
 
 /// Starts a daemon that has `known` in its state directory.
@@ -168,9 +169,9 @@ fn a_foreign_disk_is_failed_and_never_written() {
             }
             client.check_all().await;
             client.fill().await;
-            let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
+            let failed = devices::get(&pool, "d0").await.unwrap().failed.unwrap();
             assert!(failed.contains("another disk is in its place"), "{failed}");
-            let refused = pool.devices().online("d0", source(&world, 0)).await;
+            let refused = devices::online(&pool, "d0", source(&world, 0)).await;
             assert!(matches!(
                 refused,
                 Err(PoolError::Job(JobError::WrongDevice { .. }))
@@ -178,8 +179,7 @@ fn a_foreign_disk_is_failed_and_never_written() {
             world.clock().sleep(RECORDED).await;
             assert_eq!(written.load(Ordering::SeqCst), 0);
             world.swap(0, own);
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             is_current(&world, &pool, &client).await;
@@ -208,12 +208,11 @@ fn a_mirror_that_goes_back_while_it_is_served_is_rebuilt() {
                 }
                 client.check_all().await;
                 world.clock().sleep(RECORDED).await;
-                let failed = pool.devices().get("d0").await.unwrap().failed.unwrap();
+                let failed = devices::get(&pool, "d0").await.unwrap().failed.unwrap();
                 assert!(failed.contains(ROLLED_BACK), "{failed}");
-                let cause = pool.devices().get("d0").await.unwrap().failure_cause;
+                let cause = devices::get(&pool, "d0").await.unwrap().failure_cause;
                 assert_eq!(cause, Some(FailureCause::Reverted));
-                pool.devices()
-                    .online("d0", source(&world, 0))
+                devices::online(&pool, "d0", source(&world, 0))
                     .await
                     .unwrap();
                 assert_eq!(rollbacks(&events).len(), round);
@@ -260,9 +259,7 @@ fn the_only_copy_waits_for_an_operator() {
         world.reconnect(0);
         let (read, _) = site.client.volume.read(0, aligned_buffer(512)).await;
         assert!(read.is_err());
-        site.pool
-            .devices()
-            .online("d0", source(&world, 0))
+        devices::online(&site.pool, "d0", source(&world, 0))
             .await
             .unwrap();
         waits(&site.pool);
@@ -302,7 +299,9 @@ fn a_volume_waits_only_until_its_good_copy_is_back() {
     back.run(async {
         let (pool, _) = start(&back, &[0, 2, 3, 4], Counters::new()).await;
         waits(&pool);
-        pool.devices().online("d1", source(&back, 1)).await.unwrap();
+        devices::online(&pool, "d1", source(&back, 1))
+            .await
+            .unwrap();
         is_current(&back, &pool, &site.client).await;
     });
 }
@@ -318,7 +317,7 @@ fn a_whole_pool_that_goes_back_is_recognized_by_the_kept_counters_and_old_keys_a
                 world.swap(*disk, site.snapshots[*disk].clone());
             }
             world.clock().sleep(RECORDED).await;
-            let refused = site.pool.devices().online("d0", source(&world, 0)).await;
+            let refused = devices::online(&site.pool, "d0", source(&world, 0)).await;
             assert!(matches!(
                 refused,
                 Err(PoolError::Job(JobError::RolledBackWithoutQuorum { .. }))
@@ -327,13 +326,10 @@ fn a_whole_pool_that_goes_back_is_recognized_by_the_kept_counters_and_old_keys_a
         });
         let back = world.after(Stop::Kill, 1);
         back.run(async {
-            let (pool, _) = start(&back, &disks, site.pool.servers().counters()).await;
+            let (pool, _) = start(&back, &disks, servers::counters(&site.pool)).await;
             waits(&pool);
-            let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
-            let recover = || {
-                pool.keys_recovery()
-                    .recover("v", "d0", token, LostUntil::Replaced)
-            };
+            let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
+            let recover = || recover_keys::recover(&pool, "v", "d0", token, LostUntil::Replaced);
             assert!(recover().await.is_err());
             let volume = pool.volume_accept_rollback("v", None).await.unwrap();
             assert!(volume.fault().unwrap().contains("keys recover v"));
@@ -356,7 +352,7 @@ fn a_clean_stop_leaves_no_window() {
         add(&pool, &world, 3).await;
         pool.close().await.unwrap();
         assert_eq!(
-            pool.servers().counters().len(),
+            servers::counters(&pool).len(),
             4,
             "also of a device that has just come"
         );
@@ -376,7 +372,7 @@ fn no_power_cut_looks_like_a_rollback() {
     let world = SimWorld::seeded(980);
     world.run(async {
         let Site { pool, client, .. } = site(&world, 3, &["d0", "d1"]).await;
-        let before = pool.servers().counters();
+        let before = servers::counters(&pool);
         client.load(&world, 1, Duration::from_millis(700));
         for seed in 0..150 {
             world.landings(1).await;
@@ -385,11 +381,11 @@ fn no_power_cut_looks_like_a_rollback() {
             }
             let cut = world.after(Stop::PowerCut, seed);
             cut.run(async {
-                let (_, events) = start(&cut, &[0, 1, 2], pool.servers().counters()).await;
+                let (_, events) = start(&cut, &[0, 1, 2], servers::counters(&pool)).await;
                 assert!(rollbacks(&events).is_empty(), "seed {seed}");
             });
         }
-        assert_ne!(pool.servers().counters(), before);
+        assert_ne!(servers::counters(&pool), before);
     });
 }
 
@@ -413,13 +409,13 @@ fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_head() {
         );
 
         pool.withhold([Feature::DeviceCounters].into());
-        let before = pool.servers().counters();
+        let before = servers::counters(&pool);
         client.fill().await;
         world.clock().sleep(RECORDED).await;
-        assert_eq!(pool.servers().counters(), before);
+        assert_eq!(servers::counters(&pool), before);
         pool.withhold(BTreeSet::new());
         world.clock().sleep(RECORDED).await;
-        assert_ne!(pool.servers().counters(), before);
+        assert_ne!(servers::counters(&pool), before);
     });
 }
 
@@ -446,7 +442,7 @@ fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_ba
         let volume = pool.volume_create(request).await.unwrap();
         let (region, d2) = (
             volume.private_region().unwrap(),
-            pool.devices().get("d2").await.unwrap(),
+            devices::get(&pool, "d2").await.unwrap(),
         );
         let mut record = VolumeRecord::clone(&volume.record());
         for third in record
@@ -471,7 +467,9 @@ fn two_replicas_of_keys_that_return_one_after_the_other_do_not_bring_old_keys_ba
     }
     next.run(async {
         let (pool, events) = start(&next, &[0, 2, 3, 4], Counters::new()).await;
-        pool.devices().online("d1", source(&next, 1)).await.unwrap();
+        devices::online(&pool, "d1", source(&next, 1))
+            .await
+            .unwrap();
         assert_eq!(rollbacks(&events), ["d0", "d1"]);
         let volume = pool.volume("v").unwrap();
         assert!(volume.record().keys_doubtful);

@@ -1,6 +1,7 @@
 //! Devices that still answer, but are slow, hang again and again, or fail all reads.
 
 use super::*;
+use crate::pool::{devices, servers};
 use block::simulation::{Effect, Fault, Operations};
 use pool_device::device::DeviceTrouble;
 use pool_device::mark::Server;
@@ -23,7 +24,7 @@ async fn served(
     }
     keep(&pool);
     let living = pool.clone();
-    spawn(async move { living.servers().run_heartbeat().await });
+    spawn(async move { servers::run_heartbeat(&living).await });
     let volume = pool.volume_create(request("v", 8, 2, &["d0", "d1"]));
     (pool.clone(), events, volume.await.unwrap())
 }
@@ -35,8 +36,7 @@ async fn troubles_after(
     seconds: u64,
 ) -> Vec<Option<DeviceTrouble>> {
     world.clock().sleep(Duration::from_secs(seconds)).await;
-    pool.devices()
-        .list()
+    devices::list(pool)
         .await
         .iter()
         .map(|it| it.trouble)
@@ -126,8 +126,8 @@ fn a_copy_that_hangs_three_times_in_an_hour_stays_out_until_an_operator_brings_i
         world.clock().sleep(Duration::from_secs(60)).await;
         assert!(!volume.record().plexes[1].is_attached());
 
-        pool.devices().release("d1").await.unwrap();
-        pool.devices().online("d1", source(&world, 1)).await.unwrap();
+        devices::release(&pool, "d1").await.unwrap();
+        devices::online(&pool, "d1", source(&world, 1)).await.unwrap();
         hang_once(&world, &volume).await;
         until(&world, 60, "the copy is back", || is_whole(&volume)).await;
         plexes_are_the_same(&world, &pool, &volume).await;

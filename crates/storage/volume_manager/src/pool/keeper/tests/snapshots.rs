@@ -7,6 +7,7 @@ use super::*;
 use crate::pool::jobs::{Migrate, WhichPlex};
 use crate::pool::snapshots::StoreSizes;
 use crate::pool::{NewSnapshot, SnapshotError};
+use crate::pool::{devices, jobs};
 use crate::{VolumeError, Writer};
 use pool_config::{SnapshotState, Writes};
 use volume::SnapshotReadError;
@@ -132,31 +133,25 @@ fn case_on(kind: Disks, disks: &[u64], mib: u64, on: &[&str], test: impl AsyncFn
 
 impl Case {
     async fn take(&self, name: &str) {
-        self.pool
-            .snapshots()
-            .create(&names(&["v"]), &new(name))
+        crate::pool::snapshots::create(&self.pool, &names(&["v"]), &new(name))
             .await
             .unwrap();
     }
 
     async fn reserve(&self, name: &str) -> Result<(), PoolError> {
-        self.pool
-            .snapshots()
-            .create(
-                &names(&["v"]),
-                &NewSnapshot {
-                    reserve: true,
-                    ..new(name)
-                },
-            )
-            .await
+        crate::pool::snapshots::create(
+            &self.pool,
+            &names(&["v"]),
+            &NewSnapshot {
+                reserve: true,
+                ..new(name)
+            },
+        )
+        .await
     }
 
     async fn delete(&self, name: &str) -> Result<(), PoolError> {
-        self.pool
-            .snapshots()
-            .delete(&names(&["v"]), name, false)
-            .await
+        crate::pool::snapshots::delete(&self.pool, &names(&["v"]), name, false).await
     }
 
     async fn assert_holds(&self, name: &str, number: u64) {
@@ -223,9 +218,7 @@ impl Case {
             keys_to: names(&["d0"]),
             ..Migrate::default()
         };
-        self.pool
-            .jobs()
-            .migrate("v:snapshots", request)
+        jobs::migrate(&self.pool, "v:snapshots", request)
             .await
             .unwrap();
         until(&self.world, 60, "the store has moved", || {
@@ -325,7 +318,7 @@ fn deleting_frees_what_was_said_and_the_store_goes_with_the_last_snapshot() {
         };
         assert_eq!([chunks(0), chunks(1)], [[8, 3], [6, 1]]);
         let used = || {
-            let status = case.pool.snapshots().status(&case.v);
+            let status = crate::pool::snapshots::status(&case.pool, &case.v);
             status.store_bytes - status.free_bytes.unwrap()
         };
         let before = used();
@@ -372,7 +365,7 @@ fn a_store_is_renamed_with_its_volume_and_takes_no_commands_of_a_volume() {
             pool.volume_grow(name, 8 * MIB).await,
             pool.volume_rename(name, "x").await,
             pool.grant(name, "*", pool_config::Access::Rw).await,
-            pool.snapshots().create(&names(&[name]), &new("s")).await,
+            crate::pool::snapshots::create(pool, &names(&[name]), &new("s")).await,
         ];
         for refusal in refusals {
             assert!(
@@ -457,7 +450,11 @@ fn a_write_that_waits_for_room_can_be_withdrawn_and_has_changed_nothing() {
         );
         assert!(case.world.time() < until_then + Duration::from_millis(10));
         case.world.clock().sleep(Duration::from_secs(10)).await;
-        assert!(case.pool.snapshots().status(&case.v).shortage.is_some());
+        assert!(
+            crate::pool::snapshots::status(&case.pool, &case.v)
+                .shortage
+                .is_some()
+        );
         assert!(live(&case.v).await.unwrap().iter().all(|it| *it == 1));
         case.assert_holds("s", 1).await;
     });
@@ -565,9 +562,7 @@ fn a_damaged_slot_does_not_give_a_snapshot_the_data_of_a_deleted_one() {
         }
         // Then the volume has the same data as the slot.
         let only = names(&["v"]);
-        case.pool
-            .snapshots()
-            .roll_back(&only, "s", None)
+        crate::pool::snapshots::roll_back(&case.pool, &only, "s", None)
             .await
             .unwrap();
         until(&case.world, 60, "the rollback", || !case.v.is_restoring()).await;
@@ -590,7 +585,7 @@ fn a_damaged_slot_does_not_give_a_snapshot_the_data_of_a_deleted_one() {
 fn the_empty_keys_of_a_store_cost_no_snapshot() {
     both(&[48; 3], 1, &["d0"], async |case| {
         case.take("s").await;
-        let devices = case.pool.devices().list().await;
+        let devices = devices::list(&case.pool).await;
         for keys in &case.store().record().keys {
             let disk = devices
                 .iter()
@@ -617,19 +612,15 @@ fn the_empty_keys_of_a_store_cost_no_snapshot() {
 fn a_store_gets_the_mirror_that_replaces_a_dead_one() {
     both(&[48; 4], 1, &["d0", "d1"], async |case| {
         case.take("s").await;
-        case.pool.devices().fail("d1").await.unwrap();
-        case.pool
-            .jobs()
-            .add_mirror("v", &names(&["d2"]), None)
+        devices::fail(&case.pool, "d1").await.unwrap();
+        jobs::add_mirror(&case.pool, "v", &names(&["d2"]), None)
             .await
             .unwrap();
         until(&case.world, 60, "the new mirror", || {
             case.v.record().job.is_none()
         })
         .await;
-        case.pool
-            .jobs()
-            .remove_mirror("v", WhichPlex::On("d1".into()))
+        jobs::remove_mirror(&case.pool, "v", WhichPlex::On("d1".into()))
             .await
             .unwrap();
         until(&case.world, 120, "the store follows", || {
@@ -649,16 +640,12 @@ fn a_dead_store_takes_no_snapshot_and_begins_no_rollback() {
         let volumes = names(&["v"]);
         assert!(case.v.snapshot_usage().await.is_err());
         assert!(
-            case.pool
-                .snapshots()
-                .create(&volumes, &new("t"))
+            crate::pool::snapshots::create(&case.pool, &volumes, &new("t"))
                 .await
                 .is_err()
         );
         assert!(
-            case.pool
-                .snapshots()
-                .roll_back(&volumes, "s", Some(&new("undo")))
+            crate::pool::snapshots::roll_back(&case.pool, &volumes, "s", Some(&new("undo")))
                 .await
                 .is_err()
         );
@@ -673,18 +660,19 @@ fn a_rollback_whose_store_dies_is_ended_only_by_force() {
         case.take("s").await;
         case.part_store_from_volume().await;
         overwrite(&case.v, 2).await;
-        case.pool
-            .snapshots()
-            .roll_back(&names(&["v"]), "s", Some(&new("undo")))
+        crate::pool::snapshots::roll_back(&case.pool, &names(&["v"]), "s", Some(&new("undo")))
             .await
             .unwrap();
         case.world.die(1);
         case.world.clock().sleep(Duration::from_secs(60)).await;
-        assert!(case.v.is_restoring() && case.pool.snapshots().status(&case.v).stall.is_some());
+        assert!(
+            case.v.is_restoring()
+                && crate::pool::snapshots::status(&case.pool, &case.v)
+                    .stall
+                    .is_some()
+        );
         assert!(case.delete("s").await.is_err());
-        case.pool
-            .snapshots()
-            .delete(&names(&["v"]), "s", true)
+        crate::pool::snapshots::delete(&case.pool, &names(&["v"]), "s", true)
             .await
             .unwrap();
         overwrite(&case.v, 3).await;
@@ -711,27 +699,22 @@ fn a_store_follows_its_volume_to_other_devices_and_copies() {
             .await;
             case.assert_holds("s", 1).await;
         };
-        case.pool
-            .jobs()
-            .add_mirror("v", &names(&["d1"]), None)
+        jobs::add_mirror(&case.pool, "v", &names(&["d1"]), None)
             .await
             .unwrap();
         follows(2).await;
-        case.pool
-            .jobs()
-            .migrate(
-                "v",
-                Migrate {
-                    to: names(&["d2", "d3"]),
-                    ..Migrate::default()
-                },
-            )
-            .await
-            .unwrap();
+        jobs::migrate(
+            &case.pool,
+            "v",
+            Migrate {
+                to: names(&["d2", "d3"]),
+                ..Migrate::default()
+            },
+        )
+        .await
+        .unwrap();
         follows(2).await;
-        case.pool
-            .jobs()
-            .remove_mirror("v", WhichPlex::On("d2".into()))
+        jobs::remove_mirror(&case.pool, "v", WhichPlex::On("d2".into()))
             .await
             .unwrap();
         follows(1).await;
@@ -746,7 +729,7 @@ fn a_snapshot_is_taken_during_a_slow_migration_but_not_while_a_write_hangs() {
             rate: Some(64 << 10),
             ..Migrate::default()
         };
-        case.pool.jobs().migrate("v", slow).await.unwrap();
+        jobs::migrate(&case.pool, "v", slow).await.unwrap();
         case.world.clock().sleep(Duration::from_secs(3)).await;
         case.take("s").await;
         assert!(case.v.record().job.is_some());
@@ -763,11 +746,8 @@ fn a_snapshot_is_taken_during_a_slow_migration_but_not_while_a_write_hangs() {
                 .range(at..at + BLOCK),
         );
         spawn(async move { other.write(0, filled(1)).await });
-        let refusal = case
-            .pool
-            .snapshots()
-            .create(&names(&["v", "other"]), &new("both"))
-            .await;
+        let refusal =
+            crate::pool::snapshots::create(&case.pool, &names(&["v", "other"]), &new("both")).await;
         assert!(
             matches!(
                 refusal,
@@ -793,9 +773,7 @@ fn a_rollback_zeroes_what_has_grown_keeps_the_keys_and_can_be_undone() {
         overwrite(v, 2).await;
         v.private_region().unwrap().commit(&keys(7)).await.unwrap();
         for (source, undo, expected) in [("s", "undo", [1, 0]), ("undo", "redo", [2, 2])] {
-            case.pool
-                .snapshots()
-                .roll_back(&only, source, Some(&new(undo)))
+            crate::pool::snapshots::roll_back(&case.pool, &only, source, Some(&new(undo)))
                 .await
                 .unwrap();
             assert!(matches!(
@@ -826,11 +804,9 @@ fn a_rollback_without_room_changes_nothing() {
         case.take("s").await;
         overwrite(&case.v, 2).await;
         case.fill_device("d0").await;
-        let refusal = case
-            .pool
-            .snapshots()
-            .roll_back(&names(&["v"]), "s", Some(&new("undo")))
-            .await;
+        let refusal =
+            crate::pool::snapshots::roll_back(&case.pool, &names(&["v"]), "s", Some(&new("undo")))
+                .await;
         assert!(
             matches!(
                 refusal,

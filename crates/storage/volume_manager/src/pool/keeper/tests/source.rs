@@ -1,6 +1,7 @@
 //! The source of a copy gives trouble: it has the only valid copy of what is not copied yet.
 
 use super::*;
+use crate::pool::jobs;
 use crate::pool::jobs::JobControl;
 use block::simulation::{Effect, Fault, Operations};
 
@@ -19,8 +20,7 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
         let client = Client::new(&volume);
         client.fill().await;
         client.flush().await;
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), Some(2 * MIB))
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(2 * MIB))
             .await
             .unwrap();
         let fresh = volume.record().plexes[1].uuid;
@@ -28,7 +28,7 @@ fn writes_that_fail_in_two_ways_on_the_last_copy_have_their_end() {
             volume.mirror().stale_count(fresh) <= 5
         })
         .await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         let clock = world.clock();
         clock.sleep(Duration::from_secs(10)).await;
         let stale = volume.mirror().stale_of(fresh).unwrap();

@@ -2,14 +2,14 @@
 //! changes the pool comes up all the same, and serves what needs none; bringing the device back ends it.
 
 use super::*;
+use crate::pool::devices;
 
 /// Opens the pool on `disks`, brings `back` back and checks that its volume is served with the data of its client.
 async fn comes_up(world: &SimWorld, disks: &[usize], back: usize, client: &Client) {
     let (pool, _) = open(world, disks).await;
     keep(&pool);
     let name = format!("d{back}");
-    pool.devices()
-        .online(&name, source(world, back))
+    devices::online(&pool, &name, source(world, back))
         .await
         .unwrap();
     let volume = pool.volume("v").unwrap();
@@ -40,14 +40,13 @@ fn a_start_that_cannot_record_a_new_path() {
     let world = SimWorld::seeded(908);
     world.run(async {
         let (pool, _) = pool(&world, &[64; 3]).await;
-        pool.devices().fail("d0").await.unwrap();
+        devices::fail(&pool, "d0").await.unwrap();
         pool.close().await.unwrap();
         drop(pool);
         let mut sources: Vec<_> = [0, 1].iter().map(|disk| source(&world, *disk)).collect();
         sources[1].path = "/dev/sdq".into();
         let pool = Arc::new(Pool::open(sources, BOOT, world.clock()).await.unwrap());
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
     });
@@ -65,7 +64,7 @@ fn a_start_that_cannot_take_a_plex_out() {
         };
         let client = filled_volume(&pool, on).await;
         for name in ["d0", "d1"] {
-            pool.devices().fail(name).await.unwrap();
+            devices::fail(&pool, name).await.unwrap();
         }
         pool.close().await.unwrap();
         drop(pool);
@@ -89,10 +88,12 @@ fn an_import_with_one_that_had_failed() {
     world.run(async {
         let (pool, _) = pool(&world, &[64; 2]).await;
         world.add(crate::pool::WITNESS_BYTES, 512);
-        pool.devices().witness_add(source(&world, 2)).await.unwrap();
+        devices::witness_add(&pool, source(&world, 2))
+            .await
+            .unwrap();
         let client = filled_volume(&pool, request("v", 4, 2, &["d0", "d1"])).await;
         world.clock().sleep(Duration::from_secs(30)).await;
-        pool.devices().fail("d0").await.unwrap();
+        devices::fail(&pool, "d0").await.unwrap();
         pool.close().await.unwrap();
         pool.export().await.unwrap();
         drop(pool);

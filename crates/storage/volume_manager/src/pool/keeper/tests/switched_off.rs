@@ -4,6 +4,7 @@ use futures_lite::future::or;
 
 use super::heads::{DISKS, Serving, Truth, machine, prepare, something_happens, sources, turn};
 use super::*;
+use crate::pool::{devices, servers};
 use crate::standby::{Takeover, Watch};
 use pool_device::mark::Server;
 
@@ -118,10 +119,10 @@ impl Machine {
             self.pause(50..150).await;
             if self.world.chance(0..300) == 0 {
                 let heir = self.world.chance(0..4);
-                head.pool.servers().leave_to(heir);
+                servers::leave_to(&head.pool, heir);
                 let leaving = async {
                     if head.pool.close().await.is_ok() {
-                        head.pool.servers().leave().await;
+                        servers::leave(&head.pool).await;
                     }
                 };
                 or(leaving, self.pause(3000..3001)).await;
@@ -204,7 +205,7 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
         };
         let pool = open(false).await;
         let present = async |pool: &Pool<SimDevice>| {
-            let devices = pool.devices().list().await;
+            let devices = devices::list(pool).await;
             devices.iter().filter(|device| device.present).count()
         };
         assert_eq!(present(&pool).await, 2);
@@ -214,10 +215,10 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
         world.without_reservations(DISKS);
         add(&pool, &world, DISKS).await;
         assert_eq!(present(&pool).await, 3);
-        assert_eq!(pool.servers().unreserved().len(), 1);
-        let back = pool.devices().online("d0", source(&world, 0)).await;
+        assert_eq!(servers::unreserved(&pool).len(), 1);
+        let back = devices::online(&pool, "d0", source(&world, 0)).await;
         assert!(matches!(back, Err(PoolError::NotTaken { .. })));
-        pool.servers().leave().await;
+        servers::leave(&pool).await;
         let pool = open(true).await;
         assert_eq!(present(&pool).await, 3);
     });

@@ -6,6 +6,7 @@ use pool_config::Writes;
 
 use super::*;
 use crate::pool::Feature;
+use crate::pool::{devices, jobs, region_logs};
 
 mod conversion;
 
@@ -127,7 +128,7 @@ async fn resync(world: &SimWorld, pool: &TestPool, most_bytes: u64) -> Vec<(u64,
     let mut seen = Vec::new();
     let deadline = world.time() + Duration::from_secs(120);
     while !pool.volumes_and_stores().iter().all(|it| is_whole(it)) {
-        let jobs = pool.jobs().list().await;
+        let jobs = jobs::list(pool).await;
         let total_bytes: u64 = jobs.iter().map(|it| it.total_bytes).sum();
         assert!(
             total_bytes <= most_bytes && world.time() < deadline,
@@ -158,11 +159,10 @@ fn work_follows_the_writes(kind: Kind) {
         let crashed = world.after(Stop::PowerCut, 1);
         until(&world, 60, "idle", || active_bytes(&pool) == 0).await;
 
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         write_scattered(&volume, missed, 2).await;
         let traffic = count_traffic();
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         resync(&world, &pool, most_sent).await;
@@ -219,7 +219,7 @@ fn what_a_copy_has_missed_outlasts_a_power_cut_and_its_resync_shows_progress() {
     let world = SimWorld::seeded(6701);
     world.run(async {
         let pool = pool_with(&world, Kind::WithoutChecksums, SIZE_BYTES / 10).await;
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         write_scattered(&pool.volume("v").unwrap(), 100, 2).await;
         until(&world, 60, "idle", || active_bytes(&pool) == 0).await;
     });
@@ -228,8 +228,7 @@ fn what_a_copy_has_missed_outlasts_a_power_cut_and_its_resync_shows_progress() {
         let (pool, _) = open(&world, &DISKS).await;
         keep(&pool);
         world.slow(1, 20);
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         let seen = resync(&world, &pool, 100 * (64 << 10)).await;
@@ -267,7 +266,7 @@ fn a_copy_that_returns_during_the_settling_raises_the_total_for_good() {
     let world = SimWorld::seeded(6704);
     world.run(async {
         let pool = pool_with(&world, Kind::Thick, 64 * GIB).await;
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         write_scattered(&pool.volume("v").unwrap(), 4, 2).await;
     });
     let world = world.after(Stop::Kill, 1);
@@ -276,9 +275,8 @@ fn a_copy_that_returns_during_the_settling_raises_the_total_for_good() {
         let slow = crate::pool::jobs::JobControl::Rate(Some(MIB));
         keep(&pool);
         world.clock().sleep(Duration::from_micros(1)).await;
-        pool.jobs().control("v", slow).await.unwrap();
-        pool.devices()
-            .online("d1", source(&world, 1))
+        jobs::control(&pool, "v", slow).await.unwrap();
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         let seen = resync(&world, &pool, 64 * MIB).await;
@@ -292,7 +290,7 @@ fn dirty_under_load(limit_bytes: Option<u64>, sizes: &[u64], writes: u64) -> [u6
     world.run(async {
         let pool = large_pool(&world).await;
         if let Some(bytes) = limit_bytes {
-            pool.region_logs().set_limit(bytes).await.unwrap();
+            region_logs::set_limit(&pool, bytes).await.unwrap();
         }
         for (number, size_bytes) in sizes.iter().enumerate() {
             pool.volume_create(mirror(&format!("v{number}"), *size_bytes))
@@ -320,7 +318,7 @@ fn dirty_under_load(limit_bytes: Option<u64>, sizes: &[u64], writes: u64) -> [u6
     world.run(async {
         let (pool, _) = open(&world, &DISKS).await;
         assert_eq!(
-            pool.region_logs().limit_bytes(),
+            region_logs::limit_bytes(&pool),
             limit_bytes.unwrap_or(8 * GIB)
         );
         [most_bytes.get(), unsettled_bytes(&pool)]

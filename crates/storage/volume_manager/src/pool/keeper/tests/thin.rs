@@ -5,6 +5,7 @@ use pool_config::{Change, Config, Overcommit};
 use pool_device::error::VolumeError;
 
 use super::*;
+use crate::pool::snapshots;
 use crate::pool::thin::ThinSizes;
 
 mod advice;
@@ -30,7 +31,7 @@ fn small_sizes() -> ThinSizes {
 
 /// Gives a pool small slabs, and lets it promise any amount.
 pub(super) async fn prepare<D: BlockDevice>(pool: &Pool<D>) {
-    pool.thin().set_sizes(small_sizes());
+    crate::pool::thin::set_sizes(pool, small_sizes());
     let mut inner = pool.inner.lock().await;
     let mut record = inner.config().unwrap().pool.clone();
     record.overcommit = Overcommit::Unlimited;
@@ -46,7 +47,7 @@ async fn thin_pool(world: &SimWorld, mib: &[u64]) -> (TestPool, Arc<EventList>) 
 /// Opens a pool again, with its keeper.
 async fn restart(world: &SimWorld, disks: &[usize]) -> (TestPool, Arc<EventList>) {
     let (pool, events) = open(world, disks).await;
-    pool.thin().set_sizes(small_sizes());
+    crate::pool::thin::set_sizes(&pool, small_sizes());
     keep(&pool);
     (pool, events)
 }
@@ -105,7 +106,7 @@ async fn config(pool: &TestPool) -> Config {
 }
 
 fn used_slots(pool: &TestPool) -> u32 {
-    let slabs = pool.thin().slabs();
+    let slabs = crate::pool::thin::slabs(pool);
     slabs.iter().map(|slab| slab.slots - slab.free_slots).sum()
 }
 
@@ -114,7 +115,10 @@ async fn delete_all(world: &SimWorld, pool: &TestPool) {
     for volume in pool.volumes() {
         pool.volume_delete(&volume.record().name).await.unwrap();
     }
-    until(world, 30, "nothing is left", || !pool.thin().is_in_use()).await;
+    until(world, 30, "nothing is left", || {
+        !crate::pool::thin::is_in_use(pool)
+    })
+    .await;
     assert!(config(pool).await.needs().is_empty());
     world.clock().sleep(Duration::from_secs(2)).await;
     super::crashes::space_adds_up(pool).await.unwrap();
@@ -126,8 +130,7 @@ async fn take_snapshot(pool: &TestPool, volume: &str, name: &str, time_ms: i64) 
         time_ms,
         ..Default::default()
     };
-    pool.snapshots()
-        .create(&names(&[volume]), &new)
+    snapshots::create(pool, &names(&[volume]), &new)
         .await
         .unwrap();
 }
@@ -138,7 +141,7 @@ async fn clone_of(
     snapshot: &str,
     name: &str,
 ) -> Arc<Volume<SimDevice>> {
-    let (source, snapshot) = pool.snapshots().get(volume, snapshot).unwrap();
+    let (source, snapshot) = snapshots::get(pool, volume, snapshot).unwrap();
     let purpose = crate::pool::create::Purpose::Fork(pool_config::Source {
         volume: source.uuid(),
         snapshot: snapshot.uuid,

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::{JobControl, Migrate};
+use crate::pool::{devices, jobs};
 use block::simulation::{Effect, Fault, Operations};
 
 /// Wherever the quorum goes while a job is cancelled, whoever cancels gets an answer; and what becomes of the job, nothing is
@@ -20,17 +21,16 @@ fn whoever_cancels_without_a_quorum_is_answered() {
             let client = Client::new(&volume);
             client.fill().await;
             let free = free_of(&pool).await;
-            pool.jobs()
-                .add_mirror("v", &names(&["d1"]), Some(1 << 20))
+            jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(1 << 20))
                 .await
                 .unwrap();
-            pool.jobs().control("v", JobControl::Pause).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             for disk in [1, 2] {
                 let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
                 world.inject(disk, hang.after(skip));
             }
             let began = world.time();
-            match pool.jobs().control("v", JobControl::Cancel).await {
+            match jobs::control(&pool, "v", JobControl::Cancel).await {
                 Ok(_) => cancelled += 1,
                 Err(PoolError::Job(JobError::NotKnown { .. })) => not_known += 1,
                 Err(_) => {}
@@ -41,7 +41,7 @@ fn whoever_cancels_without_a_quorum_is_answered() {
             world.resume(2);
             world.clock().sleep(Duration::from_secs(90)).await;
             if volume.record().job.is_some() {
-                pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+                jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
             }
             assert_eq!(volume.record().plexes.len(), 1);
             for _ in 0..60 {
@@ -56,7 +56,7 @@ fn whoever_cancels_without_a_quorum_is_answered() {
 }
 
 async fn free_of(pool: &TestPool) -> Vec<u64> {
-    let devices = pool.devices().list().await;
+    let devices = devices::list(pool).await;
     devices.iter().map(|info| info.free_bytes).collect()
 }
 
@@ -78,8 +78,8 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
             rate: Some(1 << 20),
             ..Migrate::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         world.die(1);
         assert!(!client.write(3).await, "refused, not silent");
         event(&world, &events, "quorum lost", |event| {
@@ -87,7 +87,7 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
         })
         .await;
         let began = world.time();
-        let refused = pool.jobs().control("v", JobControl::Cancel).await;
+        let refused = jobs::control(&pool, "v", JobControl::Cancel).await;
         assert!(
             matches!(refused, Err(PoolError::Job(JobError::NotNow { .. }))),
             "{refused:?}"
@@ -95,12 +95,11 @@ fn a_job_is_not_cancelled_while_a_copy_cannot_be_taken_out() {
         assert!(world.time() - began < Duration::from_secs(60));
         assert_eq!(volume.record().plexes.len(), 3, "as it was");
         world.revive(1);
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(10)).await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         until(&world, 60, "whole", || is_whole(&volume)).await;
         assert_eq!(volume.record().plexes.len(), 2);
         assert!(client.write(4).await);
@@ -136,8 +135,7 @@ fn one_of_two_disks_is_taken_back_without_a_restart() {
             })
             .await;
             world.revive(1);
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
             event(&world, &events, "detach", |event| {
@@ -190,7 +188,7 @@ fn nobody_gets_the_space_of_a_removed_copy_while_a_write_may_land_there() {
             world.inject(disk, on_config(Effect::Error).after(1).once());
         }
         let which = crate::pool::jobs::WhichPlex::On("d1".into());
-        let removed = pool.jobs().remove_mirror("v", which).await;
+        let removed = jobs::remove_mirror(&pool, "v", which).await;
         assert!(removed.is_err(), "it is not known");
         let other = pool
             .volume_create(request("w", 8, 1, &["d1"]))
@@ -229,7 +227,7 @@ fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
             keys_to: names(&["d3"]),
             ..Migrate::default()
         };
-        pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&pool, "v", request).await.unwrap();
         let fresh = volume.record().job.clone().unwrap().keys_fresh;
         until(&world, 30, "copied", || {
             let record = volume.record();
@@ -257,7 +255,7 @@ fn a_job_that_is_cancelled_after_its_keys_were_moved_gives_them_back() {
         world.clock().sleep(Duration::from_millis(100)).await;
         assert!(volume.record().job.is_some(), "and that is not recorded");
         (0..3).for_each(|disk| world.clear_faults(disk));
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         let record = volume.record();
         assert_eq!(record.job, None);
         let known = |uuid: &Uuid| record.keys.iter().any(|keys| keys.uuid == *uuid);

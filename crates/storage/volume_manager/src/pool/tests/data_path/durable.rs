@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::VolumeSettings;
+use crate::pool::devices;
 use pool_config::Writes;
 
 const BLOCKS: usize = 24;
@@ -15,8 +16,7 @@ async fn pool(world: &SimWorld, mirrors: usize, writes: Writes) -> Pool<SimDevic
         let device = world.add(16 * MIB, if disk == 0 { 4096 } else { 512 });
         let path = format!("/disk{disk}");
         let source = DeviceSource { path, device };
-        pool.devices()
-            .add(&format!("d{disk}"), source)
+        devices::add(&pool, &format!("d{disk}"), source)
             .await
             .unwrap();
     }

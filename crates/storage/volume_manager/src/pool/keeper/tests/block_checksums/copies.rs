@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::{Migrate, WhichPlex};
+use crate::pool::{block_checksums, devices, jobs, repair};
 use pool_config::RepairAfter;
 
 #[test]
@@ -21,22 +22,21 @@ fn the_new_copy_of_each_job_has_all_checksums_by_itself() {
             let before = volume.record();
             client.load(&world, 2, Duration::from_millis(20));
             match job {
-                "add" => drop(pool.jobs().add_mirror("v", &[], None).await.unwrap()),
+                "add" => drop(jobs::add_mirror(&pool, "v", &[], None).await.unwrap()),
                 "migrate" => {
                     let to = Migrate {
                         to: names(&["d2", "d3"]),
                         ..Migrate::default()
                     };
-                    pool.jobs().migrate("v", to).await.unwrap();
+                    jobs::migrate(&pool, "v", to).await.unwrap();
                 }
-                "evacuate" => drop(pool.devices().evacuate("d1", None).await.unwrap()),
-                "replace" => drop(pool.devices().replace("d1", "d3", None).await.unwrap()),
+                "evacuate" => drop(jobs::evacuate(&pool, "d1", None).await.unwrap()),
+                "replace" => drop(jobs::replace(&pool, "d1", "d3", None).await.unwrap()),
                 _ => {
-                    pool.repairs()
-                        .set_after(RepairAfter::Seconds(1))
+                    repair::set_after(&pool, RepairAfter::Seconds(1))
                         .await
                         .unwrap();
-                    pool.devices().fail("d1").await.unwrap();
+                    devices::fail(&pool, "d1").await.unwrap();
                 }
             }
             until(&world, 120, job, || is_whole(&volume)).await;
@@ -99,8 +99,8 @@ fn checksums_that_are_alone_on_a_device_move_off_it() {
             }
             all_rest(&world, &pool).await;
             match is_replaced {
-                true => pool.devices().replace("d1", "d2", None).await.unwrap(),
-                false => pool.devices().evacuate("d1", None).await.unwrap(),
+                true => jobs::replace(&pool, "d1", "d2", None).await.unwrap(),
+                false => jobs::evacuate(&pool, "d1", None).await.unwrap(),
             };
             until(&world, 60, "moved", || is_whole(&volume)).await;
             assert!(
@@ -133,12 +133,11 @@ fn a_copy_that_returns_has_no_say_about_what_was_written_without_it() {
             )
         };
         let before = attachments();
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         pool.volume_grow("v", 5 * MIB).await.unwrap();
         let client = client.again(&volume);
         client.fill().await;
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         until(&world, 60, "whole", || is_whole(&volume)).await;
@@ -158,32 +157,29 @@ fn they_are_turned_on_while_a_copy_is_away_but_not_while_one_moves() {
             .await
             .unwrap();
         let client = Client::new(&volume);
-        pool.jobs()
-            .add_mirror("v", &names(&["d2"]), Some(MIB))
+        jobs::add_mirror(&pool, "v", &names(&["d2"]), Some(MIB))
             .await
             .unwrap();
-        let refused = pool.checksums().set("v", true).await;
+        let refused = block_checksums::set(&pool, "v", true).await;
         assert!(matches!(
             refused,
             Err(PoolError::Job(JobError::Busy { .. }))
         ));
         until(&world, 60, "whole", || is_whole(&volume)).await;
 
-        pool.devices().fail("d1").await.unwrap();
-        pool.checksums().set("v", true).await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
+        block_checksums::set(&pool, "v", true).await.unwrap();
         until(&world, 60, "started", || {
             !volume.mirror().has_checksum_work()
         })
         .await;
         client.fill().await;
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         until(&world, 60, "whole", || is_whole(&volume)).await;
         for name in ["d0", "d2"] {
-            pool.jobs()
-                .remove_mirror("v", WhichPlex::On(name.into()))
+            jobs::remove_mirror(&pool, "v", WhichPlex::On(name.into()))
                 .await
                 .unwrap();
         }

@@ -4,8 +4,8 @@ use reservation::LostUntil;
 
 use super::super::rolled_back::{RECORDED, start};
 use super::*;
-use crate::pool::recover_pool::server;
 use crate::pool::{Recovery, Surviving};
+use crate::pool::{block_checksums, devices, recover_keys};
 use pool_device::counter::Counters;
 
 #[test]
@@ -49,7 +49,7 @@ fn a_recovery_from_a_configuration_that_has_missed_their_end_finds_no_damage() {
             world.image(0),
             volume.record().plexes[0].columns[0].extents[0],
         );
-        pool.checksums().set("v", false).await.unwrap();
+        block_checksums::set(&pool, "v", false).await.unwrap();
         all_rest(&world, &pool).await;
         client.fill().await;
         let mut bytes = vec![0; data.length_bytes as usize];
@@ -64,11 +64,8 @@ fn a_recovery_from_a_configuration_that_has_missed_their_end_finds_no_damage() {
         recovery.unwrap().go_on().await.unwrap();
         let (pool, _) = open(&world, &[0]).await;
         keep(&pool);
-        let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
-        let recovered = pool
-            .keys_recovery()
-            .recover("v", "d0", token, LostUntil::Registered)
-            .await;
+        let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
+        let recovered = recover_keys::recover(&pool, "v", "d0", token, LostUntil::Registered).await;
         let volume = recovered.unwrap();
         assert!(volume.record().has_checksum_areas());
         is_intact(&pool, &client.again(&volume)).await;
@@ -82,13 +79,12 @@ fn a_server_that_continues_with_a_copy_that_has_missed_writes_serves_all_of_it()
         let (pool, _) = pool(&world, &[32; 3]).await;
         let (volume, client) = written(&pool, 2, &["d0", "d1"]).await;
         let old = client.again(&volume);
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         client.fill().await;
         world.clock().sleep(Duration::from_secs(10)).await;
         // It is attached again and gets the directory, but no data.
         pool.engine.set_closed(true);
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(10)).await;
@@ -98,8 +94,14 @@ fn a_server_that_continues_with_a_copy_that_has_missed_writes_serves_all_of_it()
         let (mut inner, mut changes) = (pool.inner.lock().await, Vec::new());
         let mut here = inner.devices.clone();
         here.retain(|device, _| plex.is_on(*device));
-        let found =
-            server::volumes(inner.config().unwrap(), &here, true, false, &mut changes).await;
+        let found = crate::pool::recover_pool::server::volumes(
+            inner.config().unwrap(),
+            &here,
+            true,
+            false,
+            &mut changes,
+        )
+        .await;
         assert_eq!(found.unwrap()[0].data, Surviving::Older);
         inner.commit(changes).await.unwrap();
         (old, world.after(Stop::Kill, 1))

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::pool::jobs::JobName;
+use crate::pool::{block_checksums, devices, jobs};
+use crate::upkeep::copier;
 use block::simulation::{Effect, Fault, Operations};
 use pool_config::Writes;
 use volume::regions::log_page::LOG_OFFSET;
@@ -26,7 +28,7 @@ fn after_a_crash_it_is_settled_although_the_queue_of_jobs_is_full() {
     let world = SimWorld::seeded(41);
     let client = world.run(async {
         let (pool, _) = pool(&world, &[32]).await;
-        pool.jobs().set_limit(Some(1)).await.unwrap();
+        jobs::set_limit(&pool, Some(1)).await.unwrap();
         pool.volume_create(request("other", 1, 1, &[]))
             .await
             .unwrap();
@@ -49,7 +51,7 @@ fn after_a_crash_it_is_settled_although_the_queue_of_jobs_is_full() {
         ahead.ready().await.unwrap();
         let _busy = ahead.hold();
         or(
-            pool.jobs().copy(&volume),
+            copier::copy(&pool, &Default::default(), &volume),
             world.clock().sleep(Duration::from_secs(1)),
         )
         .await;
@@ -73,8 +75,7 @@ fn its_missing_device_is_named_and_it_is_served_when_that_returns() {
             pool.volume("v").unwrap().fault().unwrap(),
             "device d0 is missing"
         );
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
         all_rest(&world, &pool).await;
@@ -101,8 +102,7 @@ fn writes_that_its_device_has_lost_are_no_damage() {
             world.clock().sleep(Duration::from_secs(10)).await;
             world.power_cycle(0);
             world.revive(0);
-            pool.devices()
-                .online("d0", source(&world, 0))
+            devices::online(&pool, "d0", source(&world, 0))
                 .await
                 .unwrap();
             let client = client.again(&pool.volume("v").unwrap());
@@ -141,7 +141,7 @@ fn a_region_log_that_cannot_be_read_does_not_take_its_data() {
             keep(&pool);
             if let Some(fault) = volume.fault() {
                 assert!(fault.contains("volume set v --checksums off"), "{fault}");
-                pool.checksums().set("v", false).await.unwrap();
+                block_checksums::set(&pool, "v", false).await.unwrap();
                 return is_intact(&pool, &client.again(&pool.volume("v").unwrap())).await;
             }
             all_rest(&world, &pool).await;

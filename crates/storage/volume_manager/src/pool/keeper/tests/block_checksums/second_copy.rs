@@ -6,6 +6,7 @@ use super::*;
 use crate::pool::Convert;
 use crate::pool::block_checksums::reason_to_skip;
 use crate::pool::jobs::{Command, CommandKind, Migrate};
+use crate::pool::{jobs, moves};
 
 async fn add_copy(pool: &TestPool, checksums: bool) -> Result<Option<&'static str>, PoolError> {
     let command = Command {
@@ -14,7 +15,7 @@ async fn add_copy(pool: &TestPool, checksums: bool) -> Result<Option<&'static st
         checksums,
         may_wait: false,
     };
-    Ok(pool.jobs().submit("v", command).await?.why_no_checksums)
+    Ok(jobs::submit(pool, "v", command).await?.why_no_checksums)
 }
 
 /// Runs a command that gives `v` its region log. Whenever the pool's lock is free, a slow commit publishes a layout of `v`,
@@ -74,8 +75,7 @@ fn a_commit_of_the_keeper_keeps_the_log_of_a_conversion() {
         ..summed("v", 1, &["d0"])
     };
     let record = beside_commits(thin, async |pool| {
-        pool.moves()
-            .convert("v", Convert::Thick, None)
+        moves::convert(&pool, "v", Convert::Thick, None)
             .await
             .map(drop)
     });

@@ -6,14 +6,14 @@ use super::*;
 use crate::pool::placement::resized_area_bytes;
 use crate::pool::plan::{self, Wanted};
 use crate::pool::{Feature, NewClone, NewSnapshot, ZeroingSizes};
+use crate::pool::{block_checksums, capacity, devices, filling, snapshots};
 use pool_config::{Reader, StoreKind};
 use volume::{Layer, Writer};
 
 const GIB: u64 = 1 << 30;
 
 async fn set_default(pool: &TestPool, default: ChecksumsDefault) {
-    pool.checksums()
-        .configure(|it| it.default = default)
+    block_checksums::configure(pool, |it| it.default = default)
         .await
         .unwrap();
 }
@@ -32,7 +32,7 @@ async fn take_snapshot(pool: &TestPool) {
         time_ms: 0,
         uuid: None,
     };
-    pool.snapshots().create(&names(&["v"]), &new).await.unwrap();
+    snapshots::create(pool, &names(&["v"]), &new).await.unwrap();
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn the_default_applies_unless_the_request_decides_or_a_server_is_too_old() {
         pool.volume_create(request("v", 1, 2, &[])).await.unwrap();
         let refused = pool.volume_create(summed("w", 1, &["d0"])).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
-        let refused = pool.checksums().set("v", true).await;
+        let refused = block_checksums::set(&pool, "v", true).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         assert!(
             !pool
@@ -85,16 +85,21 @@ fn the_size_of_the_cache_survives_a_restart() {
     let world = SimWorld::seeded(2);
     world.run(async {
         let (pool, _) = pool(&world, &[32]).await;
-        pool.checksums()
-            .configure(|it| it.cache_bytes = Some(8 * MIB))
+        block_checksums::configure(&pool, |it| it.cache_bytes = Some(8 * MIB))
             .await
             .unwrap();
-        assert_eq!(pool.checksums().memory_use().cache_limit_bytes, 8 * MIB);
+        assert_eq!(
+            block_checksums::memory_use(&pool).cache_limit_bytes,
+            8 * MIB
+        );
     });
     let world = world.after(Stop::PowerCut, 1);
     world.run(async {
         let (pool, _) = open(&world, &[0]).await;
-        assert_eq!(pool.checksums().memory_use().cache_limit_bytes, 8 * MIB);
+        assert_eq!(
+            block_checksums::memory_use(&pool).cache_limit_bytes,
+            8 * MIB
+        );
     });
 }
 
@@ -108,10 +113,10 @@ fn the_largest_volume_that_the_pool_reports_fits_with_its_checksums() {
         let world = SimWorld::seeded(3);
         world.run(async {
             let (pool, _) = pool(&world, disks).await;
-            let without = pool.capacity().report().await.unwrap().unwrap().rooms;
+            let without = capacity::report(&pool).await.unwrap().unwrap().rooms;
             set_default(&pool, ChecksumsDefault::On).await;
             for copies in 1..=disks.len() {
-                let rooms = pool.capacity().report().await.unwrap().unwrap().rooms;
+                let rooms = capacity::report(&pool).await.unwrap().unwrap().rooms;
                 let size_bytes = rooms[copies - 1].thick_bytes;
                 assert!(without[copies - 1].thick_bytes - size_bytes <= size_bytes / 990 + MIB);
                 let request = CreateVolume {
@@ -162,7 +167,7 @@ fn a_restore_holds_the_room_for_the_checksums_of_its_volumes() {
         ];
         let rooms = pool.rooms().await.unwrap();
         let plan = loop {
-            match plan::find(
+            match crate::pool::plan::find(
                 Wanted {
                     volumes: &volumes,
                     quorum: &[],
@@ -183,7 +188,7 @@ fn a_restore_holds_the_room_for_the_checksums_of_its_volumes() {
             assert_eq!(volume.record().has_checksum_areas(), has_checksums);
         }
         let used = plan::used_bytes(wanted, &plan);
-        for device in pool.devices().list().await {
+        for device in devices::list(&pool).await {
             assert_eq!(
                 device.capacity_bytes - device.free_bytes,
                 used[device.name.as_str()]
@@ -197,13 +202,13 @@ fn a_full_pool_refuses_checksums_and_loses_no_space() {
     let world = SimWorld::seeded(6);
     world.run(async {
         let (pool, _) = pool(&world, &[8192]).await;
-        let size_bytes = pool.capacity().report().await.unwrap().unwrap().rooms[0].thick_bytes;
+        let size_bytes = capacity::report(&pool).await.unwrap().unwrap().rooms[0].thick_bytes;
         let request = CreateVolume {
             size_bytes,
             ..request("v", 0, 1, &[])
         };
         let volume = pool.volume_create(request).await.unwrap();
-        let refused = pool.checksums().set("v", true).await.unwrap_err();
+        let refused = block_checksums::set(&pool, "v", true).await.unwrap_err();
         assert!(
             refused
                 .to_string()
@@ -248,17 +253,20 @@ fn a_disk_that_cannot_deallocate_zeroes_no_checksums_and_its_old_data_is_no_dama
     let world = SimWorld::seeded(8);
     world.run(async {
         let (pool, _) = pool(&world, &[32]).await;
-        let device = pool.devices().record("d0").await.unwrap();
+        let device = devices::record(&pool, "d0").await.unwrap();
         world.overwrite(
             0,
             device.data_offset_bytes,
             &vec![0xee; device.data_length_bytes as usize],
         );
         world.hard_disk(0, 100 * MIB);
-        pool.filling().set_sizes(ZeroingSizes {
-            at_once_bytes: MIB,
-            chunk_bytes: 256 << 10,
-        });
+        filling::set_sizes(
+            &pool,
+            ZeroingSizes {
+                at_once_bytes: MIB,
+                chunk_bytes: 256 << 10,
+            },
+        );
         pool.engine.set_closed(true);
         let volume = pool.volume_create(summed("v", 3, &["d0"])).await.unwrap();
         pool.volume_grow("v", 6 * MIB).await.unwrap();
@@ -308,16 +316,12 @@ fn snapshot_stores_and_clones_follow_their_volume_and_views_need_no_checksums() 
             snapshot: "s".into(),
             reader,
         };
-        let view = pool
-            .snapshots()
-            .create_clone(request("view", 0, 1, &[]), &new(Reader::View))
-            .await;
+        let view =
+            snapshots::create_clone(&pool, request("view", 0, 1, &[]), &new(Reader::View)).await;
         assert_eq!(view.unwrap().record().checksums, None);
-        assert!(pool.checksums().set("view", true).await.is_err());
-        let clone = pool
-            .snapshots()
-            .create_clone(request("clone", 0, 1, &[]), &new(Reader::Clone))
-            .await;
+        assert!(block_checksums::set(&pool, "view", true).await.is_err());
+        let clone =
+            snapshots::create_clone(&pool, request("clone", 0, 1, &[]), &new(Reader::Clone)).await;
         let clone = clone.unwrap();
         until(&world, 60, "filled", || clone.record().origin.is_none()).await;
         is_protected(&world, &pool, &old.again(&clone)).await;
@@ -344,12 +348,15 @@ fn many_small_volumes_take_little_space_and_cost_nothing_while_they_are_idle() {
         all_rest(&world, &pool).await;
         let (landed, read) = (
             Arc::new(AtomicU64::new(0)),
-            pool.checksums().memory_use().pages_read,
+            block_checksums::memory_use(&pool).pages_read,
         );
         let seen = landed.clone();
         world.observe(move |_| _ = seen.fetch_add(1, Ordering::SeqCst));
-        world.clock().sleep(awake::ROUND + 10 * TICK).await;
-        let memory = pool.checksums().memory_use();
+        world
+            .clock()
+            .sleep(crate::pool::keeper::awake::ROUND + 10 * TICK)
+            .await;
+        let memory = block_checksums::memory_use(&pool);
         assert_eq!(
             (
                 landed.load(Ordering::SeqCst),

@@ -5,6 +5,7 @@ use futures_lite::future::zip;
 use super::super::without_quorum::on_config;
 use super::*;
 use crate::pool::Convert;
+use crate::pool::{block_checksums, devices, moves};
 use block::simulation::{Effect, Fault, Operations};
 
 /// Opens the pool after a crash. Whatever step it was in, all data can be read, also after the keeper has settled it.
@@ -60,7 +61,7 @@ fn no_crash_while_checksums_are_turned_on_grow_and_are_turned_off_damages_data()
                     assert!(client.write(*block).await);
                 }
             };
-            zip(pool.checksums().set("v", true), write(&[0, 9, 17]))
+            zip(block_checksums::set(&pool, "v", true), write(&[0, 9, 17]))
                 .await
                 .0
                 .unwrap();
@@ -74,10 +75,13 @@ fn no_crash_while_checksums_are_turned_on_grow_and_are_turned_off_damages_data()
             client.model.borrow_mut().resize(512);
             write(&[256, 511]).await;
             all_rest(&world, &pool).await;
-            zip(pool.checksums().set("v", false), write(&[2, 300, 18]))
-                .await
-                .0
-                .unwrap();
+            zip(
+                block_checksums::set(&pool, "v", false),
+                write(&[2, 300, 18]),
+            )
+            .await
+            .0
+            .unwrap();
             write(&[3]).await;
             all_rest(&world, &pool).await;
         });
@@ -99,7 +103,9 @@ fn guests_notice_nothing_when_checksums_are_turned_on_and_off() {
             client.fill().await;
             client.load(&world, 3, Duration::from_millis(10));
             for round in 0..12 {
-                pool.checksums().set("v", round % 2 == 0).await.unwrap();
+                block_checksums::set(&pool, "v", round % 2 == 0)
+                    .await
+                    .unwrap();
                 let pause = [0, 3, 2500][round % 3];
                 world.clock().sleep(Duration::from_millis(pause)).await;
             }
@@ -111,7 +117,7 @@ fn guests_notice_nothing_when_checksums_are_turned_on_and_off() {
             assert!(volume.record().needs().is_empty());
             space_adds_up(&pool).await.unwrap();
 
-            pool.checksums().set("v", true).await.unwrap();
+            block_checksums::set(&pool, "v", true).await.unwrap();
             all_rest(&world, &pool).await;
             client.fill().await;
             all_rest(&world, &pool).await;
@@ -128,7 +134,7 @@ fn a_write_to_a_part_that_was_added_right_after_they_were_turned_on_is_no_damage
         let volume = pool.volume_create(request("v", 1, 2, &[])).await.unwrap();
         // No sweep runs before the write.
         pool.keeper.state.set_closing(true);
-        pool.checksums().set("v", true).await.unwrap();
+        block_checksums::set(&pool, "v", true).await.unwrap();
         pool.volume_grow("v", 2 * MIB).await.unwrap();
         let client = Client::new(&volume);
         assert!(client.write(3000).await);
@@ -155,9 +161,9 @@ fn the_room_of_the_checksums_is_not_reused_while_a_write_may_land_there() {
             hang.range(offset_bytes..offset_bytes + length_bytes).once(),
         );
         world.clock().sleep(Duration::from_secs(6)).await;
-        let free = async || pool.devices().get("d0").await.unwrap().free_bytes;
+        let free = async || devices::get(&pool, "d0").await.unwrap().free_bytes;
         let before = free().await;
-        pool.checksums().set("v", false).await.unwrap();
+        block_checksums::set(&pool, "v", false).await.unwrap();
         world.clock().sleep(Duration::from_secs(3)).await;
         assert_eq!(free().await, before);
         world.resume(0);
@@ -179,7 +185,7 @@ fn a_commit_that_is_found_only_later_still_has_the_region_log_that_it_needs() {
         for disk in [1, 2] {
             world.inject(disk, on_config(Effect::Error).after(1));
         }
-        assert!(pool.checksums().set("v", true).await.is_err());
+        assert!(block_checksums::set(&pool, "v", true).await.is_err());
         client.fill().await;
         world.clock().sleep(Duration::from_secs(5)).await;
         (1..3).for_each(|disk| world.clear_faults(disk));
@@ -203,7 +209,7 @@ fn a_conversion_takes_the_checksums_from_the_own_copies_and_gives_them_back() {
                 (Convert::Thin { chunk_bytes: None }, false),
                 (Convert::Thick, true),
             ] {
-                pool.moves().convert("v", to, None).await.unwrap();
+                moves::convert(&pool, "v", to, None).await.unwrap();
                 until(&world, 120, "converted", || {
                     volume.record().thin_job().is_none()
                 })
@@ -232,7 +238,7 @@ fn a_growth_follows_when_they_are_turned_off_or_the_volume_is_deleted_meanwhile(
                 world.clock().sleep(Duration::from_micros(100 * step)).await;
                 match is_deleted {
                     true => pool.volume_delete("v").await,
-                    false => pool.checksums().set("v", false).await,
+                    false => block_checksums::set(&pool, "v", false).await,
                 }
             })
             .await;

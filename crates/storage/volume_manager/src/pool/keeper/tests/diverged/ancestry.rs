@@ -1,6 +1,7 @@
 //! Devices whose counters cannot show whether they have the pool's history.
 
 use super::*;
+use crate::pool::{devices, servers};
 
 /// Serves `disks` so often that their counters forget all earlier openings.
 fn serve_often(world: &mut SimWorld, disks: &[usize], known: Counters) -> Counters {
@@ -14,13 +15,13 @@ fn a_copy_that_was_opened_more_often_does_not_win() {
     let (world, site) = original(1200);
     let mut copy = mixed(&world, &site.snapshots, &ALL);
     serve_often(&mut copy, &ALL, Counters::new());
-    let (copy, known) = ([copy.image(0)], site.pool.servers().counters());
+    let (copy, known) = ([copy.image(0)], servers::counters(&site.pool));
     let next = mixed(&world, &copy, &[0]);
     next.run(async {
         let opened = serve(&next, &ALL, None, known.clone()).await;
         assert!(matches!(opened, Err(PoolError::Diverged { .. })));
         let (pool, _) = serve(&next, &[1, 2], None, known).await.unwrap();
-        let refused = pool.devices().online("d0", source(&next, 0)).await;
+        let refused = devices::online(&pool, "d0", source(&next, 0)).await;
         assert!(refused.unwrap_err().to_string().contains(DIVERGED));
         site.client
             .again(&pool.volume("v").unwrap())
@@ -42,7 +43,7 @@ fn a_copy_that_was_opened_more_often_does_not_win() {
 fn a_copy_is_not_overwritten_by_an_original_that_was_opened_more_often() {
     let (mut world, site) = original(1210);
     let copy = drill(&site.snapshots, 1, 1);
-    let known = serve_often(&mut world, &ALL, site.pool.servers().counters());
+    let known = serve_often(&mut world, &ALL, servers::counters(&site.pool));
     let next = mixed(&world, &copy, &[0]);
     next.run(async {
         let (pool, events) = start(&next, &ALL, known).await;
@@ -57,7 +58,7 @@ fn a_server_that_missed_all_openings_waits_for_an_operator_and_a_device_returns(
     // These disks could as well be a copy, which would replace the pool or overwrite d0.
     for (disks, head) in [(&ALL[1..], None), (&ALL[1..], Some(2)), (&ALL[..], None)] {
         let trial = world.after(Stop::Kill, 4);
-        let known = site.pool.servers().counters();
+        let known = servers::counters(&site.pool);
         let error = trial.run(async { serve(&trial, disks, head, known).await.err() });
         assert!(
             matches!(error, Some(PoolError::UnknownAncestry { .. })),
@@ -67,7 +68,9 @@ fn a_server_that_missed_all_openings_waits_for_an_operator_and_a_device_returns(
     let next = world.after(Stop::Kill, 3);
     next.run(async {
         let (pool, _) = start(&next, &[1, 2], Counters::new()).await;
-        pool.devices().online("d0", source(&next, 0)).await.unwrap();
+        devices::online(&pool, "d0", source(&next, 0))
+            .await
+            .unwrap();
         is_current(&next, &pool, &site.client).await;
     });
 }
@@ -86,7 +89,7 @@ fn of_two_recovered_pools_the_busier_one_opens_only_on_its_own_server() {
         next.run(async {
             match serve(&next, &[0, 1], None, known).await {
                 Ok((pool, _)) => {
-                    assert!(opens && pool.devices().get("d0").await.unwrap().failed.is_some())
+                    assert!(opens && devices::get(&pool, "d0").await.unwrap().failed.is_some())
                 }
                 Err(error) => assert!(
                     !opens && matches!(error, PoolError::Diverged { .. }),
@@ -100,7 +103,7 @@ fn of_two_recovered_pools_the_busier_one_opens_only_on_its_own_server() {
 #[test]
 fn a_server_that_never_saves_its_counters_recognizes_its_own_openings() {
     let (mut world, site) = original(1240);
-    let known = site.pool.servers().counters();
+    let known = servers::counters(&site.pool);
     for opening in 0..MAX_SPANS as u64 + 2 {
         serve_once(&mut world, 100 + opening, &ALL, known.clone());
     }
@@ -125,9 +128,7 @@ fn a_disk_that_was_recovered_and_used_separately_does_not_come_online() {
             }
             let (pool, _) = start(&next, disks, Counters::new()).await;
             let written = landings(&next, 0, COUNTER_OFFSET_BYTES);
-            let error = pool
-                .devices()
-                .online("d0", source(&next, 0))
+            let error = devices::online(&pool, "d0", source(&next, 0))
                 .await
                 .unwrap_err();
             assert!(error.to_string().contains(DIVERGED), "{disks:?}: {error}");

@@ -2,6 +2,7 @@
 
 use super::votes::{protected, read, write};
 use super::*;
+use crate::pool::{block_checksums, integrity};
 
 #[test]
 fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged() {
@@ -9,7 +10,7 @@ fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged()
         let world = SimWorld::seeded(seed);
         world.run(async {
             let (site, head) = protected(&world, "a1 b1 w1").await;
-            head.pool.checksums().set("v", true).await.unwrap();
+            block_checksums::set(&head.pool, "v", true).await.unwrap();
             site.start('b');
             site.net.sleep(ms(5000)).await;
             write(&head, 0, 1).await;
@@ -43,7 +44,7 @@ fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged()
 /// Two servers whose volume has the number 1 in its first block, with a stored checksum.
 async fn with_stored_block(world: &SimWorld) -> (Rc<Site>, Head) {
     let (site, head) = protected(world, "a1 b1 w1").await;
-    head.pool.checksums().set("v", true).await.unwrap();
+    block_checksums::set(&head.pool, "v", true).await.unwrap();
     site.start('b');
     site.net.sleep(ms(5000)).await;
     write(&head, 0, 1).await;
@@ -69,7 +70,7 @@ async fn after_failover(site: &Rc<Site>) -> (Head, u64) {
     let has_settled = async |pool: &LentPool| {
         let record = pool.volume("v").unwrap().record();
         !record.plexes.iter().all(|it| it.is_attached())
-            && pool.integrity().counters().accepted_bytes > 0
+            && integrity::counters(pool).accepted_bytes > 0
     };
     let head = site
         .until("the standby has settled its copy", has_settled)
@@ -96,12 +97,12 @@ fn a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_f
 
             site.net.power_on(failing);
             let is_repaired = async |pool: &LentPool| {
-                is_protected(pool).await && pool.integrity().counters().repaired_bytes > 0
+                is_protected(pool).await && integrity::counters(pool).repaired_bytes > 0
             };
             head = site.until("the block is repaired", is_repaired).await;
             assert_eq!(read(&head, 0).await, 1);
             site.net.sleep(ms(7000)).await;
-            assert!(head.pool.integrity().damage_of(&volume).is_empty());
+            assert!(integrity::damage_of(&head.pool, &volume).is_empty());
         }
     });
 }

@@ -7,6 +7,7 @@ use super::super::thin::{assert_holds, prepare, put, thin};
 use super::votes::protected;
 use super::*;
 use crate::pool::{NewClone, NewSnapshot};
+use crate::pool::{jobs, snapshots};
 
 #[test]
 fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
@@ -26,8 +27,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
                 name: "s".into(),
                 ..NewSnapshot::default()
             };
-            pool.snapshots()
-                .create(&names(&["base"]), &new)
+            snapshots::create(pool, &names(&["base"]), &new)
                 .await
                 .unwrap();
             site.net.power_off(down);
@@ -39,7 +39,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
                     snapshot: "s".into(),
                     reader,
                 };
-                pool.snapshots().create_clone(request, &new).await
+                snapshots::create_clone(pool, request, &new).await
             };
             let view = clone(durable("view", 0, 2, &[]), Reader::View).await;
             assert_holds(&view.unwrap(), 0..2, 1).await;
@@ -49,9 +49,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
             put(&fork, 2..4, 2).await;
             if down == 'b' {
                 // Its one copy is not what its family has.
-                let refused = pool
-                    .jobs()
-                    .add_mirror("fork", &[], None)
+                let refused = jobs::add_mirror(pool, "fork", &[], None)
                     .await
                     .unwrap_err()
                     .to_string();
@@ -71,7 +69,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
                 let places = Places::of(pool).await;
                 all.iter()
                     .all(|it| places.copies(it) == "ab" && places.keys(it).len() == 3)
-                    && pool.jobs().list().await.is_empty()
+                    && jobs::list(&pool).await.is_empty()
             })
             .await;
             site.net.sleep(ms(10_000)).await;

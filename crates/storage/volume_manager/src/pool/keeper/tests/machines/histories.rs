@@ -14,6 +14,7 @@
 use super::*;
 use crate::pool::repair::RepairAfter;
 use crate::pool::{Convert, SmallLogs};
+use crate::pool::{devices, jobs, moves, repair, servers};
 
 mod clients;
 mod crash;
@@ -131,8 +132,8 @@ impl History {
             self.counts.borrow_mut().removals += u64::from(removed.is_ok());
             self.leaving.set(None);
         }
-        pool.repairs().set_after(RepairAfter::Seconds(5)).await?;
-        let devices = pool.devices().list().await;
+        repair::set_after(pool, RepairAfter::Seconds(5)).await?;
+        let devices = devices::list(pool).await;
         for path in self
             .disks
             .iter()
@@ -141,24 +142,24 @@ impl History {
             let done = match devices.iter().find(|it| it.path == *path) {
                 None => head.add(path).await,
                 Some(it) if it.failed.is_some() => head.bring_online(&it.name, path).await,
-                Some(it) if it.closed.is_some() => pool.devices().reopen(&it.name).await.map(drop),
+                Some(it) if it.closed.is_some() => devices::reopen(pool, &it.name).await.map(drop),
                 Some(_) => continue,
             };
             self.site
                 .note(format!("the operator takes {path} into use: {done:?}"));
         }
-        for witness in pool.devices().witnesses_to_remove().await {
+        for witness in devices::witnesses_to_remove(pool).await {
             if witness.volumes.is_empty() {
-                pool.devices().remove(&witness.name).await?;
+                devices::remove(pool, &witness.name).await?;
             }
         }
         let (name, mib) = VOLUMES[1];
         if pool.volume(name).is_err() {
             pool.volume_create(durable(name, mib, 1, &[])).await?;
         }
-        if pool.servers().default_mirrors(&[]).await > 1 {
-            for name in pool.servers().unprotected_volumes().await {
-                pool.jobs().add_plex(&name, &[], None).await?;
+        if servers::default_mirrors(pool, &[]).await > 1 {
+            for name in servers::unprotected_volumes(pool).await {
+                jobs::add_plex(pool, &name, &[], None).await?;
             }
         }
         if Checksums::of(self.seed) != Checksums::Off {
@@ -184,13 +185,13 @@ impl History {
             None => (Convert::Thin { chunk_bytes: None }, 4),
         };
         if self.chance(0..one_in) == 0 && record.thin_job().is_none() && record.job.is_none() {
-            pool.moves()
-                .convert(
-                    name,
-                    to,
-                    self.pick(&[None, Some(MIB), Some(8 * MIB)]).unwrap(),
-                )
-                .await?;
+            moves::convert(
+                pool,
+                name,
+                to,
+                self.pick(&[None, Some(MIB), Some(8 * MIB)]).unwrap(),
+            )
+            .await?;
             self.site
                 .note(format!("the operator converts {name}: {to:?}"));
             self.counts.borrow_mut().conversions += 1;
@@ -201,7 +202,7 @@ impl History {
     /// Everything has healed, so the pool must become protected, and every item must be there.
     async fn recover(&self) {
         let is_complete = async |pool: &LentPool| {
-            let devices = pool.devices().list().await;
+            let devices = devices::list(pool).await;
             self.leaving.get().is_none()
                 && pool.volumes().len() == 2
                 && devices.len() == self.disks.len()

@@ -2,6 +2,7 @@
 
 use super::votes::{protected, read, write};
 use super::*;
+use crate::pool::{devices, jobs};
 use volume::regions::Regions;
 use volume::regions::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES};
 
@@ -124,7 +125,7 @@ fn the_write_is_undone_after_a_power_cut_at_any_step_of_the_return() {
     each_seed(random::tries(64, 16).into(), async |copies, seed| {
         let (head, net) = (copies.take_over().await, &copies.site.net);
         net.start('a');
-        while !head.pool.devices().get("a1").await.unwrap().online {
+        while !devices::get(&head.pool, "a1").await.unwrap().online {
             net.sleep(ms(1)).await;
         }
         net.world.landings(seed % 16).await;
@@ -155,10 +156,10 @@ fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
         copies
             .site
             .until("a is back", async |pool| {
-                pool.devices().get("a3").await.unwrap().online
+                devices::get(&pool, "a3").await.unwrap().online
             })
             .await;
-        head.pool.devices().evacuate("a2", None).await.unwrap();
+        jobs::evacuate(&head.pool, "a2", None).await.unwrap();
         assert_eq!(copies.settled().await, 0);
     });
 }

@@ -4,6 +4,7 @@
 use super::*;
 use crate::pool::jobs::{JobName, Migrate};
 use crate::pool::repair::{RepairAfter, RepairState};
+use crate::pool::{devices, jobs, repair};
 
 const DISK_MIB: u64 = 28;
 
@@ -84,7 +85,7 @@ impl Trial<'_> {
             }
             2 => (
                 "add-mirror",
-                pool.jobs().add_mirror(volume, &on, None).await.map(drop),
+                jobs::add_mirror(&pool, volume, &on, None).await.map(drop),
             ),
             3 => {
                 let size_bytes = record.size_bytes + [1, 4, 16][self.chance(3)] * MIB;
@@ -99,17 +100,16 @@ impl Trial<'_> {
                 };
                 (
                     "migrate",
-                    pool.jobs().migrate(volume, request).await.map(drop),
+                    jobs::migrate(&pool, volume, request).await.map(drop),
                 )
             }
             5 => (
                 "evacuate",
-                pool.devices().evacuate(&disk, None).await.map(drop),
+                jobs::evacuate(&pool, &disk, None).await.map(drop),
             ),
             6 => (
                 "replace",
-                pool.devices()
-                    .replace(&disk, &self.disk(), None)
+                jobs::replace(&pool, &disk, &self.disk(), None)
                     .await
                     .map(drop),
             ),
@@ -120,7 +120,7 @@ impl Trial<'_> {
                     ("online", self.head.bring_online(&dead, &dead).await)
                 }
                 None => {
-                    let failed = pool.devices().fail(&disk).await;
+                    let failed = devices::fail(&pool, &disk).await;
                     if failed.is_ok() {
                         self.site.net.world.die(self.site.net.disk(&disk));
                         self.dead = Some(disk);
@@ -134,7 +134,7 @@ impl Trial<'_> {
     /// Waits for jobs and repairs. Then the disks that were emptied or replaced are taken into use again.
     async fn settle(&mut self) {
         let is_quiet = async |pool: &LentPool| {
-            let repairs = pool.repairs().status().await.unwrap().volumes;
+            let repairs = repair::status(pool).await.unwrap().volumes;
             let is_stuck = |state| {
                 matches!(
                     state,
@@ -158,9 +158,9 @@ impl Trial<'_> {
         }
         self.site.until("the jobs end", is_quiet).await;
         for name in self.disks.clone() {
-            match self.head.pool.devices().get(&name).await {
+            match devices::get(&self.head.pool, &name).await {
                 Ok(device) if device.closed.is_none() => {}
-                Ok(_) => drop(self.head.pool.devices().reopen(&name).await.unwrap()),
+                Ok(_) => drop(devices::reopen(&self.head.pool, &name).await.unwrap()),
                 Err(_) => {
                     // Its label is erased after it has left.
                     self.site.net.sleep(ms(500)).await;
@@ -193,7 +193,7 @@ impl Trial<'_> {
 
     /// Whether keys have no place because a disk has no room. The voters must be right even then.
     async fn is_full(&self, pool: &LentPool) -> bool {
-        let (places, devices) = (Places::of(pool).await, pool.devices().list().await);
+        let (places, devices) = (Places::of(pool).await, devices::list(pool).await);
         let has_no_room = |free| free < 2 * KEYS_COPY_BYTES;
         places.survives(&places.voters)
             && devices
@@ -260,7 +260,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&'static str, (u64, u64)>) {
             head.add(name).await.unwrap();
         }
         let (pool, after) = (head.pool.clone(), RepairAfter::Seconds(1));
-        pool.repairs().set_after(after).await.unwrap();
+        repair::set_after(&pool, after).await.unwrap();
         pool.volume("v").unwrap().write(0, filled(1)).await.unwrap();
         let mut trial = Trial {
             site,

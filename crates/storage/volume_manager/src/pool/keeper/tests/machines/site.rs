@@ -5,6 +5,7 @@ use block::join::{boxed, join_all};
 
 use super::*;
 use crate::pool::SmallLogs;
+use crate::pool::{devices, servers};
 use crate::standby::{self, PROMPT, Watch};
 use pool_device::counter::Counters;
 use pool_device::label::Label;
@@ -29,9 +30,7 @@ impl Head {
     pub(super) async fn answer<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let answered = async {
             let answer = work.await;
-            self.pool
-                .servers()
-                .lease()
+            servers::lease(&self.pool)
                 .in_force(|| self.pool.clock.now())
                 .await;
             self.is_alive().then_some(answer)
@@ -52,8 +51,8 @@ impl Head {
             .open(self.machine, name)
             .ok_or(PoolError::NoDevice)?;
         let added = match machine_of(name) {
-            'w' => self.pool.devices().witness_add(source).await,
-            _ => self.pool.devices().add_with(name, source, true).await,
+            'w' => devices::witness_add(&self.pool, source).await,
+            _ => devices::add_with(&self.pool, name, source, true).await,
         };
         added.map(drop)
     }
@@ -63,21 +62,21 @@ impl Head {
             .net
             .open(self.machine, path)
             .ok_or(PoolError::NoDevice)?;
-        self.pool.devices().release(name).await?;
-        self.pool.devices().online(name, source).await.map(drop)
+        devices::release(&self.pool, name).await?;
+        devices::online(&self.pool, name, source).await.map(drop)
     }
 
     /// As `ringfence head remove`.
     pub(super) async fn remove(&self, machine: char) -> Result<(), PoolError> {
-        let devices = self.pool.servers().release(&machine.to_string()).await?;
+        let devices = servers::release(&self.pool, &machine.to_string()).await?;
         let deadline = self.net.world.time() + ms(20_000);
         for name in devices {
-            while !self.pool.devices().get(&name).await?.volumes.is_empty()
+            while !devices::get(&self.pool, &name).await?.volumes.is_empty()
                 && self.net.world.time() < deadline
             {
                 self.net.sleep(ms(100)).await;
             }
-            self.pool.devices().remove(&name).await?;
+            devices::remove(&self.pool, &name).await?;
         }
         Ok(())
     }
@@ -86,7 +85,7 @@ impl Head {
         let mut rests = BTreeMap::new();
         loop {
             rests.retain(|_, until| self.net.world.time() < *until);
-            for device in self.pool.devices().list_without_volumes().await {
+            for device in devices::list_without_volumes(&self.pool).await {
                 if !device.present
                     && device.failed.is_none()
                     && !rests.contains_key(&device.path)
@@ -170,21 +169,19 @@ impl Site {
         let opened = Pool::open_as(Vec::new(), site.server('a'), world.clock());
         let pool: Pool<Lent> = opened.await.unwrap();
         for name in single.split(' ') {
-            pool.devices()
-                .add(name, site.net.plain(name))
+            devices::add(&pool, name, site.net.plain(name))
                 .await
                 .unwrap();
         }
-        if pool.devices().witness_needed().await {
+        if devices::witness_needed(&pool).await {
             site.net.plug("aw", mib);
-            pool.devices()
-                .witness_add(site.net.plain("aw"))
+            devices::witness_add(&pool, site.net.plain("aw"))
                 .await
                 .unwrap();
         }
         pool.volume_create(durable("v", 4, 1, &[])).await.unwrap();
         pool.close().await.unwrap();
-        pool.servers().leave().await;
+        servers::leave(&pool).await;
         site.start('a');
         site
     }
@@ -296,7 +293,7 @@ impl Site {
         let pool = Arc::new(self.take_over(machine, sources, takeover, clock).await?);
         pool.withhold(BTreeSet::new());
         let living = pool.clone();
-        spawn(async move { living.servers().run_heartbeat().await });
+        spawn(async move { servers::run_heartbeat(&living).await });
         let head = Head {
             machine,
             pool,
@@ -317,7 +314,7 @@ impl Site {
     ) -> Option<Pool<Lent>> {
         self.net.begin_term(machine);
         let key = u64::from(machine);
-        let head = Some(crate::pool::keeper::Head { key, still, alone });
+        let head = Some(crate::pool::servers::Head { key, still, alone });
         let counters = self.counters.borrow().get(&machine).cloned();
         let (server, counters) = (self.server(machine), counters.unwrap_or_default());
         let opened = Box::pin(Pool::open_knowing(sources, server, head, counters, clock)).await;
@@ -355,12 +352,12 @@ impl Site {
         self.heads.borrow_mut().insert(machine, head.clone());
         let pool = &head.pool;
         let restart = async {
-            while !pool.servers().lease().has_ended()
-                && pool.servers().not_taken_any_more().await.is_empty()
+            while !servers::lease(pool).has_ended()
+                && servers::not_taken_any_more(pool).await.is_empty()
             {
                 self.counters
                     .borrow_mut()
-                    .insert(machine, pool.servers().counters());
+                    .insert(machine, servers::counters(pool));
                 self.net.sleep(ms(100)).await;
             }
             if head.is_alive() {
@@ -368,8 +365,8 @@ impl Site {
             }
         };
         let keeping = or(
-            Box::pin(pool.keep()),
-            Box::pin(pool.servers().run_heartbeat()),
+            Box::pin(crate::upkeep::keep(&pool)),
+            Box::pin(servers::run_heartbeat(pool)),
         );
         or(restart, or(keeping, Box::pin(head.take_devices_back(self)))).await;
     }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::repair::RepairAfter;
+use crate::pool::{jobs, repair};
 
 #[test]
 fn a_write_waits_for_a_silent_witness_when_the_other_server_dies() {
@@ -11,12 +12,12 @@ fn a_write_waits_for_a_silent_witness_when_the_other_server_dies() {
         let (head, net) = (site.head().await, site.net.clone());
         head.add("b1").await.unwrap();
         head.add("w1").await.unwrap();
-        head.pool.jobs().add_mirror("v", &[], None).await.unwrap();
+        jobs::add_mirror(&head.pool, "v", &[], None).await.unwrap();
         site.until("the pool is protected", is_protected).await;
         // This commit leaves the witness's copy of the configuration behind.
         net.cut('a', 'w');
         let after = RepairAfter::Seconds(5);
-        head.pool.repairs().set_after(after).await.unwrap();
+        repair::set_after(&head.pool, after).await.unwrap();
         net.kill('b');
         spawn(async move {
             net.sleep(ms(100)).await;

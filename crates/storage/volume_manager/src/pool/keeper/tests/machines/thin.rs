@@ -3,7 +3,9 @@
 use super::super::thin::{assert_holds, prepare, put, thin};
 use super::votes::protected;
 use super::*;
+use crate::pool::thin::servers;
 use crate::pool::{Surviving, Survivor};
+use crate::pool::{devices, jobs};
 
 #[test]
 fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
@@ -18,8 +20,8 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
         };
         put(&head.pool.volume_create(request).await.unwrap(), 0..4, 1).await;
         let copies = |pool: &LentPool| {
-            let slabs = pool.thin().slabs().into_iter();
-            let slabs = slabs.filter_map(|slab| pool.thin().slab(slab.number));
+            let slabs = crate::pool::thin::slabs(pool).into_iter();
+            let slabs = slabs.filter_map(|slab| crate::pool::thin::slab(pool, slab.number));
             Vec::from_iter(slabs.map(|slab| slab.record().plexes.len()))
         };
         assert_eq!(copies(&head.pool), [2]);
@@ -34,7 +36,7 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
 
         site.net.power_on(head.machine);
         site.until("every slab is on both servers", async |pool| {
-            let is_busy = !pool.jobs().list().await.is_empty();
+            let is_busy = !jobs::list(&pool).await.is_empty();
             copies(pool) == [2, 2] && !is_busy
         })
         .await;
@@ -71,9 +73,9 @@ fn a_recovery_on_one_server_judges_a_thin_volume_by_its_slabs() {
             to: names(&["a1"]),
             ..Default::default()
         };
-        head.pool.jobs().migrate("slab:1", to_a).await.unwrap();
+        jobs::migrate(&head.pool, "slab:1", to_a).await.unwrap();
         site.until("the slab has moved", async |pool| {
-            pool.jobs().list().await.is_empty()
+            jobs::list(&pool).await.is_empty()
         })
         .await;
         let places = Places::of(&head.pool).await;
@@ -114,9 +116,7 @@ fn a_copy_stays_within_one_server_until_that_is_full() {
         let (_site, head) = protected(&world, "a1 b1 w1").await;
         prepare(&head.pool).await;
         let devices = async |name| {
-            head.pool
-                .jobs()
-                .plexes(name)
+            jobs::plexes(&head.pool, name)
                 .await
                 .unwrap()
                 .remove(0)
@@ -141,16 +141,16 @@ fn a_copy_stays_within_one_server_until_that_is_full() {
         let other = devices("u").await;
         assert!(other.len() == 1 && other != home, "{other:?}");
 
-        assert_eq!(head.pool.thin().on_two_servers().await, [""; 0]);
+        assert_eq!(servers::on_two_servers(&head.pool).await, [""; 0]);
         let mut end = 40;
         while devices("t").await == home {
             put(&t, end..end + 1, 1).await;
             end += 1;
         }
         // Slabs leave 4 MiB free, and the smallest one needs room for its log too.
-        let free_bytes = head.pool.devices().get(&home[0]).await.unwrap().free_bytes;
+        let free_bytes = devices::get(&head.pool, &home[0]).await.unwrap().free_bytes;
         assert!(free_bytes < 7 * MIB, "{free_bytes} bytes are free");
-        assert_eq!(head.pool.thin().on_two_servers().await, ["t"]);
+        assert_eq!(servers::on_two_servers(&head.pool).await, ["t"]);
         assert_holds(&t, 0..end, 1).await;
     });
 }

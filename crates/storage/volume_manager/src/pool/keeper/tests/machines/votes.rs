@@ -3,6 +3,7 @@
 use super::*;
 use crate::pool::Recovery;
 use crate::pool::repair::RepairAfter;
+use crate::pool::{devices, jobs, recover_keys, repair, servers};
 
 /// The machines of `paths`.
 fn letters(paths: &[String]) -> String {
@@ -32,7 +33,7 @@ pub(super) async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Head)
         head.add(name).await.unwrap();
     }
     let on = names(&["b1"]);
-    head.pool.jobs().add_mirror("v", &on, None).await.unwrap();
+    jobs::add_mirror(&head.pool, "v", &on, None).await.unwrap();
     site.until("the pool is protected", is_protected).await;
     (site, head)
 }
@@ -81,7 +82,7 @@ fn votes_and_keys_stay_on_the_first_server_until_there_are_three_machines() {
             commit_keys(&head, 7).await;
             head.add("b1").await.unwrap();
             head.add("b2").await.unwrap();
-            head.pool.jobs().add_mirror("v", &[], None).await.unwrap();
+            jobs::add_mirror(&head.pool, "v", &[], None).await.unwrap();
             settles(&site, home, home).await;
             site.net.power_off('b');
             write(&head, 0, 1).await;
@@ -90,7 +91,7 @@ fn votes_and_keys_stay_on_the_first_server_until_there_are_three_machines() {
 
             head.add("w1").await.unwrap();
             settles(&site, "abw", "abw").await;
-            let surplus = head.pool.devices().witnesses_to_remove().await;
+            let surplus = devices::witnesses_to_remove(&head.pool).await;
             assert_eq!(surplus.len(), usize::from(own == "a1 a2"));
             site.until("the pool is protected", is_protected).await;
             site.start('b');
@@ -121,7 +122,7 @@ fn votes_and_keys_return_to_one_server_when_a_machine_is_removed() {
                 site.story()
             );
             settles(&site, "a", "a").await;
-            assert_eq!(head.pool.servers().states().await.len(), 2);
+            assert_eq!(servers::states(&head.pool).await.len(), 2);
             site.net.power_off('b');
             site.net.power_off('w');
             write(&head, 0, 2).await;
@@ -155,15 +156,15 @@ fn a_machine_that_is_being_removed_stays_closed_when_it_returns() {
         let (site, head) = protected(&world, "a1 b1 c1 w1").await;
         site.net.power_off('b');
         write(&head, 0, 1).await;
-        assert_eq!(head.pool.servers().release("b").await.unwrap(), ["b1"]);
+        assert_eq!(servers::release(&head.pool, "b").await.unwrap(), ["b1"]);
         site.net.power_on('b');
         settles(&site, "acw", "acw").await;
-        let device = head.pool.devices().get("b1").await.unwrap();
+        let device = devices::get(&head.pool, "b1").await.unwrap();
         assert!(device.online && device.closed.is_some());
         let refused = head.pool.volume_create(durable("x", 1, 1, &["b1"])).await;
         assert!(matches!(refused, Err(PoolError::DeviceUnusable { .. })));
         // The operator changes their mind.
-        head.pool.devices().reopen("b1").await.unwrap();
+        devices::reopen(&head.pool, "b1").await.unwrap();
         settles(&site, "abcw", "acw").await;
     });
 }
@@ -176,7 +177,7 @@ fn a_machine_with_the_only_copy_is_not_released() {
         let request = durable("x", 1, 1, &["b1"]);
         head.pool.volume_create(request).await.unwrap();
         let before = Places::of(&head.pool).await.config;
-        let refused = head.pool.servers().release("b").await.unwrap_err();
+        let refused = servers::release(&head.pool, "b").await.unwrap_err();
         assert!(refused.to_string().contains("volume x"), "{refused}");
         assert_eq!(Places::of(&head.pool).await.config, before);
     });
@@ -187,13 +188,13 @@ fn an_evacuated_disk_stays_closed_when_its_machine_restarts() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (site, head) = protected(&world, "a1 b1 b2 w1").await;
-        head.pool.devices().evacuate("b1", None).await.unwrap();
+        jobs::evacuate(&head.pool, "b1", None).await.unwrap();
         site.until("the job is done", is_protected).await;
         site.net.power_off('b');
         write(&head, 0, 1).await;
         site.net.power_on('b');
         settles(&site, "abw", "abw").await;
-        let device = head.pool.devices().get("b1").await.unwrap();
+        let device = devices::get(&head.pool, "b1").await.unwrap();
         assert!(device.online && device.closed.is_some());
     });
 }
@@ -207,7 +208,7 @@ fn a_dead_voter_is_replaced_by_another_disk_of_its_machine() {
             site.net.plug(sibling, 64);
             head.add(sibling).await.unwrap();
             let after = RepairAfter::Seconds(1);
-            head.pool.repairs().set_after(after).await.unwrap();
+            repair::set_after(&head.pool, after).await.unwrap();
             world.die(site.net.disk(dead));
             write(&head, 0, 1).await;
             site.until("the pool is protected", is_protected).await;
@@ -225,7 +226,7 @@ fn a_fourth_machine_loses_its_vote_with_its_last_disk() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (site, head) = protected(&world, "a1 b1 c1 w1").await;
-        head.pool.devices().fail("c1").await.unwrap();
+        devices::fail(&head.pool, "c1").await.unwrap();
         settles(&site, "abw", "abw").await;
         head.bring_online("c1", "c1").await.unwrap();
         settles(&site, "abcw", "abw").await;
@@ -240,8 +241,8 @@ fn a_voter_passes_its_vote_on_before_it_is_removed() {
         site.net.plug("b2", 64);
         head.add("b2").await.unwrap();
         site.net.sleep(ms(1000)).await;
-        head.pool.devices().replace("b1", "b2", None).await.unwrap();
-        while head.pool.devices().get("b1").await.is_ok() {
+        jobs::replace(&head.pool, "b1", "b2", None).await.unwrap();
+        while devices::get(&head.pool, "b1").await.is_ok() {
             site.net.sleep(ms(1)).await;
         }
         assert_eq!(Places::of(&head.pool).await.voters, ["a1", "b2", "w1"]);
@@ -253,7 +254,7 @@ fn the_keys_of_a_mirror_are_not_evacuated_from_their_third_machine() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (_site, head) = protected(&world, "a1 b1 c1").await;
-        let refused = head.pool.devices().evacuate("c1", None).await;
+        let refused = jobs::evacuate(&head.pool, "c1", None).await;
         assert!(matches!(refused, Err(PoolError::Machines { .. })));
     });
 }
@@ -309,7 +310,7 @@ fn a_disconnected_disk_is_not_failed_and_gets_only_the_changed_regions() {
         assert!(world.time() - began < ms(2500));
         write(&head, 9 * MIB, 3).await;
         site.net.sleep(ms(10_000)).await;
-        let device = head.pool.devices().get("b1").await.unwrap();
+        let device = devices::get(&head.pool, "b1").await.unwrap();
         assert!(!device.present && device.failed.is_none());
         assert_eq!(volume.mirror().stale_bytes(1), 2 * MIB);
 
@@ -380,14 +381,18 @@ fn the_disks_of_one_server_do_not_open_the_pool_but_can_be_recovered() {
         assert!(volumes.len() == 2 && volumes.iter().all(|it| it.complete));
         recovery.go_on().await.unwrap();
         let pool = Arc::new(Pool::open(disks(), BOOT, world.clock()).await.unwrap());
-        assert!(pool.servers().states().await.is_empty());
-        let token = pool.keys_recovery().inspect("v").await.unwrap().versions[0].token;
-        let recovered =
-            pool.keys_recovery()
-                .recover("v", &keys_on, token, reservation::LostUntil::Registered);
+        assert!(servers::states(&pool).await.is_empty());
+        let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
+        let recovered = recover_keys::recover(
+            &pool,
+            "v",
+            &keys_on,
+            token,
+            reservation::LostUntil::Registered,
+        );
         let volume = recovered.await.unwrap();
         assert_eq!(number_at(&volume, 0).await, Ok(5));
-        or(pool.keep(), site.net.sleep(ms(20_000))).await;
+        or(crate::upkeep::keep(&pool), site.net.sleep(ms(20_000))).await;
         let places = Places::of(&pool).await;
         assert_eq!(places.voters, ["a1", "a2", "a3"]);
         assert_eq!(places.keys("v"), ["a1", "a2", "a3"]);

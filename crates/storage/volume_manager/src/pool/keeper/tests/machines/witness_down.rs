@@ -3,6 +3,7 @@
 use super::votes::{protected, write};
 use super::*;
 use crate::pool::NewSnapshot;
+use crate::pool::snapshots;
 
 #[test]
 fn a_first_snapshot_is_taken_and_the_refusal_of_a_mirror_names_the_witness() {
@@ -17,7 +18,7 @@ fn a_first_snapshot_is_taken_and_the_refusal_of_a_mirror_names_the_witness() {
             ..NewSnapshot::default()
         };
         let volumes = names(&["v"]);
-        head.pool.snapshots().create(&volumes, &new).await.unwrap();
+        snapshots::create(&head.pool, &volumes, &new).await.unwrap();
         write(&head, 0, 2).await;
         let volume = head.pool.volume("v").unwrap();
         let uuid = volume.record().snapshots[0].uuid;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use super::*;
 use crate::pool::jobs::JobControl;
 use crate::pool::{Feature, NewClone, ZeroingSizes};
+use crate::pool::{devices, filling, jobs};
 use pool_config::Reader;
 use volume::snapshots::store::SavedDamage;
 
@@ -59,23 +60,25 @@ impl Setup {
             overwrite(&case.v, 1).await;
             case.reserve("s").await.unwrap();
             case.v.write(0, numbered(2, 230 * PAGE)).await.unwrap();
-            pool.filling().set_sizes(ZeroingSizes {
-                at_once_bytes: 0,
-                chunk_bytes: PAGE as u32,
-            });
+            filling::set_sizes(
+                &pool,
+                ZeroingSizes {
+                    at_once_bytes: 0,
+                    chunk_bytes: PAGE as u32,
+                },
+            );
             pool.engine.set_closed(true);
             let source = NewClone {
                 volume: "v".into(),
                 snapshot: "s".into(),
                 reader: Reader::Clone,
             };
-            pool.snapshots()
-                .create_clone(volume("c", 0), &source)
+            crate::pool::snapshots::create_clone(&pool, volume("c", 0), &source)
                 .await
                 .unwrap();
             pool.volume_create(volume("z", 1)).await.unwrap();
             for name in ["c", "z"] {
-                pool.jobs().control(name, JobControl::Pause).await.unwrap();
+                jobs::control(&pool, name, JobControl::Pause).await.unwrap();
             }
             pool.engine.set_closed(false);
             for name in ["c", "z"] {
@@ -244,7 +247,7 @@ fn a_verification_repairs_each_block_and_records_that() {
                 for (disk, at) in blocks_of(&case.pool, store).await {
                     let (events, before) = (watch(&case.pool), peek(&case.world, (disk, at)));
                     case.world.rot(disk, at + BLOCK + 33, 1);
-                    let found = case.pool.jobs().verify(name, false).await.unwrap();
+                    let found = jobs::verify(&case.pool, name, false).await.unwrap();
                     assert_eq!(
                         (found.mismatched_bytes, found.repaired_bytes),
                         (PAGE, PAGE),
@@ -355,8 +358,7 @@ fn a_snapshot_with_a_damaged_table_is_unavailable_and_not_lost_while_a_copy_is_a
                     matches!(found, Err(SnapshotReadError::Unavailable(_))),
                     "{found:?}"
                 );
-                pool.devices()
-                    .online(&format!("d{away}"), source(&world, away))
+                devices::online(&pool, &format!("d{away}"), source(&world, away))
                     .await
                     .unwrap();
                 world.clock().sleep(Duration::from_secs(20)).await;

@@ -11,6 +11,7 @@ use pool_model::{ChecksumState, DamagedRange};
 
 use super::*;
 use crate::pool::jobs::{JobControl, JobName, Verified};
+use crate::pool::{block_checksums, devices, integrity, jobs};
 
 const PAGE: u64 = 4096;
 
@@ -64,14 +65,11 @@ async fn damaged_in(volume: &TestVolume, snapshot: &str) -> Vec<u64> {
 
 impl Case {
     fn state(&self, name: &str) -> ChecksumState {
-        self.pool
-            .integrity()
-            .of(&self.pool.volume(name).unwrap())
-            .unwrap()
+        integrity::of(&self.pool, &self.pool.volume(name).unwrap()).unwrap()
     }
 
     async fn turn_on(&self, name: &str) {
-        self.pool.checksums().set(name, true).await.unwrap();
+        block_checksums::set(&self.pool, name, true).await.unwrap();
         self.until_idle().await;
         assert_eq!(self.state(name), ChecksumState::default());
     }
@@ -85,11 +83,7 @@ impl Case {
                 && record.restoring.is_none()
                 && record.thin_job().is_none()
                 && volume.mirror().dirty().is_empty()
-                && self
-                    .pool
-                    .integrity()
-                    .of(volume)
-                    .is_none_or(|it| !it.is_computing)
+                && integrity::of(&self.pool, volume).is_none_or(|it| !it.is_computing)
         };
         until(&self.world, 300, "all is idle", || {
             self.pool.volumes_and_stores().iter().all(is_idle)
@@ -116,7 +110,7 @@ impl Case {
     }
 
     async fn verify(&self, name: &str) -> Verified {
-        self.pool.jobs().verify(name, false).await.unwrap()
+        jobs::verify(&self.pool, name, false).await.unwrap()
     }
 
     fn count(&self, is: impl Fn(&PoolEvent) -> bool) -> usize {
@@ -237,16 +231,14 @@ fn a_verification_is_incomplete_if_it_loses_a_copy() {
 fn damage_is_not_accepted_while_a_copy_is_detached_and_its_return_repairs_it() {
     summed(3, 2, &["d0", "d1"], async |case| {
         case.damage(&case.v, 0, MIB);
-        case.pool.devices().fail("d1").await.unwrap();
+        devices::fail(&case.pool, "d1").await.unwrap();
         let found = case.pool.volume_repair_believing("v", "d0").await.unwrap();
         assert_eq!(found.damaged, [page_of("v", None, MIB)]);
         assert!(
             found.mismatches[0].problem.contains("bring it back"),
             "{found:?}"
         );
-        case.pool
-            .devices()
-            .online("d1", source(&case.world, 1))
+        devices::online(&case.pool, "d1", source(&case.world, 1))
             .await
             .unwrap();
         case.until_idle().await;
@@ -325,7 +317,7 @@ fn many_findings_make_few_events() {
                 }),
         );
         assert_eq!((sizes.len(), sizes.iter().sum()), (2, 100 * PAGE));
-        assert_eq!(case.pool.integrity().counters().damaged_bytes, 100 * PAGE);
+        assert_eq!(integrity::counters(&case.pool).damaged_bytes, 100 * PAGE);
     });
 }
 
@@ -375,23 +367,19 @@ fn the_job_keeps_its_pause_over_a_restart_and_leaves_copies_that_differ() {
     case(&[48, 48], 9, &["d0", "d1"], async |case| {
         case.until_idle().await;
         case.damage(&case.v, 1, 8 * MIB);
-        case.pool.checksums().set("v", true).await.unwrap();
-        case.pool
-            .jobs()
-            .control("v", JobControl::Pause)
+        block_checksums::set(&case.pool, "v", true).await.unwrap();
+        jobs::control(&case.pool, "v", JobControl::Pause)
             .await
             .unwrap();
         case.after_restart(async |case| {
             case.pass(20).await;
-            let jobs = case.pool.jobs().list().await;
+            let jobs = jobs::list(&case.pool).await;
             assert_eq!(
                 Vec::from_iter(jobs.iter().map(|job| (job.kind, &job.state))),
                 [(JobName::Checksums, &job_engine::JobState::Paused)]
             );
             assert!(case.state("v").is_computing);
-            case.pool
-                .jobs()
-                .control("v", JobControl::Resume)
+            jobs::control(&case.pool, "v", JobControl::Resume)
                 .await
                 .unwrap();
             case.until_idle().await;
@@ -417,16 +405,14 @@ fn the_job_keeps_its_pause_over_a_restart_and_leaves_copies_that_differ() {
 #[test]
 fn a_paused_job_ends_when_checksums_are_turned_off() {
     case(&[48], 2, &["d0"], async |case| {
-        case.pool.checksums().set("v", true).await.unwrap();
-        case.pool
-            .jobs()
-            .control("v", JobControl::Pause)
+        block_checksums::set(&case.pool, "v", true).await.unwrap();
+        jobs::control(&case.pool, "v", JobControl::Pause)
             .await
             .unwrap();
         case.pass(5).await;
-        case.pool.checksums().set("v", false).await.unwrap();
+        block_checksums::set(&case.pool, "v", false).await.unwrap();
         case.pass(5).await;
-        assert_eq!(case.pool.jobs().list().await, []);
+        assert_eq!(jobs::list(&case.pool).await, []);
     });
 }
 
@@ -446,7 +432,7 @@ fn a_snapshot_store_follows_its_volume_and_its_free_space_needs_no_checksums() {
         case.after_restart(async |case| {
             assert_eq!(damaged_in(&case.v, "s").await, [3 * CHUNK + PAGE]);
             assert_eq!(case.states(), [SnapshotState::Good]);
-            case.pool.checksums().set("v", false).await.unwrap();
+            block_checksums::set(&case.pool, "v", false).await.unwrap();
             until(&case.world, 30, "the store has followed", || {
                 case.store().record().checksums.is_none()
             })

@@ -6,6 +6,7 @@ use super::*;
 use crate::pool::Feature;
 use crate::pool::NewClone;
 use crate::pool::jobs::{JobControl, JobState};
+use crate::pool::{jobs, snapshots, tenants};
 use pool_config::{Reader, StoreKind};
 
 impl Case {
@@ -15,24 +16,21 @@ impl Case {
             snapshot: "s".into(),
             reader,
         };
-        self.pool
-            .snapshots()
-            .create_clone(
-                CreateVolume {
-                    keys_on: names(&on[..1]),
-                    ..request("c", 0, on.len(), on)
-                },
-                &new,
-            )
-            .await
+        snapshots::create_clone(
+            &self.pool,
+            CreateVolume {
+                keys_on: names(&on[..1]),
+                ..request("c", 0, on.len(), on)
+            },
+            &new,
+        )
+        .await
     }
 
     /// The clone `c` of `v@s`, whose job has filled little or nothing.
     async fn paused_clone(&self, reader: Reader, on: &[&str]) -> TestVolume {
         let clone = self.try_clone(reader, on).await.unwrap();
-        self.pool
-            .jobs()
-            .control("c", JobControl::Pause)
+        jobs::control(&self.pool, "c", JobControl::Pause)
             .await
             .unwrap();
         self.world.clock().sleep(Duration::from_secs(1)).await;
@@ -88,17 +86,12 @@ fn a_view_takes_no_space_and_no_writes_and_keeps_its_snapshot() {
         ));
         assert!(!view.write_now(0, &numbered(3, BLOCK)) && view.sanitize_turn().is_none());
         assert!(matches!(
-            case.pool
-                .snapshots()
-                .delete(&names(&["v"]), "s", true)
-                .await,
+            snapshots::delete(&case.pool, &names(&["v"]), "s", true).await,
             Err(PoolError::Snapshot(SnapshotError::HasView { .. }))
         ));
         assert!(case.pool.volume_grow("c", 32 * MIB).await.is_err());
         assert!(
-            case.pool
-                .snapshots()
-                .create(&names(&["c"]), &new("t"))
+            snapshots::create(&case.pool, &names(&["c"]), &new("t"))
                 .await
                 .is_err()
         );
@@ -124,9 +117,7 @@ fn the_room_that_is_kept_for_a_clone_outlasts_a_full_pool_and_is_given_back() {
             case.delete("s").await,
             Err(PoolError::Snapshot(SnapshotError::HasClone { .. }))
         ));
-        case.pool
-            .jobs()
-            .control("c", JobControl::Resume)
+        jobs::control(&case.pool, "c", JobControl::Resume)
             .await
             .unwrap();
         case.until_filled().await;
@@ -156,10 +147,9 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
                 volumes_max: 9,
                 ..Default::default()
             };
-            pool.tenants().create("acme", &tenant).await.unwrap();
+            tenants::create(&pool, "acme", &tenant).await.unwrap();
             let set_quota = async |mib| {
-                pool.tenants()
-                    .change("acme", |it| it.quota_bytes = mib * MIB)
+                tenants::change(&pool, "acme", |it| it.quota_bytes = mib * MIB)
                     .await
                     .unwrap()
             };
@@ -169,8 +159,7 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
                 .await
                 .unwrap();
             overwrite(&original, 1).await;
-            pool.snapshots()
-                .create(&names(&["acme/v"]), &new("s"))
+            snapshots::create(&pool, &names(&["acme/v"]), &new("s"))
                 .await
                 .unwrap();
             let source = NewClone {
@@ -179,9 +168,7 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
                 reader: Reader::Clone,
             };
             let try_clone = async || {
-                pool.snapshots()
-                    .create_clone(request("acme/c", 0, 1, &["d1"]), &source)
-                    .await
+                snapshots::create_clone(&pool, request("acme/c", 0, 1, &["d1"]), &source).await
             };
             assert!(
                 matches!(try_clone().await, Err(PoolError::OverQuota { .. })),
@@ -189,8 +176,7 @@ fn a_clone_needs_the_quota_only_when_it_is_created() {
             );
             set_quota(60).await;
             let clone = try_clone().await.unwrap();
-            pool.jobs()
-                .control("acme/c", JobControl::Pause)
+            jobs::control(&pool, "acme/c", JobControl::Pause)
                 .await
                 .unwrap();
             set_quota(1).await;
@@ -229,21 +215,15 @@ fn a_clone_without_room_is_refused_or_loses_only_its_unfilled_part() {
             Err(VolumeError::OriginLost { .. })
         ));
         assert!(matches!(
-            case.pool.jobs().list().await[0].state,
+            jobs::list(&case.pool).await[0].state,
             JobState::Stalled { .. }
         ));
-        let refused = case
-            .pool
-            .snapshots()
-            .create(&names(&["c"]), &new("t"))
-            .await;
+        let refused = snapshots::create(&case.pool, &names(&["c"]), &new("t")).await;
         assert!(matches!(
             refused,
             Err(PoolError::Snapshot(SnapshotError::NotNow { .. }))
         ));
-        case.pool
-            .snapshots()
-            .delete(&names(&["v"]), "s", true)
+        snapshots::delete(&case.pool, &names(&["v"]), "s", true)
             .await
             .unwrap();
         case.until_filled().await;
@@ -326,9 +306,7 @@ fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
                     },
                     "{found:?}"
                 );
-                case.pool
-                    .snapshots()
-                    .delete(&names(&["v"]), "s", true)
+                snapshots::delete(&case.pool, &names(&["v"]), "s", true)
                     .await
                     .unwrap();
                 case.until_filled().await;
@@ -357,11 +335,11 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
         case.take("s").await;
         let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
         pool.withhold([Feature::CloneSnapshots].into());
-        let refused = pool.snapshots().create(&c, &new("t")).await;
+        let refused = snapshots::create(pool, &c, &new("t")).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         pool.withhold([].into());
         clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
-        pool.snapshots().create(&c, &new("t")).await.unwrap();
+        snapshots::create(pool, &c, &new("t")).await.unwrap();
         assert!(
             pool.features_in_use()
                 .await
@@ -380,9 +358,7 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
                 snapshot: "t".into(),
                 reader,
             };
-            let volume = pool
-                .snapshots()
-                .create_clone(request(name, 0, 1, &["d1"]), &source)
+            let volume = snapshots::create_clone(pool, request(name, 0, 1, &["d1"]), &source)
                 .await
                 .unwrap();
             let (read, data) = volume.read(0, aligned_buffer(16 * MIB as usize)).await;
@@ -394,7 +370,7 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
         })
         .await;
         assert!(live(&second).await.unwrap() == expected);
-        pool.snapshots().roll_back(&c, "t", None).await.unwrap();
+        snapshots::roll_back(pool, &c, "t", None).await.unwrap();
         until(&case.world, 60, "the rollback ends", || {
             !clone.is_restoring()
         })
@@ -404,7 +380,7 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
             clone.record().origin.is_some(),
             "the case needs unfilled chunks"
         );
-        pool.jobs().control("c", JobControl::Resume).await.unwrap();
+        jobs::control(pool, "c", JobControl::Resume).await.unwrap();
         case.until_filled().await;
         case.delete("s").await.unwrap();
         assert!(content(&clone, "t").await.unwrap() == expected);
@@ -425,16 +401,12 @@ fn the_snapshots_of_a_clone_are_lost_when_its_source_is_deleted_by_force() {
             let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
             clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
             for name in ["s", "t"] {
-                case.pool
-                    .snapshots()
-                    .create(&names(&["c"]), &new(name))
+                snapshots::create(&case.pool, &names(&["c"]), &new(name))
                     .await
                     .unwrap();
             }
             assert_eq!(probes(&content(&clone, "t").await.unwrap()), [7, 1]);
-            case.pool
-                .snapshots()
-                .delete(&names(volumes), "s", true)
+            snapshots::delete(&case.pool, &names(volumes), "s", true)
                 .await
                 .unwrap();
             assert_eq!(clone.record().snapshot("s").is_some(), volumes.len() == 1);
@@ -463,9 +435,7 @@ fn a_snapshot_that_is_taken_while_the_source_is_deleted_is_never_good_with_other
                 case.paused_clone(Reader::Clone, &["d1"]).await,
                 names(&["c"]),
             );
-            case.pool
-                .snapshots()
-                .create(&c, &new("first"))
+            snapshots::create(&case.pool, &c, &new("first"))
                 .await
                 .unwrap();
             case.world.slow(1, 5);
@@ -474,13 +444,11 @@ fn a_snapshot_that_is_taken_while_the_source_is_deleted_is_never_good_with_other
                     .clock()
                     .sleep(Duration::from_millis(delay_ms))
                     .await;
-                case.pool
-                    .snapshots()
-                    .delete(&names(&["v"]), "s", true)
+                snapshots::delete(&case.pool, &names(&["v"]), "s", true)
                     .await
                     .unwrap();
             };
-            drop(zip(case.pool.snapshots().create(&c, &new("t")), deleting).await);
+            drop(zip(snapshots::create(&case.pool, &c, &new("t")), deleting).await);
             assert_eq!(
                 clone.record().good_snapshots().count(),
                 0,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::pool::jobs::JobControl;
 use crate::pool::{NewClone, TransferData};
+use crate::pool::{block_checksums, devices, jobs, snapshots, transfers};
 use pool_config::{Reader, StoreKind};
 
 const DISKS: usize = 3;
@@ -169,7 +170,7 @@ impl History {
 
     /// No block of the source fails its checksum.
     async fn check_checksums(&self) {
-        let found = self.expect(self.pool.jobs().verify("s", false).await);
+        let found = self.expect(jobs::verify(&self.pool, "s", false).await);
         assert_eq!(found.damaged, [], "seed {}", self.seed);
         self.counts.borrow_mut().checksums_compared += found.checked_bytes / MIB;
     }
@@ -183,20 +184,10 @@ impl History {
             self.model.borrow_mut().in_doubt = Some(name);
             self.expect(self.pool.volume_delete(name).await);
             self.model.borrow_mut().volumes.remove(name);
-            self.expect(
-                self.pool
-                    .snapshots()
-                    .delete(&names(&["s"]), name, false)
-                    .await,
-            );
+            self.expect(snapshots::delete(&self.pool, &names(&["s"]), name, false).await);
         } else {
             let at_rest = self.turns["s"].lock().await;
-            self.expect(
-                self.pool
-                    .snapshots()
-                    .create(&names(&["s"]), &new(name))
-                    .await,
-            );
+            self.expect(snapshots::create(&self.pool, &names(&["s"]), &new(name)).await);
             let content = self.model.borrow().volumes["s"].clone();
             drop(at_rest);
             self.model.borrow_mut().in_doubt = Some(name);
@@ -206,24 +197,24 @@ impl History {
                 ..request(name, 0, self.world.chance(1..3) as usize, &[])
             };
             self.expect(
-                self.pool
-                    .snapshots()
-                    .create_clone(
-                        wanted,
-                        &NewClone {
-                            volume: "s".into(),
-                            snapshot: name.into(),
-                            reader,
-                        },
-                    )
-                    .await,
+                snapshots::create_clone(
+                    &self.pool,
+                    wanted,
+                    &NewClone {
+                        volume: "s".into(),
+                        snapshot: name.into(),
+                        reader,
+                    },
+                )
+                .await,
             );
             // A view has no job, and the clone's may have ended.
-            let _ = self
-                .pool
-                .jobs()
-                .control(name, JobControl::Rate(Some(self.world.chance(1..8) << 17)))
-                .await;
+            let _ = jobs::control(
+                &self.pool,
+                name,
+                JobControl::Rate(Some(self.world.chance(1..8) << 17)),
+            )
+            .await;
         }
         self.model.borrow_mut().in_doubt = None;
     }
@@ -233,26 +224,22 @@ impl History {
         let (id, mut content) = match &before {
             None => (
                 self.expect(
-                    self.pool
-                        .transfers()
-                        .create(CreateVolume {
+                    transfers::create(
+                        &self.pool,
+                        CreateVolume {
                             size_bytes: SIZE_BYTES,
                             ..request("r", 0, 1, &[])
-                        })
-                        .await,
+                        },
+                    )
+                    .await,
                 )
                 .1,
                 vec![0; PLACES.len() * (PLACE_BYTES / BLOCK) as usize],
             ),
             Some((base, content)) => {
-                let base = self.expect(self.pool.snapshots().get("r", base)).1.uuid;
+                let base = self.expect(snapshots::get(&self.pool, "r", base)).1.uuid;
                 (
-                    self.expect(
-                        self.pool
-                            .transfers()
-                            .increment("r", base, &snapshot, 0)
-                            .await,
-                    ),
+                    self.expect(transfers::increment(&self.pool, "r", base, &snapshot, 0).await),
                     content.clone(),
                 )
             }
@@ -271,18 +258,13 @@ impl History {
             content[sectors].fill(number);
         }
         if self.world.chance(0..3) == 0 {
-            self.expect(self.pool.transfers().abort("r", id));
+            self.expect(transfers::abort(&self.pool, "r", id));
         } else {
             self.model
                 .borrow_mut()
                 .received
                 .push(Some((snapshot.clone(), content)));
-            self.expect(
-                self.pool
-                    .transfers()
-                    .finish("r", id, Some(&new(&snapshot)))
-                    .await,
-            );
+            self.expect(transfers::finish(&self.pool, "r", id, Some(&new(&snapshot))).await);
             self.model.borrow_mut().received.remove(0);
             self.counts.borrow_mut().images_received += 1;
         }
@@ -300,26 +282,22 @@ impl History {
             6 => {
                 let to = vec![device, format!("d{}", (disk + 1) % DISKS)];
                 drop(
-                    self.pool
-                        .jobs()
-                        .migrate(
-                            ["s", "c", "c", "w"][self.world.chance(0..4) as usize],
-                            Migrate {
-                                to,
-                                ..Migrate::default()
-                            },
-                        )
-                        .await,
+                    jobs::migrate(
+                        &self.pool,
+                        ["s", "c", "c", "w"][self.world.chance(0..4) as usize],
+                        Migrate {
+                            to,
+                            ..Migrate::default()
+                        },
+                    )
+                    .await,
                 );
             }
             7 => {
-                if self.pool.devices().fail(&device).await.is_ok() {
+                if devices::fail(&self.pool, &device).await.is_ok() {
                     self.sleep(300).await;
                     self.expect(
-                        self.pool
-                            .devices()
-                            .online(&device, source(&self.world, disk))
-                            .await,
+                        devices::online(&self.pool, &device, source(&self.world, disk)).await,
                     );
                 }
             }
@@ -328,7 +306,7 @@ impl History {
                 let at_rest = self.turns["s"].lock().await;
                 self.sleep(8000).await;
                 drop(at_rest);
-                let found = self.expect(self.pool.jobs().verify("s", false).await);
+                let found = self.expect(jobs::verify(&self.pool, "s", false).await);
                 assert!(found.mismatches.is_empty(), "seed {}: {found:?}", self.seed);
             }
         }
@@ -373,10 +351,7 @@ impl History {
             }
             copy.check_received().await;
             copy.check_checksums().await;
-            let has_all_disks = copy
-                .pool
-                .devices()
-                .list()
+            let has_all_disks = devices::list(&copy.pool)
                 .await
                 .iter()
                 .all(|device| device.failed.is_none());
@@ -405,7 +380,7 @@ pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             step_bytes: MIB,
         };
         // A clone is not zeroed when it is created, so free space must not be zero.
-        let device = pool.devices().record("d0").await.unwrap();
+        let device = devices::record(&pool, "d0").await.unwrap();
         (0..DISKS).for_each(|disk| {
             world.overwrite(
                 disk,
@@ -420,7 +395,7 @@ pub(super) fn run(seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
             })
             .await
             .unwrap();
-        pool.checksums().set("s", true).await.unwrap();
+        block_checksums::set(&pool, "s", true).await.unwrap();
         // The last place stays a hole.
         source.write(0, numbered(1, MIB + 4096)).await.unwrap();
         source.flush().await.unwrap();

@@ -5,6 +5,7 @@ use pool_config::{Access, DocumentRecord};
 
 use super::*;
 use crate::pool::keeper::tests::thin::{prepare, thin};
+use crate::pool::{documents, jobs, quorum, snapshots};
 
 const DISK_MIB: u64 = 64;
 const GUEST: &str = "iqn.2026-11.test:a";
@@ -30,8 +31,7 @@ async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>)
         };
         let volume = pool.volume_create(request).await.unwrap();
         overwrite(&volume, 1).await;
-        pool.snapshots()
-            .create(&names(&[name]), &new("s"))
+        snapshots::create(&pool, &names(&[name]), &new("s"))
             .await
             .unwrap();
         volume.write(0, numbered(2, CHUNK)).await.unwrap();
@@ -49,7 +49,7 @@ async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>)
         }
         pool.grant(name, GUEST, Access::Rw).await.unwrap();
     }
-    let extent = pool.quorum_regions().reserve("d0", DOMAIN).await.unwrap();
+    let extent = quorum::reserve(&pool, "d0", DOMAIN).await.unwrap();
     for state in ["member", "fenced"] {
         let document = DocumentRecord {
             uuid: DOMAIN,
@@ -58,9 +58,8 @@ async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>)
             extents: vec![extent],
             body: state.into(),
         };
-        pool.documents().put(document).await.unwrap();
-        pool.quorum_regions()
-            .write(DOMAIN, state.as_bytes())
+        documents::put(&pool, document).await.unwrap();
+        quorum::write(&pool, DOMAIN, state.as_bytes())
             .await
             .unwrap();
     }
@@ -91,10 +90,10 @@ async fn check(world: &SimWorld) -> Result<(), Box<dyn std::error::Error>> {
         ensure(live(&volume).await? == sectors(2, 1), "data")?;
         ensure(content(&volume, "s").await? == sectors(1, 1), "snapshot")?;
     }
-    let domain = pool.documents().get("domain", "web").await;
+    let domain = documents::get(&pool, "domain", "web").await;
     ensure(domain.is_some_and(|it| it.body == b"fenced"), "fence")?;
     Ok(ensure(
-        pool.quorum_regions().read(DOMAIN).await? == b"fenced",
+        quorum::read(&pool, DOMAIN).await? == b"fenced",
         "quorum region",
     )?)
 }
@@ -211,7 +210,7 @@ fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
 
 #[test]
 fn a_verification_repairs_metadata_from_memory() {
-    damage_is_repaired_by(async |_, pool| drop(pool.jobs().verify("plain", true).await.unwrap()));
+    damage_is_repaired_by(async |_, pool| drop(jobs::verify(&pool, "plain", true).await.unwrap()));
 }
 
 #[test]

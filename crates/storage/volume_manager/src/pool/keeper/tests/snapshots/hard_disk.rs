@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use super::*;
+use crate::pool::jobs;
 
 /// Counts the bytes that are zeroed from now on.
 fn count_zeroes(world: &SimWorld) -> Arc<AtomicU64> {
@@ -67,7 +68,7 @@ fn verify_compares_only_the_slots_that_are_in_use() {
         case.take("s").await;
         case.v.write(0, numbered(2, CHUNK)).await.unwrap();
         let verify = async || {
-            let verified = case.pool.jobs().verify("v:snapshots", false);
+            let verified = jobs::verify(&case.pool, "v:snapshots", false);
             verified.await.unwrap()
         };
         case.world

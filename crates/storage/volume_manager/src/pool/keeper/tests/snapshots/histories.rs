@@ -14,6 +14,7 @@ use super::thin::use_small_slabs;
 use super::*;
 use crate::pool::ZeroingSizes;
 use crate::pool::jobs::JobControl;
+use crate::pool::{devices, filling, jobs, snapshots};
 
 /// The volume `x` has durable writes, and `y` has cached ones. In some histories `y` begins as a clone.
 const VOLUMES: [&str; 2] = ["x", "y"];
@@ -237,12 +238,9 @@ impl History {
         };
         let taken = match source {
             Some(source) => {
-                self.pool
-                    .snapshots()
-                    .roll_back(&names(volumes), source, Some(&new))
-                    .await
+                snapshots::roll_back(&self.pool, &names(volumes), source, Some(&new)).await
             }
-            None => self.pool.snapshots().create(&names(volumes), &new).await,
+            None => snapshots::create(&self.pool, &names(volumes), &new).await,
         };
         let mut oracle = self.oracle.borrow_mut();
         let at_most = Some(oracle.begun());
@@ -272,9 +270,7 @@ impl History {
             .get_mut(name)
             .unwrap()
             .must_exist = false;
-        self.pool
-            .snapshots()
-            .delete(&names(volumes), name, false)
+        snapshots::delete(&self.pool, &names(volumes), name, false)
             .await
             .unwrap();
         self.oracle.borrow_mut().groups.remove(name);
@@ -347,42 +343,34 @@ impl History {
         let disk = self.world.chance(0..DISKS as u64) as usize;
         let (device, other) = (format!("d{disk}"), format!("d{}", (disk + 1) % DISKS));
         let done = match self.world.chance(0..5) {
-            0 if self.volume(name).record().plexes.len() == 1 => self
-                .pool
-                .jobs()
-                .add_mirror(name, &[device], None)
+            0 if self.volume(name).record().plexes.len() == 1 => {
+                jobs::add_mirror(&self.pool, name, &[device], None)
+                    .await
+                    .is_ok()
+            }
+            0 => jobs::remove_mirror(&self.pool, name, WhichPlex::Any)
                 .await
                 .is_ok(),
-            0 => self
-                .pool
-                .jobs()
-                .remove_mirror(name, WhichPlex::Any)
-                .await
-                .is_ok(),
-            1 => self
-                .pool
-                .jobs()
-                .migrate(
-                    name,
-                    Migrate {
-                        to: vec![device, other],
-                        ..Migrate::default()
-                    },
-                )
-                .await
-                .is_ok(),
+            1 => jobs::migrate(
+                &self.pool,
+                name,
+                Migrate {
+                    to: vec![device, other],
+                    ..Migrate::default()
+                },
+            )
+            .await
+            .is_ok(),
             2 => self
                 .pool
                 .volume_grow(name, self.volume(name).size_bytes() + 3 * 4096)
                 .await
                 .is_ok(),
             _ => {
-                let has_failed = self.pool.devices().fail(&device).await.is_ok();
+                let has_failed = devices::fail(&self.pool, &device).await.is_ok();
                 if has_failed {
                     self.sleep(100).await;
-                    self.pool
-                        .devices()
-                        .online(&device, source(&self.world, disk))
+                    devices::online(&self.pool, &device, source(&self.world, disk))
                         .await
                         .unwrap();
                 }
@@ -429,7 +417,7 @@ impl History {
         world.run(async {
             let (pool, _) = open(&world, &Vec::from_iter(0..DISKS)).await;
             *pool.store_sizes.lock() = *self.pool.store_sizes.lock();
-            pool.thin().set_sizes(self.pool.thin().sizes());
+            crate::pool::thin::set_sizes(&pool, crate::pool::thin::sizes(&self.pool));
             keep(&pool);
             let copy = History {
                 world: world.clone(),
@@ -453,9 +441,7 @@ impl History {
     }
 
     async fn has_failed_device(&self) -> bool {
-        self.pool
-            .devices()
-            .list()
+        devices::list(&self.pool)
             .await
             .iter()
             .any(|device| device.failed.is_some())
@@ -476,10 +462,13 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
         disks.apply(&world);
         if disks == Disks::Hard {
             super::zeroes::leave_old_data(&pool, 4, &["d0", "d1"]).await;
-            pool.filling().set_sizes(ZeroingSizes {
-                at_once_bytes: 0,
-                chunk_bytes: 4096 << (seed % 3),
-            });
+            filling::set_sizes(
+                &pool,
+                ZeroingSizes {
+                    at_once_bytes: 0,
+                    chunk_bytes: 4096 << (seed % 3),
+                },
+            );
         }
         *pool.store_sizes.lock() = StoreSizes {
             chunk_bytes: 4096 << (seed % 3),
@@ -511,14 +500,13 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
             if pool.volume(name).unwrap().record().zeroing().is_some() {
                 // So slow that the zeroing lasts for much of the history.
                 pool.volume(name).unwrap().origin().set_creating(true);
-                pool.jobs()
-                    .control(name, JobControl::Rate(Some(32 << 10)))
+                jobs::control(&pool, name, JobControl::Rate(Some(32 << 10)))
                     .await
                     .unwrap();
                 pool.volume(name).unwrap().origin().set_creating(false);
             }
         }
-        let zeroing_sizes = pool.filling().sizes();
+        let zeroing_sizes = filling::sizes(&pool);
         let history = History {
             seed,
             world: world.clone(),
@@ -536,11 +524,11 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
                 events: events.clone(),
                 v: history.volume("x"),
             };
-            case.pool.filling().set_sizes(ZeroingSizes::default());
+            filling::set_sizes(&case.pool, ZeroingSizes::default());
             for disk in 0..DISKS {
                 case.fill_device(&format!("d{disk}")).await;
             }
-            case.pool.filling().set_sizes(zeroing_sizes);
+            filling::set_sizes(&case.pool, zeroing_sizes);
             history.check_snapshots().await;
         }
         (0..WRITERS).for_each(|writer| drop(spawn(history.clone().write_forever(writer))));
@@ -559,7 +547,7 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
             history.operate(step).await;
             if has_clone && step >= STEPS * 2 / 3 {
                 // It may reach a job that changes the copies, or the clone may be filled already.
-                drop(history.pool.jobs().control("y", JobControl::Resume).await);
+                drop(jobs::control(&history.pool, "y", JobControl::Resume).await);
             }
         }
         history.check_snapshots().await;

@@ -8,6 +8,7 @@ use job_engine::JobState;
 use super::*;
 use crate::pool::jobs::{JobControl, JobName, Verification};
 use crate::pool::{Feature, TRANSFER_PATIENCE, TransferData};
+use crate::pool::{devices, jobs, snapshots, transfers};
 
 impl Case {
     fn job(&self, kind: JobName) -> Option<job_engine::Job> {
@@ -16,7 +17,7 @@ impl Case {
     }
 
     async fn control(&self, control: JobControl) {
-        self.pool.jobs().control("v", control).await.unwrap();
+        jobs::control(&self.pool, "v", control).await.unwrap();
     }
 
     async fn sleep_s(&self, seconds: u64) {
@@ -57,9 +58,7 @@ impl Case {
 
     async fn roll_back_slowly(&self, name: &str) {
         let volumes = names(&["v"]);
-        self.pool
-            .snapshots()
-            .roll_back(&volumes, name, None)
+        snapshots::roll_back(&self.pool, &volumes, name, None)
             .await
             .unwrap();
         self.control(JobControl::Rate(Some(CHUNK * 4))).await;
@@ -72,17 +71,12 @@ impl Case {
     /// Begins a resumable increment to the first snapshot. Returns its first ID and its present one.
     async fn resumable(&self) -> (Uuid, Uuid) {
         let base = self.v.record().snapshots[0].uuid;
-        let first = self
-            .pool
-            .transfers()
-            .increment("v", base, "next", 0)
+        let first = transfers::increment(&self.pool, "v", base, "next", 0)
             .await
             .unwrap();
         (
             first,
-            self.pool
-                .transfers()
-                .transfer_resume("v", first)
+            transfers::transfer_resume(&self.pool, "v", first)
                 .await
                 .unwrap(),
         )
@@ -111,9 +105,8 @@ fn a_rollback_does_not_yield_to_the_saving_for_its_undo() {
     both(&[64], 8, &["d0"], async |case| {
         case.take("s").await;
         overwrite(&case.v, 2).await;
-        let (snapshots, volumes) = (case.pool.snapshots(), names(&["v"]));
-        snapshots
-            .roll_back(&volumes, "s", Some(&new("undo")))
+        let volumes = names(&["v"]);
+        snapshots::roll_back(&case.pool, &volumes, "s", Some(&new("undo")))
             .await
             .unwrap();
         case.control(JobControl::Rate(Some(CHUNK * 4))).await;
@@ -198,9 +191,7 @@ fn a_rollback_that_replaces_a_paused_one_starts_at_the_first_byte() {
         })
         .await;
         case.control(JobControl::Pause).await;
-        case.pool
-            .snapshots()
-            .roll_back(&names(&["v"]), "one", None)
+        snapshots::roll_back(&case.pool, &names(&["v"]), "one", None)
             .await
             .unwrap();
         case.until_served_with(1).await;
@@ -283,7 +274,7 @@ fn a_verification_reads_no_hole_unless_another_copy_has_data_there() {
                 Fault::new(Effect::Error).on(Operations::READS).range(holes),
             );
         }
-        let found = case.pool.jobs().verify("v", false).await.unwrap();
+        let found = jobs::verify(&case.pool, "v", false).await.unwrap();
         let offsets = Vec::from_iter(found.mismatches.iter().map(|it| it.offset_bytes));
         assert_eq!((offsets, found.checked_bytes), (vec![6 * MIB], 8 * MIB));
     });
@@ -300,13 +291,13 @@ fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
             let (flushed, resumed, mut crashes) = (Cell::new(0), Cell::new(0), 0);
             let sending = async {
                 for start in (0..CHUNKS).step_by(4) {
-                    case.pool.transfers().transfer_flush("v", id).await.unwrap();
+                    transfers::transfer_flush(&case.pool, "v", id)
+                        .await
+                        .unwrap();
                     flushed.set(start);
                     case.send(id, start..start + 4).await.unwrap();
                 }
-                case.pool
-                    .transfers()
-                    .finish("v", id, Some(&new("next")))
+                transfers::finish(&case.pool, "v", id, Some(&new("next")))
                     .await
                     .unwrap();
             };
@@ -318,24 +309,19 @@ fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
                     case.after_power_cut(crashes, async |case| {
                         // An ID from before the power cut cannot vouch for writes that are lost.
                         assert!(is_no_transfer(
-                            case.pool.transfers().transfer_flush("v", id).await
+                            transfers::transfer_flush(&case.pool, "v", id).await
                         ));
                         assert!(is_no_transfer(
-                            case.pool.transfers().finish("v", id, None).await
+                            transfers::finish(&case.pool, "v", id, None).await
                         ));
                         let is_finished = case.v.record().snapshot("next").is_some();
                         if returns && !is_finished {
                             case.sleep_s(20).await;
-                            let id = case
-                                .pool
-                                .transfers()
-                                .transfer_resume("v", first)
+                            let id = transfers::transfer_resume(&case.pool, "v", first)
                                 .await
                                 .unwrap();
                             case.send(id, flushed.get()..CHUNKS).await.unwrap();
-                            case.pool
-                                .transfers()
-                                .finish("v", id, Some(&new("next")))
+                            transfers::finish(&case.pool, "v", id, Some(&new("next")))
                                 .await
                                 .unwrap();
                             resumed.set(resumed.get() + 1);
@@ -343,7 +329,7 @@ fn a_transfer_is_whole_or_undone_whenever_the_power_fails() {
                         case.until_served_with(if returns || is_finished { 2 } else { 1 })
                             .await;
                         assert!(is_no_transfer(
-                            case.pool.transfers().transfer_resume("v", first).await
+                            transfers::transfer_resume(&case.pool, "v", first).await
                         ));
                         case.assert_holds("s", 1).await;
                     });
@@ -361,21 +347,23 @@ fn a_transfer_that_is_being_undone_is_never_resumed() {
         case.take("s").await;
         let (first, id) = case.resumable().await;
         case.send(id, 0..16).await.unwrap();
-        case.pool.transfers().transfer_flush("v", id).await.unwrap();
+        transfers::transfer_flush(&case.pool, "v", id)
+            .await
+            .unwrap();
         assert!(
             case.pool
                 .features_in_use()
                 .await
                 .contains(&Feature::ResumableTransfers)
         );
-        case.pool.transfers().abort("v", first).unwrap();
+        transfers::abort(&case.pool, "v", first).unwrap();
         let mut outcomes = std::collections::BTreeSet::new();
         let crashing = async {
             for seed in 0.. {
                 outcomes.insert(case.after_power_cut(seed, async |case| {
-                    let resumed = case.pool.transfers().transfer_resume("v", first).await;
+                    let resumed = transfers::transfer_resume(&case.pool, "v", first).await;
                     if let Ok(id) = resumed {
-                        case.pool.transfers().finish("v", id, None).await.unwrap();
+                        transfers::finish(&case.pool, "v", id, None).await.unwrap();
                     }
                     case.until_served_with(if resumed.is_ok() { 2 } else { 1 })
                         .await;
@@ -416,19 +404,16 @@ fn a_transfer_that_an_older_server_could_take_over_is_not_resumable() {
         case.take("s").await;
         case.pool.withhold([Feature::ResumableTransfers].into());
         let base = case.v.record().snapshots[0].uuid;
-        let id = case
-            .pool
-            .transfers()
-            .increment("v", base, "next", 0)
+        let id = transfers::increment(&case.pool, "v", base, "next", 0)
             .await
             .unwrap();
-        let refused = case.pool.transfers().transfer_resume("v", id).await;
+        let refused = transfers::transfer_resume(&case.pool, "v", id).await;
         assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
         case.send(id, 0..4).await.unwrap();
         case.after_power_cut(1, async |case| {
             assert!(
                 !case.v.is_receiving()
-                    && is_no_transfer(case.pool.transfers().transfer_resume("v", id).await)
+                    && is_no_transfer(transfers::transfer_resume(&case.pool, "v", id).await)
             );
             case.until_served_with(1).await;
         });
@@ -444,14 +429,14 @@ fn a_verification_that_skips_a_part_is_not_done() {
             .configure(|settings| settings.rate = Some(MIB / 2));
         let fail = async {
             case.sleep_s(4).await;
-            case.pool.devices().fail("d1").await.unwrap();
+            devices::fail(&case.pool, "d1").await.unwrap();
         };
         let during = zip(verification.run(&case.pool), fail).await.0.unwrap();
         assert!(
             during.has_lost_copy && (1..5 * MIB).contains(&during.checked_bytes),
             "{during:?}"
         );
-        let after = case.pool.jobs().verify("v", false).await.unwrap();
+        let after = jobs::verify(&case.pool, "v", false).await.unwrap();
         assert_eq!((after.has_lost_copy, after.skipped_bytes), (false, 8 * MIB));
         let failed = case
             .events

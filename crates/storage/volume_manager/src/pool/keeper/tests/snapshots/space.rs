@@ -1,6 +1,7 @@
 //! The room that snapshots and rollbacks take, and how a store gives it back.
 
 use super::*;
+use crate::pool::snapshots;
 
 fn is_no_room(result: Result<(), PoolError>) -> bool {
     matches!(
@@ -12,15 +13,9 @@ fn is_no_room(result: Result<(), PoolError>) -> bool {
 impl Case {
     async fn roll_back(&self, name: &str, undo: Option<&str>) -> Result<(), PoolError> {
         let (volumes, undo) = (names(&["v"]), undo.map(new));
-        let check = self
-            .pool
-            .snapshots()
-            .check_rollback(&volumes, name, undo.is_some());
+        let check = snapshots::check_rollback(&self.pool, &volumes, name, undo.is_some());
         let was_possible = check.await.is_ok();
-        let rollback = self
-            .pool
-            .snapshots()
-            .roll_back(&volumes, name, undo.as_ref());
+        let rollback = snapshots::roll_back(&self.pool, &volumes, name, undo.as_ref());
         let begun = rollback.await;
         assert_eq!(was_possible, begun.is_ok(), "the dry run: {begun:?}");
         until(&self.world, 60, "the rollback ends", || {
@@ -119,7 +114,7 @@ fn a_rollback_without_undo_keeps_newer_snapshots_and_continues_after_a_crash() {
         overwrite(&case.v, 2).await;
         case.take("newer").await;
         let volumes = names(&["v"]);
-        let rollback = case.pool.snapshots().roll_back(&volumes, "s", None);
+        let rollback = snapshots::roll_back(&case.pool, &volumes, "s", None);
         rollback.await.unwrap();
         case.world.landings(20).await;
         assert!(case.v.is_restoring());

@@ -6,18 +6,22 @@ use super::*;
 use crate::pool::keeper::tests::thin::{prepare, thin};
 use crate::pool::thin::ThinSizes;
 use crate::pool::{NewClone, TransferData};
+use crate::pool::{jobs, snapshots, transfers};
 
 mod clones;
 mod crashes;
 
 /// Gives the pool slabs that fit its small disks.
 pub(super) fn use_small_slabs(pool: &TestPool, chunk_bytes: u32) {
-    pool.thin().set_sizes(ThinSizes {
-        chunk_bytes,
-        least_slab_bytes: MIB,
-        most_slab_bytes: 4 * MIB,
-        least_spare_bytes: 4 * MIB,
-    });
+    crate::pool::thin::set_sizes(
+        pool,
+        ThinSizes {
+            chunk_bytes,
+            least_slab_bytes: MIB,
+            most_slab_bytes: 4 * MIB,
+            least_spare_bytes: 4 * MIB,
+        },
+    );
 }
 
 /// Runs a case on sparse files and on hard disks. The thin volume `v` has 2 MiB, and the number 1 in its first 4 chunks.
@@ -92,7 +96,7 @@ fn clone_of(volume: &str, snapshot: &str) -> NewClone {
 }
 
 fn used_slots(pool: &TestPool) -> u32 {
-    let slabs = pool.thin().slabs().into_iter();
+    let slabs = crate::pool::thin::slabs(pool).into_iter();
     slabs
         .map(|it| it.slots - it.free_slots - it.freeing_slots)
         .sum()
@@ -115,7 +119,7 @@ impl Case {
 
     async fn go_back(&self, volumes: &[&str], to: &str, undo: Option<&str>) {
         let (volumes, undo) = (names(volumes), undo.map(new));
-        let done = self.pool.snapshots().roll_back(&volumes, to, undo.as_ref());
+        let done = snapshots::roll_back(&self.pool, &volumes, to, undo.as_ref());
         done.await.unwrap();
     }
 
@@ -171,7 +175,7 @@ fn a_rollback_is_instant_and_can_be_undone_after_the_volume_has_grown() {
         put(&case.v, 40..41, 2).await;
         let grown = chunks(&case.v).await;
         case.go_back(&["v"], "small", Some("undo")).await;
-        assert!(!case.v.is_restoring() && case.pool.jobs().list().await.is_empty());
+        assert!(!case.v.is_restoring() && jobs::list(&case.pool).await.is_empty());
         assert_eq!(
             (chunks(&case.v).await, case.v.size_bytes()),
             (vec![1; 4], 3 * MIB)
@@ -207,9 +211,7 @@ fn the_part_of_a_last_chunk_that_a_volume_has_grown_by_is_zero_after_a_rollback(
         };
         let w = case.pool.volume_create(small).await.unwrap();
         overwrite(&w, 1).await;
-        case.pool
-            .snapshots()
-            .create(&names(&["w"]), &new("s"))
+        snapshots::create(&case.pool, &names(&["w"]), &new("s"))
             .await
             .unwrap();
         case.pool.volume_grow("w", 8192).await.unwrap();
@@ -229,9 +231,7 @@ fn a_group_of_thick_and_thin_volumes_is_rolled_back_together_or_not_at_all() {
             .unwrap();
         put(&thick, 0..2, 1).await;
         let both = names(&["v", "thick"]);
-        case.pool
-            .snapshots()
-            .create(&both, &new("s"))
+        snapshots::create(&case.pool, &both, &new("s"))
             .await
             .unwrap();
         assert_eq!(stores(&case.pool), ["thick:snapshots"]);
@@ -239,11 +239,7 @@ fn a_group_of_thick_and_thin_volumes_is_rolled_back_together_or_not_at_all() {
         for volume in [&case.v, &thick] {
             put(volume, 0..1, 2).await;
         }
-        let refused = case
-            .pool
-            .snapshots()
-            .roll_back(&both, "only-thin", None)
-            .await;
+        let refused = snapshots::roll_back(&case.pool, &both, "only-thin", None).await;
         assert!(matches!(
             refused,
             Err(PoolError::Snapshot(SnapshotError::NoSuchSnapshot { .. }))
@@ -298,11 +294,7 @@ fn an_increment_is_undone_by_an_abort_or_a_crash_and_can_then_be_repeated() {
         case.take("base").await;
         let begin = async |case: &Case| {
             let base = uuid_of(&case.v, "base");
-            let id = case
-                .pool
-                .transfers()
-                .increment("v", base, "next", 0)
-                .await?;
+            let id = transfers::increment(&case.pool, "v", base, "next", 0).await?;
             let data = TransferData::Data(numbered(2, CHUNK));
             case.pool.transfer_part("v", id, 0, data).await?;
             case.pool
@@ -325,12 +317,10 @@ fn an_increment_is_undone_by_an_abort_or_a_crash_and_can_then_be_repeated() {
         ));
         case.after_restart(async |case| is_undone(&case).await)
             .await;
-        case.pool.transfers().abort("v", id).unwrap();
+        transfers::abort(&case.pool, "v", id).unwrap();
         is_undone(&case).await;
         let id = begin(&case).await.unwrap();
-        case.pool
-            .transfers()
-            .finish("v", id, Some(&new("next")))
+        transfers::finish(&case.pool, "v", id, Some(&new("next")))
             .await
             .unwrap();
         assert_eq!(chunks_at(&case.v, "next").await, [2, 0, 1, 1]);
@@ -352,24 +342,19 @@ fn an_image_takes_space_only_for_its_data_and_none_if_it_is_aborted() {
     thin_case(&[48], &["d0"], async |case| {
         let image = Bytes::from([numbered(0, 3 * CHUNK), numbered(2, CHUNK)].concat());
         for name in ["kept", "aborted"] {
-            let (volume, id) = case
-                .pool
-                .transfers()
-                .create(thin(name, 8, 1, &[]))
+            let (volume, id) = transfers::create(&case.pool, thin(name, 8, 1, &[]))
                 .await
                 .unwrap();
             let data = TransferData::Data(image.clone());
             case.pool.transfer_part(name, id, 0, data).await.unwrap();
             if name == "kept" {
-                case.pool
-                    .transfers()
-                    .finish(name, id, Some(&new("s")))
+                transfers::finish(&case.pool, name, id, Some(&new("s")))
                     .await
                     .unwrap();
                 assert_eq!(chunks_at(&volume, "s").await, [0, 0, 0, 2]);
                 assert_eq!((used_slots(&case.pool), stores(&case.pool)), (5, vec![]));
             } else {
-                case.pool.transfers().abort(name, id).unwrap();
+                transfers::abort(&case.pool, name, id).unwrap();
             }
         }
         case.until_slots(5).await;
@@ -401,11 +386,8 @@ fn erasing_is_refused_while_chunks_are_shared_and_then_leaves_no_data_on_the_dis
         put(&case.v, 0..4, SECRETS[0]).await;
         case.take("s").await;
         assert!(case.v.sanitize_turn().is_none());
-        let clone = case
-            .pool
-            .snapshots()
-            .create_clone(thin("c", 0, 1, &[]), &clone_of("v", "s"))
-            .await;
+        let clone =
+            snapshots::create_clone(&case.pool, thin("c", 0, 1, &[]), &clone_of("v", "s")).await;
         // Only the snapshot has a part of the first secret, and only a freed slot has the third.
         put(&case.v, 0..2, SECRETS[1]).await;
         put(&case.v, 8..10, SECRETS[2]).await;
@@ -415,11 +397,7 @@ fn erasing_is_refused_while_chunks_are_shared_and_then_leaves_no_data_on_the_dis
         assert!(case.v.sanitize_turn().is_none() && clone.unwrap().sanitize_turn().is_none());
         case.pool.volume_delete("c").await.unwrap();
         let turn = case.v.sanitize_turn().unwrap();
-        let refused = case
-            .pool
-            .snapshots()
-            .create(&names(&["v"]), &new("s"))
-            .await;
+        let refused = snapshots::create(&case.pool, &names(&["v"]), &new("s")).await;
         assert!(matches!(
             refused,
             Err(PoolError::Snapshot(SnapshotError::NotNow { .. }))

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::{TRANSFER_PATIENCE, TransferData};
+use crate::pool::{snapshots, transfers};
 
 impl<D: block::BlockDevice> Pool<D> {
     pub(in crate::pool) async fn transfer_part(
@@ -11,23 +12,27 @@ impl<D: block::BlockDevice> Pool<D> {
         offset_bytes: u64,
         data: TransferData,
     ) -> Result<(), PoolError> {
-        self.transfers()
-            .write(
-                volume,
-                id,
-                vec![(offset_bytes, data)],
-                std::future::pending(),
-            )
-            .await
+        transfers::write(
+            self,
+            volume,
+            id,
+            vec![(offset_bytes, data)],
+            std::future::pending(),
+        )
+        .await
     }
 }
 
 impl Case {
     async fn increment(&self) -> Result<Uuid, PoolError> {
-        self.pool
-            .transfers()
-            .increment("v", self.v.record().snapshots[0].uuid, "next", 0)
-            .await
+        transfers::increment(
+            &self.pool,
+            "v",
+            self.v.record().snapshots[0].uuid,
+            "next",
+            0,
+        )
+        .await
     }
 
     async fn until_restored(&self) {
@@ -43,10 +48,7 @@ impl Case {
 fn a_silent_client_loses_its_transfer() {
     case(&[48], 2, &["d0"], async |case| {
         case.take("s").await;
-        let (new, created) = case
-            .pool
-            .transfers()
-            .create(request("new", 1, 1, &[]))
+        let (new, created) = transfers::create(&case.pool, request("new", 1, 1, &[]))
             .await
             .unwrap();
         let id = case.increment().await.unwrap();
@@ -69,16 +71,12 @@ fn a_silent_client_loses_its_transfer() {
             )
         ));
         assert!(
-            case.pool
-                .snapshots()
-                .delete(&names(&["v"]), "s", true)
+            snapshots::delete(&case.pool, &names(&["v"]), "s", true)
                 .await
                 .is_err()
         );
         assert!(
-            case.pool
-                .snapshots()
-                .roll_back(&names(&["v"]), "s", Some(&super::new("undo")))
+            snapshots::roll_back(&case.pool, &names(&["v"]), "s", Some(&super::new("undo")))
                 .await
                 .is_err()
         );
@@ -88,7 +86,7 @@ fn a_silent_client_loses_its_transfer() {
         })
         .await;
         assert!(matches!(
-            case.pool.transfers().finish("v", id, None).await,
+            transfers::finish(&case.pool, "v", id, None).await,
             Err(PoolError::Snapshot(SnapshotError::NoTransfer { .. }))
         ));
     });
@@ -107,9 +105,7 @@ fn a_transfer_with_a_failed_write_cannot_be_finished_and_can_be_repeated() {
             .transfer_part("v", id, 2 * MIB, TransferData::Zeroes(MIB))
             .await
             .unwrap_err();
-        case.pool
-            .transfers()
-            .finish("v", id, None)
+        transfers::finish(&case.pool, "v", id, None)
             .await
             .unwrap_err();
         case.until_restored().await;
@@ -123,10 +119,7 @@ fn an_increment_needs_the_data_of_its_base() {
         case.take("s").await;
         case.pool.volume_grow("v", 3 * MIB).await.unwrap();
         assert!(matches!(
-            case.pool
-                .transfers()
-                .increment("v", Uuid::nil(), "next", 0)
-                .await,
+            transfers::increment(&case.pool, "v", Uuid::nil(), "next", 0).await,
             Err(PoolError::Snapshot(SnapshotError::NoBase { .. }))
         ));
         for (at, before) in [(MIB + BLOCK, 1), (3 * MIB - BLOCK, 0)] {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use super::*;
 use crate::pool::jobs::{JobControl, JobName, JobState};
 use crate::pool::{Feature, Inner, NewClone, ZeroAgain, ZeroedFirst, ZeroingSizes};
+use crate::pool::{filling, jobs, snapshots, tenants};
 use pool_config::{Reader, StoreKind};
 
 /// The number that a deleted volume has left on the disks.
@@ -42,7 +43,7 @@ fn unzeroed(size_bytes: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
         Disks::Hard.apply(&world);
         leave_old_data(&pool, 12, &["d0", "d1", "d2"]).await;
         pool.store_sizes.lock().step_bytes = MIB;
-        pool.filling().set_sizes(SIZES);
+        filling::set_sizes(&pool, SIZES);
         pool.engine.set_closed(true);
         let v = pool
             .volume_create(CreateVolume {
@@ -51,7 +52,7 @@ fn unzeroed(size_bytes: u64, on: &[&str], test: impl AsyncFnOnce(Case)) {
             })
             .await
             .unwrap();
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         pool.engine.set_closed(false);
         v.wake_layers();
         assert_eq!(pool.origin_status(&v).unwrap().filled_bytes, 0);
@@ -101,7 +102,7 @@ async fn put(volume: &TestVolume, at: u64, number: u64) {
 
 impl Case {
     async fn finish_zeroing(&self) {
-        let _ = self.pool.jobs().control("v", JobControl::Resume).await;
+        let _ = jobs::control(&self.pool, "v", JobControl::Resume).await;
         let is_done = || self.v.record().origin.is_none() && self.pool.volume("v:zeroing").is_err();
         until(
             &self.world,
@@ -120,7 +121,7 @@ impl Case {
     }
 
     async fn assert_copies_agree(&self) {
-        let verified = self.pool.jobs().verify("v", false).await.unwrap();
+        let verified = jobs::verify(&self.pool, "v", false).await.unwrap();
         assert_eq!(verified.mismatches, []);
     }
 
@@ -178,8 +179,7 @@ fn no_command_waits_for_a_tebibyte_of_a_hard_disk() {
         v.write_zeroes(1024 * GIB, 1024 * GIB, false).await.unwrap();
         was_quick("zeroing by a guest");
         assert_eq!(
-            pool.jobs()
-                .list()
+            jobs::list(&pool)
                 .await
                 .iter()
                 .map(|job| (job.kind, job.total_bytes))
@@ -196,13 +196,11 @@ fn no_command_waits_for_a_tebibyte_of_a_hard_disk() {
         assert!(
             pool.features_in_use().await.contains(&Feature::Zeroing) && v.sanitize_turn().is_some()
         );
-        pool.snapshots()
-            .create(&names(&["v"]), &new("s"))
+        snapshots::create(&pool, &names(&["v"]), &new("s"))
             .await
             .unwrap();
         was_quick("a snapshot");
-        pool.snapshots()
-            .delete(&names(&["v"]), "s", false)
+        snapshots::delete(&pool, &names(&["v"]), "s", false)
             .await
             .unwrap();
         pool.volume_delete("v").await.unwrap();
@@ -227,8 +225,7 @@ fn earlier_data_never_shows_while_a_mirror_grows_moves_and_has_snapshots() {
         put(v, 2 * MIB, 4).await;
         v.write_zeroes(2 * CHUNK, 4 * CHUNK, true).await.unwrap();
         case.assert_copies_agree().await;
-        pool.jobs()
-            .add_mirror("v", &names(&["d2"]), None)
+        jobs::add_mirror(pool, "v", &names(&["d2"]), None)
             .await
             .unwrap();
         until(&case.world, 60, "the copy is added", || {
@@ -270,10 +267,7 @@ fn a_clone_that_is_being_filled_grows_without_zeroing() {
             snapshot: "s".into(),
             reader: Reader::UnreservedClone,
         };
-        let clone = case
-            .pool
-            .snapshots()
-            .create_clone(request("c", 0, 1, &["d1"]), &source)
+        let clone = snapshots::create_clone(&case.pool, request("c", 0, 1, &["d1"]), &source)
             .await
             .unwrap();
         case.pool.volume_grow("c", 8 * MIB).await.unwrap();
@@ -292,34 +286,34 @@ fn a_clone_that_is_being_filled_grows_without_zeroing() {
 #[test]
 fn space_is_zeroed_first_where_that_is_quick_or_necessary() {
     case(&[48], 1, &["d0"], async |case| {
-        case.pool.filling().set_sizes(SIZES);
-        let (volume, reason) = case
-            .pool
-            .filling()
-            .create(request("sparse", 8, 1, &[]))
+        filling::set_sizes(&case.pool, SIZES);
+        let (volume, reason) = filling::create(&case.pool, request("sparse", 8, 1, &[]))
             .await
             .unwrap();
         assert_eq!(
-            case.pool.filling().grow("sparse", 16 * MIB).await.unwrap(),
+            filling::grow(&case.pool, "sparse", 16 * MIB).await.unwrap(),
             None
         );
         assert!(reason.is_none() && volume.record().origin.is_none());
     });
     unzeroed(MIB, &["d0"], async |case| {
-        let filling = case.pool.filling();
         case.pool.withhold([Feature::Zeroing].into());
-        let (older, reason) = filling
-            .create(request("older", 2, 1, &["d1"]))
+        let (older, reason) = filling::create(&case.pool, request("older", 2, 1, &["d1"]))
             .await
             .unwrap();
-        let reasons = [reason, filling.grow("older", 4 * MIB).await.unwrap()];
+        let reasons = [
+            reason,
+            filling::grow(&case.pool, "older", 4 * MIB).await.unwrap(),
+        ];
         assert_eq!(reasons, [Some(ZeroedFirst::OlderServer); 2]);
         assert!(older.record().origin.is_none() && written(&older).await.is_empty());
         case.pool.withhold(BTreeSet::new());
 
         let largest = async || {
             for mib in (1..48).rev() {
-                if let Ok(created) = filling.create(request("whole", mib, 1, &["d2"])).await {
+                if let Ok(created) =
+                    filling::create(&case.pool, request("whole", mib, 1, &["d2"])).await
+                {
                     return created;
                 }
             }
@@ -393,8 +387,7 @@ fn a_sparse_clone_of_four_tebibytes_takes_few_operations() {
         for at in [GIB, 3000 * GIB] {
             v.write(at, numbered(1, MIB)).await.unwrap();
         }
-        pool.snapshots()
-            .create(&names(&["v"]), &new("s"))
+        snapshots::create(&pool, &names(&["v"]), &new("s"))
             .await
             .unwrap();
         let source = NewClone {
@@ -402,9 +395,7 @@ fn a_sparse_clone_of_four_tebibytes_takes_few_operations() {
             snapshot: "s".into(),
             reader: Reader::UnreservedClone,
         };
-        let clone = pool
-            .snapshots()
-            .create_clone(request("c", 0, 1, &[]), &source)
+        let clone = snapshots::create_clone(&pool, request("c", 0, 1, &[]), &source)
             .await
             .unwrap();
         // Operations of all kinds are numbered, so reads, flushes and timers count too. Batches of 512 MiB would be 8,192.
@@ -441,22 +432,18 @@ fn queued_clones_rest_and_still_serve_their_guests() {
         );
         for name in ["c0", "c1", "c2", "c3", "c4", "c5"] {
             clones.push(
-                case.pool
-                    .snapshots()
-                    .create_clone(request(name, 0, 1, &[]), &source)
+                snapshots::create_clone(&case.pool, request(name, 0, 1, &[]), &source)
                     .await
                     .unwrap(),
             );
-            case.pool
-                .jobs()
-                .control(name, JobControl::Rate(Some(150 << 10)))
+            jobs::control(&case.pool, name, JobControl::Rate(Some(150 << 10)))
                 .await
                 .unwrap();
         }
         case.pool.engine.set_closed(false);
         clones.iter().for_each(|clone| clone.wake_layers());
         case.world.clock().sleep(Duration::from_secs(3)).await;
-        let jobs = case.pool.jobs().list().await;
+        let jobs = jobs::list(&case.pool).await;
         let queued = Vec::from_iter(
             jobs.iter()
                 .filter(|job| matches!(job.state, JobState::Queued { .. })),
@@ -502,11 +489,11 @@ fn a_tenant_at_its_quota_gets_a_map() {
             quota_bytes: 4 * MIB,
             ..Default::default()
         };
-        pool.tenants().create("acme", &tenant).await.unwrap();
+        tenants::create(&pool, "acme", &tenant).await.unwrap();
         pool.engine.set_closed(true);
         let wanted = request("acme/v", 4, 1, &["d1"]);
-        let (v, reason) = pool.filling().create(wanted).await.unwrap();
+        let (v, reason) = filling::create(&pool, wanted).await.unwrap();
         assert!(reason.is_none() && pool.store_of(&v, StoreKind::Zeroing).is_some());
-        assert_eq!(pool.tenants().usage_of("acme").bytes, 4 * MIB);
+        assert_eq!(tenants::usage_of(&pool, "acme").bytes, 4 * MIB);
     });
 }

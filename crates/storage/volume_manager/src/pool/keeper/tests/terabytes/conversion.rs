@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::jobs::WhichPlex;
+use crate::pool::{devices, jobs, region_logs};
 
 /// The smallest size with regions of more than one extent, rounded up.
 const LARGE_BYTES: u64 = 64 * GIB;
@@ -32,7 +33,7 @@ fn crash_at_each_step(checksums: bool, is_detached: bool) {
     world.run(async {
         let (pool, volume) = old_pool(&world, checksums).await;
         if is_detached {
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(&pool, "d1").await.unwrap();
         }
         let converting = async {
             for number in 0..WRITES {
@@ -66,8 +67,7 @@ fn crash_at_each_step(checksums: bool, is_detached: bool) {
             let (pool, _) = open(&world, &DISKS).await;
             keep(&pool);
             if is_detached {
-                pool.devices()
-                    .online("d1", source(&world, 1))
+                devices::online(&pool, "d1", source(&world, 1))
                     .await
                     .unwrap();
             }
@@ -143,7 +143,7 @@ fn a_full_configuration_is_reported_and_the_volume_keeps_working() {
             let _ = longer.await;
         }
         pool.withhold(BTreeSet::new());
-        let reported = || pool.region_logs().unconverted();
+        let reported = || region_logs::unconverted(&pool);
         until(&world, 5, "reported", || !reported().is_empty()).await;
         assert!(
             reported()[0].1.contains("configuration"),
@@ -170,14 +170,12 @@ fn only_a_volume_with_a_log_needs_the_feature() {
         let volume = pool.volume_create(mirror("v", LARGE_BYTES)).await.unwrap();
         assert!(has_lists(&volume));
         write_scattered(&volume, 3, 1).await;
-        pool.jobs()
-            .remove_mirror("v", WhichPlex::Position(1))
+        jobs::remove_mirror(&pool, "v", WhichPlex::Position(1))
             .await
             .unwrap();
         until(&world, 10, "no lists", || !has_lists(&volume)).await;
         assert!(!pool.features_in_use().await.contains(&Feature::ExtentLog));
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), Some(MIB))
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(MIB))
             .await
             .unwrap();
         assert!(has_lists(&volume));

@@ -5,6 +5,7 @@ use pool_device::counter::Counters;
 use super::super::rolled_back::start;
 use super::loss::with_three_volumes;
 use super::*;
+use crate::pool::{devices, jobs, thin};
 use block::simulation::Stop;
 
 fn assert_says<T>(result: Result<T, PoolError>, parts: &[&str]) {
@@ -19,11 +20,11 @@ fn a_device_with_a_slab_is_removed_after_its_evacuation_or_the_deletion_of_the_v
         world.run(async {
             let pool = with_three_volumes(&world).await;
             let advice = "in use by a (chunks), b (chunks), c (keys); first move them with `ringfence device evacuate d0`";
-            assert_says(pool.devices().remove("d0").await, &[advice]);
+            assert_says(devices::remove(&pool, "d0").await, &[advice]);
             assert_says(pool.volume_delete("slab:0").await, &["instead: a, b"]);
             assert_says(pool.volume_accept_rollback("slab:0", None).await, &["instead: a, b"]);
             if is_evacuated {
-                pool.devices().evacuate("d0", None).await.unwrap();
+                jobs::evacuate(&pool, "d0", None).await.unwrap();
                 let is_done = || pool.volumes_and_stores().iter().all(|it| is_whole(it));
                 until(&world, 60, "the jobs end", is_done).await;
             } else {
@@ -31,8 +32,8 @@ fn a_device_with_a_slab_is_removed_after_its_evacuation_or_the_deletion_of_the_v
                     pool.volume_delete(name).await.unwrap();
                 }
             }
-            pool.devices().remove("d0").await.unwrap();
-            assert_eq!(pool.thin().slab(0).is_some(), is_evacuated);
+            devices::remove(&pool, "d0").await.unwrap();
+            assert_eq!(thin::slab(&pool, 0).is_some(), is_evacuated);
             for volume in pool.volume("a").iter() {
                 assert_holds(volume, 0..2, 1).await;
             }
@@ -59,10 +60,10 @@ fn a_lost_device_with_a_slab_is_evacuated_after_the_slab_is_given_up() {
                 "chunks of a, b;",
                 "accept-older-data a --without-lost-slabs",
             ];
-            assert_says(pool.devices().evacuate("d0", None).await, &advice);
-            pool.thin().give_up_lost_slabs("a").await.unwrap();
+            assert_says(jobs::evacuate(&pool, "d0", None).await, &advice);
+            thin::give_up_lost_slabs(&pool, "a").await.unwrap();
             pool.volume_accept_rollback("a", None).await.unwrap();
-            pool.devices().evacuate("d0", None).await.unwrap();
+            jobs::evacuate(&pool, "d0", None).await.unwrap();
         });
     }
 }
@@ -80,13 +81,13 @@ fn a_lost_device_with_only_own_copies_is_evacuated_without_losing_a_chunk() {
         for (name, number) in [("a", 1), ("b", 2)] {
             let advice = format!("accept-older-data {name} --without-lost-slabs");
             assert_says(
-                pool.devices().evacuate("d3", None).await,
+                jobs::evacuate(&pool, "d3", None).await,
                 &["none of their chunks", &advice],
             );
-            pool.thin().give_up_lost_slabs(name).await.unwrap();
+            thin::give_up_lost_slabs(&pool, name).await.unwrap();
             let volume = pool.volume_accept_rollback(name, None).await.unwrap();
             assert_holds(&volume, 0..2, number).await;
         }
-        pool.devices().evacuate("d3", None).await.unwrap();
+        jobs::evacuate(&pool, "d3", None).await.unwrap();
     });
 }

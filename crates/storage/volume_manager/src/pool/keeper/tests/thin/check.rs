@@ -4,6 +4,7 @@ use pool_model::check::{DeviceSector, FindingKind, PoolCheck, SectorContent};
 use volume::thin::Geometry;
 
 use super::*;
+use crate::pool::jobs;
 use block::simulation::Stop;
 
 async fn checked(world: &SimWorld, disks: &[usize], sectors: &[DeviceSector]) -> PoolCheck {
@@ -22,7 +23,10 @@ fn damage(world: &SimWorld, sector: &DeviceSector) {
 
 /// The first sector of each copy of the table of the first slab.
 async fn table_sectors(pool: &TestPool) -> Vec<DeviceSector> {
-    let (slab, devices) = (pool.thin().slab(0).unwrap(), config(pool).await.devices);
+    let (slab, devices) = (
+        crate::pool::thin::slab(pool, 0).unwrap(),
+        config(pool).await.devices,
+    );
     let (copies, mut sectors) = (slab.record().plexes.len(), Vec::new());
     let geometry = Geometry::new(slab.size_bytes(), CHUNK as u32, copies == 1).unwrap();
     for plex in 0..copies {
@@ -105,7 +109,10 @@ fn the_sectors_of_a_striped_slab_are_traced_to_their_chunks_and_to_its_table() {
         for chunk in (0..8).rev() {
             put(&v, chunk..chunk + 1, 1000 + chunk).await;
         }
-        let (slab, devices) = (pool.thin().slab(0).unwrap(), config(&pool).await.devices);
+        let (slab, devices) = (
+            crate::pool::thin::slab(&pool, 0).unwrap(),
+            config(&pool).await.devices,
+        );
         let mut sectors = Vec::new();
         for column in &slab.record().plexes[0].columns {
             let extent = column.extents[0];
@@ -156,13 +163,13 @@ fn a_verification_repairs_the_headers_and_tables_of_a_slab_with_one_copy() {
         let (pool, _) = thin_pool(&world, &[48]).await;
         let v = pool.volume_create(thin("v", 4, 1, &[])).await.unwrap();
         put(&v, 0..4, 1).await;
-        let slab = pool.thin().slab(0).unwrap().record();
+        let slab = crate::pool::thin::slab(&pool, 0).unwrap().record();
         let start = slab.plexes[0].columns[0].extents[0].offset_bytes;
         for at in [0, 4096, slab.size_bytes - 8192, slab.size_bytes - 4096] {
             let events = watch(&pool);
             world.overwrite(0, start + at, &filled(666));
             for expected in [4096, 0] {
-                let found = pool.jobs().verify("v", false).await.unwrap();
+                let found = jobs::verify(&pool, "v", false).await.unwrap();
                 assert_eq!(
                     (found.mismatched_bytes, found.repaired_bytes),
                     (expected, expected),

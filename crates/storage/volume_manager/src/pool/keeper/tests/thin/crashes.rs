@@ -1,6 +1,7 @@
 //! A power cut after every write to the disk.
 
 use super::*;
+use crate::pool::snapshots;
 use block::simulation::{Effect, Fault, Operations, Stop};
 
 /// Runs `story` on a pool that `setting` has prepared, and then `check` after each possible power cut, with the last mark.
@@ -83,7 +84,7 @@ fn a_deletion_harms_no_other_volume_and_is_completed() {
         pool.volume_delete("goes").await.unwrap();
         world.mark(1);
         until(world, 30, "one slab is left", || {
-            pool.thin().slabs().len() == 1
+            crate::pool::thin::slabs(pool).len() == 1
         })
         .await;
         world.clock().sleep(Duration::from_secs(3)).await;
@@ -111,8 +112,7 @@ fn a_merge_changes_no_data() {
         .await;
         take_snapshot(pool, "base", "s", 0).await;
         put(&*clone_of(pool, "base", "s", "v").await, 0..1, 2).await;
-        pool.snapshots()
-            .delete(&names(&["base"]), "s", false)
+        snapshots::delete(pool, &names(&["base"]), "s", false)
             .await
             .unwrap();
     };
@@ -143,7 +143,7 @@ fn a_snapshot_is_recorded_as_lost_before_its_slots_are_reused() {
                 ..Default::default()
             };
             let volumes = names(&["v"]);
-            pool.snapshots().keep(&volumes, "s", &keep).await.unwrap();
+            snapshots::keep(pool, &volumes, "s", &keep).await.unwrap();
         };
         let v = pool.volume_create(thin("v", 4, 1, &[])).await.unwrap();
         put(&v, 0..2, 1).await;
@@ -161,7 +161,7 @@ fn a_snapshot_is_recorded_as_lost_before_its_slots_are_reused() {
         put(&v, 3..4, 3).await;
     };
     let check = async |_: &SimWorld, pool: &TestPool, mark: u64| {
-        let (v, snapshot) = pool.snapshots().get("v", "s").unwrap();
+        let (v, snapshot) = snapshots::get(pool, "v", "s").unwrap();
         assert!(mark == 0 || !snapshot.is_good());
         for chunk in (0..2).filter(|_| snapshot.is_good()) {
             let old = v.read_snapshot(snapshot.uuid, chunk * CHUNK, CHUNK as usize);
@@ -187,8 +187,7 @@ fn a_slab_stays_listed_while_its_entries_are_handed_to_an_heir() {
         put(&v, 0..4, 1).await;
         take_snapshot(&pool, "v", "s", 0).await;
         let (parent, volumes) = (v.record().thin.unwrap().branch, names(&["v"]));
-        pool.snapshots()
-            .roll_back(&volumes, "s", None)
+        snapshots::roll_back(&pool, &volumes, "s", None)
             .await
             .unwrap();
         // As at the start of a migration, the slab no longer belongs to the group of its reader.
@@ -198,21 +197,27 @@ fn a_slab_stays_listed_while_its_entries_are_handed_to_an_heir() {
         });
         regroup.await.unwrap();
         world.clock().sleep(Duration::from_secs(3)).await;
-        let extent = pool.thin().slab(0).unwrap().record().plexes[0].columns[0].extents[0];
+        let extent =
+            crate::pool::thin::slab(&pool, 0).unwrap().record().plexes[0].columns[0].extents[0];
         let geometry = volume::thin::Geometry::new(2 * MIB, CHUNK as u32, true).unwrap();
         for table in geometry.table_offsets().map(|it| extent.offset_bytes + it) {
             let hang = Fault::new(Effect::Hang(None)).on(Operations::CHANGES);
             world.inject(0, hang.range(table..table + geometry.table_bytes()));
         }
-        pool.snapshots().delete(&volumes, "s", false).await.unwrap();
+        snapshots::delete(&pool, &volumes, "s", false)
+            .await
+            .unwrap();
         until(&world, 5, "the table is written", || {
             world.going_wrong(0) > 0
         })
         .await;
-        let surveys = pool.thin().surveys();
+        let surveys = crate::pool::thin::surveys(&pool);
         pool.volume_create(thin("w", 4, 1, &[])).await.unwrap();
         pool.volume_delete("w").await.unwrap();
-        until(&world, 3, "a survey", || pool.thin().surveys() > surveys).await;
+        until(&world, 3, "a survey", || {
+            crate::pool::thin::surveys(&pool) > surveys
+        })
+        .await;
         assert!(config(&pool).await.branches[&parent].slabs.contains(&0));
         world.after(Stop::PowerCut, 1)
     });

@@ -4,6 +4,7 @@ use pool_config::{GiveUpSnapshots, SnapshotState};
 
 use super::*;
 use crate::pool::KeepSnapshot;
+use crate::pool::{capacity, snapshots, thin};
 
 /// Writes new chunks from `first` on until one is refused, and returns that chunk.
 pub(super) async fn fill_pool(volume: &Volume<SimDevice>, first: u64) -> u64 {
@@ -28,7 +29,7 @@ fn a_full_pool_refuses_only_new_chunks_and_takes_them_once_a_disk_is_added() {
         let end = fill_pool(&v, 0).await;
         let free_bytes = pool.info().await.unwrap().free_bytes;
         assert!((4 * MIB..7 * MIB).contains(&free_bytes), "{free_bytes}");
-        let shortage = pool.thin().shortages()[&v.record().thin.unwrap().group];
+        let shortage = thin::shortages(&pool)[&v.record().thin.unwrap().group];
         assert!(shortage.lasted > Duration::from_secs(18), "{shortage:?}");
 
         assert_holds(&v, 0..end, 9).await;
@@ -46,7 +47,7 @@ fn a_full_pool_refuses_only_new_chunks_and_takes_them_once_a_disk_is_added() {
         add(&pool, &world, 1).await;
         until(&world, 5, "the write continues", || waiting.is_done()).await;
         assert_holds(&v, end + 3..end + 50, 3).await;
-        assert!(pool.thin().shortages().is_empty());
+        assert!(thin::shortages(&pool).is_empty());
     });
 }
 
@@ -88,7 +89,7 @@ fn a_thick_volume_gets_the_room_of_slabs_that_are_being_emptied() {
         pool.volume_create(request("thick", mib, 1, &[]))
             .await
             .unwrap();
-        assert!(pool.thin().slabs().is_empty());
+        assert!(thin::slabs(&pool).is_empty());
         pool.volume_delete("thick").await.unwrap();
         put(&stays, 0..1, 1).await;
     });
@@ -114,7 +115,7 @@ fn lose_snapshots(whose: Option<GiveUpSnapshots>, expected: &[&str]) {
     let world = SimWorld::seeded(5203);
     world.run(async {
         let (pool, events) = thin_pool(&world, &[64]).await;
-        pool.capacity().set(None, None, whose).await.unwrap();
+        capacity::set(&pool, None, None, whose).await.unwrap();
         let mut volumes = BTreeMap::new();
         for (name, on) in [("v", &[][..]), ("other", &[]), ("apart", &["d0"])] {
             volumes.insert(
@@ -140,8 +141,7 @@ fn lose_snapshots(whose: Option<GiveUpSnapshots>, expected: &[&str]) {
             held: Some(true),
             ..Default::default()
         };
-        pool.snapshots()
-            .keep(&names(&["other"]), "held", &hold)
+        snapshots::keep(&pool, &names(&["other"]), "held", &hold)
             .await
             .unwrap();
 
@@ -154,11 +154,11 @@ fn lose_snapshots(whose: Option<GiveUpSnapshots>, expected: &[&str]) {
         });
         assert_eq!(Vec::from_iter(lost), expected);
         assert_eq!(
-            pool.snapshots().get("v", "old").unwrap().1.state == SnapshotState::NoRoom,
+            snapshots::get(&pool, "v", "old").unwrap().1.state == SnapshotState::NoRoom,
             !expected.is_empty()
         );
         assert_holds(&volumes["v"], 2..end, 9).await;
-        let (other, held) = pool.snapshots().get("other", "held").unwrap();
+        let (other, held) = snapshots::get(&pool, "other", "held").unwrap();
         assert!(
             other
                 .read_snapshot(held.uuid, 0, CHUNK as usize)

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use super::*;
 use crate::pool::Feature;
+use crate::pool::{devices, jobs, snapshots, thin};
 use block::simulation::{Effect, Fault, Operations, Stop};
 
 #[test]
@@ -16,16 +17,20 @@ fn a_thin_volume_is_written_grown_reopened_and_leaves_nothing() {
                 .volume_create(thin("v", 1 << 20, copies, &[]))
                 .await
                 .unwrap();
-            assert!(pool.thin().slabs().is_empty());
+            assert!(thin::slabs(&pool).is_empty());
             assert_holds(&v, 0..2, 0).await;
             put(&v, 0..70, 1).await;
             let end = v.size_bytes() / CHUNK;
             pool.volume_grow("v", 2 << 40).await.unwrap();
             put(&v, end..end + 1, 2).await;
             assert_eq!(used_slots(&pool), 71);
-            for slab in pool.thin().slabs() {
+            for slab in thin::slabs(&pool) {
                 assert_eq!(
-                    pool.thin().slab(slab.number).unwrap().record().plexes.len(),
+                    thin::slab(&pool, slab.number)
+                        .unwrap()
+                        .record()
+                        .plexes
+                        .len(),
                     copies
                 );
             }
@@ -58,7 +63,7 @@ fn a_pool_is_exported_and_imported_in_one_process() {
         world.clock().sleep(Duration::from_secs(3)).await;
         pool.close().await.unwrap();
         pool.export().await.unwrap();
-        assert!(!pool.thin().is_in_use() && pool.thin().slabs().is_empty());
+        assert!(!thin::is_in_use(&pool) && thin::slabs(&pool).is_empty());
         pool.import(vec![source(&world, 0)]).await.unwrap();
         let v = pool.volume("v").unwrap();
         put(&v, 4..50, 2).await;
@@ -149,11 +154,11 @@ fn volumes_share_slabs_only_with_those_of_the_same_shape() {
         }
         assert_eq!(groups[0], groups[1]);
         assert_eq!(BTreeSet::from_iter(&groups).len(), 3);
-        let slabs = pool.thin().slabs();
+        let slabs = thin::slabs(&pool);
         assert_eq!(slabs.len(), 3);
         let confined = slabs.iter().find(|slab| slab.group == groups[3]).unwrap();
-        let record = pool.thin().slab(confined.number).unwrap().record();
-        let d2 = pool.devices().get("d2").await.unwrap().uuid;
+        let record = thin::slab(&pool, confined.number).unwrap().record();
+        let d2 = devices::get(&pool, "d2").await.unwrap().uuid;
         assert_eq!(record.placement, [d2]);
         assert!(record.plexes[0].extents().all(|extent| extent.device == d2));
     });
@@ -170,10 +175,10 @@ fn the_next_slab_is_there_before_a_write_needs_it_and_empty_ones_go() {
         let branch = v.record().thin.unwrap().branch;
         assert_eq!(config(&pool).await.branches[&branch].slabs.len(), 2);
         put(&v, 27..200, 1).await;
-        assert!(pool.thin().slabs().len() >= 7);
+        assert!(thin::slabs(&pool).len() >= 7);
         v.write_zeroes(0, 200 * CHUNK, true).await.unwrap();
         until(&world, 30, "one slab is left", || {
-            pool.thin().slabs().len() == 1
+            thin::slabs(&pool).len() == 1
         })
         .await;
         assert_holds(&v, 0..200, 0).await;
@@ -186,10 +191,13 @@ fn a_hard_disk_zeroes_no_slab_and_shows_no_old_data() {
     world.run(async {
         let (pool, _) = thin_pool(&world, &[512]).await;
         world.hard_disk(0, 40 * MIB);
-        pool.thin().set_sizes(ThinSizes {
-            least_slab_bytes: 2048 * MIB,
-            ..ThinSizes::default()
-        });
+        thin::set_sizes(
+            &pool,
+            ThinSizes {
+                least_slab_bytes: 2048 * MIB,
+                ..ThinSizes::default()
+            },
+        );
         let zeroed = Arc::new(AtomicU64::new(0));
         let counter = zeroed.clone();
         world.observe(move |landing| {
@@ -198,7 +206,7 @@ fn a_hard_disk_zeroes_no_slab_and_shows_no_old_data() {
         let old = pool.volume_create(thin("old", 4096, 1, &[])).await.unwrap();
         let new = pool.volume_create(thin("new", 4096, 1, &[])).await.unwrap();
         put(&old, 0..64, 7).await;
-        assert!(pool.thin().slab(0).unwrap().size_bytes() > 100 * MIB);
+        assert!(thin::slab(&pool, 0).unwrap().size_bytes() > 100 * MIB);
         pool.volume_delete("old").await.unwrap();
         until(&world, 30, "the slots are free", || used_slots(&pool) == 0).await;
         for chunk in 0..64 {
@@ -229,8 +237,7 @@ fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
                 step,
             )
             .await;
-            pool.snapshots()
-                .delete(&names(&[&old]), "s", false)
+            snapshots::delete(&pool, &names(&[&old]), "s", false)
                 .await
                 .unwrap();
             pool.volume_delete(&old).await.unwrap();
@@ -253,7 +260,7 @@ fn a_branch_that_nothing_names_is_merged_into_its_only_child() {
 
 /// How many records were visited for the sums over all volumes, and for the map.
 async fn visits(pool: &TestPool) -> u64 {
-    pool.inner.lock().await.totals.visits() + pool.thin().map().visited_records()
+    pool.inner.lock().await.totals.visits() + thin::map(pool).visited_records()
 }
 
 #[test]
@@ -272,7 +279,7 @@ fn a_clone_of_a_large_template_with_data_visits_no_other_and_takes_little_space(
         take_snapshot(&pool, "base", "gold", 0).await;
         world.clock().sleep(Duration::from_secs(10)).await;
         let before = pool.info().await.unwrap();
-        let (visits_before, surveys) = (visits(&pool).await, pool.thin().surveys());
+        let (visits_before, surveys) = (visits(&pool).await, thin::surveys(&pool));
         for number in 0..100 {
             clone_of(&pool, "base", "gold", &format!("c{number}")).await;
         }
@@ -283,7 +290,7 @@ fn a_clone_of_a_large_template_with_data_visits_no_other_and_takes_little_space(
         );
         assert_eq!(after.config_sequence - before.config_sequence, 100);
         assert!(visited <= 5 * 100, "{visited}");
-        assert_eq!((pool.thin().surveys(), used_slots(&pool)), (surveys, 64));
+        assert_eq!((thin::surveys(&pool), used_slots(&pool)), (surveys, 64));
         assert!(before.free_bytes - after.free_bytes <= 100 * 2 * 5 * MIB);
         assert_holds(&pool.volume("c99").unwrap(), chunks[63]..chunks[63] + 1, 1).await;
     });
@@ -320,7 +327,7 @@ fn small_volumes_with_one_copy_depend_on_one_disk_and_take_little_of_it() {
     let world = SimWorld::seeded(5011);
     world.run(async {
         let (pool, _) = thin_pool(&world, &[8192; 3]).await;
-        pool.thin().set_sizes(ThinSizes::default());
+        thin::set_sizes(&pool, ThinSizes::default());
         pool.volume_create(thin("first", 8, 1, &[])).await.unwrap();
         let v = pool.volume_create(thin("v", 8, 1, &[])).await.unwrap();
         put(&v, 0..2, 1).await;
@@ -332,18 +339,21 @@ fn small_volumes_with_one_copy_depend_on_one_disk_and_take_little_of_it() {
         let plexes = Vec::from_iter(records.flat_map(|it| it.plexes));
         let extents = plexes.iter().flat_map(Plex::extents);
         assert_eq!(BTreeSet::from_iter(extents.map(|it| it.device)).len(), 1);
-        assert_eq!(pool.thin().slabs().len(), 1);
-        assert_eq!(pool.thin().slab(0).unwrap().size_bytes(), 18 * MIB);
+        assert_eq!(thin::slabs(&pool).len(), 1);
+        assert_eq!(thin::slab(&pool, 0).unwrap().size_bytes(), 18 * MIB);
     });
 }
 
 /// A pool of one disk whose volume `v` has four chunks in a slab of 1 GiB.
 async fn with_large_slab(world: &SimWorld) -> (TestPool, Arc<EventList>, Arc<Volume<SimDevice>>) {
     let (pool, events) = thin_pool(world, &[8192]).await;
-    pool.thin().set_sizes(ThinSizes {
-        least_slab_bytes: 16384 * MIB,
-        ..ThinSizes::default()
-    });
+    thin::set_sizes(
+        &pool,
+        ThinSizes {
+            least_slab_bytes: 16384 * MIB,
+            ..ThinSizes::default()
+        },
+    );
     let v = pool
         .volume_create(thin("v", 4096, 1, &["d0"]))
         .await
@@ -364,23 +374,22 @@ fn a_write_gets_the_free_slots_of_a_slab_that_is_being_emptied() {
         // A slow job keeps the one that empties the slab in the queue.
         world.add(8192 * MIB, 512);
         add(&pool, &world, 1).await;
-        pool.jobs().set_limit(Some(1)).await.unwrap();
+        jobs::set_limit(&pool, Some(1)).await.unwrap();
         pool.volume_create(request("slow", 64, 1, &["d1"]))
             .await
             .unwrap();
         world.add(128 * MIB, 512);
         add(&pool, &world, 2).await;
         put(&pool.volume("slow").unwrap(), 0..1024, 1).await;
-        pool.jobs()
-            .add_mirror("slow", &names(&["d2"]), Some(8 * CHUNK))
+        jobs::add_mirror(&pool, "slow", &names(&["d2"]), Some(8 * CHUNK))
             .await
             .unwrap();
-        pool.thin().set_sizes(ThinSizes::default());
-        let is_sealed = || pool.thin().slabs().iter().any(|it| it.is_sealed);
+        thin::set_sizes(&pool, ThinSizes::default());
+        let is_sealed = || thin::slabs(&pool).iter().any(|it| it.is_sealed);
         until(&world, 60, "the slab is being emptied", is_sealed).await;
 
         put(&v, 4..8, 2).await;
-        assert!(pool.thin().shortages().is_empty());
+        assert!(thin::shortages(&pool).is_empty());
         assert_holds(&v, 0..4, 1).await;
         assert_holds(&v, 4..8, 2).await;
     });
@@ -400,7 +409,7 @@ fn a_large_slab_with_little_data_is_replaced_by_a_small_one() {
                 Vec::from_iter(slabs.map(|it| it.size_bytes() / MIB))
             };
             assert_eq!(sizes(), [1024]);
-            pool.thin().set_sizes(ThinSizes::default());
+            thin::set_sizes(&pool, ThinSizes::default());
             v.write_zeroes(chunks * CHUNK, (4 - chunks) * CHUNK, true)
                 .await
                 .unwrap();
@@ -426,7 +435,7 @@ fn a_large_slab_that_its_volumes_are_leaving_gets_no_job_of_its_own() {
             Ok(())
         });
         regroup.await.unwrap();
-        pool.thin().set_sizes(ThinSizes::default());
+        thin::set_sizes(&pool, ThinSizes::default());
         world.clock().sleep(Duration::from_secs(60)).await;
         assert!(!events.any(|it| matches!(it, PoolEvent::JobStarted { .. })));
     });
@@ -438,10 +447,13 @@ fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
     let world = SimWorld::seeded(5006);
     world.run(async {
         let (pool, _) = thin_pool(&world, &[64 << 10]).await;
-        pool.thin().set_sizes(ThinSizes {
-            chunk_bytes: 4096,
-            ..ThinSizes::default()
-        });
+        thin::set_sizes(
+            &pool,
+            ThinSizes {
+                chunk_bytes: 4096,
+                ..ThinSizes::default()
+            },
+        );
         let commits = async || pool.info().await.unwrap().config_sequence;
         let (before, visits_before) = (commits().await, visits(&pool).await);
         for number in 0..count {
@@ -452,7 +464,7 @@ fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
         assert_eq!(commits().await - before, count);
         let visited = visits(&pool).await - visits_before;
         assert!(visited <= 5 * count, "{visited}");
-        assert!(pool.thin().surveys() <= 1);
+        assert!(thin::surveys(&pool) <= 1);
         let (before, volumes) = (commits().await, pool.volumes());
         let writes = volumes
             .iter()
@@ -468,19 +480,19 @@ fn many_volumes_cost_one_commit_each_and_nothing_at_rest() {
             "{}",
             commits().await - before
         );
-        assert_eq!(pool.thin().slabs().len(), 1);
+        assert_eq!(thin::slabs(&pool).len(), 1);
 
         world.clock().sleep(Duration::from_secs(20)).await;
-        let before = (commits().await, pool.thin().surveys());
+        let before = (commits().await, thin::surveys(&pool));
         world.record();
         world.clock().sleep(Duration::from_secs(20)).await;
-        assert_eq!((commits().await, pool.thin().surveys()), before);
+        assert_eq!((commits().await, thin::surveys(&pool)), before);
         assert_eq!(world.history(), (0, 0));
         pool.grant("v7", "iqn.2026-11.test:a", pool_config::Access::Rw)
             .await
             .unwrap();
         world.clock().sleep(Duration::from_secs(2)).await;
-        assert_eq!(pool.thin().surveys(), before.1);
+        assert_eq!(thin::surveys(&pool), before.1);
     });
 }
 
@@ -495,15 +507,14 @@ fn deleted_ancestors_do_not_each_rewrite_the_oldest_entries() {
             100,
         )
         .await;
-        let slabs = pool.thin().slabs();
+        let slabs = thin::slabs(&pool);
         let full = slabs.iter().find(|it| it.free_slots == 0).unwrap().number;
         for step in 1..=8 {
             let old = format!("v{}", step - 1);
             take_snapshot(&pool, &old, "s", 0).await;
             let clone = clone_of(&pool, &old, "s", &format!("v{step}")).await;
             put(&clone, 70 + step..71 + step, step).await;
-            pool.snapshots()
-                .delete(&names(&[&old]), "s", false)
+            snapshots::delete(&pool, &names(&[&old]), "s", false)
                 .await
                 .unwrap();
         }
@@ -516,7 +527,7 @@ fn deleted_ancestors_do_not_each_rewrite_the_oldest_entries() {
         );
         while config(&pool).await.branches.len() > 1 {
             assert!(world.time() < deadline, "the branches were not merged");
-            let slabs = pool.thin().slabs().into_iter();
+            let slabs = thin::slabs(&pool).into_iter();
             owners.extend(
                 slabs
                     .filter(|it| it.number == full)
@@ -550,8 +561,7 @@ fn deleted_volumes_and_stores_leave_no_records_and_no_checksums_in_memory() {
             let volume = pool.volume_create(mirror).await.unwrap();
             take_snapshot(&pool, "v", "s", 0).await;
             put(&volume, 0..1, 1).await;
-            pool.snapshots()
-                .delete(&names(&["v"]), "s", false)
+            snapshots::delete(&pool, &names(&["v"]), "s", false)
                 .await
                 .unwrap();
             world.clock().sleep(Duration::from_secs(2)).await;

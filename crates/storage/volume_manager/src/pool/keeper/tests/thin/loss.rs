@@ -6,6 +6,7 @@ use reservation::LostUntil;
 use super::super::rolled_back::{RECORDED, start};
 use super::*;
 use crate::pool::{Lack, Recovery};
+use crate::pool::{devices, forecast, recover_keys, repair, servers};
 use block::simulation::Stop;
 
 mod crashes;
@@ -33,8 +34,8 @@ async fn three_volumes(world: &SimWorld, pool: &TestPool) {
     for (name, number) in [("a", 1), ("b", 2), ("c", 3)] {
         put(&pool.volume(name).unwrap(), 0..2, number).await;
     }
-    let d0 = pool.devices().get("d0").await.unwrap().uuid;
-    assert!(pool.thin().slab(0).unwrap().record().plexes[0].is_on(d0));
+    let d0 = devices::get(pool, "d0").await.unwrap().uuid;
+    assert!(crate::pool::thin::slab(pool, 0).unwrap().record().plexes[0].is_on(d0));
 }
 
 pub(super) async fn with_three_volumes(world: &SimWorld) -> TestPool {
@@ -45,7 +46,7 @@ pub(super) async fn with_three_volumes(world: &SimWorld) -> TestPool {
 
 /// Kills the daemon, and damages both tables of the slab on d0.
 fn with_damaged_table(world: &SimWorld, pool: &TestPool) -> SimWorld {
-    let extent = pool.thin().slab(0).unwrap().record().plexes[0].columns[0].extents[0];
+    let extent = crate::pool::thin::slab(pool, 0).unwrap().record().plexes[0].columns[0].extents[0];
     let after = world.after(Stop::Kill, 1);
     let geometry = volume::thin::Geometry::new(2 * MIB, CHUNK as u32, true).unwrap();
     for table in geometry.table_offsets() {
@@ -68,8 +69,8 @@ async fn only_readers_stop(pool: &TestPool) -> String {
     }
     let c = pool.volume("c").unwrap();
     assert_holds(&c, 0..2, 3).await;
-    assert_eq!(pool.thin().trouble(&c), None);
-    let trouble = pool.thin().trouble(&pool.volume("a").unwrap()).unwrap();
+    assert_eq!(crate::pool::thin::trouble(pool, &c), None);
+    let trouble = crate::pool::thin::trouble(pool, &pool.volume("a").unwrap()).unwrap();
     assert!(trouble.reason.contains("slab:0"), "{trouble:?}");
     trouble.advice
 }
@@ -86,12 +87,12 @@ fn a_missing_slab_stops_its_readers_as_forecast_until_its_device_returns() {
     let world = SimWorld::seeded(5300);
     let world = world.run(async {
         let pool = with_three_volumes(&world).await;
-        let devices = pool.devices().list().await;
+        let devices = devices::list(&pool).await;
         let others = devices
             .iter()
             .filter(|it| it.name != "d0")
             .map(|it| it.uuid);
-        let forecast = pool.forecasts().with(&others.collect()).await;
+        let forecast = forecast::with(&pool, &others.collect()).await;
         assert_eq!(
             forecast.examples,
             [("a".into(), Lack::Data), ("b".into(), Lack::Data)]
@@ -106,8 +107,7 @@ fn a_missing_slab_stops_its_readers_as_forecast_until_its_device_returns() {
                 .contains("bring its devices back")
         );
         world.clock().sleep(Duration::from_secs(10)).await;
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
         assert_holds(&pool.volume("a").unwrap(), 0..2, 1).await;
@@ -133,8 +133,7 @@ fn lose_an_entry(seed: u64) {
             .unwrap()
             .fail("it has lost power");
         world.power_cycle(0);
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
         put(&a, 5..6, 6).await;
@@ -152,7 +151,7 @@ fn a_slab_that_is_lost_or_damaged_can_be_given_up_or_deleted_with_its_volumes() 
         let world = SimWorld::seeded(5301);
         let world = world.run(async {
             let pool = with_three_volumes(&world).await;
-            let refusal = pool.thin().give_up_lost_slabs("a").await;
+            let refusal = crate::pool::thin::give_up_lost_slabs(&pool, "a").await;
             assert!(matches!(
                 refusal,
                 Err(PoolError::Job(JobError::Nothing { .. }))
@@ -169,7 +168,7 @@ fn a_slab_that_is_lost_or_damaged_can_be_given_up_or_deleted_with_its_volumes() 
                 &[1, 2, 3]
             };
             let (pool, events) = start(&world, disks, Counters::new()).await;
-            pool.thin().set_sizes(small_sizes());
+            crate::pool::thin::set_sizes(&pool, small_sizes());
             assert!(
                 only_readers_stop(&pool)
                     .await
@@ -191,7 +190,9 @@ fn a_slab_that_is_lost_or_damaged_can_be_given_up_or_deleted_with_its_volumes() 
                 "{refusal}"
             );
             if is_given_up {
-                pool.thin().give_up_lost_slabs("a").await.unwrap();
+                crate::pool::thin::give_up_lost_slabs(&pool, "a")
+                    .await
+                    .unwrap();
                 let a = pool.volume_accept_rollback("a", None).await.unwrap();
                 assert_holds(&a, 0..2, 0).await;
                 put(&a, 0..1, 4).await;
@@ -201,7 +202,7 @@ fn a_slab_that_is_lost_or_damaged_can_be_given_up_or_deleted_with_its_volumes() 
                 pool.volume_delete("b").await.unwrap();
             }
             until(&world, 30, "only a missing slab is gone", || {
-                pool.thin().slab(0).is_some() == is_damaged
+                crate::pool::thin::slab(&pool, 0).is_some() == is_damaged
             })
             .await;
             assert_holds(&pool.volume("c").unwrap(), 0..2, 3).await;
@@ -214,16 +215,19 @@ fn a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_
     let world = SimWorld::seeded(5311);
     let world = world.run(async {
         let (pool, _) = thin_pool(&world, &[64]).await;
-        pool.thin().set_sizes(ThinSizes {
-            least_slab_bytes: 16 * MIB,
-            most_slab_bytes: 16 * MIB,
-            ..small_sizes()
-        });
+        crate::pool::thin::set_sizes(
+            &pool,
+            ThinSizes {
+                least_slab_bytes: 16 * MIB,
+                most_slab_bytes: 16 * MIB,
+                ..small_sizes()
+            },
+        );
         let volume = pool.volume_create(thin("a", 16, 1, &[])).await.unwrap();
         for chunk in 0..90 {
             put(&volume, chunk..chunk + 1, chunk + 1).await;
         }
-        let slab = pool.thin().slab(0).unwrap().record();
+        let slab = crate::pool::thin::slab(&pool, 0).unwrap().record();
         let after = world.after(Stop::Kill, 1);
         let geometry = volume::thin::Geometry::new(slab.size_bytes, CHUNK as u32, true).unwrap();
         for table in geometry.table_offsets() {
@@ -248,7 +252,9 @@ fn a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_
     let world = world.run(async {
         let (pool, events) = restart(&world, &[0]).await;
         assert!(get(&pool.volume("a").unwrap(), 40).await.is_err());
-        pool.thin().give_up_lost_slabs("a").await.unwrap();
+        crate::pool::thin::give_up_lost_slabs(&pool, "a")
+            .await
+            .unwrap();
         assert!(get(&pool.volume("a").unwrap(), 40).await.is_err());
         let volume = pool.volume_accept_rollback("a", None).await.unwrap();
         assert_rest(&pool).await;
@@ -286,8 +292,7 @@ fn a_reverted_slab_stops_its_readers_until_each_is_accepted() {
                 world.swap(0, old);
                 world.reconnect(0);
                 assert!(get(&pool.volume("a").unwrap(), 0).await.is_err());
-                pool.devices()
-                    .online("d0", source(&world, 0))
+                devices::online(&pool, "d0", source(&world, 0))
                     .await
                     .unwrap();
             } else {
@@ -348,11 +353,11 @@ fn after_a_recovery_nothing_is_erased_until_the_operator_agrees() {
         }
         pool.volume_delete("a").await.unwrap();
         world.clock().sleep(Duration::from_secs(20)).await;
-        assert!(pool.thin().is_reclaim_held());
+        assert!(crate::pool::thin::is_reclaim_held(&pool));
         assert_eq!(used_slots(&pool), 7);
-        pool.thin().reclaim().await.unwrap();
+        crate::pool::thin::reclaim(&pool).await.unwrap();
         until(&world, 30, "the rest is erased", || used_slots(&pool) == 2).await;
-        assert!(pool.thin().reclaim().await.is_err());
+        assert!(crate::pool::thin::reclaim(&pool).await.is_err());
         assert_holds(&pool.volume("b").unwrap(), 0..2, 2).await;
         delete_all(&world, &pool).await;
     });
@@ -381,7 +386,9 @@ fn a_volume_whose_own_copy_is_lost_keeps_its_chunks_and_snapshots() {
                 let fault = pool.volume("a").unwrap().fault().unwrap();
                 assert!(fault.contains("a --without-lost-slabs"), "{fault}");
             }
-            pool.thin().give_up_lost_slabs("a").await.unwrap();
+            crate::pool::thin::give_up_lost_slabs(&pool, "a")
+                .await
+                .unwrap();
             let a = pool.volume_accept_rollback("a", None).await.unwrap();
             assert_holds(&a, 0..2, 1).await;
             a.write_atomic(0, chunk_of(4)).await.unwrap();
@@ -447,11 +454,11 @@ fn a_whole_pool_that_was_reverted_is_accepted_volume_by_volume() {
         let old = world.image(0);
         put(&pool.volume("a").unwrap(), 0..2, 2).await;
         world.clock().sleep(2 * RECORDED).await;
-        (world.with_images(vec![old]), pool.servers().counters())
+        (world.with_images(vec![old]), servers::counters(&pool))
     });
     world.run(async {
         let (pool, _) = start(&world, &[0], counters).await;
-        assert!(pool.thin().is_reclaim_held());
+        assert!(crate::pool::thin::is_reclaim_held(&pool));
         for name in ["a", "b"] {
             let fault = pool.volume(name).unwrap().fault().unwrap();
             assert!(
@@ -461,15 +468,14 @@ fn a_whole_pool_that_was_reverted_is_accepted_volume_by_volume() {
             pool.volume_accept_rollback(name, None).await.unwrap();
             assert_holds(&*recover_keys(&pool, name).await, 0..2, 1).await;
         }
-        pool.thin().reclaim().await.unwrap();
+        crate::pool::thin::reclaim(&pool).await.unwrap();
         delete_all(&world, &pool).await;
     });
 }
 
 async fn recover_keys(pool: &TestPool, name: &str) -> Arc<Volume<SimDevice>> {
-    let token = pool.keys_recovery().inspect(name).await.unwrap().versions[0].token;
-    pool.keys_recovery()
-        .recover(name, "d0", token, LostUntil::Registered)
+    let token = recover_keys::inspect(pool, name).await.unwrap().versions[0].token;
+    recover_keys::recover(pool, name, "d0", token, LostUntil::Registered)
         .await
         .unwrap()
 }
@@ -481,19 +487,21 @@ fn a_thin_volume_is_reopened_with_the_last_copy_of_its_mirrored_slab() {
         let (pool, events) = thin_pool(&world, &[64; 5]).await;
         let v = pool.volume_create(thin("v", 8, 2, &[])).await.unwrap();
         put(&v, 0..2, 1).await;
-        let (slab, published) = (pool.thin().slab(0).unwrap(), pool.inner.published());
+        let (slab, published) = (
+            crate::pool::thin::slab(&pool, 0).unwrap(),
+            pool.inner.published(),
+        );
         let mut devices = Vec::from_iter(slab.record().plexes.iter().map(|it| it.log.device));
         let is_own = |device: &Uuid| v.record().plexes.iter().any(|it| it.is_on(*device));
         devices.sort_by_key(is_own);
         assert!(!is_own(&devices[0]));
         let [last, first] = [0, 1].map(|at| published.devices[&devices[at]].clone());
-        pool.repairs().suspend(0).await.unwrap();
-        pool.devices().fail(&first.name()).await.unwrap();
+        repair::suspend(&pool, 0).await.unwrap();
+        devices::fail(&pool, &first.name()).await.unwrap();
         v.write(0, chunk_of(2)).await.unwrap();
         last.fail("it has lost power");
         let disk = last.name()[1..].parse().unwrap();
-        pool.devices()
-            .online(&last.name(), source(&world, disk))
+        devices::online(&pool, &last.name(), source(&world, disk))
             .await
             .unwrap();
         assert!(

@@ -1,6 +1,7 @@
 //! Conversions between thick and thin, moves of thin volumes, and slabs under the jobs of ordinary volumes.
 
 use super::*;
+use crate::pool::jobs;
 use crate::pool::jobs::{JobControl, JobInfo, JobState, Migrate, WhichPlex};
 use crate::pool::{Convert, MoveError};
 
@@ -37,8 +38,7 @@ async fn poison(world: &SimWorld, pool: &TestPool, disk: usize, number: u64) {
 }
 
 async fn job_of(pool: &TestPool, volume: &str) -> Option<JobInfo> {
-    pool.jobs()
-        .of_volumes(&[pool.volume(volume).unwrap()])
+    jobs::of_volumes(pool, &[pool.volume(volume).unwrap()])
         .await
         .into_iter()
         .next()
@@ -47,12 +47,12 @@ async fn job_of(pool: &TestPool, volume: &str) -> Option<JobInfo> {
 /// Waits until no volume and no slab has a job.
 async fn jobs_end(world: &SimWorld, pool: &TestPool) {
     for _ in 0..6000 {
-        if pool.jobs().list().await.is_empty() {
+        if jobs::list(pool).await.is_empty() {
             return;
         }
         world.clock().sleep(ms(50)).await;
     }
-    panic!("the jobs do not end: {:#?}", pool.jobs().list().await);
+    panic!("the jobs do not end: {:#?}", jobs::list(pool).await);
 }
 
 /// Waits until the job of a volume is stalled, and returns the reason.
@@ -68,7 +68,7 @@ async fn stall_of(world: &SimWorld, pool: &TestPool, volume: &str) -> String {
 
 /// The devices of each copy of a volume, as operators see them.
 async fn copies_of(pool: &TestPool, volume: &str) -> Vec<String> {
-    let plexes = pool.jobs().plexes(volume).await.unwrap().into_iter();
+    let plexes = jobs::plexes(pool, volume).await.unwrap().into_iter();
     let mut copies = Vec::from_iter(plexes.map(|mut plex| {
         plex.devices.sort();
         plex.devices.join("+")

@@ -4,6 +4,7 @@ use pool_config::{Reader, TenantRecord};
 
 use super::*;
 use crate::pool::{KeepSnapshot, NewClone};
+use crate::pool::{snapshots, tenants, thin};
 
 /// The chunks of the tenant's volume.
 const CHUNKS: u64 = 16;
@@ -16,7 +17,7 @@ async fn with_tenant(world: &SimWorld, quota_mib: u64) -> (TestPool, Arc<Volume<
         volumes_max: 10,
         ..TenantRecord::default()
     };
-    pool.tenants().create("acme", &tenant).await.unwrap();
+    tenants::create(&pool, "acme", &tenant).await.unwrap();
     let v = pool.volume_create(thin("acme/v", 1, 1, &[])).await.unwrap();
     (pool, v)
 }
@@ -33,9 +34,7 @@ async fn rewrite(world: &SimWorld, pool: &TestPool, number: u64) {
 }
 
 async fn mark(pool: &TestPool, name: &str, keep: KeepSnapshot) -> Result<(), PoolError> {
-    pool.snapshots()
-        .keep(&names(&["acme/v"]), name, &keep)
-        .await
+    snapshots::keep(pool, &names(&["acme/v"]), name, &keep).await
 }
 
 fn held() -> KeepSnapshot {
@@ -116,7 +115,7 @@ fn a_lowered_quota_costs_snapshots_only_as_the_tenant_writes() {
         for number in 1..=4 {
             rewrite(&world, &pool, number).await;
         }
-        let lower = pool.tenants().change("acme", |it| it.quota_bytes = 0);
+        let lower = tenants::change(&pool, "acme", |it| it.quota_bytes = 0);
         lower.await.unwrap();
         settle(&world).await;
         assert_eq!(good(&v), ["s1", "s2", "s3", "s4"]);
@@ -140,14 +139,12 @@ fn the_snapshot_that_a_clone_is_filled_from_counts_unless_it_may_be_lost() {
                 snapshot: "s1".into(),
                 reader,
             };
-            let clone = pool
-                .snapshots()
-                .create_clone(request("acme/c", 0, 1, &[]), &source);
+            let clone = snapshots::create_clone(&pool, request("acme/c", 0, 1, &[]), &source);
             clone.await.map(drop)
         };
         let refusal = create(Reader::Clone).await;
         assert!(matches!(refusal, Err(PoolError::OverQuota { .. })));
-        assert_eq!(pool.tenants().usage_of("acme").bytes, MIB);
+        assert_eq!(tenants::usage_of(&pool, "acme").bytes, MIB);
         create(Reader::UnreservedClone).await.unwrap();
     });
 }
@@ -159,11 +156,11 @@ fn the_slabs_of_a_tenant_are_small_beside_its_quota() {
         let (pool, v) = with_tenant(&world, 160).await;
         world.add(8192 * MIB, 512);
         add(&pool, &world, 1).await;
-        pool.thin().set_sizes(ThinSizes::default());
+        thin::set_sizes(&pool, ThinSizes::default());
         pool.volume_grow("acme/v", 100 * MIB).await.unwrap();
         put(&v, 0..1, 1).await;
         settle(&world).await;
-        assert_eq!(pool.thin().slabs().len(), 1);
-        assert_eq!(pool.thin().slab(0).unwrap().size_bytes(), 10 * MIB);
+        assert_eq!(thin::slabs(&pool).len(), 1);
+        assert_eq!(thin::slab(&pool, 0).unwrap().size_bytes(), 10 * MIB);
     });
 }

@@ -1,6 +1,7 @@
 //! The clients, and their model of what was acknowledged. It shares no code with the pool.
 
 use super::*;
+use crate::pool::thin;
 use private_region::PrivateRegionError;
 
 /// The volumes, and their sizes in MiB. One MiB is a region, or with [`SmallLogs`] an extent.
@@ -94,7 +95,7 @@ impl History {
             return false;
         }
         if blocks.is_some() {
-            let slabs = head.pool.thin().slabs_read_by(&record);
+            let slabs = thin::slabs_read_by(&head.pool, &record);
             return has_copy(volume)
                 && (record.thin.is_none() || slabs.iter().all(|slab| has_copy(slab)));
         }

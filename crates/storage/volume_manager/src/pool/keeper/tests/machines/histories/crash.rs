@@ -4,6 +4,7 @@
 //! there. In the others, the daemons start, clients write a little, and the partition ends. Then all copies must become equal.
 
 use super::*;
+use crate::pool::devices;
 
 /// The average number of writes that land between two crash points: in a quiet pool, and during a fault or a write of a client.
 const LANDINGS: [u64; 2] = [100, 14];
@@ -228,7 +229,7 @@ impl History {
     /// Whether every volume is open, and each of its copies is current unless a disk of it is dead or has failed.
     async fn is_back(&self, pool: &LentPool) -> bool {
         let net = &self.site.net;
-        let devices = pool.devices().list_without_volumes().await;
+        let devices = devices::list_without_volumes(pool).await;
         let is_lost = |extent: &Extent| {
             let device = devices.iter().find(|it| it.uuid == extent.device);
             device.is_none_or(|it| it.failed.is_some() || net.world.is_dead(net.disk(&it.path)))

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::Writer;
+use crate::pool::jobs;
 
 #[test]
 fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
@@ -21,7 +22,7 @@ fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
         head.add("b1").await.unwrap();
         head.add("w1").await.unwrap();
         for name in ["v", "large"] {
-            head.pool.jobs().add_mirror(name, &[], None).await.unwrap();
+            jobs::add_mirror(&head.pool, name, &[], None).await.unwrap();
         }
         assert_eq!(volume.deallocates(), Some(false));
         site.until("the pool is protected", is_protected).await;

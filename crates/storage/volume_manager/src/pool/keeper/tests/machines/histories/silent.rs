@@ -6,6 +6,7 @@ use damage::{Auditor, Faults, Ledger, PageFaults, Scene, Served};
 
 use super::*;
 use crate::VolumeError;
+use crate::pool::block_checksums;
 
 /// A disk may have been out of reach for so long after a fault has ended.
 const AFTERMATH: Duration = Duration::from_secs(10);
@@ -212,7 +213,7 @@ impl History {
         let (name, _) = self.pick(&VOLUMES).unwrap();
         let is_on = pool.volume(name)?.record().checksums.is_some();
         if !is_on || self.chance(0..400) == 0 {
-            pool.checksums().set(name, !is_on).await?;
+            block_checksums::set(pool, name, !is_on).await?;
             self.site
                 .note(format!("the operator gives {name} checksums: {}", !is_on));
         }

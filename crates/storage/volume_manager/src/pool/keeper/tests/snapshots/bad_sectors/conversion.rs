@@ -1,6 +1,7 @@
 //! Tables and maps of an older version get their duplicates, and duplicates move.
 
 use super::*;
+use crate::pool::maps;
 
 const OLD: Setup = Setup {
     disks: 1,
@@ -135,7 +136,7 @@ fn a_store_without_room_keeps_its_reservation_and_is_converted_when_there_is_roo
         case.fill_device("d0").await;
         case.reserve("s").await.unwrap();
         NEW.withhold(&case.pool);
-        let lacks = || case.pool.maps().without_duplicate();
+        let lacks = || maps::without_duplicate(&case.pool);
         until(&case.world, 30, "the lack is known", || !lacks().is_empty()).await;
         assert!(
             matches!(&lacks()[..], [(store, why)] if store == STORES[0] && why.contains("MiB")),
@@ -205,7 +206,7 @@ fn the_duplicate_of_a_map_makes_way_when_the_map_grows() {
             .keeper
             .lock_snapshots(case.pool.volume("z").unwrap().uuid())
             .await;
-        case.pool.maps().extend(&map, 256..bits).await.unwrap();
+        maps::extend(&case.pool, &map, 256..bits).await.unwrap();
         drop(turn);
         assert_ne!(map.mirror().duplicate(), before);
         for part in volume::bit_sectors::parts_of(bits) {

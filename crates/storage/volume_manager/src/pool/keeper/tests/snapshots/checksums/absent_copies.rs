@@ -5,6 +5,7 @@ use super::thin_volumes::thin_case;
 use super::*;
 use crate::pool::jobs::WhichPlex;
 use crate::pool::repair::RepairAfter;
+use crate::pool::{devices, integrity, jobs, repair, snapshots};
 
 impl Case {
     /// The volume or slab that has the page [`LOST`] of `v`, and the offset there.
@@ -20,13 +21,11 @@ impl Case {
         self.until_idle().await;
         let plex = (0..2).find(|plex| self.place(&part, Area::Public { plex: *plex }, at).0 == 0);
         self.damage(&part, plex.unwrap(), at);
-        self.pool.devices().fail("d1").await.unwrap();
+        devices::fail(&self.pool, "d1").await.unwrap();
     }
 
     async fn bring_back(&self) {
-        self.pool
-            .devices()
-            .online("d1", source(&self.world, 1))
+        devices::online(&self.pool, "d1", source(&self.world, 1))
             .await
             .unwrap();
         self.until_idle().await;
@@ -45,9 +44,7 @@ impl Case {
             Ok(())
         });
         anywhere.await.unwrap();
-        self.pool
-            .repairs()
-            .set_after(RepairAfter::Seconds(5))
+        repair::set_after(&self.pool, RepairAfter::Seconds(5))
             .await
             .unwrap();
         self.strand((part, at)).await;
@@ -87,7 +84,7 @@ fn an_unreadable_sector_costs_no_snapshot_while_a_copy_is_detached() {
         case.until_idle().await;
         let mut places = (0..2).map(|plex| case.place(&case.v, Area::Public { plex }, LOST));
         let (_, at) = places.find(|it| it.0 == 0).unwrap();
-        case.pool.devices().fail("d1").await.unwrap();
+        devices::fail(&case.pool, "d1").await.unwrap();
         let unreadable = Fault::new(Effect::Error).on(Operations::READS);
         case.world.inject(0, unreadable.range(at..at + PAGE));
         let write = |at| case.v.write(at, numbered(2, PAGE));
@@ -106,7 +103,7 @@ fn a_block_that_was_lost_before_waits_for_no_copy() {
         case.damage_all(&slab, at);
         case.v.write(CHUNK, numbered(2, PAGE)).await.unwrap();
         case.take("t").await;
-        case.pool.devices().fail("d1").await.unwrap();
+        devices::fail(&case.pool, "d1").await.unwrap();
         case.v.write(CHUNK, numbered(3, PAGE)).await.unwrap();
         assert_eq!(others(&case.v, 1).await, [(CHUNK, Some(3)), (LOST, None)]);
     });
@@ -119,12 +116,8 @@ fn a_rollback_waits_for_the_copy_or_is_refused_if_the_damage_is_known() {
             case.take("s").await;
             case.v.write(LOST, numbered(2, PAGE)).await.unwrap();
             case.strand((case.store(), CHUNK + LOST)).await;
-            let roll_back = async || {
-                case.pool
-                    .snapshots()
-                    .roll_back(&names(&["v"]), "s", None)
-                    .await
-            };
+            let roll_back =
+                async || snapshots::roll_back(&case.pool, &names(&["v"]), "s", None).await;
             if is_known {
                 assert_eq!(damaged_in(&case.v, "s").await, [LOST]);
                 let refusal = roll_back().await.unwrap_err().to_string();
@@ -172,7 +165,7 @@ fn a_repair_that_waits_ends_when_the_block_is_overwritten_or_the_device_is_evacu
             case.stall_repair().await;
             match overwrites {
                 true => case.v.write(LOST, numbered(2, PAGE)).await.unwrap(),
-                false => drop(case.pool.devices().evacuate("d1", None).await.unwrap()),
+                false => drop(jobs::evacuate(&case.pool, "d1", None).await.unwrap()),
             }
             case.until_idle().await;
             assert_eq!(others(&case.v, 1).await, [(LOST, overwrites.then_some(2))]);
@@ -194,9 +187,7 @@ fn a_copy_is_removed_only_after_it_has_repaired_the_volume_and_its_snapshots() {
             case.damage(&case.v, plex, MIB + plex as u64 * PAGE);
             case.damage(&case.store(), plex, CHUNK + LOST + plex as u64 * PAGE);
         }
-        case.pool
-            .jobs()
-            .remove_mirror("v", WhichPlex::On("d1".into()))
+        jobs::remove_mirror(&case.pool, "v", WhichPlex::On("d1".into()))
             .await
             .unwrap();
         until(&case.world, 60, "the store has followed", || {
@@ -212,9 +203,7 @@ fn a_copy_is_removed_only_after_it_has_repaired_the_volume_and_its_snapshots() {
 fn an_evacuation_waits_for_a_device_that_fails_after_it_has_begun() {
     summed(3, 4, &["d0", "d1"], async |case| {
         case.damage(&case.v, 0, 3 * MIB);
-        case.pool
-            .devices()
-            .evacuate("d1", Some(MIB / 4))
+        jobs::evacuate(&case.pool, "d1", Some(MIB / 4))
             .await
             .unwrap();
         case.lose_second_copy().await;
@@ -228,9 +217,7 @@ fn removing_the_detached_copy_lets_the_write_continue() {
         case.take("s").await;
         case.strand(case.home_of_page()).await;
         assert!(case.v.write(CHUNK, numbered(2, PAGE)).await.is_err());
-        case.pool
-            .jobs()
-            .remove_mirror("v", WhichPlex::On("d1".into()))
+        jobs::remove_mirror(&case.pool, "v", WhichPlex::On("d1".into()))
             .await
             .unwrap();
         case.v.write(CHUNK, numbered(2, PAGE)).await.unwrap();
@@ -256,13 +243,15 @@ impl Case {
 #[test]
 fn a_cancelled_copy_repairs_what_the_old_one_has_lost_meanwhile() {
     let test = async |case: Case| {
-        let (jobs, (part, at)) = (case.pool.jobs(), case.home_of_page());
-        jobs.add_mirror("v", &names(&["d1"]), Some(MIB / 8))
+        let (part, at) = case.home_of_page();
+        jobs::add_mirror(&case.pool, "v", &names(&["d1"]), Some(MIB / 8))
             .await
             .unwrap();
         case.until_copied(&part, 1, at).await;
         case.damage(&part, 0, at);
-        jobs.control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&case.pool, "v", JobControl::Cancel)
+            .await
+            .unwrap();
         case.until_idle().await;
         assert_eq!(part.record().plexes.len(), 1);
         assert_eq!(others(&case.v, 1).await, []);
@@ -278,9 +267,7 @@ fn a_cancelled_copy_repairs_what_the_old_one_has_lost_meanwhile() {
 #[test]
 fn a_job_keeps_a_detached_copy_for_damage_that_nobody_has_read() {
     summed(3, 4, &["d0", "d1"], async |case| {
-        case.pool
-            .devices()
-            .evacuate("d1", Some(MIB / 4))
+        jobs::evacuate(&case.pool, "d1", Some(MIB / 4))
             .await
             .unwrap();
         case.lose_second_copy().await;
@@ -295,8 +282,7 @@ fn a_job_keeps_a_detached_copy_for_damage_that_nobody_has_read() {
 #[test]
 fn a_cancelled_copy_repairs_from_a_region_that_it_has_only_in_part() {
     summed(2, 1, &["d0"], async |case| {
-        let jobs = case.pool.jobs();
-        jobs.add_mirror("v", &names(&["d1"]), Some(MIB / 16))
+        jobs::add_mirror(&case.pool, "v", &names(&["d1"]), Some(MIB / 16))
             .await
             .unwrap();
         case.pass(10).await;
@@ -305,7 +291,9 @@ fn a_cancelled_copy_repairs_from_a_region_that_it_has_only_in_part() {
             1
         );
         case.damage(&case.v, 0, 0);
-        jobs.control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&case.pool, "v", JobControl::Cancel)
+            .await
+            .unwrap();
         assert_eq!(others(&case.v, 1).await, []);
     });
 }
@@ -313,15 +301,11 @@ fn a_cancelled_copy_repairs_from_a_region_that_it_has_only_in_part() {
 #[test]
 fn a_cancel_verifies_up_to_the_position_of_the_copier_and_everything_if_that_is_unknown() {
     let verified = |case: &Case| {
-        let ranges = case
-            .pool
-            .integrity()
-            .filled_in(&case.v, &[&case.v.record().plexes[1]]);
+        let ranges = integrity::filled_in(&case.pool, &case.v, &[&case.v.record().plexes[1]]);
         Vec::from_iter(ranges.iter().map(|it| (it.start / MIB, it.end / MIB)))
     };
     summed(2, 9, &["d0"], async |case| {
-        let jobs = case.pool.jobs();
-        jobs.add_mirror("v", &names(&["d1"]), Some(MIB / 16))
+        jobs::add_mirror(&case.pool, "v", &names(&["d1"]), Some(MIB / 16))
             .await
             .unwrap();
         case.pass(3).await;

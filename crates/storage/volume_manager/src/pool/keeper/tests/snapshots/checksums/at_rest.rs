@@ -5,6 +5,7 @@ use volume::regions::MAX_REGIONS;
 
 use super::*;
 use crate::pool::create::Purpose;
+use crate::pool::integrity;
 
 /// A mirror with 3 MiB of ones and their checksums at rest, as docs/on-disk-format.md describes them. No keeper runs.
 fn earlier(test: impl AsyncFnOnce(Case)) {
@@ -78,7 +79,7 @@ fn they_decide_between_copies_and_are_deleted() {
         case.after_restart(async |case| {
             case.until_converted().await;
             assert_eq!(case.state("v"), ChecksumState::default());
-            assert_eq!(case.pool.integrity().counters().repaired_bytes, 2 * PAGE);
+            assert_eq!(integrity::counters(&case.pool).repaired_bytes, 2 * PAGE);
             assert_eq!(others(&case.v, 3).await, []);
             assert!(case.verify("v").await.mismatches.is_empty());
         })

@@ -5,6 +5,7 @@ use super::sources::LOST;
 use super::thin_volumes::thin_case;
 use super::*;
 use crate::pool::keeper::tests::thin::thin;
+use crate::pool::transfers;
 
 impl Case {
     /// Damages the page [`LOST`] in all copies, and waits until that is in the record.
@@ -174,10 +175,10 @@ fn the_lost_block_of_an_image_fails_in_the_restored_volume() {
                 checksums: Some(true),
                 ..thin(name, 1, 1, &["d0"])
             };
-            let (volume, id) = case.pool.transfers().create(request).await.unwrap();
+            let (volume, id) = transfers::create(&case.pool, request).await.unwrap();
             let data = crate::pool::TransferData::Data(image.clone().into());
             case.pool.transfer_part(name, id, 0, data).await.unwrap();
-            case.pool.transfers().finish(name, id, None).await.unwrap();
+            transfers::finish(&case.pool, name, id, None).await.unwrap();
             assert_eq!(others(&volume, 1).await, [(LOST, None)], "{name}");
         }
     });

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::NewClone;
+use crate::pool::{block_checksums, jobs, snapshots};
 
 impl Case {
     /// Each copy is damaged in another place, and both in a third.
@@ -17,9 +18,7 @@ impl Case {
             snapshot: "s".into(),
             reader: pool_config::Reader::Clone,
         };
-        self.pool
-            .snapshots()
-            .create_clone(request, &new)
+        snapshots::create_clone(&self.pool, request, &new)
             .await
             .unwrap()
     }
@@ -45,16 +44,15 @@ fn a_new_copy_gets_each_block_from_a_good_copy_and_a_lost_block_stalls_nothing()
                             to: names(&["d2", "d3"]),
                             ..Migrate::default()
                         };
-                        drop(pool.jobs().migrate("v", request).await.unwrap());
+                        drop(jobs::migrate(pool, "v", request).await.unwrap());
                     }
                     "add-copy" => drop(
-                        pool.jobs()
-                            .add_mirror("v", &names(&["d2"]), None)
+                        jobs::add_mirror(pool, "v", &names(&["d2"]), None)
                             .await
                             .unwrap(),
                     ),
-                    "replace" => drop(pool.devices().replace("d0", "d2", None).await.unwrap()),
-                    "evacuate" => drop(pool.devices().evacuate("d0", None).await.unwrap()),
+                    "replace" => drop(jobs::replace(pool, "d0", "d2", None).await.unwrap()),
+                    "evacuate" => drop(jobs::evacuate(pool, "d0", None).await.unwrap()),
                     _ => {
                         let everything =
                             volume::regions::Regions::new(case.v.mirror().regions(), true);
@@ -88,7 +86,7 @@ fn damage_of_the_last_copy_stays_after_its_dead_mirror_is_rebuilt() {
     summed(3, 2, &["d0", "d1"], async |case| {
         case.damage(&case.v, 0, LOST);
         case.lose_second_copy().await;
-        case.pool.devices().replace("d1", "d2", None).await.unwrap();
+        jobs::replace(&case.pool, "d1", "d2", None).await.unwrap();
         case.until_idle().await;
         assert_eq!(others(&case.v, 2).await, [(LOST, None)]);
     });
@@ -116,9 +114,7 @@ fn a_guest_heals_a_block_under_a_snapshot_and_a_rollback_brings_the_damage_back(
                 case.verify("v").await.damaged,
                 [page_of("v", Some("s"), LOST)]
             );
-            case.pool
-                .snapshots()
-                .roll_back(&names(&["v"]), "s", None)
+            snapshots::roll_back(&case.pool, &names(&["v"]), "s", None)
                 .await
                 .unwrap();
             case.until_idle().await;
@@ -204,7 +200,7 @@ fn a_clone_without_checksums_stalls_at_a_lost_block_until_it_gets_them() {
         let is_advice = |event: &PoolEvent| matches!(event, PoolEvent::JobStalled { reason, .. } if reason.contains("c --checksums on"));
         event(&case.world, &case.events, "the stall", is_advice).await;
         assert_eq!(others(&clone, 1).await, [(LOST, None)]);
-        case.pool.checksums().set("c", true).await.unwrap();
+        block_checksums::set(&case.pool, "c", true).await.unwrap();
         case.until_idle().await;
         assert_eq!(others(&clone, 1).await, [(LOST, None)]);
         assert_eq!(case.state("c").unprotected_bytes, 0);

@@ -6,6 +6,7 @@ use super::sources::{LOST, PLACES};
 use super::*;
 use crate::pool::Convert;
 use crate::pool::keeper::tests::thin::{prepare, thin};
+use crate::pool::{block_checksums, devices, integrity, jobs, moves};
 
 /// A case whose volume is thin, has ones in its first MiB, and has all its checksums.
 pub(super) fn thin_case(disks: usize, on: &[&str], test: impl AsyncFnOnce(Case)) {
@@ -32,18 +33,16 @@ pub(super) fn thin_case(disks: usize, on: &[&str], test: impl AsyncFnOnce(Case))
 
 impl Case {
     fn slabs(&self) -> Vec<TestVolume> {
-        self.pool
-            .thin()
-            .slabs()
+        crate::pool::thin::slabs(&self.pool)
             .iter()
-            .filter_map(|slab| self.pool.thin().slab(slab.number))
+            .filter_map(|slab| crate::pool::thin::slab(&self.pool, slab.number))
             .collect()
     }
 
     /// The slab and the offset at which a volume has a page.
     pub(super) fn in_slab(&self, volume: &TestVolume, at: u64) -> (TestVolume, u64) {
         let (map, wanted) = (
-            self.pool.thin().map(),
+            crate::pool::thin::map(&self.pool),
             Some(vec![SlabContent::Data(volume.uuid(), at..at + PAGE)]),
         );
         let find = |slab: TestVolume| {
@@ -85,7 +84,7 @@ fn slabs_have_checksums_while_a_volume_of_theirs_wants_them() {
                 .iter()
                 .all(|slab| slab.record().checksums.is_none())
         };
-        case.pool.checksums().set("v", false).await.unwrap();
+        block_checksums::set(&case.pool, "v", false).await.unwrap();
         until(&case.world, 30, "the slabs have followed", have_none).await;
         let summed = CreateVolume {
             checksums: Some(true),
@@ -162,7 +161,7 @@ fn believing_one_volume_accepts_no_damage_of_another() {
             []
         );
         assert_eq!(
-            case.pool.integrity().damage_of(&w),
+            integrity::damage_of(&case.pool, &w),
             [page_of("w", None, PAGE)]
         );
         assert_eq!(
@@ -205,7 +204,7 @@ fn conversions_keep_the_checksums_and_the_damage() {
     thin_case(2, &["d0", "d1"], async |case| {
         case.damage_chunk();
         for to in [Convert::Thick, Convert::Thin { chunk_bytes: None }] {
-            case.pool.moves().convert("v", to, None).await.unwrap();
+            moves::convert(&case.pool, "v", to, None).await.unwrap();
             case.until_idle().await;
             assert_eq!(case.v.record().thin.is_none(), to == Convert::Thick);
             assert_eq!(others(&case.v, 1).await, [(LOST, None)], "{to:?}");
@@ -225,10 +224,8 @@ fn a_conversion_waits_for_a_detached_copy_that_has_a_lost_block() {
     summed(3, 2, &["d0", "d1"], async |case| {
         prepare(&case.pool).await;
         case.damage(&case.v, 0, LOST);
-        case.pool.devices().fail("d1").await.unwrap();
-        case.pool
-            .moves()
-            .convert("v", Convert::Thin { chunk_bytes: None }, None)
+        devices::fail(&case.pool, "d1").await.unwrap();
+        moves::convert(&case.pool, "v", Convert::Thin { chunk_bytes: None }, None)
             .await
             .unwrap();
         let is_stall = |event: &PoolEvent| matches!(event, PoolEvent::JobStalled { reason, .. } if reason.contains("damaged"));
@@ -254,7 +251,7 @@ fn a_relocation_keeps_the_checksums_and_the_damage() {
             to: names(&["d2", "d3"]),
             ..Migrate::default()
         };
-        case.pool.jobs().migrate("v", request).await.unwrap();
+        jobs::migrate(&case.pool, "v", request).await.unwrap();
         case.until_idle().await;
         assert_ne!(case.in_slab(&case.v, LOST).0.uuid(), old.uuid());
         assert_eq!(others(&case.v, 1).await, [(LOST, None)]);

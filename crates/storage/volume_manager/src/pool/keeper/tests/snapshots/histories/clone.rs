@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::NewClone;
+use crate::pool::{jobs, snapshots};
 
 /// Creates a clone, and returns its content. Half of that is overwritten in its source. A thick clone has its job paused. A thin
 /// one shares the chunks of its source.
@@ -32,8 +33,7 @@ pub(super) async fn create_clone(
         .flat_map(|number| numbered(*number, BLOCK))
         .collect();
     original.write(0, data.into()).await.unwrap();
-    pool.snapshots()
-        .create(&names(&["original"]), &new("base"))
+    snapshots::create(pool, &names(&["original"]), &new("base"))
         .await
         .unwrap();
     original
@@ -45,15 +45,13 @@ pub(super) async fn create_clone(
         snapshot: "base".into(),
         reader: pool_config::Reader::Clone,
     };
-    let clone = pool
-        .snapshots()
-        .create_clone(wanted, &source)
+    let clone = snapshots::create_clone(pool, wanted, &source)
         .await
         .unwrap();
     if clone.record().thin.is_none() {
         // The job would end before the pause is committed.
         clone.origin().set_creating(true);
-        pool.jobs().control("y", JobControl::Pause).await.unwrap();
+        jobs::control(pool, "y", JobControl::Pause).await.unwrap();
         clone.origin().set_creating(false);
     }
     content.resize((size_bytes / BLOCK) as usize, 0);

@@ -1,11 +1,12 @@
 //! Clones and views of thin snapshots, and thin clones of thick ones.
 
 use super::*;
+use crate::pool::{filling, jobs, snapshots};
 
 impl Case {
     async fn clone_as(&self, wanted: CreateVolume, volume: &str, snapshot: &str) -> TestVolume {
         let source = clone_of(volume, snapshot);
-        let clone = self.pool.snapshots().create_clone(wanted, &source);
+        let clone = snapshots::create_clone(&self.pool, wanted, &source);
         clone.await.unwrap()
     }
 
@@ -41,9 +42,7 @@ fn a_clone_is_one_commit_and_outlives_its_template() {
             assert_eq!((used_slots(&case.pool), stores(&case.pool)), (5, vec![]));
             put(&a, 1..2, 3).await;
             put(&b, 2..3, 0).await;
-            case.pool
-                .snapshots()
-                .create(&names(&["a"]), &new("s"))
+            snapshots::create(&case.pool, &names(&["a"]), &new("s"))
                 .await
                 .unwrap();
             let deep = case
@@ -54,7 +53,7 @@ fn a_clone_is_one_commit_and_outlives_its_template() {
                 (uuid_of(&a, "s"), names(&["deep"])),
             ];
             assert_eq!(
-                case.pool.snapshots().sharing_clones().await.unwrap(),
+                snapshots::sharing_clones(&case.pool).await.unwrap(),
                 expected.into()
             );
             put(&deep, 3..4, 4).await;
@@ -87,10 +86,7 @@ fn a_view_or_a_hold_keeps_a_volume_from_being_deleted_with_its_snapshots() {
             reader: Reader::View,
             ..clone_of("v", "s")
         };
-        let view = case
-            .pool
-            .snapshots()
-            .create_clone(thin("view", 0, 1, &[]), &view)
+        let view = snapshots::create_clone(&case.pool, thin("view", 0, 1, &[]), &view)
             .await
             .unwrap();
         put(&case.v, 0..4, 2).await;
@@ -113,9 +109,7 @@ fn a_view_or_a_hold_keeps_a_volume_from_being_deleted_with_its_snapshots() {
             held: Some(true),
             ..Default::default()
         };
-        case.pool
-            .snapshots()
-            .keep(&names(&["v"]), "s", &hold)
+        snapshots::keep(&case.pool, &names(&["v"]), "s", &hold)
             .await
             .unwrap();
         assert!(refusal().await.contains("snapshot release v@s"));
@@ -159,9 +153,7 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
             .await
             .unwrap();
         put(&thick, 2..6, 5).await;
-        case.pool
-            .snapshots()
-            .create(&names(&["thick"]), &new("s"))
+        snapshots::create(&case.pool, &names(&["thick"]), &new("s"))
             .await
             .unwrap();
         let clone = case.clone_as(thin("c", 0, 1, &["d0"]), "thick", "s").await;
@@ -175,11 +167,7 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
         clone.origin().set_creating(false);
         case.world.clock().sleep(Duration::from_secs(60)).await;
         assert_eq!(case.pool.origin_status(&clone).unwrap().trouble, None);
-        let jobs = case
-            .pool
-            .jobs()
-            .of_volumes(std::slice::from_ref(&clone))
-            .await;
+        let jobs = jobs::of_volumes(&case.pool, std::slice::from_ref(&clone)).await;
         assert!(
             matches!(&jobs[0].state, crate::pool::jobs::JobState::Stalled { reason, .. } if reason.contains("no free space")),
             "{jobs:?}"
@@ -188,11 +176,7 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
         assert_eq!(chunks(&clone).await, [0, 0, 5, 5, 5, 5]);
         let write = || clone.write_waiting(2 * CHUNK, numbered(6, CHUNK), Writer::Guest(&|| false));
         assert!(matches!(write().await, Err(VolumeError::NoSlot { .. })));
-        let refused = case
-            .pool
-            .snapshots()
-            .create(&names(&["c"]), &new("s"))
-            .await;
+        let refused = snapshots::create(&case.pool, &names(&["c"]), &new("s")).await;
         assert!(matches!(
             refused,
             Err(PoolError::Snapshot(SnapshotError::IsFilling { .. }))
@@ -202,9 +186,7 @@ fn a_thin_clone_of_a_thick_snapshot_waits_in_a_full_pool_and_gives_up_no_snapsho
         case.until_complete(&clone).await;
         assert_eq!(chunks(&clone).await, [0, 0, 6, 5, 5, 5]);
         case.until_slots(12).await;
-        case.pool
-            .snapshots()
-            .create(&names(&["c"]), &new("s"))
+        snapshots::create(&case.pool, &names(&["c"]), &new("s"))
             .await
             .unwrap();
     });
@@ -237,7 +219,7 @@ fn a_clone_that_a_crash_has_left_without_its_map_is_served_once_there_is_room() 
             }
         }
         // The keeper takes over here, as it does after a restart.
-        case.pool.filling().start(&clone).await;
+        filling::start(&case.pool, &clone).await;
         case.world.clock().sleep(Duration::from_secs(60)).await;
         let trouble = case.pool.origin_status(&clone).unwrap().trouble.unwrap();
         assert!(trouble.contains("no space"), "{trouble}");

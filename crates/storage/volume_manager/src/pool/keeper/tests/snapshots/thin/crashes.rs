@@ -2,6 +2,7 @@
 //! them.
 
 use super::*;
+use crate::pool::snapshots;
 
 /// The numbers in every volume and snapshot. A step has one for each chunk, and [`views`] one for each sector.
 type View = BTreeMap<String, Vec<u64>>;
@@ -19,28 +20,26 @@ enum Step {
 
 impl Step {
     async fn run(self, pool: &TestPool) {
-        let snapshots = pool.snapshots();
         match self {
             Step::Put(volume, chunk, number) => {
                 let volume = pool.volume(volume).unwrap();
                 put(&volume, chunk..chunk + 1, number).await;
                 Ok(())
             }
-            Step::Snapshot(volumes, name) => snapshots.create(&names(volumes), &new(name)).await,
+            Step::Snapshot(volumes, name) => {
+                snapshots::create(pool, &names(volumes), &new(name)).await
+            }
             Step::Clone(volume, snapshot, name) => {
                 let source = clone_of(volume, snapshot);
-                snapshots
-                    .create_clone(thin(name, 0, 1, &[]), &source)
+                snapshots::create_clone(pool, thin(name, 0, 1, &[]), &source)
                     .await
                     .map(drop)
             }
             Step::Rollback(volumes, to, undo) => {
-                snapshots
-                    .roll_back(&names(volumes), to, undo.map(new).as_ref())
-                    .await
+                snapshots::roll_back(pool, &names(volumes), to, undo.map(new).as_ref()).await
             }
             Step::DeleteSnapshot(volume, name) => {
-                snapshots.delete(&names(&[volume]), name, false).await
+                snapshots::delete(pool, &names(&[volume]), name, false).await
             }
             Step::DeleteVolume(name) => pool.volume_delete_with(name, true).await,
         }

@@ -1,9 +1,10 @@
 //! Crashes, lost devices and lost maps while new space is being zeroed.
 
 use super::*;
+use crate::pool::{devices, filling, jobs, servers};
 
 async fn is_stalled(pool: &Pool<SimDevice>) -> bool {
-    let jobs = pool.jobs().list().await;
+    let jobs = jobs::list(pool).await;
     jobs.iter()
         .any(|job| job.kind == JobName::Zero && matches!(job.state, JobState::Stalled { .. }))
 }
@@ -14,12 +15,12 @@ fn a_stalled_job_tries_again_when_a_device_returns() {
         unzeroed(2 * MIB, devices, async |case| {
             let (pool, clock) = (&case.pool, case.world.clock());
             put(&case.v, MIB, 7).await;
-            pool.devices().fail_forced("d0").await.unwrap();
-            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            devices::fail_forced(pool, "d0").await.unwrap();
+            jobs::control(pool, "v", JobControl::Resume).await.unwrap();
             clock.sleep(Duration::from_secs(10)).await;
             assert!(is_stalled(pool).await);
 
-            pool.filling().retry_stalled();
+            filling::retry_stalled(pool);
             assert!(!is_stalled(pool).await);
             clock.sleep(Duration::from_secs(5)).await;
             assert!(is_stalled(pool).await, "the cause is still there");
@@ -34,8 +35,7 @@ fn a_stalled_job_tries_again_when_a_device_returns() {
             };
             assert_eq!(case.events.all().iter().filter(is_stall).count(), 1);
 
-            pool.devices()
-                .online("d0", source(&case.world, 0))
+            devices::online(pool, "d0", source(&case.world, 0))
                 .await
                 .unwrap();
             for _ in 0..1000 {
@@ -54,15 +54,13 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
             put(&case.v, MIB, 7).await;
             match is_damaged {
                 true => case.damage_map(0..1).await,
-                false => case.pool.devices().fail("d0").await.unwrap(),
+                false => devices::fail(&case.pool, "d0").await.unwrap(),
             }
             case.after_restart(async |case| {
                 put(&case.v, 0, 8).await;
                 if !is_damaged {
                     // The job does not end while the detached copy still has earlier data.
-                    case.pool
-                        .jobs()
-                        .control("v", JobControl::Resume)
+                    jobs::control(&case.pool, "v", JobControl::Resume)
                         .await
                         .unwrap();
                     case.world.clock().sleep(Duration::from_secs(10)).await;
@@ -70,16 +68,14 @@ fn the_map_of_a_mirror_survives_the_loss_of_a_device() {
                         case.pool.origin_status(&case.v).unwrap().filled_bytes,
                         2 * MIB
                     );
-                    let jobs = case.pool.jobs().list().await;
+                    let jobs = jobs::list(&case.pool).await;
                     let zero = jobs.iter().find(|job| job.kind == JobName::Zero).unwrap();
                     assert!(
                         matches!(zero.state, JobState::Stalled { .. }),
                         "{:?}",
                         zero.state
                     );
-                    case.pool
-                        .devices()
-                        .online("d0", source(&case.world, 0))
+                    devices::online(&case.pool, "d0", source(&case.world, 0))
                         .await
                         .unwrap();
                     assert!(!is_stalled(&case.pool).await);
@@ -99,21 +95,22 @@ fn a_damaged_map_stops_only_the_new_space_until_an_operator_decides() {
             put(&case.v, 0, 1).await;
             case.finish_zeroing().await;
             // The first sector of the map ends at 15.75 MiB.
-            case.pool.filling().set_sizes(ZeroingSizes {
-                chunk_bytes: 4096,
-                ..SIZES
-            });
+            filling::set_sizes(
+                &case.pool,
+                ZeroingSizes {
+                    chunk_bytes: 4096,
+                    ..SIZES
+                },
+            );
             case.pool.volume_grow("v", 17 * MIB).await.unwrap();
-            case.pool
-                .jobs()
-                .control("v", JobControl::Pause)
+            jobs::control(&case.pool, "v", JobControl::Pause)
                 .await
                 .unwrap();
             put(&case.v, 11 * MIB, 2).await;
             put(&case.v, 16 * MIB, 3).await;
             case.take("s").await;
             assert!(
-                case.pool.filling().zero_again("v", which).await.is_err(),
+                filling::zero_again(&case.pool, "v", which).await.is_err(),
                 "the map is intact"
             );
             case.damage_map(0..1).await;
@@ -123,7 +120,7 @@ fn a_damaged_map_stops_only_the_new_space_until_an_operator_decides() {
                     number_of(&case.v.read(0, aligned_buffer(BLOCK as usize)).await.1),
                     1
                 );
-                case.pool.filling().zero_again("v", which).await.unwrap();
+                filling::zero_again(&case.pool, "v", which).await.unwrap();
                 assert_eq!(case.states(), [SnapshotState::WentBack]);
                 case.finish_zeroing().await;
                 let mut found = written(&case.v).await;
@@ -153,9 +150,7 @@ fn a_map_without_a_valid_part_does_not_say_what_to_zero() {
         case.damage_map(0..1).await;
         case.after_restart(async |case| {
             case.assert_undecided(MIB).await;
-            let filling = case.pool.filling();
-            let refusal = filling
-                .zero_again("v", ZeroAgain::Unmarked)
+            let refusal = filling::zero_again(&case.pool, "v", ZeroAgain::Unmarked)
                 .await
                 .unwrap_err();
             assert!(
@@ -170,7 +165,9 @@ fn a_map_without_a_valid_part_does_not_say_what_to_zero() {
                 .err()
                 .unwrap();
             assert!(refusal.to_string().ends_with("give --zero"), "{refusal}");
-            filling.zero_again("v", ZeroAgain::Nothing).await.unwrap();
+            filling::zero_again(&case.pool, "v", ZeroAgain::Nothing)
+                .await
+                .unwrap();
             assert!(written(&case.v).await.contains(&(MIB, 7)));
         })
         .await;
@@ -191,7 +188,7 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
     unzeroed(2 * MIB, &["d0"], async |case| {
         let wait_for_counters = async || case.world.clock().sleep(Duration::from_secs(30)).await;
         let pool = case.pool.clone();
-        spawn(async move { pool.servers().run_heartbeat().await });
+        spawn(async move { servers::run_heartbeat(&pool).await });
         put(&case.v, 0, 1).await;
         case.v.flush().await.unwrap();
         wait_for_counters().await;
@@ -221,9 +218,7 @@ fn after_a_reverted_disk_the_map_counts_only_when_an_operator_says_so() {
                 v,
             };
             case.assert_undecided(MIB).await;
-            case.pool
-                .filling()
-                .zero_again("v", ZeroAgain::Unmarked)
+            filling::zero_again(&case.pool, "v", ZeroAgain::Unmarked)
                 .await
                 .unwrap();
             case.finish_zeroing().await;
@@ -247,9 +242,7 @@ fn after_a_recovery_of_the_configuration_the_map_can_be_accepted() {
         }
         case.after_restart(async |case| {
             case.assert_undecided(MIB).await;
-            case.pool
-                .filling()
-                .zero_again("v", ZeroAgain::Unmarked)
+            filling::zero_again(&case.pool, "v", ZeroAgain::Unmarked)
                 .await
                 .unwrap();
             case.finish_zeroing().await;
@@ -262,10 +255,10 @@ fn after_a_recovery_of_the_configuration_the_map_can_be_accepted() {
 #[test]
 fn a_recovery_that_keeps_an_older_copy_drops_the_map() {
     unzeroed(2 * MIB, &["d0", "d1"], async |case| {
-        let device = case.pool.devices().record("d1").await.unwrap().uuid;
+        let device = devices::record(&case.pool, "d1").await.unwrap().uuid;
         let mut here = case.pool.inner.lock().await.devices.clone();
         here.retain(|uuid, _| *uuid == device);
-        case.pool.devices().fail("d1").await.unwrap();
+        devices::fail(&case.pool, "d1").await.unwrap();
         put(&case.v, 0, 1).await;
         let config = case.pool.inner.lock().await.config().unwrap().clone();
         let mut changes = Vec::new();
@@ -293,10 +286,13 @@ fn no_crash_shows_earlier_data_or_loses_a_write() {
             let (pool, _) = pool(&world, &[32; 2]).await;
             Disks::Hard.apply(&world);
             leave_old_data(&pool, 6, on).await;
-            pool.filling().set_sizes(ZeroingSizes {
-                chunk_bytes: 16 << 10,
-                ..SIZES
-            });
+            filling::set_sizes(
+                &pool,
+                ZeroingSizes {
+                    chunk_bytes: 16 << 10,
+                    ..SIZES
+                },
+            );
             let (live_world, writes, count) =
                 (world.clone(), acknowledged.clone(), crashes.clone());
             spawn(async move {
@@ -327,7 +323,7 @@ fn no_crash_shows_earlier_data_or_loses_a_write() {
                 .await
             };
             v.origin().set_creating(true);
-            pool.jobs().control("v", JobControl::Pause).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             v.origin().set_creating(false);
             write(96 << 10).await;
             futures_lite::future::zip(write(0), pool.volume_grow("v", 200 << 10))
@@ -335,7 +331,7 @@ fn no_crash_shows_earlier_data_or_loses_a_write() {
                 .1
                 .unwrap();
             write(150 << 10).await;
-            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
             zeroed().await;
             pool.volume_grow("v", 300 << 10).await.unwrap();
             write(280 << 10).await;
@@ -363,11 +359,14 @@ async fn check_after_crash(world: &SimWorld, acknowledged: Vec<(u64, u64)>) {
         );
         // A resync would be the first job.
         let id = v.record().origin.as_ref().map(|origin| origin.uuid);
-        let _ = pool.jobs().control_of("v", id, JobControl::Resume).await;
+        let _ = jobs::control_of(&pool, "v", id, JobControl::Resume).await;
         until(world, 20, "zeroed", || {
             pool.volumes_and_stores().len() == 1 && v.record().origin.is_none()
         })
         .await;
     }
-    assert_eq!(pool.jobs().verify("v", false).await.unwrap().mismatches, []);
+    assert_eq!(
+        jobs::verify(&pool, "v", false).await.unwrap().mismatches,
+        []
+    );
 }

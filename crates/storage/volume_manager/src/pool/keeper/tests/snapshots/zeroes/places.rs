@@ -3,6 +3,7 @@
 use super::*;
 use crate::pool::plan::{Plan, Wanted};
 use crate::pool::repair::RepairAfter;
+use crate::pool::{devices, filling, forecast, jobs, repair};
 
 fn devices_of(volume: &TestVolume) -> BTreeSet<Uuid> {
     let record = volume.record();
@@ -33,9 +34,7 @@ impl Case {
             to: names(&[to]),
             ..Migrate::default()
         };
-        self.pool
-            .jobs()
-            .migrate("v:zeroing", request)
+        jobs::migrate(&self.pool, "v:zeroing", request)
             .await
             .unwrap();
     }
@@ -66,9 +65,9 @@ fn the_map_follows_an_evacuation() {
         case.allow_all_devices().await;
         put(&case.v, MIB, 7).await;
         add_disk(&case).await;
-        case.pool.devices().evacuate("d0", None).await.unwrap();
+        jobs::evacuate(&case.pool, "d0", None).await.unwrap();
         case.assert_map_follows().await;
-        case.pool.devices().remove("d0").await.unwrap();
+        devices::remove(&case.pool, "d0").await.unwrap();
         assert_eq!(written(&case.v).await, [(MIB, 7)]);
     });
 }
@@ -85,18 +84,14 @@ fn the_map_follows_a_new_copy_and_a_repair() {
         case.allow_all_devices().await;
         put(&case.v, MIB, 7).await;
         add_disk(&case).await;
-        case.pool
-            .jobs()
-            .add_mirror("v", &names(&["d1"]), None)
+        jobs::add_mirror(&case.pool, "v", &names(&["d1"]), None)
             .await
             .unwrap();
         case.assert_map_follows().await;
-        case.pool
-            .repairs()
-            .set_after(RepairAfter::Seconds(5))
+        repair::set_after(&case.pool, RepairAfter::Seconds(5))
             .await
             .unwrap();
-        let lost = case.pool.devices().record("d1").await.unwrap().uuid;
+        let lost = devices::record(&case.pool, "d1").await.unwrap().uuid;
         case.world.die(1);
         put(&case.v, 2 * MIB, 8).await;
         until(&case.world, 120, "the copy is rebuilt", || {
@@ -113,9 +108,7 @@ fn a_map_without_room_delays_no_other_step() {
     unzeroed(MIB, &["d0"], async |case| {
         case.allow_all_devices().await;
         // The keeper does not move a map whose volume has a job.
-        case.pool
-            .jobs()
-            .add_mirror("v", &names(&["d1"]), Some(1))
+        jobs::add_mirror(&case.pool, "v", &names(&["d1"]), Some(1))
             .await
             .unwrap();
         case.move_map("d2").await;
@@ -124,12 +117,10 @@ fn a_map_without_room_delays_no_other_step() {
         })
         .await;
         case.world.clock().sleep(Duration::from_secs(2)).await;
-        case.pool.filling().set_sizes(ZeroingSizes::default());
+        filling::set_sizes(&case.pool, ZeroingSizes::default());
         case.fill_device("d0").await;
         let job = case.v.record().job.as_ref().map(|job| job.uuid);
-        case.pool
-            .jobs()
-            .control_of("v", job, JobControl::Cancel)
+        jobs::control_of(&case.pool, "v", job, JobControl::Cancel)
             .await
             .unwrap();
         case.world.clock().sleep(Duration::from_secs(70)).await;
@@ -162,23 +153,22 @@ fn a_map_that_may_have_been_reverted_stays_where_it_is() {
 fn the_new_copy_of_a_map_does_not_queue_behind_other_copies() {
     unzeroed(MIB, &["d0"], async |case| {
         let (pool, on) = (&case.pool, names(&["d1"]));
-        pool.filling().set_sizes(ZeroingSizes::default());
+        filling::set_sizes(pool, ZeroingSizes::default());
         let w = pool
             .volume_create(request("w", 16, 1, &["d0"]))
             .await
             .unwrap();
         overwrite(&w, 1).await;
         pool.engine.set_limit(1);
-        pool.jobs().add_mirror("v", &on, None).await.unwrap();
-        pool.jobs()
-            .add_mirror("w", &on, Some(MIB / 2))
+        jobs::add_mirror(pool, "v", &on, None).await.unwrap();
+        jobs::add_mirror(pool, "w", &on, Some(MIB / 2))
             .await
             .unwrap();
         let mut others = BTreeSet::from_iter(pool.inner.lock().await.devices.keys().copied());
-        others.remove(&pool.devices().record("d0").await.unwrap().uuid);
+        others.remove(&devices::record(pool, "d0").await.unwrap().uuid);
         let began = case.world.time();
         loop {
-            let forecast = pool.forecasts().with(&others).await;
+            let forecast = forecast::with(pool, &others).await;
             assert!(forecast.opens);
             if !forecast
                 .examples
@@ -205,7 +195,7 @@ fn no_map_takes_the_space_of_a_volume_that_is_still_to_be_restored() {
     world.run(async {
         let (pool, _events) = pool(&world, &[48]).await;
         Disks::Hard.apply(&world);
-        pool.filling().set_sizes(SIZES);
+        filling::set_sizes(&pool, SIZES);
         pool.engine.set_closed(true);
         let mut volumes = vec![request("a", 4, 1, &[]), request("b", 48, 1, &[])];
         while pool.volumes_fit(volumes.clone()).await.is_err() {

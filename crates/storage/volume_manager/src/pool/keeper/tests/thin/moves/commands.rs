@@ -3,6 +3,7 @@
 use super::*;
 use crate::pool::jobs::CommandKind::{AddCopy, Migrate as Move};
 use crate::pool::jobs::{Command, CommandKind, JobName};
+use crate::pool::{devices, jobs};
 
 async fn submit(
     pool: &TestPool,
@@ -15,7 +16,7 @@ async fn submit(
         checksums: true,
         may_wait: true,
     };
-    Ok(pool.jobs().submit("v", command).await?.job)
+    Ok(jobs::submit(pool, "v", command).await?.job)
 }
 
 async fn create(pool: &TestPool, thin: bool) -> Arc<Volume<SimDevice>> {
@@ -36,7 +37,7 @@ fn commands_run_in_their_order_also_after_a_restart() {
             let (pool, _) = thin_pool(&world, &[64; 3]).await;
             let (v, mut ids) = (create(&pool, is_thin).await, Vec::new());
             submit(&pool, Move, &["d1"]).await.unwrap();
-            pool.jobs().control("v", JobControl::Pause).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             let confined = submit(&pool, AddCopy, &[]).await;
             assert!(
                 matches!(confined, Err(PoolError::TooFewDevices { .. })),
@@ -51,11 +52,10 @@ fn commands_run_in_their_order_also_after_a_restart() {
                 );
                 ids.push(job.id);
             }
-            pool.jobs()
-                .control_of("v", ids.pop(), JobControl::Cancel)
+            jobs::control_of(&pool, "v", ids.pop(), JobControl::Cancel)
                 .await
                 .unwrap();
-            let removed = pool.devices().remove("d2").await.unwrap_err();
+            let removed = devices::remove(&pool, "d2").await.unwrap_err();
             let repeated = submit(&pool, AddCopy, &["d0"]).await.unwrap_err();
             for (refusal, id) in [removed, repeated].iter().zip(&ids) {
                 let advice = format!("job cancel v --job {id}");
@@ -66,7 +66,7 @@ fn commands_run_in_their_order_also_after_a_restart() {
         });
         world.run(async {
             let (pool, events) = restart(&world, &[0, 1, 2]).await;
-            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
             jobs_end(&world, &pool).await;
             for job in &ids {
                 assert!(events.any(|it| matches!(it, PoolEvent::JobDone { id, .. } if id == job)));

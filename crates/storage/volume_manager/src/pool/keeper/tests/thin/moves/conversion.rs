@@ -1,6 +1,7 @@
 //! Making volumes thin and thick while guests write.
 
 use super::*;
+use crate::pool::{devices, jobs, moves, snapshots, thin};
 
 #[test]
 fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
@@ -27,8 +28,7 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
             world.clock().sleep(ms(200)).await;
             let thick_free = free_bytes(&pool).await;
 
-            pool.moves()
-                .convert("v", TO_THIN, Some(4 * MIB))
+            moves::convert(&pool, "v", TO_THIN, Some(4 * MIB))
                 .await
                 .unwrap();
             jobs_end(&world, &pool).await;
@@ -38,8 +38,8 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
                 "{}",
                 used_slots(&pool)
             );
-            let slabs = pool.thin().slabs().into_iter();
-            let slabs = slabs.filter_map(|it| pool.thin().slab(it.number));
+            let slabs = thin::slabs(&pool).into_iter();
+            let slabs = slabs.filter_map(|it| thin::slab(&pool, it.number));
             let in_slabs: u64 = slabs
                 .map(|it| it.record().extents().map(|it| it.length_bytes).sum::<u64>())
                 .sum();
@@ -48,14 +48,13 @@ fn guests_notice_neither_conversion_and_zeroes_take_no_space() {
             assert!(freed >= 11 * MIB * copies as u64, "{freed} of {copies}");
             world.clock().sleep(ms(200)).await;
 
-            pool.moves()
-                .convert("v", Convert::Thick, Some(16 * MIB))
+            moves::convert(&pool, "v", Convert::Thick, Some(16 * MIB))
                 .await
                 .unwrap();
             jobs_end(&world, &pool).await;
             let writes = client.writes.get();
             until(&world, 30, "the slabs are gone", || {
-                !pool.thin().is_in_use() && client.writes.get() > writes
+                !thin::is_in_use(&pool) && client.writes.get() > writes
             })
             .await;
             client.stop();
@@ -92,8 +91,7 @@ fn guests_that_write_faster_than_the_job_do_not_keep_it_from_ending() {
         let client = Client::new(&v);
         client.load(&world, 4, ms(10));
         world.clock().sleep(ms(2000)).await;
-        pool.moves()
-            .convert("v", TO_THIN, Some(6 * MIB))
+        moves::convert(&pool, "v", TO_THIN, Some(6 * MIB))
             .await
             .unwrap();
         let mut done_bytes = 0;
@@ -131,16 +129,16 @@ fn a_paused_conversion_stays_paused_after_a_restart_and_its_cancellation_leaves_
             put(&v, 0..40, 1).await;
             world.clock().sleep(ms(3000)).await;
             let free = free_bytes(&pool).await;
-            pool.moves()
-                .convert(
-                    "v",
-                    if is_thin { Convert::Thick } else { TO_THIN },
-                    Some(MIB),
-                )
-                .await
-                .unwrap();
+            moves::convert(
+                &pool,
+                "v",
+                if is_thin { Convert::Thick } else { TO_THIN },
+                Some(MIB),
+            )
+            .await
+            .unwrap();
             world.clock().sleep(ms(1000)).await;
-            pool.jobs().control("v", JobControl::Pause).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             world.clock().sleep(ms(500)).await;
             let paused = job_of(&pool, "v").await.unwrap();
             assert!((1..40 * CHUNK).contains(&paused.done_bytes), "{paused:?}");
@@ -150,16 +148,16 @@ fn a_paused_conversion_stays_paused_after_a_restart_and_its_cancellation_leaves_
             let converting = MoveError::Converting { volume: "v".into() };
             assert_eq!(refusal(pool.volume_grow("v", 9 * MIB).await), converting);
             assert_eq!(
-                refusal(pool.jobs().migrate("v", to(&["d0", "d1"], None)).await),
+                refusal(jobs::migrate(&pool, "v", to(&["d0", "d1"], None)).await),
                 converting
             );
-            assert_eq!(refusal(pool.jobs().verify("v", false).await), converting);
+            assert_eq!(refusal(jobs::verify(&pool, "v", false).await), converting);
             let snapshot = crate::pool::NewSnapshot {
                 name: "s".into(),
                 ..Default::default()
             };
             assert_eq!(
-                refusal(pool.snapshots().create(&names(&["v"]), &snapshot).await),
+                refusal(snapshots::create(&pool, &names(&["v"]), &snapshot).await),
                 converting
             );
             assert!(v.sanitize_turn().is_none());
@@ -173,7 +171,7 @@ fn a_paused_conversion_stays_paused_after_a_restart_and_its_cancellation_leaves_
                 (job.state, job.limit_bytes_per_second),
                 (JobState::Paused, Some(MIB))
             );
-            pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
             assert!(events.any(|it| matches!(it, PoolEvent::JobCancelled { .. })));
             let v = pool.volume("v").unwrap();
             assert!(v.record().thin.is_some() == is_thin && v.record().resume.is_empty());
@@ -196,7 +194,7 @@ fn a_full_pool_stalls_the_job_and_fails_no_guest() {
         client.fill().await;
         client.load(&world, 2, ms(20));
         pool.engine.set_closed(true);
-        pool.moves().convert("v", TO_THIN, None).await.unwrap();
+        moves::convert(&pool, "v", TO_THIN, None).await.unwrap();
         super::room::leave_free(&pool, "d0", 12).await;
         pool.engine.set_closed(false);
         assert!(
@@ -231,16 +229,15 @@ fn a_clone_becomes_thick_and_its_source_is_refused_while_it_has_snapshots() {
         put(&clone, 6..10, 2).await;
         let volume = "base".to_owned();
         assert_eq!(
-            refusal(pool.moves().convert("base", Convert::Thick, None).await),
+            refusal(moves::convert(&pool, "base", Convert::Thick, None).await),
             MoveError::HasSnapshots { volume }
         );
-        let again = pool.moves().convert("clone", TO_THIN, None).await;
+        let again = moves::convert(&pool, "clone", TO_THIN, None).await;
         assert!(
             matches!(again, Err(PoolError::Job(JobError::Nothing { .. }))),
             "{again:?}"
         );
-        pool.moves()
-            .convert("clone", Convert::Thick, None)
+        moves::convert(&pool, "clone", Convert::Thick, None)
             .await
             .unwrap();
         until(&world, 30, "only the source has chunks", || {
@@ -255,7 +252,7 @@ fn a_clone_becomes_thick_and_its_source_is_refused_while_it_has_snapshots() {
         pool.volume_create(thin("huge", 1024, 1, &[]))
             .await
             .unwrap();
-        let refused = pool.moves().convert("huge", Convert::Thick, None).await;
+        let refused = moves::convert(&pool, "huge", Convert::Thick, None).await;
         assert!(
             matches!(refused, Err(PoolError::NoSpace { .. })),
             "{refused:?}"
@@ -277,26 +274,25 @@ fn a_copy_that_fails_during_a_conversion_catches_up() {
             };
             let v = pool.volume_create(request).await.unwrap();
             put(&v, 0..40, 1).await;
-            pool.moves()
-                .convert(
-                    "v",
-                    if is_thin { Convert::Thick } else { TO_THIN },
-                    Some(MIB),
-                )
-                .await
-                .unwrap();
+            moves::convert(
+                &pool,
+                "v",
+                if is_thin { Convert::Thick } else { TO_THIN },
+                Some(MIB),
+            )
+            .await
+            .unwrap();
             world.clock().sleep(ms(700)).await;
-            pool.devices().fail("d1").await.unwrap();
+            devices::fail(&pool, "d1").await.unwrap();
             put(&v, 0..4, 2).await;
             jobs_end(&world, &pool).await;
             assert_eq!(v.record().thin.is_some(), !is_thin);
-            pool.devices()
-                .online("d1", source(&world, 1))
+            devices::online(&pool, "d1", source(&world, 1))
                 .await
                 .unwrap();
             world.clock().sleep(ms(10_000)).await;
             jobs_end(&world, &pool).await;
-            pool.devices().fail("d0").await.unwrap();
+            devices::fail(&pool, "d0").await.unwrap();
             for (chunks, number) in [(0..4, 2), (4..40, 1), (40..64, 0)] {
                 assert_holds(&v, chunks, number).await;
             }
@@ -311,7 +307,7 @@ fn a_volume_is_not_converted_until_its_sanitize_has_ended() {
         let (pool, _) = thin_pool(&world, &[48]).await;
         let v = pool.volume_create(request("v", 4, 1, &[])).await.unwrap();
         let is_refused = async || {
-            let refused = refusal(pool.moves().convert("v", TO_THIN, None).await);
+            let refused = refusal(moves::convert(&pool, "v", TO_THIN, None).await);
             refused.to_string().contains("a guest sanitizes it")
         };
         let turn = v.sanitize_turn().unwrap();
@@ -333,6 +329,6 @@ fn a_volume_is_not_converted_until_its_sanitize_has_ended() {
             .change_medium(|it| it.sanitizing = None)
             .await
             .unwrap();
-        pool.moves().convert("v", TO_THIN, None).await.unwrap();
+        moves::convert(&pool, "v", TO_THIN, None).await.unwrap();
     });
 }

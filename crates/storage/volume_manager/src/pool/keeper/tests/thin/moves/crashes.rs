@@ -1,6 +1,7 @@
 //! A power cut after every write of each job, while a guest writes.
 
 use super::*;
+use crate::pool::{jobs, moves, thin};
 
 /// The volume `v` has these chunks at first. The guest also writes the holes behind them.
 const FILLED: u64 = 3;
@@ -105,7 +106,7 @@ async fn is_thin(pool: &TestPool) -> bool {
 fn while_a_volume_becomes_thin() {
     let story = async |world: &SimWorld, pool: &TestPool| {
         world.hard_disk(0, 400 * MIB);
-        pool.moves().convert("v", TO_THIN, None).await.unwrap();
+        moves::convert(pool, "v", TO_THIN, None).await.unwrap();
     };
     cut_everywhere(request("v", 2, 1, &[]), &[0], story, is_thin);
 }
@@ -113,7 +114,7 @@ fn while_a_volume_becomes_thin() {
 #[test]
 fn while_a_mirror_becomes_thin() {
     let story = async |_: &SimWorld, pool: &TestPool| {
-        drop(pool.moves().convert("v", TO_THIN, None).await.unwrap())
+        drop(moves::convert(pool, "v", TO_THIN, None).await.unwrap())
     };
     cut_everywhere(request("v", 2, 2, &[]), &[0, 1], story, is_thin);
 }
@@ -122,16 +123,14 @@ fn while_a_mirror_becomes_thin() {
 fn while_a_mirror_becomes_thick() {
     let story = async |_: &SimWorld, pool: &TestPool| {
         drop(
-            pool.moves()
-                .convert("v", Convert::Thick, None)
+            moves::convert(pool, "v", Convert::Thick, None)
                 .await
                 .unwrap(),
         )
     };
     let outcome = async |pool: &TestPool| {
         assert_eq!(
-            pool.jobs()
-                .verify("v", false)
+            jobs::verify(pool, "v", false)
                 .await
                 .unwrap()
                 .mismatched_bytes,
@@ -145,12 +144,11 @@ fn while_a_mirror_becomes_thick() {
 #[test]
 fn while_a_conversion_is_cancelled() {
     let story = async |world: &SimWorld, pool: &TestPool| {
-        pool.moves()
-            .convert("v", Convert::Thick, Some(CHUNK))
+        moves::convert(pool, "v", Convert::Thick, Some(CHUNK))
             .await
             .unwrap();
         world.clock().sleep(ms(500)).await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(pool, "v", JobControl::Cancel).await.unwrap();
     };
     cut_everywhere(thin("v", 2, 1, &[]), &[0], story, is_thin);
 }
@@ -164,7 +162,7 @@ async fn has_moved(pool: &TestPool) -> bool {
 #[test]
 fn while_a_thin_volume_moves() {
     let story = async |_: &SimWorld, pool: &TestPool| {
-        drop(pool.jobs().migrate("v", to(&["d1"], None)).await.unwrap())
+        drop(jobs::migrate(pool, "v", to(&["d1"], None)).await.unwrap())
     };
     cut_everywhere(thin("v", 2, 1, &["d0"]), &[0, 1], story, has_moved);
 }
@@ -172,9 +170,7 @@ fn while_a_thin_volume_moves() {
 #[test]
 fn while_a_volume_moves_and_becomes_thin() {
     let story = async |_: &SimWorld, pool: &TestPool| {
-        let begun = pool
-            .moves()
-            .move_as_thin("v", None, names(&["d1"]), Vec::new(), None);
+        let begun = moves::move_as_thin(pool, "v", None, names(&["d1"]), Vec::new(), None);
         begun.await.unwrap();
     };
     let outcome = async |pool: &TestPool| {
@@ -187,14 +183,13 @@ fn while_a_volume_moves_and_becomes_thin() {
 #[test]
 fn while_slabs_get_a_copy_in_place() {
     let story = async |_: &SimWorld, pool: &TestPool| {
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), None)
+        jobs::add_mirror(pool, "v", &names(&["d1"]), None)
             .await
             .unwrap();
     };
     let outcome = async |pool: &TestPool| {
         let record = pool.volume("v").unwrap().record();
-        let slabs = pool.thin().slabs_read_by(&record);
+        let slabs = thin::slabs_read_by(pool, &record);
         assert!(
             slabs
                 .iter()
@@ -208,12 +203,11 @@ fn while_slabs_get_a_copy_in_place() {
 #[test]
 fn while_a_move_is_cancelled() {
     let story = async |world: &SimWorld, pool: &TestPool| {
-        pool.jobs()
-            .migrate("v", to(&["d1"], Some(CHUNK)))
+        jobs::migrate(pool, "v", to(&["d1"], Some(CHUNK)))
             .await
             .unwrap();
         world.clock().sleep(ms(1200)).await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(pool, "v", JobControl::Cancel).await.unwrap();
     };
     cut_everywhere(thin("v", 2, 1, &["d0"]), &[0, 1], story, has_moved);
 }
@@ -230,11 +224,11 @@ fn while_a_slab_is_emptied() {
             .await
             .unwrap();
         world.clock().sleep(ms(5000)).await;
-        assert_eq!(pool.thin().slabs().len(), 2);
+        assert_eq!(thin::slabs(&pool).len(), 2);
         world.record();
         guest(&world, v, 1);
         until(&world, 60, "one slab is left", || {
-            pool.thin().slabs().len() == 1
+            thin::slabs(&pool).len() == 1
         })
         .await;
     });
@@ -248,7 +242,7 @@ fn while_a_slab_is_emptied() {
             let v = pool.volume("v").unwrap();
             let found = check(&v, mark).await;
             until(&world, 60, "one slab is left", || {
-                pool.thin().slabs().len() == 1
+                thin::slabs(&pool).len() == 1
             })
             .await;
             assert_eq!(check(&v, mark).await, found);

@@ -6,6 +6,7 @@ use volume::{Layer, Writer};
 
 use super::*;
 use crate::pool::keeper::tests::without_quorum::on_config;
+use crate::pool::{devices, jobs, moves, thin};
 
 /// The disk with the own copy of the volume of [`apart`], and the one with its slabs.
 const OWN: usize = 0;
@@ -30,7 +31,7 @@ async fn apart(world: &SimWorld, is_thin: bool, chunks: u64) -> (TestPool, Arc<V
 async fn begin(world: &SimWorld, pool: &TestPool, rate: u64) {
     let is_thin = pool.volume("v").unwrap().record().thin.is_some();
     let to = if is_thin { Convert::Thick } else { TO_THIN };
-    pool.moves().convert("v", to, Some(rate)).await.unwrap();
+    moves::convert(pool, "v", to, Some(rate)).await.unwrap();
     world.clock().sleep(ms(1100)).await;
     assert!(job_of(pool, "v").await.unwrap().done_bytes > 0);
 }
@@ -48,9 +49,8 @@ async fn bring_back(world: &SimWorld, pool: &TestPool) {
     }
     for disk in 0..world.disks() {
         let name = format!("d{disk}");
-        if !pool.devices().get(&name).await.unwrap().online {
-            pool.devices()
-                .online(&name, source(world, disk))
+        if !devices::get(pool, &name).await.unwrap().online {
+            devices::online(pool, &name, source(world, disk))
                 .await
                 .unwrap();
         }
@@ -99,7 +99,7 @@ fn a_stuck_atomic_write_has_the_same_outcome_before_and_after_the_switch() {
                 }
                 world.clock().sleep(ms(8000)).await;
                 assert_eq!(v.record().thin.is_some(), is_thin);
-                pool.jobs().control("v", JobControl::Pause).await.unwrap();
+                jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
                 bring_back(&world, &pool).await;
                 let v = pool.volume("v").unwrap();
                 until(&world, 60, "the write is decided", || {
@@ -111,7 +111,7 @@ fn a_stuck_atomic_write_has_the_same_outcome_before_and_after_the_switch() {
                     read.map(|()| number_of(&data)).unwrap()
                 };
                 let before = read().await;
-                pool.jobs().control("v", JobControl::Resume).await.unwrap();
+                jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
                 jobs_end(&world, &pool).await;
                 assert_eq!(
                     (v.record().thin.is_some(), read().await),
@@ -153,7 +153,7 @@ fn a_write_that_the_old_side_has_lost_does_not_return_with_the_switch() {
         let (pool, v) = apart(&world, false, 24).await;
         v.write(0, filled(2)).await.unwrap();
         begin(&world, &pool, 8 * CHUNK).await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         world.clock().sleep(ms(500)).await;
         fail(&pool, OWN);
         world.power_cycle(OWN);
@@ -161,7 +161,7 @@ fn a_write_that_the_old_side_has_lost_does_not_return_with_the_switch() {
         world.overwrite(OWN, first_extent(&v, 0).offset_bytes, &filled(1));
         bring_back(&world, &pool).await;
         assert_holds(&v, 0..1, 1).await;
-        pool.jobs().control("v", JobControl::Resume).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
         check_converted(&world, &pool, false, 24).await;
     });
 }
@@ -173,16 +173,16 @@ fn a_conversion_to_thin_continues_when_its_slab_is_given_up() {
         let finish = async |world: &SimWorld, pool: &TestPool| {
             stall_of(world, pool, "v").await;
             assert_holds(&pool.volume("v").unwrap(), 0..24, 1).await;
-            pool.thin().give_up_lost_slabs("v").await.unwrap();
+            thin::give_up_lost_slabs(pool, "v").await.unwrap();
             check_converted(world, pool, false, 24).await;
         };
         let after = world.run(async {
             let (pool, _) = apart(&world, false, 24).await;
             begin(&world, &pool, 8 * CHUNK).await;
             // What is copied so far is flushed.
-            pool.jobs().control("v", JobControl::Pause).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             world.clock().sleep(ms(500)).await;
-            pool.jobs().control("v", JobControl::Resume).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
             if !is_restarted {
                 fail(&pool, SLABS);
                 finish(&world, &pool).await;
@@ -207,12 +207,11 @@ fn a_thin_volume_outlives_the_disk_on_which_it_was_becoming_thick() {
         let (pool, _) = restart(&world, &[1, 2, 3]).await;
         let fault = pool.volume("v").unwrap().fault().unwrap();
         assert!(fault.contains("v --without-lost-slabs"), "{fault}");
-        pool.thin().give_up_lost_slabs("v").await.unwrap();
+        thin::give_up_lost_slabs(&pool, "v").await.unwrap();
         let v = pool.volume_accept_rollback("v", None).await.unwrap();
         assert!(v.record().resume.is_empty());
         assert_holds(&v, 0..24, 1).await;
-        pool.moves()
-            .convert("v", Convert::Thick, None)
+        moves::convert(&pool, "v", Convert::Thick, None)
             .await
             .unwrap();
         check_converted(&world, &pool, true, 24).await;
@@ -231,15 +230,14 @@ fn a_paused_conversion_can_be_cancelled_after_its_volume_was_reopened() {
         let v = pool.volume_create(request).await.unwrap();
         put(&v, 0..24, 1).await;
         begin(&world, &pool, 8 * CHUNK).await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
-        pool.devices().fail("d1").await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         fail(&pool, 0);
-        pool.devices()
-            .online("d0", source(&world, 0))
+        devices::online(&pool, "d0", source(&world, 0))
             .await
             .unwrap();
         assert!(!pool.is_current(&v));
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         let v = pool.volume("v").unwrap();
         assert!(
             v.record().resume.is_empty()
@@ -320,7 +318,7 @@ fn a_conversion_that_meets_a_hung_write_says_so_and_can_be_repeated() {
             .await
             .unwrap();
         put(&v, 0..8, 1).await;
-        let d1 = pool.devices().get("d1").await.unwrap().uuid;
+        let d1 = devices::get(&pool, "d1").await.unwrap().uuid;
         let plex = v
             .record()
             .plexes
@@ -334,9 +332,7 @@ fn a_conversion_that_meets_a_hung_write_says_so_and_can_be_repeated() {
         let hung = v.clone();
         spawn(async move { hung.mirror().write(0, filled(0), Writer::Patient).await });
         world.clock().sleep(ms(100)).await;
-        let refused = pool
-            .moves()
-            .convert("v", Convert::Thick, None)
+        let refused = moves::convert(&pool, "v", Convert::Thick, None)
             .await
             .unwrap_err()
             .to_string();
@@ -345,8 +341,7 @@ fn a_conversion_that_meets_a_hung_write_says_so_and_can_be_repeated() {
             "{refused}"
         );
         world.clock().sleep(ms(30_000)).await;
-        pool.moves()
-            .convert("v", Convert::Thick, None)
+        moves::convert(&pool, "v", Convert::Thick, None)
             .await
             .unwrap();
         check_converted(&world, &pool, true, 8).await;
@@ -363,8 +358,8 @@ fn a_volume_that_a_missing_slab_has_stopped_gets_no_job() {
     world.run(async {
         let (pool, _) = restart(&world, &[0, 1, 2]).await;
         for begun in [
-            pool.moves().convert("v", Convert::Thick, None).await,
-            pool.jobs().migrate("v", to(&["d1"], None)).await,
+            moves::convert(&pool, "v", Convert::Thick, None).await,
+            jobs::migrate(&pool, "v", to(&["d1"], None)).await,
         ] {
             let refused = refusal(begun).to_string();
             assert!(

@@ -3,6 +3,7 @@
 use super::room::{has_yielded, leave_free, needed_mib, scattered};
 use super::*;
 use crate::pool::{NewClone, TransferData};
+use crate::pool::{devices, jobs, snapshots, thin, transfers};
 
 /// Creates a thin clone of `v@s` on d1.
 async fn clone_on_d1(pool: &TestPool, name: &str) -> Result<(), PoolError> {
@@ -11,8 +12,7 @@ async fn clone_on_d1(pool: &TestPool, name: &str) -> Result<(), PoolError> {
         snapshot: "s".into(),
         reader: pool_config::Reader::Clone,
     };
-    pool.snapshots()
-        .create_clone(thin(name, 0, 1, &["d1"]), &source)
+    snapshots::create_clone(pool, thin(name, 0, 1, &["d1"]), &source)
         .await
         .map(drop)
 }
@@ -64,18 +64,27 @@ fn a_transfer_is_admitted_beside_the_room_of_another() {
     let world = SimWorld::seeded(6410);
     world.run(async {
         let (pool, _) = thin_pool(&world, &[64]).await;
-        let (transfers, mut ids) = (pool.transfers(), Vec::new());
+        let mut ids = Vec::new();
         for name in ["a", "b"] {
-            let (_, id) = transfers.create(thin(name, 64, 1, &[])).await.unwrap();
-            transfers.transfer_resume(name, id).await.unwrap();
+            let (_, id) = transfers::create(&pool, thin(name, 64, 1, &[]))
+                .await
+                .unwrap();
+            transfers::transfer_resume(&pool, name, id).await.unwrap();
             ids.push(id);
         }
         leave_free(&pool, "d0", 20).await;
-        transfers.admit("a", ids[0], 10 * MIB).await.unwrap();
-        assert_eq!(needed_mib(transfers.admit("b", ids[1], 10 * MIB).await), 18);
-        transfers.abort("a", ids[0]).unwrap();
+        transfers::admit(&pool, "a", ids[0], 10 * MIB)
+            .await
+            .unwrap();
+        assert_eq!(
+            needed_mib(transfers::admit(&pool, "b", ids[1], 10 * MIB).await),
+            18
+        );
+        transfers::abort(&pool, "a", ids[0]).unwrap();
         until(&world, 10, "it is undone", || pool.volume("a").is_err()).await;
-        transfers.admit("b", ids[1], 10 * MIB).await.unwrap();
+        transfers::admit(&pool, "b", ids[1], 10 * MIB)
+            .await
+            .unwrap();
     });
 }
 
@@ -86,20 +95,22 @@ fn a_transfer_that_has_filled_the_pool_gives_its_room_to_a_guest() {
         world.run(async {
             let (pool, events) = thin_pool(&world, &[64]).await;
             let v = scattered(&pool, 10, &[]).await;
-            let (transfers, image) = (pool.transfers(), thin("image", 64, 1, &[]));
+            let image = thin("image", 64, 1, &[]);
             let id = if is_increment {
                 let image = pool.volume_create(image).await.unwrap();
                 take_snapshot(&pool, "image", "base", 0).await;
                 let base = image.record().snapshots[0].uuid;
-                transfers.increment("image", base, "next", 0).await.unwrap()
+                transfers::increment(&pool, "image", base, "next", 0)
+                    .await
+                    .unwrap()
             } else {
-                transfers.create(image).await.unwrap().1
+                transfers::create(&pool, image).await.unwrap().1
             };
             leave_free(&pool, "d0", 10).await;
             let group = v.record().thin.unwrap().group;
             let guest = async {
                 until(&world, 30, "the transfer waits", || {
-                    pool.thin().is_short(group)
+                    thin::is_short(&pool, group)
                 })
                 .await;
                 put(&v, 10..30, 2).await;
@@ -122,9 +133,7 @@ fn a_job_gives_its_room_to_the_snapshot_of_a_thick_volume() {
         let v = pool.volume_create(request("v", 8, 1, &[])).await.unwrap();
         put(&v, 0..100, 1).await;
         take_snapshot(&pool, "v", "s", 0).await;
-        let (_, id) = pool
-            .transfers()
-            .create(thin("image", 64, 1, &[]))
+        let (_, id) = transfers::create(&pool, thin("image", 64, 1, &[]))
             .await
             .unwrap();
         send(&pool, id, 0..130).await.unwrap();
@@ -140,14 +149,15 @@ fn a_refusal_names_more_room_than_is_free() {
     let world = SimWorld::seeded(6415);
     world.run(async {
         let (pool, _) = thin_pool(&world, &[80]).await;
-        let transfers = pool.transfers();
-        let (_, id) = transfers.create(thin("a", 128, 1, &[])).await.unwrap();
+        let (_, id) = transfers::create(&pool, thin("a", 128, 1, &[]))
+            .await
+            .unwrap();
         let mut bytes = MIB;
-        while transfers.admit("a", id, bytes).await.is_ok() {
+        while transfers::admit(&pool, "a", id, bytes).await.is_ok() {
             bytes += MIB / 2;
         }
-        let needed_bytes = needed_mib(transfers.admit("a", id, bytes).await) * MIB;
-        let free_bytes = pool.devices().get("d0").await.unwrap().free_bytes;
+        let needed_bytes = needed_mib(transfers::admit(&pool, "a", id, bytes).await) * MIB;
+        let free_bytes = devices::get(&pool, "d0").await.unwrap().free_bytes;
         assert!(needed_bytes > free_bytes, "{needed_bytes} {free_bytes}");
     });
 }
@@ -162,16 +172,14 @@ fn what_guests_write_to_a_clone_does_not_hide_that_its_rest_has_no_room() {
         let clone = pool.volume("clone").unwrap();
         // The filler waits for this, so it copies nothing before the pause.
         clone.origin().set_creating(true);
-        pool.jobs()
-            .control("clone", JobControl::Pause)
+        jobs::control(&pool, "clone", JobControl::Pause)
             .await
             .unwrap();
         clone.origin().set_creating(false);
         put(&clone, 200..360, 2).await;
         leave_free(&pool, "d1", 6).await;
         let before = used_slots(&pool);
-        pool.jobs()
-            .control("clone", JobControl::Resume)
+        jobs::control(&pool, "clone", JobControl::Resume)
             .await
             .unwrap();
         let reason = stall_of(&world, &pool, "clone").await;

@@ -6,6 +6,7 @@ use pool_model::Sampler;
 use super::room::{leave_free, needed_mib, scattered};
 use super::*;
 use crate::pool::{Arrival, IncomingChunk};
+use crate::pool::{snapshots, thin, transfers};
 
 const BASE: Uuid = Uuid::from_u128(1);
 const POINT: Uuid = Uuid::from_u128(2);
@@ -60,9 +61,7 @@ async fn admit(
             is_compared: false,
         }));
     }
-    pool.snapshots()
-        .admit_incoming(&sample, sample.len() as u64 * MIB)
-        .await
+    snapshots::admit_incoming(pool, &sample, sample.len() as u64 * MIB).await
 }
 
 #[test]
@@ -98,7 +97,7 @@ fn a_point_that_has_filled_the_pool_gives_its_room_to_a_guest() {
             let group = v.record().thin.unwrap().group;
             let guest = async {
                 until(&world, 30, "the point waits", || {
-                    pool.thin().is_short(group)
+                    thin::is_short(&pool, group)
                 })
                 .await;
                 put(&v, 10..30, 2).await;
@@ -132,16 +131,12 @@ fn an_increment_to_a_thick_volume_needs_room_for_the_data_that_it_replaces() {
         take_snapshot(&pool, "v", "base", 0).await;
         leave_free(&pool, "d0", 4).await;
         let base = v.record().snapshots[0].uuid;
-        let id = pool
-            .transfers()
-            .increment("v", base, "next", 0)
+        let id = transfers::increment(&pool, "v", base, "next", 0)
             .await
             .unwrap();
         let admit_from = async |start: u64| {
             let offsets = Sampler::new(8 * MIB).take(&(start..start + 8 * MIB));
-            pool.transfers()
-                .admit_changes("v", id, 8 * MIB, &offsets)
-                .await
+            transfers::admit_changes(&pool, "v", id, 8 * MIB, &offsets).await
         };
         admit_from(8 * MIB).await.unwrap();
         let refused = admit_from(0).await.unwrap_err().to_string();

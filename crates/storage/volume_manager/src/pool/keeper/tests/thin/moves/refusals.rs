@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool::{NewClone, NewSnapshot, ZeroingSizes};
+use crate::pool::{block_checksums, filling, jobs, moves, snapshots};
 
 async fn clone_as(pool: &TestPool, volume: &str, name: &str, thin: bool) -> Result<(), PoolError> {
     let new = NewClone {
@@ -13,7 +14,7 @@ async fn clone_as(pool: &TestPool, volume: &str, name: &str, thin: bool) -> Resu
         thin,
         ..request(name, 0, 1, &[])
     };
-    pool.snapshots().create_clone(request, &new).await.map(drop)
+    snapshots::create_clone(pool, request, &new).await.map(drop)
 }
 
 /// Runs a command on the volume `v`.
@@ -26,13 +27,13 @@ async fn run(pool: &TestPool, command: &str) -> Result<(), PoolError> {
         "create" => pool.volume_create(request("v", 2, 1, &[])).await.map(drop),
         "thick clone" => clone_as(pool, "base", "v", false).await,
         "thin clone" => clone_as(pool, "base", "v", true).await,
-        "--thin" => pool.moves().convert("v", TO_THIN, None).await.map(drop),
-        "snapshot" => pool.snapshots().create(&names(&["v"]), &snapshot).await,
+        "--thin" => moves::convert(pool, "v", TO_THIN, None).await.map(drop),
+        "snapshot" => snapshots::create(pool, &names(&["v"]), &snapshot).await,
         "grow" => pool.volume_grow("v", 3 * MIB).await.map(drop),
-        "verify" => pool.jobs().verify("v", false).await.map(drop),
-        "add-copy" => pool.jobs().add_mirror("v", &[], None).await.map(drop),
-        "move" => pool.jobs().migrate("v", to(&["d2"], None)).await.map(drop),
-        "checksums" => pool.checksums().set("v", true).await,
+        "verify" => jobs::verify(pool, "v", false).await.map(drop),
+        "add-copy" => jobs::add_mirror(pool, "v", &[], None).await.map(drop),
+        "move" => jobs::migrate(pool, "v", to(&["d2"], None)).await.map(drop),
+        "checksums" => block_checksums::set(pool, "v", true).await,
         _ => unreachable!(),
     }
 }
@@ -57,10 +58,13 @@ fn a_command_works_after_the_job_that_its_error_names() {
             let run = |command| Box::pin(run(&pool, command));
             if job == "create" {
                 (0..3).for_each(|disk| world.hard_disk(disk, 100 * MIB));
-                pool.filling().set_sizes(ZeroingSizes {
-                    at_once_bytes: 0,
-                    chunk_bytes: CHUNK as u32,
-                });
+                filling::set_sizes(
+                    &pool,
+                    ZeroingSizes {
+                        at_once_bytes: 0,
+                        chunk_bytes: CHUNK as u32,
+                    },
+                );
             } else {
                 let name = if job.ends_with("clone") { "base" } else { "v" };
                 put(

@@ -1,6 +1,7 @@
 //! Migrating thin volumes, and changing the number of their copies.
 
 use super::*;
+use crate::pool::{devices, jobs, moves, thin};
 
 /// `base` with the snapshot `s` and its clone `clone`, and `other`, which shares slabs but no chunks with them.
 pub(super) async fn family(
@@ -47,17 +48,17 @@ fn volumes_that_share_chunks_move_together_and_still_share_them() {
     world.run(async {
         let (pool, _) = family(&world, 1, &["d0"]).await;
         let (clone, used) = (pool.volume("clone").unwrap(), used_slots(&pool));
-        let job = pool.jobs().migrate("clone", to(&["d1"], Some(MIB))).await.unwrap();
+        let job = jobs::migrate(&pool, "clone", to(&["d1"], Some(MIB))).await.unwrap();
         assert_eq!((job.with, job.to), (names(&["base"]), names(&["d1"])));
         world.clock().sleep(ms(1500)).await;
-        let listed = pool.jobs().list().await;
+        let listed = jobs::list(&pool).await;
         assert!(matches!(&listed[..], [it] if it.volume == "clone" && it.done_bytes > 0 && it.total_bytes == 48 * CHUNK), "{listed:?}");
         // Any of the volumes controls the job, and a clone that is made meanwhile joins it.
-        assert_eq!(pool.jobs().control("base", JobControl::Pause).await.unwrap().id, job.id);
+        assert_eq!(jobs::control(&pool, "base", JobControl::Pause).await.unwrap().id, job.id);
         assert_eq!(job_of(&pool, "clone").await.unwrap().state, JobState::Paused);
-        assert!(matches!(pool.jobs().add_mirror("base", &[], None).await, Err(PoolError::Job(JobError::Busy { .. }))));
+        assert!(matches!(jobs::add_mirror(&pool, "base", &[], None).await, Err(PoolError::Job(JobError::Busy { .. }))));
         clone_of(&pool, "base", "s", "late").await;
-        pool.jobs().control("base", JobControl::Resume).await.unwrap();
+        jobs::control(&pool, "base", JobControl::Resume).await.unwrap();
         jobs_end(&world, &pool).await;
         for (name, device) in [("base", "d1"), ("clone", "d1"), ("late", "d1"), ("other", "d0")] {
             assert_eq!(copies_of(&pool, name).await, [device], "{name}");
@@ -65,7 +66,7 @@ fn volumes_that_share_chunks_move_together_and_still_share_them() {
         check_family(&pool).await;
         until(&world, 10, "the old slots are free", || used_slots(&pool) == used).await;
         assert_holds(&pool.volume("other").unwrap(), 0..4, 9).await;
-        pool.devices().fail_forced("d0").await.unwrap();
+        devices::fail_forced(&pool, "d0").await.unwrap();
         check_family(&pool).await;
         put(&clone, 50..52, 4).await;
     });
@@ -83,14 +84,13 @@ fn a_copy_is_complete_when_its_job_ends_and_can_be_removed_again() {
         let client = Client::new(&guest);
         client.load(&world, 3, ms(10));
         (0..2).for_each(|disk| world.hard_disk(disk, 100 * MIB));
-        let refused = pool.jobs().add_mirror("base", &[], None).await;
+        let refused = jobs::add_mirror(&pool, "base", &[], None).await;
         assert!(
             matches!(refused, Err(PoolError::TooFewDevices { .. })),
             "{refused:?}"
         );
         for name in ["base", "guest"] {
-            pool.jobs()
-                .add_mirror(name, &names(&["d1"]), None)
+            jobs::add_mirror(&pool, name, &names(&["d1"]), None)
                 .await
                 .unwrap();
         }
@@ -98,13 +98,11 @@ fn a_copy_is_complete_when_its_job_ends_and_can_be_removed_again() {
         for name in ["base", "clone", "guest"] {
             assert_eq!(copies_of(&pool, name).await, ["d0", "d1"], "{name}");
         }
-        let losses = pool
-            .devices()
-            .losses_without(pool.devices().get("d0").await.unwrap().uuid)
+        let losses = devices::losses_without(&pool, devices::get(&pool, "d0").await.unwrap().uuid)
             .await;
         let is_lost = |name: &str| {
             losses.iter().any(
-                |it| matches!(it, crate::pool::jobs::Loss::Data { volume, .. } if volume == name),
+                |it| matches!(it, crate::pool::devices::Loss::Data { volume, .. } if volume == name),
             )
         };
         assert!(
@@ -113,8 +111,7 @@ fn a_copy_is_complete_when_its_job_ends_and_can_be_removed_again() {
         );
 
         for name in ["clone", "guest"] {
-            pool.jobs()
-                .remove_mirror_with(name, WhichPlex::On("d0".into()), true)
+            jobs::remove_mirror_with(&pool, name, WhichPlex::On("d0".into()), true)
                 .await
                 .unwrap();
         }
@@ -123,7 +120,7 @@ fn a_copy_is_complete_when_its_job_ends_and_can_be_removed_again() {
         for name in ["base", "clone", "guest"] {
             assert_eq!(copies_of(&pool, name).await, ["d1"], "{name}");
         }
-        let refused = pool.jobs().remove_mirror("base", WhichPlex::Any).await;
+        let refused = jobs::remove_mirror(&pool, "base", WhichPlex::Any).await;
         assert!(
             matches!(refused, Err(PoolError::Job(JobError::LastCopy { .. }))),
             "{refused:?}"
@@ -143,32 +140,27 @@ fn a_full_pool_drops_a_copy_in_place_unless_other_volumes_use_the_slabs() {
             let (pool, _) = family(&world, 2, &["d0", "d1"]).await;
             world.clock().sleep(ms(3000)).await;
             for device in ["d0", "d1"] {
-                let size_mib = pool.devices().get(device).await.unwrap().free_bytes / MIB - 6;
+                let size_mib = devices::get(&pool, device).await.unwrap().free_bytes / MIB - 6;
                 let filler = request(&format!("on-{device}"), size_mib, 1, &[device]);
                 pool.volume_create(filler).await.unwrap();
             }
-            let refused = refusal(
-                pool.jobs()
-                    .remove_mirror_with("clone", which.clone(), true)
-                    .await,
-            )
-            .to_string();
+            let refused =
+                refusal(jobs::remove_mirror_with(&pool, "clone", which.clone(), true).await)
+                    .to_string();
             assert!(
                 refused.contains("volume other uses the same slabs"),
                 "{refused}"
             );
-            assert!(pool.jobs().list().await.is_empty());
+            assert!(jobs::list(&pool).await.is_empty());
 
             pool.volume_delete("other").await.unwrap();
             for device in ["d0", "d1"] {
-                let size_mib = pool.devices().get(device).await.unwrap().free_bytes / MIB - 4;
+                let size_mib = devices::get(&pool, device).await.unwrap().free_bytes / MIB - 4;
                 let filler = request(&format!("more-{device}"), size_mib, 1, &[device]);
                 pool.volume_create(filler).await.unwrap();
             }
             let free = free_bytes(&pool).await;
-            let removed = pool
-                .jobs()
-                .remove_mirror_with("clone", which.clone(), true)
+            let removed = jobs::remove_mirror_with(&pool, "clone", which.clone(), true)
                 .await
                 .unwrap();
             world.clock().sleep(ms(10_000)).await;
@@ -201,19 +193,17 @@ fn a_cancelled_move_returns_its_chunks() {
     world.run(async {
         let (pool, _) = family(&world, 1, &["d0"]).await;
         let before = pool.volume("base").unwrap().record();
-        pool.jobs()
-            .migrate("base", to(&["d1"], Some(MIB)))
+        jobs::migrate(&pool, "base", to(&["d1"], Some(MIB)))
             .await
             .unwrap();
         world.clock().sleep(ms(1500)).await;
         assert_eq!(copies_of(&pool, "base").await, ["d0+d1"]);
-        pool.jobs()
-            .control("clone", JobControl::Cancel)
+        jobs::control(&pool, "clone", JobControl::Cancel)
             .await
             .unwrap();
         let volume = "base".to_owned();
         assert_eq!(
-            refusal(pool.jobs().control("base", JobControl::Cancel).await),
+            refusal(jobs::control(&pool, "base", JobControl::Cancel).await),
             MoveError::Returning { volume }
         );
         jobs_end(&world, &pool).await;
@@ -221,7 +211,7 @@ fn a_cancelled_move_returns_its_chunks() {
         assert_eq!(copies_of(&pool, "clone").await, ["d0"]);
         check_family(&pool).await;
         world.clock().sleep(ms(3000)).await;
-        let d1 = pool.devices().get("d1").await.unwrap().uuid;
+        let d1 = devices::get(&pool, "d1").await.unwrap().uuid;
         assert!(
             pool.volumes_and_stores()
                 .iter()
@@ -237,8 +227,7 @@ fn a_move_outlives_the_volume_that_was_named_and_a_full_device() {
         let (pool, _) = family(&world, 1, &["d0"]).await;
         pool.engine.set_closed(true);
         clone_of(&pool, "base", "s", "named").await;
-        pool.jobs()
-            .migrate("named", to(&["d1"], None))
+        jobs::migrate(&pool, "named", to(&["d1"], None))
             .await
             .unwrap();
         super::room::leave_free(&pool, "d1", 8).await;
@@ -251,7 +240,7 @@ fn a_move_outlives_the_volume_that_was_named_and_a_full_device() {
         check_family(&pool).await;
         pool.volume_delete("named").await.unwrap();
         world.clock().sleep(ms(3000)).await;
-        let listed = pool.jobs().list().await;
+        let listed = jobs::list(&pool).await;
         assert!(
             matches!(&listed[..], [it] if it.with.len() == 1),
             "{listed:?}"
@@ -276,10 +265,10 @@ fn sparse_slabs_return_their_space() {
                 .unwrap();
         }
         world.clock().sleep(ms(5000)).await;
-        let (slabs, free) = (pool.thin().slabs().len() as u64, free_bytes(&pool).await);
+        let (slabs, free) = (thin::slabs(&pool).len() as u64, free_bytes(&pool).await);
         assert!(slabs >= 6);
         until(&world, 120, "two slabs are enough", || {
-            pool.thin().slabs().len() <= 2
+            thin::slabs(&pool).len() <= 2
         })
         .await;
         world.clock().sleep(ms(60_000)).await;
@@ -303,13 +292,10 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
     let world = SimWorld::seeded(5750);
     let world = world.run(async {
         let (pool, _) = family(&world, 1, &["d0"]).await;
-        let job = pool
-            .jobs()
-            .migrate("base", to(&["d1"], Some(MIB)))
+        let job = jobs::migrate(&pool, "base", to(&["d1"], Some(MIB)))
             .await
             .unwrap();
-        pool.jobs()
-            .control("base", JobControl::Pause)
+        jobs::control(&pool, "base", JobControl::Pause)
             .await
             .unwrap();
         world.clock().sleep(ms(1000)).await;
@@ -319,22 +305,20 @@ fn a_clone_has_the_job_of_its_family_from_the_start() {
     });
     world.run(async {
         let (pool, _) = restart(&world, &[0, 1, 2]).await;
-        let refused = pool.moves().convert("late", Convert::Thick, None).await;
+        let refused = moves::convert(&pool, "late", Convert::Thick, None).await;
         assert!(
             matches!(refused, Err(PoolError::Job(JobError::Busy { .. }))),
             "{refused:?}"
         );
         // The job, and that it was resumed, outlive the volume that was named.
         pool.volume_delete("clone").await.unwrap();
-        pool.jobs()
-            .control("late", JobControl::Resume)
+        jobs::control(&pool, "late", JobControl::Resume)
             .await
             .unwrap();
         pool.volume_delete_with("base", true).await.unwrap();
         jobs_end(&world, &pool).await;
         assert_eq!(copies_of(&pool, "late").await, ["d1"]);
-        pool.moves()
-            .convert("late", Convert::Thick, None)
+        moves::convert(&pool, "late", Convert::Thick, None)
             .await
             .unwrap();
         jobs_end(&world, &pool).await;
@@ -359,14 +343,13 @@ fn a_slab_that_was_being_emptied_takes_no_chunk_during_a_commit() {
         world.clock().sleep(ms(5000)).await;
         world.hard_disk(0, MIB);
         let sealed = || {
-            pool.thin()
-                .slabs()
+            thin::slabs(&pool)
                 .into_iter()
                 .find(|it| it.is_sealed && !it.branches.is_empty())
         };
         until(&world, 60, "a slab is being emptied", || sealed().is_some()).await;
-        let (job, number) = (pool.jobs().list().await[0].id, sealed().unwrap().number);
-        let is_sealed = || pool.thin().map().slab(number).is_none_or(|it| it.is_sealed);
+        let (job, number) = (jobs::list(&pool).await[0].id, sealed().unwrap().number);
+        let is_sealed = || thin::map(&pool).slab(number).is_none_or(|it| it.is_sealed);
         let commit = pool.inner.lock().await;
         let job = pool.engine.job(job).unwrap();
         job.cancel();

@@ -2,6 +2,7 @@
 
 use super::relocation::{check_family, family};
 use super::*;
+use crate::pool::{devices, jobs};
 
 /// The volume `v` has ten chunks on d0.
 async fn small_volume(world: &SimWorld) -> (TestPool, Arc<Volume<SimDevice>>) {
@@ -12,7 +13,7 @@ async fn small_volume(world: &SimWorld) -> (TestPool, Arc<Volume<SimDevice>>) {
 }
 
 async fn evacuate(world: &SimWorld, pool: &TestPool, device: &str) {
-    pool.devices().evacuate(device, None).await.unwrap();
+    jobs::evacuate(pool, device, None).await.unwrap();
     let is_done = || {
         pool.volumes_and_stores()
             .iter()
@@ -26,22 +27,21 @@ fn a_move_whose_devices_are_evacuated_can_be_cancelled_after_its_last_chunk() {
     let world = SimWorld::seeded(5900);
     world.run(async {
         let (pool, v) = small_volume(&world).await;
-        pool.jobs()
-            .migrate("v", to(&["d1"], Some(2 * CHUNK)))
+        jobs::migrate(&pool, "v", to(&["d1"], Some(2 * CHUNK)))
             .await
             .unwrap();
         world.clock().sleep(ms(1500)).await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         evacuate(&world, &pool, "d1").await;
         // The slab that has left d1 has room for the other chunks.
-        pool.jobs().control("v", JobControl::Resume).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
         world.clock().sleep(ms(20_000)).await;
         let reason = stall_of(&world, &pool, "v").await;
         assert!(
             reason.contains("are evacuated") && reason.contains("job cancel v"),
             "{reason}"
         );
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         jobs_end(&world, &pool).await;
         assert_eq!(copies_of(&pool, "v").await, ["d0"]);
         assert_holds(&v, 0..10, 1).await;
@@ -55,7 +55,7 @@ fn a_move_can_be_cancelled_when_its_device_dies_under_the_own_copy() {
     world.run(async {
         let (pool, _) = thin_pool(&world, &[64; 4]).await;
         let v = pool.volume_create(thin("v", 4, 1, &["d0"])).await.unwrap();
-        pool.jobs().migrate("v", to(&["d1"], None)).await.unwrap();
+        jobs::migrate(&pool, "v", to(&["d1"], None)).await.unwrap();
         while v.record().job.is_none() {
             world.landings(1).await;
         }
@@ -65,7 +65,7 @@ fn a_move_can_be_cancelled_when_its_device_dies_under_the_own_copy() {
             reason.contains("job cancel v") && v.record().job.is_some(),
             "{reason}"
         );
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         jobs_end(&world, &pool).await;
         put(&v, 0..2, 1).await;
         assert_eq!(copies_of(&pool, "v").await, ["d0"]);
@@ -77,16 +77,14 @@ fn a_cancellation_also_returns_a_clone_that_was_made_on_the_new_devices() {
     let world = SimWorld::seeded(5920);
     world.run(async {
         let (pool, _) = family(&world, 1, &["d0"]).await;
-        pool.jobs()
-            .migrate("base", to(&["d1"], Some(MIB)))
+        jobs::migrate(&pool, "base", to(&["d1"], Some(MIB)))
             .await
             .unwrap();
         world.clock().sleep(ms(1000)).await;
         let late = clone_of(&pool, "base", "s", "late").await;
         let placement = pool.volume("base").unwrap().record().placement.clone();
         assert_ne!(late.record().placement, placement);
-        pool.jobs()
-            .control("late", JobControl::Cancel)
+        jobs::control(&pool, "late", JobControl::Cancel)
             .await
             .unwrap();
         jobs_end(&world, &pool).await;
@@ -105,14 +103,13 @@ fn a_new_move_replaces_a_return_that_finds_no_room() {
         let (pool, _) = thin_pool(&world, &[64; 4]).await;
         let v = pool.volume_create(thin("v", 4, 1, &["d0"])).await.unwrap();
         put(&v, 0..40, 1).await;
-        pool.jobs()
-            .migrate("v", to(&["d1"], Some(MIB)))
+        jobs::migrate(&pool, "v", to(&["d1"], Some(MIB)))
             .await
             .unwrap();
         world.clock().sleep(ms(1000)).await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
-        let size_mib = pool.devices().get("d0").await.unwrap().free_bytes / MIB - 4;
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
+        let size_mib = devices::get(&pool, "d0").await.unwrap().free_bytes / MIB - 4;
         pool.volume_create(request("filler", size_mib, 1, &["d0"]))
             .await
             .unwrap();
@@ -121,10 +118,10 @@ fn a_new_move_replaces_a_return_that_finds_no_room() {
         while chunk < 64 && v.write(chunk * CHUNK, chunk_of(2)).await.is_ok() {
             chunk += 1;
         }
-        pool.jobs().control("v", JobControl::Resume).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Resume).await.unwrap();
         let reason = stall_of(&world, &pool, "v").await;
         assert!(reason.contains("volume migrate v --to"), "{reason}");
-        pool.jobs().migrate("v", to(&["d2"], None)).await.unwrap();
+        jobs::migrate(&pool, "v", to(&["d2"], None)).await.unwrap();
         jobs_end(&world, &pool).await;
         assert_eq!(copies_of(&pool, "v").await, ["d2"]);
         assert_holds(&v, 0..40, 1).await;

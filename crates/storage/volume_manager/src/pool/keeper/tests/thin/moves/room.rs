@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use super::relocation::{check_family, family};
 use super::*;
+use crate::pool::{block_checksums, devices, jobs, moves, thin};
 
 /// Creates a thick volume that leaves about so much of a device free.
 pub(super) async fn leave_free(pool: &TestPool, device: &str, mib: u64) {
-    let size_mib = pool.devices().get(device).await.unwrap().free_bytes / MIB - mib;
+    let size_mib = devices::get(pool, device).await.unwrap().free_bytes / MIB - mib;
     pool.volume_create(request("filler", size_mib, 1, &[device]))
         .await
         .unwrap();
@@ -45,8 +46,7 @@ fn a_second_copy_needs_no_room_beside_the_first() {
         leave_free(&pool, "d0", 14).await;
         world.add(64 * MIB, 512);
         add(&pool, &world, 1).await;
-        pool.jobs()
-            .add_mirror("v", &[], Some(4 * MIB))
+        jobs::add_mirror(&pool, "v", &[], Some(4 * MIB))
             .await
             .unwrap();
         world.clock().sleep(ms(2000)).await;
@@ -54,7 +54,7 @@ fn a_second_copy_needs_no_room_beside_the_first() {
         jobs_end(&world, &pool).await;
         assert_eq!(copies_of(&pool, "v").await, ["d0", "d1"]);
         assert_eq!(v.record().good_snapshots().count(), 1);
-        for slab in pool.thin().slabs_read_by(&v.record()) {
+        for slab in thin::slabs_read_by(&pool, &v.record()) {
             plexes_are_the_same(&world, &pool, &slab).await;
         }
         assert_holds(&v, 0..200, 1).await;
@@ -68,25 +68,24 @@ fn a_copy_in_place_pauses_takes_no_new_volume_and_is_cancelled_after_a_restart()
     let (world, before) = world.run(async {
         let (pool, _) = thin_pool(&world, &[64; 3]).await;
         let v = scattered(&pool, 100, &["d0"]).await;
-        pool.checksums().set("v", true).await.unwrap();
+        block_checksums::set(&pool, "v", true).await.unwrap();
         world.clock().sleep(ms(5000)).await;
         jobs_end(&world, &pool).await;
         let before = v.record();
-        pool.jobs()
-            .add_mirror("v", &names(&["d1"]), Some(MIB))
+        jobs::add_mirror(&pool, "v", &names(&["d1"]), Some(MIB))
             .await
             .unwrap();
         put(&v, 100..140, 2).await;
         world.clock().sleep(ms(2500)).await;
-        pool.jobs().control("v", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         world.clock().sleep(ms(1000)).await;
-        let paused = pool.jobs().list().await;
+        let paused = jobs::list(&pool).await;
         assert!(
             paused.len() == 2 && paused.iter().all(|it| it.state == JobState::Paused),
             "{paused:?}"
         );
         world.clock().sleep(ms(10_000)).await;
-        assert_eq!(pool.jobs().list().await, paused);
+        assert_eq!(jobs::list(&pool).await, paused);
 
         let new = pool
             .volume_create(thin("new", 4, 2, &["d0", "d1"]))
@@ -100,7 +99,7 @@ fn a_copy_in_place_pauses_takes_no_new_volume_and_is_cancelled_after_a_restart()
     });
     world.run(async {
         let (pool, events) = restart(&world, &[0, 1, 2]).await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         jobs_end(&world, &pool).await;
         let verify = crate::pool::jobs::JobName::Verify;
         // No guest waits for the room, so the old copy is verified before the new one goes.
@@ -108,9 +107,7 @@ fn a_copy_in_place_pauses_takes_no_new_volume_and_is_cancelled_after_a_restart()
         let v = pool.volume("v").unwrap();
         assert_eq!(v.record(), before);
         assert_eq!(copies_of(&pool, "v").await, ["d0"]);
-        for slab in pool
-            .thin()
-            .slabs_read_by(&before)
+        for slab in thin::slabs_read_by(&pool, &before)
             .iter()
             .map(|it| it.record())
         {
@@ -128,13 +125,13 @@ fn a_job_that_does_not_fit_is_refused_with_the_room_that_it_needs() {
         let (pool, _) = thin_pool(&world, &[64, 64]).await;
         scattered(&pool, 160, &["d0"]).await;
         leave_free(&pool, "d1", 12).await;
-        let copy_mib = needed_mib(pool.jobs().add_mirror("v", &names(&["d1"]), None).await);
-        let move_mib = needed_mib(pool.jobs().migrate("v", to(&["d1"], None)).await);
+        let copy_mib = needed_mib(jobs::add_mirror(&pool, "v", &names(&["d1"]), None).await);
+        let move_mib = needed_mib(jobs::migrate(&pool, "v", to(&["d1"], None)).await);
         assert!(
             [copy_mib, move_mib].iter().all(|it| (18..24).contains(it)),
             "{copy_mib} {move_mib}"
         );
-        assert!(pool.jobs().list().await.is_empty());
+        assert!(jobs::list(&pool).await.is_empty());
 
         // The room that one job needs is not promised to a second one.
         let other = pool
@@ -145,13 +142,10 @@ fn a_job_that_does_not_fit_is_refused_with_the_room_that_it_needs() {
         pool.volume_delete("filler").await.unwrap();
         world.clock().sleep(ms(2000)).await;
         leave_free(&pool, "d1", move_mib + 4).await;
-        pool.jobs()
-            .migrate("v", to(&["d1"], Some(CHUNK)))
+        jobs::migrate(&pool, "v", to(&["d1"], Some(CHUNK)))
             .await
             .unwrap();
-        let refused = pool
-            .jobs()
-            .migrate("other", to(&["d1"], None))
+        let refused = jobs::migrate(&pool, "other", to(&["d1"], None))
             .await
             .unwrap_err();
         assert!(
@@ -169,10 +163,10 @@ fn a_conversion_is_admitted_by_its_data_and_not_by_its_size() {
         let v = pool.volume_create(request("v", 20, 1, &[])).await.unwrap();
         put(&v, 0..200, 1).await;
         leave_free(&pool, "d0", 14).await;
-        let mib = needed_mib(pool.moves().convert("v", TO_THIN, None).await);
+        let mib = needed_mib(moves::convert(&pool, "v", TO_THIN, None).await);
         assert!((19..23).contains(&mib), "{mib}");
         put(&v, 20..200, 0).await;
-        pool.moves().convert("v", TO_THIN, None).await.unwrap();
+        moves::convert(&pool, "v", TO_THIN, None).await.unwrap();
         jobs_end(&world, &pool).await;
         assert_eq!(used_slots(&pool), 20);
     });
@@ -184,14 +178,17 @@ fn a_job_that_has_lost_its_room_stalls_and_writes_nothing() {
         let world = SimWorld::seeded(6340);
         world.run(async {
             let (pool, _) = thin_pool(&world, &[80, 80]).await;
-            pool.thin().set_sizes(ThinSizes {
-                least_spare_bytes: 4 * MIB,
-                ..ThinSizes::default()
-            });
+            thin::set_sizes(
+                &pool,
+                ThinSizes {
+                    least_spare_bytes: 4 * MIB,
+                    ..ThinSizes::default()
+                },
+            );
             let v = pool.volume_create(thin("v", 64, 1, &["d0"])).await.unwrap();
             put(&v, 0..520, 1).await;
             pool.engine.set_closed(true);
-            pool.jobs().migrate("v", to(&["d1"], None)).await.unwrap();
+            jobs::migrate(&pool, "v", to(&["d1"], None)).await.unwrap();
             leave_free(&pool, "d1", left_mib).await;
             pool.engine.set_closed(false);
             stall_of(&world, &pool, "v").await;
@@ -225,16 +222,14 @@ fn a_move_gives_its_room_to_its_guests() {
         world.run(async {
             let (pool, events) = thin_pool(&world, &[80, 64, 64]).await;
             let v = scattered(&pool, 120, &["d0"]).await;
-            pool.checksums().set("v", adds_copy).await.unwrap();
+            block_checksums::set(&pool, "v", adds_copy).await.unwrap();
             world.clock().sleep(ms(5000)).await;
             pool.engine.set_closed(true);
             match adds_copy {
-                true => pool
-                    .jobs()
-                    .add_mirror("v", &names(&["d1"]), None)
+                true => jobs::add_mirror(&pool, "v", &names(&["d1"]), None)
                     .await
                     .unwrap(),
-                false => pool.jobs().migrate("v", to(&["d1"], None)).await.unwrap(),
+                false => jobs::migrate(&pool, "v", to(&["d1"], None)).await.unwrap(),
             };
             leave_free(&pool, "d1", if adds_copy { 5 } else { 11 }).await;
             pool.engine.set_closed(false);
@@ -271,22 +266,17 @@ fn a_job_gives_its_room_to_the_guests_of_other_volumes_if_they_can_use_it() {
                 .unwrap();
             put(&other, 0..160, 3).await;
             match is_conversion {
-                true => pool
-                    .moves()
-                    .convert("other", TO_THIN, Some(MIB))
+                true => moves::convert(&pool, "other", TO_THIN, Some(MIB))
                     .await
                     .unwrap(),
-                false => pool
-                    .jobs()
-                    .migrate("other", to(&[device], Some(MIB)))
+                false => jobs::migrate(&pool, "other", to(&[device], Some(MIB)))
                     .await
                     .unwrap(),
             };
             while job_of(&pool, "other").await.unwrap().done_bytes < 7 * MIB {
                 world.clock().sleep(ms(100)).await;
             }
-            pool.jobs()
-                .control("other", JobControl::Pause)
+            jobs::control(&pool, "other", JobControl::Pause)
                 .await
                 .unwrap();
             leave_free(&pool, "d0", 4).await;
@@ -307,14 +297,14 @@ fn a_clone_takes_no_copy_from_its_source() {
     let world = SimWorld::seeded(6370);
     world.run(async {
         let (pool, _) = family(&world, 2, &["d0", "d1"]).await;
-        let (jobs, which) = (pool.jobs(), WhichPlex::On("d0".into()));
+        let which = WhichPlex::On("d0".into());
         let to_one = Migrate {
             mirrors: Some(1),
             ..to(&["d2"], None)
         };
         for refused in [
-            refusal(jobs.remove_mirror("clone", which.clone()).await),
-            refusal(jobs.migrate("clone", to_one).await),
+            refusal(jobs::remove_mirror(&pool, "clone", which.clone()).await),
+            refusal(jobs::migrate(&pool, "clone", to_one).await),
         ] {
             let refused = refused.to_string();
             assert!(
@@ -323,12 +313,11 @@ fn a_clone_takes_no_copy_from_its_source() {
                 "{refused}"
             );
         }
-        pool.moves()
-            .convert("clone", Convert::Thick, None)
+        moves::convert(&pool, "clone", Convert::Thick, None)
             .await
             .unwrap();
         jobs_end(&world, &pool).await;
-        jobs.remove_mirror("clone", which).await.unwrap();
+        jobs::remove_mirror(&pool, "clone", which).await.unwrap();
         assert_eq!(copies_of(&pool, "clone").await, ["d1"]);
         assert_eq!(copies_of(&pool, "base").await, ["d0", "d1"]);
         check_family(&pool).await;
@@ -346,14 +335,13 @@ fn a_volume_becomes_thin_on_its_way_out_of_a_full_disk() {
             .unwrap();
         put(&v, 0..40, 1).await;
         leave_free(&pool, "d0", 2).await;
-        needed_mib(pool.moves().convert("v", TO_THIN, None).await);
+        needed_mib(moves::convert(&pool, "v", TO_THIN, None).await);
         let (before, begin) = (v.record(), |rate| {
-            pool.moves()
-                .move_as_thin("v", None, names(&["d1"]), Vec::new(), rate)
+            moves::move_as_thin(&pool, "v", None, names(&["d1"]), Vec::new(), rate)
         });
         begin(Some(MIB)).await.unwrap();
         world.clock().sleep(ms(1000)).await;
-        pool.jobs().control("v", JobControl::Cancel).await.unwrap();
+        jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         assert_eq!(v.record(), before);
 
         let job = begin(None).await.unwrap();
@@ -377,11 +365,16 @@ fn a_write_does_not_wait_for_a_return_that_is_paused() {
             .await
             .unwrap();
         put(&other, 0..60, 3).await;
-        let jobs = pool.jobs();
-        jobs.migrate("other", to(&["d0"], Some(MIB))).await.unwrap();
+        jobs::migrate(&pool, "other", to(&["d0"], Some(MIB)))
+            .await
+            .unwrap();
         world.clock().sleep(ms(2000)).await;
-        jobs.control("other", JobControl::Cancel).await.unwrap();
-        jobs.control("other", JobControl::Pause).await.unwrap();
+        jobs::control(&pool, "other", JobControl::Cancel)
+            .await
+            .unwrap();
+        jobs::control(&pool, "other", JobControl::Pause)
+            .await
+            .unwrap();
         leave_free(&pool, "d0", 4).await;
         super::super::full::fill_pool(&v, 10).await;
         assert_eq!(v.record().good_snapshots().count(), 0);
@@ -402,17 +395,19 @@ fn a_move_keeps_its_old_room_from_new_volumes_and_not_from_guests() {
             };
             let guest = pool.volume_create(guest).await.unwrap();
             put(&v, 0..150, 1).await;
-            let (jobs, old_group) = (pool.jobs(), v.record().thin.unwrap().group);
-            jobs.migrate("v", to(&["d1"], Some(MIB))).await.unwrap();
+            let old_group = v.record().thin.unwrap().group;
+            jobs::migrate(&pool, "v", to(&["d1"], Some(MIB)))
+                .await
+                .unwrap();
             while job_of(&pool, "v").await.unwrap().done_bytes < 8 * MIB {
                 world.clock().sleep(ms(100)).await;
             }
-            jobs.control("v", JobControl::Pause).await.unwrap();
+            jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
             world.clock().sleep(ms(5000)).await;
             leave_free(&pool, "d0", 4).await;
             pool.volume_rename("filler", "first").await.unwrap();
             leave_free(&pool, "d1", 4).await;
-            let slabs = pool.thin().slabs();
+            let slabs = thin::slabs(&pool);
             let old = slabs.iter().filter(|it| it.group == old_group);
             assert!(old.map(|it| it.slots).sum::<u32>() >= 150);
 

@@ -3,6 +3,7 @@
 use pool_config::{PlexState, RepairAfter};
 
 use super::*;
+use crate::pool::{devices, jobs, repair, snapshots};
 
 async fn mirrored(world: &SimWorld, on: &[&str]) -> (TestPool, Arc<Volume<SimDevice>>) {
     let (pool, _) = thin_pool(world, &[64, 64]).await;
@@ -29,37 +30,35 @@ fn a_volume_shows_what_its_slabs_have_missed() {
     world.run(async {
         let (pool, v) = mirrored(&world, &["d0", "d1"]).await;
         add_third(&world, &pool).await;
-        pool.devices().fail("d1").await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         put(&v, 0..40, 2).await;
-        for slab in pool.thin().slabs_read_by(&v.record()) {
+        for slab in crate::pool::thin::slabs_read_by(&pool, &v.record()) {
             pool.keeper
                 .volume(slab.uuid())
                 .copying
                 .control(JobControl::Pause, true);
         }
         let changed = pool.watch_volumes();
-        pool.devices()
-            .online("d1", source(&world, 1))
+        devices::online(&pool, "d1", source(&world, 1))
             .await
             .unwrap();
         world.clock().sleep(ms(10_000)).await;
         assert!(is_whole(&v), "the volume's own copies are complete");
-        let copies = pool.jobs().plexes("v").await.unwrap();
+        let copies = jobs::plexes(&pool, "v").await.unwrap();
         let on_d1 = copies.iter().find(|it| it.devices == ["d1"]).unwrap();
         assert!(
             on_d1.state == PlexState::Attached && on_d1.stale_bytes >= 40 * CHUNK,
             "{copies:?}"
         );
-        let verified = pool.jobs().verify("v", false).await.unwrap();
+        let verified = jobs::verify(&pool, "v", false).await.unwrap();
         assert!(verified.skipped_bytes >= 40 * CHUNK, "{verified:?}");
-        let refusal = pool.devices().fail("d0").await.unwrap_err().to_string();
+        let refusal = devices::fail(&pool, "d0").await.unwrap_err().to_string();
         assert!(refusal.contains("volume v loses"), "{refusal}");
 
         world.clock().sleep(ms(10_000)).await;
         changed.take();
-        for job in pool.jobs().list().await {
-            pool.jobs()
-                .control(&job.volume, JobControl::Resume)
+        for job in jobs::list(&pool).await {
+            jobs::control(&pool, &job.volume, JobControl::Resume)
                 .await
                 .unwrap();
         }
@@ -67,14 +66,13 @@ fn a_volume_shows_what_its_slabs_have_missed() {
         world.clock().sleep(ms(1000)).await;
         assert!(changed.take().contains(&v.lun()));
         assert!(
-            pool.jobs()
-                .plexes("v")
+            jobs::plexes(&pool, "v")
                 .await
                 .unwrap()
                 .iter()
                 .all(|it| it.stale_bytes == 0)
         );
-        pool.devices().fail_forced("d0").await.unwrap();
+        devices::fail_forced(&pool, "d0").await.unwrap();
         assert_holds(&v, 0..40, 2).await;
     });
 }
@@ -88,22 +86,20 @@ fn slabs_leave_a_device_that_is_evacuated_replaced_or_lost() {
                 mirrored(&world, if way == "repair" { &[] } else { &["d0", "d1"] }).await;
             add_third(&world, &pool).await;
             assert!(
-                pool.devices()
-                    .get("d0")
+                devices::get(&pool, "d0")
                     .await
                     .unwrap()
                     .volumes
                     .contains(&"v".to_owned())
             );
             match way {
-                "evacuate" => drop(pool.devices().evacuate("d0", Some(MIB)).await.unwrap()),
-                "replace" => drop(pool.devices().replace("d0", "d2", Some(MIB)).await.unwrap()),
+                "evacuate" => drop(jobs::evacuate(&pool, "d0", Some(MIB)).await.unwrap()),
+                "replace" => drop(jobs::replace(&pool, "d0", "d2", Some(MIB)).await.unwrap()),
                 _ => {
-                    pool.repairs()
-                        .set_after(RepairAfter::Seconds(1))
+                    repair::set_after(&pool, RepairAfter::Seconds(1))
                         .await
                         .unwrap();
-                    pool.devices().fail("d0").await.unwrap();
+                    devices::fail(&pool, "d0").await.unwrap();
                 }
             }
             // New slabs are made meanwhile.
@@ -112,8 +108,7 @@ fn slabs_leave_a_device_that_is_evacuated_replaced_or_lost() {
             jobs_end(&world, &pool).await;
             assert_eq!(copies_of(&pool, "v").await, ["d1", "d2"], "{way}");
             assert!(
-                pool.jobs()
-                    .plexes("v")
+                jobs::plexes(&pool, "v")
                     .await
                     .unwrap()
                     .iter()
@@ -122,11 +117,11 @@ fn slabs_leave_a_device_that_is_evacuated_replaced_or_lost() {
             );
             if way == "repair" {
                 // A repair leaves the keys, for which there is no other device.
-                pool.devices().evacuate("d0", None).await.unwrap();
+                jobs::evacuate(&pool, "d0", None).await.unwrap();
                 jobs_end(&world, &pool).await;
             }
             if way != "replace" {
-                pool.devices().remove("d0").await.unwrap();
+                devices::remove(&pool, "d0").await.unwrap();
             }
             world.die(1);
             assert_holds(&v, 0..40, 1).await;
@@ -140,15 +135,14 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
     let world = SimWorld::seeded(5820);
     world.run(async {
         let (pool, v) = mirrored(&world, &[]).await;
-        let clean = pool.jobs().verify("v", false).await.unwrap();
+        let clean = jobs::verify(&pool, "v", false).await.unwrap();
         assert!(
             (40 * CHUNK..42 * CHUNK).contains(&clean.checked_bytes),
             "{clean:?}"
         );
         assert_eq!((clean.mismatched_bytes, clean.skipped_bytes), (0, 0));
         assert_eq!(
-            pool.jobs()
-                .verify("slab:1", false)
+            jobs::verify(&pool, "slab:1", false)
                 .await
                 .unwrap()
                 .mismatched_bytes,
@@ -156,8 +150,8 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
         );
 
         let (slab, d1) = (
-            pool.thin().slab(0).unwrap(),
-            pool.devices().get("d1").await.unwrap().uuid,
+            crate::pool::thin::slab(&pool, 0).unwrap(),
+            devices::get(&pool, "d1").await.unwrap().uuid,
         );
         let record = slab.record();
         let start = record
@@ -175,7 +169,7 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
         ] {
             world.rot(1, start + offset_bytes + 100, 1);
         }
-        let found = pool.jobs().verify("v", false).await.unwrap();
+        let found = jobs::verify(&pool, "v", false).await.unwrap();
         assert_eq!(found.mismatches.len(), 2, "{found:?}");
         assert!(
             found
@@ -185,7 +179,7 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
         );
         let options = pool_config::VerifyOptions {
             repair: true,
-            believe: Some(pool.jobs().device_to_believe("v", "d0").await.unwrap()),
+            believe: Some(jobs::device_to_believe(&pool, "v", "d0").await.unwrap()),
             ..Default::default()
         };
         let repaired = crate::pool::jobs::Verification::begin(&pool, v.clone(), options)
@@ -194,8 +188,7 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
             .unwrap();
         assert_eq!(repaired.repaired_bytes, found.mismatched_bytes);
         assert_eq!(
-            pool.jobs()
-                .verify("v", false)
+            jobs::verify(&pool, "v", false)
                 .await
                 .unwrap()
                 .mismatched_bytes,
@@ -223,9 +216,7 @@ fn a_clone_that_is_filled_gets_a_slab_while_its_own_has_a_few_slots_left() {
             snapshot: "s".into(),
             reader: pool_config::Reader::Clone,
         };
-        let clone = pool
-            .snapshots()
-            .create_clone(thin("clone", 4, 1, &[]), &new)
+        let clone = snapshots::create_clone(&pool, thin("clone", 4, 1, &[]), &new)
             .await
             .unwrap();
         until(&world, 60, "the clone is filled", || {

@@ -1,0 +1,318 @@
+//! The job that computes missing checksums. It is a verification of the ranges that lack them.
+//!
+//! It stores no position, because the checksums show what is left. The job of a thin volume waits for those of its slabs.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::join::boxed;
+use block::{BlockDevice, Clock};
+use futures_lite::future::{or, yield_now};
+use job_engine::{Job, Outcome, Pace, in_background};
+use pool_config::{StoreKind, VolumeRecord};
+use pool_model::ByteRange;
+use volume::Volume;
+use volume::chunks::push_range;
+use volume::regions::compare::Repair;
+use volume::regions::copy::CHUNK_BYTES;
+use volume_manager::pool::integrity::{self, RETRY, copies_error, length_of};
+use volume_manager::pool::thin;
+use volume_manager::{Pool, PoolError};
+
+/// How often a job looks whether what it waits for has come.
+const POLL: Duration = Duration::from_secs(1);
+/// How much unused space is marked before other tasks get the thread.
+const UNUSED_STEP_BYTES: u64 = 256 << 20;
+
+/// What the job waits for. `None` if it has done its part.
+type Waits = Option<&'static str>;
+
+/// The numbers that change whenever the checksums of a record are dropped.
+fn attachments(record: &VolumeRecord) -> BTreeSet<u64> {
+    record
+        .plexes
+        .iter()
+        .filter_map(|plex| Some(plex.checksums.as_ref()?.attachment))
+        .collect()
+}
+
+/// The job of one volume, store or slab.
+struct Computation<'a, D> {
+    pool: &'a Pool<D>,
+    volume: &'a Arc<Volume<D>>,
+    job: Job,
+    clock: &'a Clock,
+}
+
+/// What a job remembers while it waits.
+#[derive(Default)]
+struct Progress {
+    attachments: BTreeSet<u64>,
+    /// Where the ranges begin that were compared while the volume was being filled.
+    compared: BTreeSet<u64>,
+    /// The ranges that fail the checksums at rest in every copy.
+    failing: Vec<Range<u64>>,
+}
+
+/// Runs the job, until it ends or the volume is closed.
+pub(super) async fn compute<D: BlockDevice>(pool: &Pool<D>, volume: Arc<Volume<D>>) {
+    let (job, clock) = (integrity::list_job(pool, &volume), pool.clock());
+    let _listed = job.leave_on_drop();
+    let computation = Computation {
+        pool,
+        volume: &volume,
+        job: job.clone(),
+        clock,
+    };
+    let mut progress = Progress::default();
+    while computation.is_wanted() {
+        job.begin_retry();
+        match boxed(computation.attempt(&mut progress)).await {
+            Ok(None) => job.end(outcome(&progress.failing)),
+            Ok(Some(what)) => {
+                job.unstall();
+                job.wait_for(Some(what.to_owned()));
+                clock.sleep(POLL).await;
+            }
+            Err(_) if !computation.is_wanted() => {}
+            Err(error) => {
+                job.stall(error.to_string());
+                job.retry_failed();
+                job.wait_to_retry(RETRY).await;
+            }
+        }
+    }
+    if volume.record().checksums.is_none() {
+        job.end(Outcome::Cancelled);
+    }
+    volume.mark_changed();
+}
+
+fn outcome(failing: &[Range<u64>]) -> Outcome {
+    if failing.is_empty() {
+        return Outcome::Done;
+    }
+    let ranges = Vec::from_iter(failing.iter().cloned().map(ByteRange::from));
+    Outcome::Failed(format!(
+        "all data has checksums now, but no copy passed the checksums of the earlier version in {}; check that data, or restore it",
+        ByteRange::list(&ranges)
+    ))
+}
+
+impl<D: BlockDevice> Pace for Computation<'_, D> {
+    type Permit = <Job as Pace>::Permit;
+
+    async fn permit(&self, bytes: u64) -> Option<Self::Permit> {
+        self.unless_unwanted(Pace::permit(&self.job, bytes)).await
+    }
+}
+
+impl<D: BlockDevice> Computation<'_, D> {
+    fn is_wanted(&self) -> bool {
+        self.job.check().is_ok()
+            && !self.volume.is_closed()
+            && self.volume.record().checksums.is_some()
+    }
+
+    /// Ends a wait early, because a paused job would wait for ever.
+    async fn unless_unwanted<T>(&self, waiting: impl Future<Output = Option<T>>) -> Option<T> {
+        let unwanted = async {
+            while self.is_wanted() {
+                self.clock.sleep(POLL).await;
+            }
+            None
+        };
+        or(waiting, unwanted).await
+    }
+
+    async fn attempt(&self, progress: &mut Progress) -> Result<Waits, PoolError> {
+        let (pool, record) = (self.pool, self.volume.record());
+        let before = attachments(&record);
+        if before.is_disjoint(&progress.attachments) {
+            progress.compared.clear();
+        }
+        progress.attachments.clone_from(&before);
+        let waits = match record.thin {
+            // Its own copies have areas for checksums, and have data too.
+            Some(_) if !before.is_empty() => Some("its conversion"),
+            Some(_) => self.wait_for_slabs(&record),
+            None if before.is_empty() => None,
+            None => in_background(boxed(self.compute_missing(progress))).await?,
+        };
+        if waits.is_some() {
+            return Ok(waits);
+        }
+        let mut is_dropped = false;
+        let ending = pool.change_settings(self.volume, |now| {
+            is_dropped = now.thin.is_none()
+                && now.has_checksum_areas()
+                && attachments(now).is_disjoint(&before);
+            if let Some(checksums) = now.checksums.as_mut().filter(|_| !is_dropped) {
+                (checksums.computing, checksums.job) = (false, None);
+            }
+            Ok(())
+        });
+        ending.await?;
+        Ok(is_dropped.then_some("a change of its copies"))
+    }
+
+    fn wait_for_slabs(&self, record: &VolumeRecord) -> Waits {
+        let (mut total_bytes, mut left_bytes, mut is_waiting) = (0, 0, false);
+        for slab in thin::slabs_read_by(self.pool, record) {
+            total_bytes += slab.size_bytes();
+            if slab
+                .record()
+                .checksums
+                .as_ref()
+                .is_none_or(|it| it.computing)
+            {
+                left_bytes += slab
+                    .mirror()
+                    .checksum_status()
+                    .and_then(|it| it.missing_bytes)
+                    .unwrap_or(slab.size_bytes());
+                is_waiting = true;
+            }
+        }
+        self.job
+            .set_progress(total_bytes.saturating_sub(left_bytes), total_bytes);
+        is_waiting.then_some("the checksums of its slabs")
+    }
+
+    /// What nobody reads before it is written. `None` while that is not known.
+    fn unused(&self) -> Option<Vec<Range<u64>>> {
+        let (pool, record) = (self.pool, self.volume.record());
+        let from = |start: u64| Vec::from_iter(Some(start..record.plex_bytes()));
+        match record.store_kind() {
+            Some(StoreKind::Slab) => thin::map(pool).unused_ranges(record.lun),
+            Some(StoreKind::Snapshots) => {
+                let store = pool
+                    .owner_of(self.volume)?
+                    .snapshots()
+                    .look(|state| state.store.clone())?;
+                Some(store.unused_ranges())
+            }
+            Some(StoreKind::Clone | StoreKind::Zeroing) => Some(from(
+                self.volume
+                    .end_of_bits(pool.owner_of(self.volume)?.origin().filled()?.chunks),
+            )),
+            None if record.is_view() => Some(from(0)),
+            None | Some(StoreKind::Checksums) => Some(Vec::new()),
+        }
+    }
+
+    async fn compute_missing(&self, progress: &mut Progress) -> Result<Waits, PoolError> {
+        let (volume, failed) = (self.volume, copies_error(self.volume));
+        if volume.mirror().stays_dirty() {
+            return Ok(Some("the conversion of its earlier checksums"));
+        }
+        // From now on each write gives its blocks a checksum. So what is unused afterwards has no data that lacks one.
+        volume.mirror().store_checksums().await.map_err(&failed)?;
+        let Some(unused) = self.unused() else {
+            return Ok(Some("its table"));
+        };
+        for range in unused {
+            for start in range.clone().step_by(UNUSED_STEP_BYTES as usize) {
+                volume
+                    .mirror()
+                    .mark_unused(start..range.end.min(start + UNUSED_STEP_BYTES))
+                    .await
+                    .map_err(&failed)?;
+                yield_now().await;
+            }
+        }
+        volume.mirror().store_checksums().await.map_err(&failed)?;
+        let (mut at, mut waits, lost_before) = (0, None, integrity::counters(self.pool).lost_bytes);
+        while let Some(missing) = volume
+            .mirror()
+            .next_without_checksums(at)
+            .await
+            .map_err(&failed)?
+        {
+            yield_now().await;
+            let record = volume.record();
+            let region = missing.start / record.region_bytes;
+            at = missing
+                .end
+                .next_multiple_of(CHUNK_BYTES)
+                .min((region + 1) * record.region_bytes)
+                .min(record.plex_bytes());
+            let part = missing.start / CHUNK_BYTES * CHUNK_BYTES..at;
+            // The filler gives the unfilled chunks their checksums.
+            if volume
+                .origin()
+                .filled_within(part.clone())
+                .is_none_or(|filled| filled.first() != Some(&part))
+            {
+                waits = Some("the job that fills it");
+            } else if !progress.compared.contains(&part.start) {
+                if !self.compare(region as u32, &part, progress).await? {
+                    return Ok(Some("a change of its copies"));
+                }
+                progress
+                    .compared
+                    .extend(record.origin.as_ref().map(|_| part.start));
+            }
+            if waits.is_none() {
+                self.job.set_progress(at, record.plex_bytes());
+            }
+        }
+        volume.mirror().store_checksums().await.map_err(&failed)?;
+        // Copies that differ without a majority stay as they are. But a loss behind the position needs another job.
+        if integrity::counters(self.pool).lost_bytes == lost_before {
+            let left_bytes = volume
+                .mirror()
+                .checksum_status()
+                .and_then(|it| it.missing_bytes);
+            integrity::note_uncomputed(self.pool, volume, left_bytes.unwrap_or(0));
+        }
+        Ok(waits)
+    }
+
+    /// Returns false if it was stopped.
+    async fn compare(
+        &self,
+        region: u32,
+        part: &Range<u64>,
+        progress: &mut Progress,
+    ) -> Result<bool, PoolError> {
+        let volume = self.volume;
+        self.job.wait_for(None);
+        if self
+            .unless_unwanted(async { self.job.ready().await.ok() })
+            .await
+            .is_none()
+        {
+            return Ok(false);
+        }
+        let mut at_rest = integrity::checksums_at_rest(self.pool, volume, region).await;
+        loop {
+            let comparing = volume.mirror().compare_range(
+                region,
+                part.clone(),
+                Repair::ByMajority,
+                &at_rest,
+                self,
+            );
+            let mut compared = boxed(comparing).await.map_err(copies_error(volume))?;
+            integrity::note_compared(self.pool, volume, &compared);
+            self.job.unstall();
+            let damaged = integrity::damaged_in(self.pool, volume);
+            compared
+                .corrupt
+                .retain(|range| !damaged.iter().any(|it| it.contains(&range.start)));
+            if compared.stopped || compared.corrupt.is_empty() || at_rest.is_empty() {
+                return Ok(!compared.stopped);
+            }
+            // They cover a whole MiB and never made a read fail, so the data stays readable.
+            integrity::note_lost(self.pool, volume, length_of(&compared.corrupt));
+            compared
+                .corrupt
+                .into_iter()
+                .for_each(|range| push_range(&mut progress.failing, range));
+            at_rest.clear();
+        }
+    }
+}

@@ -1,0 +1,531 @@
+//! The copier: it resynchronizes the copies of a volume, and fills the new copies of its job.
+//!
+//! The engine knows these as two jobs. One task does both, one after the other, because a region must not be copied twice at the
+//! same time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use futures_lite::future::{or, yield_now};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use job_engine::{Job, Outcome, Pace, Permit, Stall};
+use pool_config::{DeviceRecord, VolumeRecord};
+use pool_model::{ByteRange, JobName};
+use uuid::Uuid;
+use volume::Volume;
+use volume::chunks::merged;
+use volume::regions::Regions;
+use volume::regions::copy::{SyncError, Synced};
+use volume_manager::Pool;
+use volume_manager::pool::jobs::{self, move_stall, resync_bytes};
+use volume_manager::pool::keeper::{Pass, region_count, stale_in};
+use volume_manager::pool::{integrity, moves};
+
+/// The most regions of one volume that are copied at the same time.
+const TOGETHER: usize = 8;
+/// Fewer regions are copied together if they have more than this to copy. Each has several chunks in flight, and a hard disk is
+/// faster with few streams.
+const TOGETHER_BYTES: u64 = 16 << 20;
+/// How many copied regions one flush makes valid, and how long they wait for it at most.
+const FINISH_REGIONS: usize = 512;
+const FINISH_AFTER: Duration = Duration::from_secs(1);
+
+/// How many volumes settle their checksums ahead of the queue of jobs at the same time.
+const SETTLING_AT_ONCE: usize = 4;
+
+/// A turn for each volume that settles its checksums ahead of the queue of jobs.
+pub(crate) struct SettlingTurns(async_lock::Semaphore);
+
+impl Default for SettlingTurns {
+    fn default() -> Self {
+        Self(async_lock::Semaphore::new(SETTLING_AT_ONCE))
+    }
+}
+
+/// What has to be copied in a volume.
+pub(super) struct Work {
+    /// The plexes may differ here, in writes that were not acknowledged.
+    unsettled: Regions,
+    /// Stale in plexes that no job fills.
+    resync: Regions,
+    /// Stale in plexes that a job fills.
+    fresh: Regions,
+}
+
+impl Work {
+    pub(super) fn of<D: BlockDevice>(volume: &Volume<D>, record: &VolumeRecord) -> Work {
+        let none = || Regions::new(region_count(record), false);
+        let (mut resync, mut fresh) = (none(), none());
+        let filling: &[Uuid] = record.job.as_ref().map_or(&[], |job| &job.fresh);
+        for plex in record.plexes.iter().filter(|plex| plex.is_attached()) {
+            if volume.mirror().stale_count(plex.uuid) > 0 {
+                let target = if filling.contains(&plex.uuid) {
+                    &mut fresh
+                } else {
+                    &mut resync
+                };
+                target.union(&stale_in(volume, record, plex.uuid));
+            }
+        }
+        Work {
+            unsettled: volume.mirror().unsettled(),
+            resync,
+            fresh,
+        }
+    }
+
+    /// Whether anything may be copied now.
+    pub(super) fn is_open(&self, job_paused: bool, resync_paused: bool) -> bool {
+        !self.unsettled.is_empty()
+            || !self.resync.is_empty() && !resync_paused
+            || !self.fresh.is_empty() && !job_paused
+    }
+
+    /// What the resync may do now. A pause does not hold back the unsettled regions.
+    fn urgent(&self, resync_paused: bool) -> Regions {
+        let mut regions = self.unsettled.clone();
+        if !resync_paused {
+            regions.union(&self.resync);
+        }
+        regions
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Settle(u32),
+    Copy(u32),
+}
+
+/// How a step ended.
+enum Ended {
+    /// These copied regions were made valid, or not.
+    Finished(Vec<u32>, Result<(), SyncError>),
+    Copied(u32),
+    Settled(u32),
+    /// The pass was stopped, or the volume has grown and has other regions now.
+    Stopped(u32),
+    /// These bytes have no valid copy.
+    Lost(u32, Vec<Range<u64>>),
+    Failed(u32, SyncError),
+}
+
+/// The state of one pass.
+struct Copier<'a, D> {
+    pool: &'a Pool<D>,
+    turns: &'a SettlingTurns,
+    volume: &'a Arc<Volume<D>>,
+    pass: &'a Pass,
+    /// The regions that were copied or given up. What is stale again waits for the next pass.
+    tried: BTreeSet<u32>,
+    settled: BTreeSet<u32>,
+    lost: Vec<Range<u64>>,
+    failure: Option<String>,
+}
+
+impl<D: BlockDevice> Copier<'_, D> {
+    /// Up to `count` steps of `job`, in regions that are not `busy`.
+    fn next_steps(&self, job: &Job, busy: &BTreeSet<u32>, count: usize) -> Vec<Step> {
+        let work = Work::of(self.volume, &self.volume.record());
+        let is_open = |region: &u32| !busy.contains(region) && !self.tried.contains(region);
+        let is_resync = job.kind() == JobName::Resync;
+        let must_settle = |region: &u32| {
+            is_resync && work.unsettled.get(*region) && !self.settled.contains(region)
+        };
+        let settling = work.unsettled.iter().filter(is_open).filter(must_settle);
+        let stale = if is_resync { &work.resync } else { &work.fresh };
+        let copying = stale.iter().filter(is_open).filter(|it| !must_settle(it));
+        let (is_paused, mut in_flight) =
+            (job.settings().paused, Regions::new(stale.count(), false));
+        busy.iter().for_each(|region| _ = in_flight.set(*region));
+        let copying = copying.take_while(|region| {
+            in_flight.set(*region);
+            !is_paused
+                && (in_flight.count_ones() <= 2
+                    || self.volume.mirror().missed_bytes(&in_flight) <= TOGETHER_BYTES)
+        });
+        let steps = settling.map(Step::Settle).chain(copying.map(Step::Copy));
+        steps.take(count).collect()
+    }
+
+    /// Settles the regions whose checksums a crash has left in doubt, if the resync has to queue. Damage there is not noticed
+    /// until then, and the jobs ahead of it may take hours.
+    async fn settle_ahead_of_queue(&mut self, job: &Job) {
+        let (turns, volume, pass) = (self.turns, self.volume, self.pass);
+        let regions = volume.mirror().in_doubt();
+        if regions.is_empty() || job.settings().paused {
+            return;
+        }
+        let has_place = async {
+            let _ = job.ready().await;
+            None
+        };
+        let has_turn = async { Some(turns.0.acquire().await) };
+        let Some(_turn) = pass.unless_stopped(or(has_place, has_turn)).await else {
+            return;
+        };
+        let pace = PassPace {
+            pass,
+            job,
+            is_unqueued: true,
+        };
+        for region in regions.iter() {
+            yield_now().await;
+            if pass.is_stopped() {
+                return;
+            }
+            let ended = step_of(volume, Step::Settle(region), pace).await;
+            self.note(ended, &mut Vec::new());
+        }
+    }
+
+    /// Does all that `job` can do now.
+    async fn run(&mut self, job: &Job) {
+        let (volume, pass, clock) = (self.volume, self.pass, self.pool.clock());
+        let is_unqueued = job.kind() == JobName::Resync && job.settings().paused;
+        if self.next_steps(job, &BTreeSet::new(), 1).is_empty() {
+            return;
+        }
+        // A queued job begins no region, because guests' writes to that region would go to the stale plexes too.
+        if !is_unqueued && (pass.unless_stopped(async { job.ready().await.ok() }).await).is_none() {
+            return pass.stop();
+        }
+        let pace = PassPace {
+            pass,
+            job,
+            is_unqueued,
+        };
+        let (mut steps, mut flush) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut busy, mut copied) = (BTreeSet::new(), Vec::new());
+        let mut flush_at = clock.now() + FINISH_AFTER;
+        loop {
+            // Devices that never wait must not keep the thread from its other work.
+            yield_now().await;
+            if job.check().is_err() {
+                pass.stop();
+            }
+            if !pass.is_stopped() && busy.len() < TOGETHER {
+                for step in self.next_steps(job, &busy, TOGETHER - busy.len()) {
+                    let (Step::Settle(region) | Step::Copy(region)) = step;
+                    busy.insert(region);
+                    if matches!(step, Step::Copy(_)) {
+                        integrity::note_copying(self.pool, volume, region);
+                    }
+                    steps.push(step_of(volume, step, pace));
+                }
+            }
+            let is_due =
+                busy.is_empty() || clock.now() >= flush_at || copied.len() >= FINISH_REGIONS;
+            if flush.is_empty() && !copied.is_empty() && is_due {
+                flush_at = clock.now() + FINISH_AFTER;
+                // Copying continues during the flush.
+                flush.push(make_valid(volume, job, std::mem::take(&mut copied)));
+            }
+            if busy.is_empty() && flush.is_empty() {
+                return;
+            }
+            let waits_for_flush = flush.is_empty() && !copied.is_empty();
+            let timer = async {
+                match waits_for_flush {
+                    true => clock.sleep(flush_at.saturating_sub(clock.now())).await,
+                    false => std::future::pending().await,
+                }
+                None
+            };
+            let ended = or(or(next_of(&mut flush), next_of(&mut steps)), timer).await;
+            if let Some(region) = ended.and_then(|ended| self.note(ended, &mut copied)) {
+                busy.remove(&region);
+            }
+        }
+    }
+
+    /// Returns the region whose step has ended.
+    fn note(&mut self, ended: Ended, copied: &mut Vec<u32>) -> Option<u32> {
+        let given_up = match ended {
+            Ended::Finished(regions, result) => {
+                regions.iter().for_each(|region| self.pass.forget(*region));
+                if let Err(error) = result {
+                    self.failure.get_or_insert(error.to_string());
+                }
+                return None;
+            }
+            Ended::Copied(region) => {
+                self.tried.insert(region);
+                copied.push(region);
+                return Some(region);
+            }
+            Ended::Settled(region) => {
+                self.settled.insert(region);
+                return Some(region);
+            }
+            Ended::Stopped(region) => region,
+            Ended::Lost(region, ranges) => {
+                self.lost.extend(ranges);
+                region
+            }
+            Ended::Failed(region, error) => {
+                self.failure.get_or_insert(error.to_string());
+                region
+            }
+        };
+        self.pass.forget(given_up);
+        self.tried.insert(given_up);
+        Some(given_up)
+    }
+
+    async fn resync(&mut self) {
+        let (pool, volume) = (self.pool, self.volume);
+        let mut record = VolumeRecord::clone(&volume.record());
+        // A plex that is being detached has stale regions too, but nothing is copied to it.
+        record
+            .plexes
+            .retain(|plex| !volume.mirror().is_leaving(plex.uuid));
+        let work = Work::of(volume, &record);
+        if !work.urgent(false).is_empty() {
+            let job = jobs::resync_job(pool, volume);
+            if job.status().is_some_and(|status| status.total_bytes == 0) {
+                job.set_progress(0, resync_bytes(volume, &work.resync));
+            }
+            job.announce();
+            let moving = jobs::move_job(pool, volume);
+            let wait_for = |what: Option<&str>| {
+                moving
+                    .iter()
+                    .for_each(|job| job.wait_for(what.map(String::from)));
+            };
+            wait_for(Some("the resync of this volume"));
+            self.settle_ahead_of_queue(&job).await;
+            self.run(&job).await;
+            wait_for(None);
+        }
+        let record = volume.record();
+        let work = Work::of(volume, &record);
+        self.pass.end_resync(work.urgent(paused(pool, &record).1));
+        end_resync_if_done(pool, volume, &work);
+    }
+
+    /// Notes whether the next pass must wait, and why.
+    fn end(self) {
+        let (keeper, now) = (self.pool.keeper(), self.pool.clock().now());
+        let record = self.volume.record();
+        let (job_paused, resync_paused) = paused(self.pool, &record);
+        let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
+        let lost = merged(self.lost);
+        let stall = (!lost.is_empty() || self.failure.is_some()).then(|| Stall {
+            reason: (self.failure).unwrap_or_else(|| "there is no valid copy of a part".into()),
+            ranges: lost.into_iter().map(ByteRange::from).collect(),
+        });
+        keeper
+            .volume(record.uuid)
+            .copying
+            .end_pass(stall, is_open, now);
+        keeper.wake();
+    }
+}
+
+/// Runs one pass: until nothing more can be copied now, or the pass is stopped.
+pub(crate) async fn copy<D: BlockDevice>(
+    pool: &Pool<D>,
+    turns: &SettlingTurns,
+    volume: &Arc<Volume<D>>,
+) {
+    if pool.volume_with(volume.uuid()).is_none() {
+        return;
+    }
+    let pass = pool.keeper().volume(volume.uuid()).copying.begin_pass();
+    let mut copier = Copier {
+        pool,
+        turns,
+        volume,
+        pass: &pass,
+        tried: BTreeSet::new(),
+        settled: BTreeSet::new(),
+        lost: Vec::new(),
+        failure: None,
+    };
+    // Nothing may be copied to a plex while a write uses a layout without it.
+    volume.drained().await;
+    copier.resync().await;
+    if let Some(job) = jobs::move_job(pool, volume).filter(|_| !pass.is_stopped()) {
+        copier.run(&job).await;
+    }
+    copier.end();
+}
+
+/// Whether an operator paused the job, and the resync.
+pub(super) fn paused<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> (bool, bool) {
+    let job = record
+        .job
+        .as_ref()
+        .is_some_and(|job| job.paused || integrity::is_job_held(pool, record.uuid));
+    (
+        job,
+        pool.keeper()
+            .volume(record.uuid)
+            .copying
+            .resync_settings()
+            .paused,
+    )
+}
+
+/// Makes the total of a running resync include what a returning copy has missed.
+pub(super) fn extend_resync<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) {
+    if let Some(job) = pool.engine().job(volume.uuid())
+        && let Some(status) = job.status()
+    {
+        let left_bytes = resync_bytes(volume, &Work::of(volume, &volume.record()).resync);
+        job.set_progress(
+            status.done_bytes,
+            status.total_bytes.max(status.done_bytes + left_bytes),
+        );
+    }
+}
+
+fn end_resync_if_done<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, work: &Work) {
+    let job = pool.engine().job(volume.uuid());
+    if let Some(job) = job.filter(|_| work.urgent(false).is_empty()) {
+        job.end(Outcome::Done);
+    }
+}
+
+/// Makes the engine agree with the volume's record and region log.
+pub(super) fn follow_copy_jobs<D: BlockDevice>(
+    pool: &Pool<D>,
+    devices: &BTreeMap<Uuid, DeviceRecord>,
+    volume: &Arc<Volume<D>>,
+) {
+    let record = volume.record();
+    let mut jobs = pool.engine().jobs_of(record.uuid);
+    jobs.retain(|job| job.kind().moves_data() || job.kind() == JobName::Resync);
+    jobs.retain(|job| !moves::owns(pool, &record, job.id()));
+    if jobs.is_empty() && record.job.is_none() {
+        return;
+    }
+    let (stall, pass, resync) = {
+        let copying = &pool.keeper().volume(record.uuid).copying;
+        (copying.stall(), copying.pass(), copying.resync_settings())
+    };
+    let work = Work::of(volume, &record);
+    if pass.as_ref().is_none_or(|pass| !pass.is_resyncing()) {
+        end_resync_if_done(pool, volume, &work);
+    }
+    if let Some(pass) = pass {
+        pass.make_way_for(work.urgent(resync.paused));
+    }
+    let moving = jobs::move_job(pool, volume);
+    for job in jobs {
+        if job.kind() == JobName::Resync {
+            job.set_stall(stall.clone());
+        } else if moving.as_ref().is_none_or(|it| it.id() != job.id()) {
+            // The code that ends or cancels the job has its own handle, and records the event.
+            job.leave();
+        }
+    }
+    if let Some(job) = moving {
+        job.set_stall(move_stall(devices, &record, stall));
+    }
+}
+
+/// Ends the job of a volume when everything is copied.
+pub(super) async fn end_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
+    let outcome = jobs::finish_job(pool, volume).await;
+    let mut known = pool.keeper().volume(volume.uuid());
+    match outcome {
+        Ok(true) => {
+            known.copying.retry_finish();
+            known.copying.clear_stall();
+        }
+        Ok(false) => {}
+        Err(error) => {
+            tracing::warn!(volume = volume.record().name, %error, "a job cannot end yet");
+            known
+                .copying
+                .finish_failed(error.to_string(), pool.clock().now());
+        }
+    }
+    drop(known);
+    pool.keeper().wake();
+}
+
+/// The next result of a set. It waits for ever if the set is empty.
+async fn next_of<F: Future>(set: &mut FuturesUnordered<F>) -> Option<F::Output> {
+    match set.is_empty() {
+        true => std::future::pending().await,
+        false => set.next().await,
+    }
+}
+
+async fn make_valid<D: BlockDevice>(volume: &Volume<D>, job: &Job, regions: Vec<u32>) -> Ended {
+    let _busy = job.hold();
+    let result = volume.mirror().finish(&regions).await.map(drop);
+    Ended::Finished(regions, result)
+}
+
+async fn step_of<D: BlockDevice>(volume: &Volume<D>, step: Step, pace: PassPace<'_>) -> Ended {
+    match step {
+        Step::Settle(region) => match volume.mirror().settle_region(region, &pace).await {
+            Ok(Synced { stopped: true, .. }) => Ended::Stopped(region),
+            Ok(Synced { unreadable, .. }) if !unreadable.is_empty() => {
+                Ended::Lost(region, unreadable)
+            }
+            Ok(_) => Ended::Settled(region),
+            Err(error) => Ended::Failed(region, error),
+        },
+        Step::Copy(region) => match volume.mirror().sync_region(region, &pace).await {
+            Ok(Synced { stopped: true, .. }) => Ended::Stopped(region),
+            Ok(Synced { unreadable, .. }) if !unreadable.is_empty() => {
+                Ended::Lost(region, unreadable)
+            }
+            Ok(_) => Ended::Copied(region),
+            Err(SyncError::NoCopy(_)) => {
+                let record = volume.record();
+                let start = u64::from(region) * record.region_bytes;
+                let end = (start + record.region_bytes).min(record.plex_bytes());
+                Ended::Lost(region, std::iter::once(start..end).collect())
+            }
+            Err(error) => Ended::Failed(region, error),
+        },
+    }
+}
+
+/// The pace of one job within a pass.
+#[derive(Clone, Copy)]
+struct PassPace<'a> {
+    pass: &'a Pass,
+    job: &'a Job,
+    /// The work ignores the job's pause.
+    is_unqueued: bool,
+}
+
+impl Pace for PassPace<'_> {
+    type Permit = Permit;
+
+    async fn permit(&self, bytes: u64) -> Option<Permit> {
+        let permit = async {
+            match self.is_unqueued {
+                true => self.job.permit_unqueued(bytes).await.ok(),
+                false => self.job.permit(bytes).await.ok(),
+            }
+        };
+        self.pass.unless_stopped(permit).await
+    }
+
+    fn done(&self, region: u32, bytes: u64) {
+        self.pass.note_copied(region, bytes);
+        if self.job.kind() == JobName::Resync
+            && let Some(status) = self.job.status()
+        {
+            let done_bytes = status.done_bytes + bytes;
+            self.job
+                .set_progress(done_bytes, status.total_bytes.max(done_bytes));
+        }
+    }
+
+    fn chunk_bytes(&self) -> u64 {
+        self.job.chunk_bytes()
+    }
+}

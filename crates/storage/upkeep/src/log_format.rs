@@ -1,0 +1,75 @@
+//! Gives the region log of a volume its lists, once all servers are upgraded. A volume that no longer has a log stops needing
+//! them, so that older versions read its record again.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use job_engine::Tasks;
+use uuid::Uuid;
+use volume::Volume;
+use volume_manager::Pool;
+use volume_manager::pool::keeper::Backoff;
+use volume_manager::pool::region_logs;
+
+use super::task::Key;
+
+/// By volume: when a change that has failed is tried again.
+#[derive(Default)]
+pub(super) struct FormatDelays(RefCell<BTreeMap<Uuid, Backoff>>);
+
+impl FormatDelays {
+    pub(super) fn retain(&self, exists: &dyn Fn(Uuid) -> bool) {
+        self.0.borrow_mut().retain(|volume, _| exists(*volume));
+    }
+}
+
+/// Returns true when the log has the format that it should have.
+pub(super) fn scan<'a, D: BlockDevice>(
+    pool: &'a Pool<D>,
+    delays: &'a FormatDelays,
+    tasks: &mut Tasks<'a, Key>,
+    volume: &Arc<Volume<D>>,
+    now: Duration,
+) -> bool {
+    let (uuid, wanted) = (
+        volume.uuid(),
+        region_logs::wanted_extent_bytes(pool, volume),
+    );
+    if wanted == volume.record().extent_bytes {
+        return true;
+    }
+    if delays
+        .0
+        .borrow()
+        .get(&uuid)
+        .is_none_or(|it| it.is_over(now))
+    {
+        tasks.start(
+            Key::LogFormat(uuid),
+            change_log_format(pool, delays, volume.clone()),
+        );
+    }
+    false
+}
+
+async fn change_log_format<D: BlockDevice>(
+    pool: &Pool<D>,
+    delays: &FormatDelays,
+    volume: Arc<Volume<D>>,
+) {
+    // No log is created or dropped under this lock.
+    let plexes = pool.change_plexes(&volume).await;
+    let wanted = region_logs::wanted_extent_bytes(pool, &volume);
+    let outcome = plexes
+        .commit_shared(move |record| record.extent_bytes = wanted)
+        .await;
+    let (uuid, mut delays) = (volume.uuid(), delays.0.borrow_mut());
+    match outcome {
+        Ok(()) => _ = delays.remove(&uuid),
+        Err(_) => delays.entry(uuid).or_default().failed(pool.clock().now()),
+    }
+    pool.keeper().volume(uuid).log_format_failure = outcome.err().map(|error| error.to_string());
+}

@@ -1,0 +1,226 @@
+//! `add-copy` for a family that has its slabs for itself. It keeps its group, and an ordinary job copies one slab after another.
+//! So only the new copy needs room. A cancellation takes that copy from the slabs again.
+
+use std::sync::Arc;
+
+use block::BlockDevice;
+use block::join::boxed;
+use job_engine::{Job, JobState};
+use pool_config::{JobKind, RelocationGoal, VolumeRecord};
+use uuid::Uuid;
+use volume::Volume;
+use volume_manager::pool::integrity::{self, Dropping};
+use volume_manager::pool::jobs::{self, JobControl, JobError};
+use volume_manager::pool::moves::{by_preference, own_parts, slabs_in};
+use volume_manager::pool::stores::lasting_plexes;
+use volume_manager::pool::{MoveError, block_checksums};
+use volume_manager::{Pool, PoolError};
+
+use super::POLL;
+
+/// The job that gives a slab one more copy.
+fn copy_job(slab: &VolumeRecord) -> Option<&pool_config::Job> {
+    slab.job
+        .as_ref()
+        .filter(|it| it.kind == JobKind::AddMirror && !it.repair)
+}
+
+/// A step has nothing to do if its slab or the slab's job has just gone.
+fn unless_gone<T>(step: Result<T, PoolError>) -> Result<(), PoolError> {
+    match step {
+        Err(PoolError::Job(JobError::NoJob { .. }) | PoolError::NoSuchVolume { .. }) => Ok(()),
+        step => step.map(drop),
+    }
+}
+
+/// Starts or follows the job of the next slab that lacks its copy. Returns false if there is none, or if `job` is paused.
+pub(super) async fn copy_slabs<D: BlockDevice>(
+    pool: &Pool<D>,
+    job: &Job,
+    group: Uuid,
+    goal: &RelocationGoal,
+) -> Result<bool, PoolError> {
+    let inner = pool.settled().await?;
+    let slabs = slabs_in(inner.config()?, group).filter_map(|it| pool.volume_with(it.uuid));
+    let mut slabs = Vec::from_iter(slabs);
+    drop(inner);
+    let size_of = |slabs: &[Arc<Volume<D>>]| slabs.iter().map(|it| it.size_bytes()).sum::<u64>();
+    let total_bytes = size_of(&slabs);
+    slabs.retain(|it| {
+        lasting_plexes(&it.record()).count() < goal.copies || copy_job(&it.record()).is_some()
+    });
+    let done_bytes = total_bytes - size_of(&slabs);
+    let Some(slab) = slabs
+        .iter()
+        .min_by_key(|it| (copy_job(&it.record()).is_none(), it.lun()))
+    else {
+        job.set_progress(done_bytes, total_bytes);
+        return Ok(false);
+    };
+    let (record, settings) = (slab.record(), job.settings());
+    let Some(own) = copy_job(&record) else {
+        job.set_progress(done_bytes, total_bytes);
+        if !settings.paused {
+            unless_gone(boxed(begin_slab_copy(pool, job, slab, goal)).await)?;
+        }
+        return Ok(!settings.paused);
+    };
+    let controls = [
+        (
+            own.rate_bytes_per_second != settings.rate,
+            JobControl::Rate(settings.rate),
+        ),
+        (!own.paused && settings.paused, JobControl::Pause),
+        (own.paused && !settings.paused, JobControl::Resume),
+    ];
+    for (_, control) in controls.into_iter().filter(|(differs, _)| *differs) {
+        unless_gone(
+            Box::pin(jobs::control_of(
+                pool,
+                &record.name,
+                Some(own.uuid),
+                control,
+            ))
+            .await,
+        )?;
+    }
+    let info = jobs::job_info(pool, &pool.published().records, slab, &record);
+    job.set_progress(
+        done_bytes + info.as_ref().map_or(0, |it| it.done_bytes),
+        total_bytes,
+    );
+    let reason = match info.map(|it| it.state) {
+        Some(JobState::Stalled { reason, .. }) => Some(reason),
+        _ => slab.fault(),
+    };
+    if let Some(reason) = reason {
+        return Err(MoveError::SlabStalled {
+            slab: record.name.clone(),
+            reason,
+        }
+        .into());
+    }
+    pool.clock().sleep(POLL).await;
+    Ok(!settings.paused)
+}
+
+async fn begin_slab_copy<D: BlockDevice>(
+    pool: &Pool<D>,
+    job: &Job,
+    slab: &Arc<Volume<D>>,
+    goal: &RelocationGoal,
+) -> Result<(), PoolError> {
+    if slab.record().job.is_some() {
+        return Err(MoveError::Slab {
+            slab: slab.record().name.clone(),
+            problem: "has another job",
+        }
+        .into());
+    }
+    // A volume often gets checksums with its second copy, and a slab cannot get them during its job.
+    let leader = pool.volume_with(job.volume());
+    if leader.is_some_and(|it| it.record().checksums.is_some())
+        && slab.record().checksums.is_none()
+        && let Err(error) = boxed(block_checksums::set_of(pool, slab, true)).await
+    {
+        tracing::warn!(slab = slab.lun(), %error, "a slab gets its copy before its checksums");
+    }
+    restrict_slab(pool, slab, goal).await?;
+    let name = slab.record().name.clone();
+    jobs::add_plex(pool, &name, &[], job.settings().rate)
+        .await
+        .map(drop)
+}
+
+async fn restrict_slab<D: BlockDevice>(
+    pool: &Pool<D>,
+    slab: &Arc<Volume<D>>,
+    goal: &RelocationGoal,
+) -> Result<(), PoolError> {
+    let restrict = |record: &mut VolumeRecord| {
+        record.placement.clone_from(&goal.placement);
+        Ok(())
+    };
+    pool.change_settings(slab, restrict).await
+}
+
+/// Drops the copy at this position of `record`.
+async fn drop_added_copy<D: BlockDevice>(
+    pool: &Pool<D>,
+    slab: &Arc<Volume<D>>,
+    record: &VolumeRecord,
+    at: usize,
+) -> Result<(), PoolError> {
+    let going = [record.plexes[at].uuid];
+    // It waits for an absent copy, so no block is given up.
+    boxed(integrity::rescue(
+        pool,
+        slab,
+        &going,
+        &going,
+        Dropping::Cancelled,
+    ))
+    .await?;
+    let plexes = pool.change_plexes(slab).await;
+    plexes.check_others_answer(&going, "the new copy").await?;
+    let remove = |now: &mut VolumeRecord| {
+        let is_unchanged = now.job.is_none() && now.plexes == record.plexes;
+        now.plexes.retain(|plex| !going.contains(&plex.uuid));
+        let problem = match now.plexes.iter().any(|plex| plex.is_attached()) {
+            true if is_unchanged => return Ok(()),
+            true => "has another job",
+            false => "has no other attached copy",
+        };
+        Err(PoolError::from(MoveError::Slab {
+            slab: now.name.clone(),
+            problem,
+        }))
+    };
+    plexes.commit(remove).await
+}
+
+/// Takes one slab of a volume's family a step back to `goal`. Returns false if none is left, or if other volumes use them.
+pub(super) async fn drop_slab_copies<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: Uuid,
+    goal: &RelocationGoal,
+) -> Result<bool, PoolError> {
+    let inner = pool.settled().await?;
+    let config = inner.config()?;
+    let parts = own_parts(config, volume).unwrap_or_default().into_iter();
+    let behind = parts.filter(|it| {
+        it.is_slab() && (lasting_plexes(it).count() > goal.copies || it.placement != goal.placement)
+    });
+    let found = behind.max_by_key(|it| copy_job(it).is_some());
+    let Some(slab) = found.and_then(|it| pool.volume_with(it.uuid)) else {
+        return Ok(false);
+    };
+    let near = config
+        .volumes
+        .get(&volume)
+        .and_then(|it| it.plexes.first())
+        .map(|plex| plex.log.device);
+    let mut kept = by_preference(config, &slab, &goal.placement, near);
+    kept.truncate(goal.copies);
+    drop(inner);
+    let record = slab.record();
+    let surplus = record.plexes.iter().rposition(|plex| !kept.contains(plex));
+    match (
+        copy_job(&record),
+        surplus.filter(|_| lasting_plexes(&record).count() > goal.copies),
+    ) {
+        (_, None) => unless_gone(restrict_slab(pool, &slab, goal).await),
+        (Some(own), _) => unless_gone(
+            Box::pin(jobs::control_of(
+                pool,
+                &record.name,
+                Some(own.uuid),
+                JobControl::Cancel,
+            ))
+            .await,
+        ),
+        (None, Some(at)) => unless_gone(boxed(drop_added_copy(pool, &slab, &record, at)).await),
+    }?;
+    pool.clock().sleep(POLL).await;
+    Ok(true)
+}

@@ -1,0 +1,616 @@
+//! The saver of a volume saves the chunks that writes ask for, and resizes the store. It drops snapshots when writes could not
+//! continue otherwise.
+//!
+//! A snapshot is recorded as lost before any write may change what it reads.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use futures_lite::future::{or, yield_now, zip};
+use job_engine::in_background;
+use pool_config::{SnapshotState, StoreKind};
+use pool_device::error::VolumeError;
+use volume::damage::absent_copies;
+use volume::requests::Refusal;
+use volume::snapshots::index::Point;
+use volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
+use volume::{HANG_LIMIT, Volume};
+use volume_manager::allocator::DATA_UNIT_BYTES;
+use volume_manager::pool::moves::{self, Way};
+use volume_manager::pool::{SnapshotError, replicas, snapshots};
+use volume_manager::{Pool, PoolError};
+
+/// The most chunks in one batch.
+const BATCH_CHUNKS: usize = 128;
+/// How long a write waits in a pool without room, or for a store that fails, before a snapshot is given up.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long it waits for a store that does not answer, or does not grow although there is room. A mirrored store detaches a copy
+/// well before that, and initiators give a command 30 s.
+const HANG_PATIENCE: Duration = Duration::from_secs(20);
+/// The time between two tries while a write waits, and while none does.
+const RETRY: Duration = Duration::from_millis(100);
+const IDLE_RETRY: Duration = Duration::from_secs(5);
+/// The time before chunks are moved again, after that has failed or has left some where they were.
+const MOVE_RETRY: Duration = Duration::from_secs(600);
+
+struct Saver<'a, D> {
+    pool: &'a Pool<D>,
+    owner: Arc<Volume<D>>,
+    /// When the I/O began that it is waiting for.
+    busy_since: Cell<Option<Duration>>,
+    /// Since when the waiting writes have met a failure, or a full store.
+    stalled_since: Cell<Option<Duration>>,
+    /// The start of the last stall in which a job had room to give back.
+    awaits_job_since: Cell<Option<Duration>>,
+    /// The store is changing its size, or has failed to for another cause than a lack of room.
+    is_resizing: Cell<bool>,
+    /// The slot at which the store is about to end. It outlasts a table that is read again.
+    end: Cell<Option<u32>>,
+    compaction: Cell<Compaction>,
+}
+
+/// Runs until the volume needs no store, or is closed.
+pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, owner: Arc<Volume<D>>) {
+    let saver = Saver {
+        pool,
+        owner,
+        busy_since: Cell::new(None),
+        stalled_since: Cell::new(None),
+        awaits_job_since: Cell::new(None),
+        is_resizing: Cell::new(false),
+        end: Cell::new(None),
+        compaction: Cell::default(),
+    };
+    let has_ended = Cell::new(false);
+    let saving = async {
+        saver.save().await;
+        has_ended.set(true);
+        saver.owner.snapshots().requests().wake_all();
+    };
+    zip(
+        saving,
+        zip(saver.resize(&has_ended), saver.watch_for_hang(&has_ended)),
+    )
+    .await;
+    pool.keeper().drop_earmark(saver.owner.uuid());
+    pool.keeper().set_promised_bytes(saver.owner.uuid(), 0);
+    // The volume may need a saver again by now, or have been opened again.
+    saver.owner.mark_changed();
+}
+
+impl<D: BlockDevice> Saver<'_, D> {
+    fn loaded(&self) -> Option<Arc<Store<D>>> {
+        self.owner.snapshots().look(|state| state.store.clone())
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.owner.snapshots().requests().has_waiters()
+    }
+
+    async fn save(&self) {
+        let (layer, mut open) = (self.owner.snapshots(), None);
+        loop {
+            let work = layer.requests().next_work();
+            if self.owner.is_closed() || !layer.look(|state| state.needs_store()) {
+                return;
+            }
+            self.busy_since.set(Some(self.pool.clock().now()));
+            let step = self.step(&mut open);
+            let stepped = match self.owner.is_restoring() {
+                // It saves for a rollback or a transfer, which would otherwise yield to the saver as to a guest.
+                true => in_background(step).await,
+                false => step.await,
+            };
+            self.busy_since.set(None);
+            if let Some(store) = self.loaded().filter(|_| stepped.is_ok()) {
+                store.end_step();
+            }
+            if !self.has_waiters() {
+                self.stalled_since.set(None);
+            }
+            match stepped {
+                Ok(None) => work.await,
+                Ok(Some(Outcome::Saved)) => yield_now().await,
+                Ok(Some(Outcome::Full)) => self.make_room(self.is_resizing.get()).await,
+                // The store has no fault, so its readers wait for the table and get no error.
+                Err(StoreError::ChecksumsOff) => layer.change(|state| state.store = None),
+                Err(error) => self.handle_failure(error).await,
+            }
+        }
+    }
+
+    /// Does the next thing. `None` if there is nothing to do.
+    async fn step(&self, open: &mut Option<OpenPiece>) -> Result<Option<Outcome>, StoreError> {
+        let layer = self.owner.snapshots();
+        let volume = self.pool.store_of(&self.owner, StoreKind::Snapshots);
+        let _sectors = match &volume {
+            Some(volume) => Some(volume.lock_map_sectors().await),
+            None => None,
+        };
+        let Some(store) = self
+            .loaded()
+            .filter(|store| self.pool.is_current(&store.volume))
+        else {
+            *open = None;
+            return self.load().await.map(|()| Some(Outcome::Saved));
+        };
+        // Before any batch, after which the damage would not be found at the next start.
+        let damaged = layer.look(|state| state.damaged.clone());
+        if !damaged.is_empty() {
+            self.give_up(
+                SnapshotState::Damaged,
+                "saved data fails its checksum",
+                |generation| damaged.contains(&generation),
+            )
+            .await;
+            return Ok(Some(Outcome::Saved));
+        }
+        if store.follow(layer).await {
+            *open = None;
+            self.owner.mark_changed();
+            return Ok(Some(Outcome::Saved));
+        }
+        let (pieces, first_duplicate) = (store.piece_count(), store.first_duplicate());
+        let chunks = layer.requests().take_asked(BATCH_CHUNKS);
+        if chunks.is_empty() {
+            if self.compact(&store).await? {
+                *open = None;
+                if store.first_duplicate() != first_duplicate {
+                    self.owner.mark_changed();
+                }
+                layer.requests().wake_writers();
+                return Ok(Some(Outcome::Saved));
+            }
+            // A new snapshot may be reserving the space of those slots, and a rollback has done so.
+            if !store.has_slots_to_erase()
+                || layer.look(|state| state.is_creating)
+                || self.owner.needs_its_store()
+            {
+                return Ok(None);
+            }
+            store.erase_some().await?;
+            layer.requests().wake_writers();
+            return Ok(Some(Outcome::Saved));
+        }
+        let outcome = store.save(layer, chunks, open).await?;
+        if store.piece_count() > pieces && store.single_pieces() > 0 {
+            self.owner.mark_changed();
+        }
+        if outcome == Outcome::Saved {
+            self.stalled_since.set(None);
+        }
+        layer.requests().wake_writers();
+        Ok(Some(outcome))
+    }
+
+    async fn load(&self) -> Result<(), StoreError> {
+        let layer = self.owner.snapshots();
+        let points = layer.change(|state| {
+            state.store = None;
+            state.points()
+        });
+        let volume = self
+            .pool
+            .store_of(&self.owner, StoreKind::Snapshots)
+            .ok_or_else(|| StoreError::Damaged("it does not exist".into()))?;
+        let record = volume.record();
+        if record.store.as_ref().is_some_and(|it| it.went_back) {
+            return Err(StoreError::WentBack);
+        }
+        if let Some(reason) = volume.fault() {
+            return Err(VolumeError::NotServed {
+                volume: record.name.clone(),
+                reason,
+            }
+            .into());
+        }
+        let (store, damaged) = Store::load(layer, volume, &points).await?;
+        store.end_at(self.end.get());
+        if self.owner.record().restoring.is_some() {
+            // The rollback has taken space that it may not need.
+            store.erase_free_slots();
+        }
+        layer.change(|state| {
+            (state.store, state.trouble) = (Some(Arc::new(store)), None);
+            state.damaged.extend(damaged);
+        });
+        self.owner.mark_changed();
+        Ok(())
+    }
+
+    /// Waits a moment and returns true, until the writes have been stalled for `patience`.
+    async fn is_patient(&self, patience: Duration) -> bool {
+        let (clock, now) = (self.pool.clock(), self.pool.clock().now());
+        let since = self.stalled_since.get().unwrap_or(now);
+        self.stalled_since.set(Some(since));
+        let is_patient = now < since + patience;
+        if is_patient {
+            clock.sleep(RETRY).await;
+        }
+        is_patient
+    }
+
+    /// Has a job give back room that the store can use. Returns whether one has had any since the writes began to wait.
+    async fn awaits_job(&self) -> bool {
+        let (record, since) = (self.owner.record(), self.stalled_since.get());
+        let way = block::join::boxed(moves::make_way_for_store(self.pool, &record)).await;
+        if way.is_ok_and(|way| way != Way::Clear) {
+            self.awaits_job_since.set(since);
+        }
+        self.awaits_job_since.get() == since
+    }
+
+    /// Gives the store time to grow, and then gives up the oldest snapshot that is not reserved and that no clone needs.
+    /// `is_growing` says that the store has not met a lack of room.
+    async fn make_room(&self, is_growing: bool) {
+        let (patience, loss) = match is_growing {
+            true => (HANG_PATIENCE, SnapshotState::Failed),
+            false => (PATIENCE, SnapshotState::NoRoom),
+        };
+        if !self.has_waiters() || self.is_patient(patience).await {
+            return;
+        }
+        // No guest is waiting, and the snapshot that undoes the rollback may be the only copy of its data.
+        if self.owner.is_restoring() {
+            return self.refuse("its snapshots have no room".into());
+        }
+        if !is_growing && self.awaits_job().await && self.is_patient(HANG_PATIENCE).await {
+            return;
+        }
+        let points = self.owner.snapshots().look(|state| state.points());
+        // If the least is reserved, the file system below a sparse file has not kept its promise.
+        match points.iter().min_by_key(|point| point.worth) {
+            Some(oldest) => {
+                let shortage = self.owner.snapshots().look(|state| state.shortage.clone());
+                let detail = shortage
+                    .unwrap_or_else(|| "the snapshot store could not take more data".into());
+                self.give_up(loss, &detail, |generation| generation == oldest.generation)
+                    .await;
+            }
+            None => self.refuse("its snapshots have no room".into()),
+        }
+    }
+
+    async fn handle_failure(&self, error: StoreError) {
+        let (layer, clock, text) = (self.owner.snapshots(), self.pool.clock(), error.to_string());
+        let store = self.loaded();
+        if !matches!(error, StoreError::Volume { .. }) {
+            let before = layer.change(|state| {
+                state.store = None;
+                state.trouble.replace(text.clone())
+            });
+            if before.is_none() {
+                self.owner.mark_changed();
+            }
+        }
+        match &error {
+            StoreError::Damaged(_) => {
+                return self.give_up(SnapshotState::Damaged, &text, |_| true).await;
+            }
+            StoreError::WentBack => {
+                return self.give_up(SnapshotState::WentBack, &text, |_| true).await;
+            }
+            _ if !self.has_waiters() => {
+                let work = layer.requests().next_work();
+                clock.sleep(RETRY).await;
+                return or(work, clock.sleep(IDLE_RETRY)).await;
+            }
+            StoreError::Store(error) if error.is_full() => return self.make_room(false).await,
+            _ if self.is_patient(PATIENCE).await => return,
+            _ => {}
+        }
+        // No snapshot is given up for a write that would fail anyway, for a rollback, or while an intact table may return.
+        let is_unserved = matches!(&error, StoreError::Volume { error, .. } if !matches!(error, VolumeError::Device { .. } | VolumeError::Damaged { .. }));
+        if is_unserved
+            || matches!(error, StoreError::CopyAway)
+            || self.owner.is_restoring()
+            || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
+        {
+            return self.refuse(text);
+        }
+        if let StoreError::Volume {
+            chunk,
+            error: VolumeError::Device { .. },
+        } = &error
+            && absent_copies(&self.owner.record()).next().is_some()
+        {
+            let reason = format!(
+                "{text}; a detached copy may have it, so run 'ringfence device online', or delete the snapshots"
+            );
+            let Some(store) = store else {
+                return self.refuse(reason);
+            };
+            let start = u64::from(*chunk) * store.chunk_bytes;
+            self.stalled_since.set(None);
+            layer
+                .requests()
+                .refuse_within(start..start + store.chunk_bytes, Refusal::for_now(reason));
+            return;
+        }
+        let has_it_up_to = match (&error, store) {
+            (StoreError::Volume { chunk, .. }, Some(store)) => store.newest_entry(*chunk),
+            _ => 0,
+        };
+        self.give_up(SnapshotState::Failed, &text, |generation| {
+            generation > has_it_up_to
+        })
+        .await;
+    }
+
+    /// The waiting writes fail, and their initiators repeat them.
+    fn refuse(&self, reason: String) {
+        self.stalled_since.set(None);
+        let reason = format!("old data cannot be saved for its snapshots: {reason}");
+        self.owner
+            .snapshots()
+            .requests()
+            .refuse_waiters(Refusal::for_now(reason));
+    }
+
+    /// Records snapshots as lost, by their generations. If that fails, the waiting writes are refused.
+    async fn give_up(&self, state: SnapshotState, detail: &str, is_lost: impl Fn(u32) -> bool) {
+        let recorded = snapshots::record_loss(self.pool, &self.owner, state, detail, is_lost).await;
+        if let Err(error) = &recorded {
+            self.refuse(format!("{detail}, and that cannot be recorded: {error}"));
+        }
+        if recorded.is_err() || self.loaded().is_none() {
+            // A new snapshot may be waiting for a store that keeps failing.
+            self.pool.clock().sleep(RETRY).await;
+        }
+    }
+
+    /// Gives all snapshots up if writes wait for a store that hangs on a device which the volume does not need.
+    async fn watch_for_hang(&self, has_ended: &Cell<bool>) {
+        let layer = self.owner.snapshots();
+        loop {
+            let work = layer.requests().next_work();
+            if has_ended.get() {
+                return;
+            }
+            let is_late = self
+                .busy_since
+                .get()
+                .is_some_and(|since| self.pool.clock().now() >= since + HANG_PATIENCE);
+            if is_late
+                && self.has_waiters()
+                && !self.owner.is_restoring()
+                && self.store_hangs_alone().await
+            {
+                self.give_up(
+                    SnapshotState::Failed,
+                    "the snapshot store does not answer",
+                    |_| true,
+                )
+                .await;
+                layer.change(|state| state.store = None);
+            }
+            if is_late {
+                self.pool.clock().sleep(PATIENCE).await;
+            } else {
+                work.await;
+            }
+        }
+    }
+
+    /// Whether the volume answers, and its store does not. Reading a large table takes long too, but is no hang.
+    async fn store_hangs_alone(&self) -> bool {
+        let Some(store) = self.pool.store_of(&self.owner, StoreKind::Snapshots) else {
+            return false;
+        };
+        let (own, theirs) = (self.owner.map(), store.map());
+        for device in theirs
+            .data_devices()
+            .iter()
+            .filter(|device| !own.data_devices().contains(device))
+        {
+            if let Some(device) = self.pool.handle_of(*device) {
+                let reading = device.read(0, block::aligned_buffer(block::IO_ALIGNMENT_BYTES));
+                let answers = async { (reading.await.0, device.flush().await) };
+                if device.in_time(HANG_LIMIT, "read", answers).await.is_err() {
+                    return self.owner.flush_in_time(HANG_LIMIT).await.is_ok();
+                }
+            }
+        }
+        false
+    }
+}
+
+/// The room that was last kept for clones.
+#[derive(Default)]
+struct Earmark {
+    /// The snapshots for which the store may have to grow to `size_bytes`.
+    points: Vec<Point>,
+    slots_per_piece: u64,
+    size_bytes: u64,
+    store_bytes: u64,
+    renew_at: Duration,
+    lack: Option<String>,
+}
+
+/// The saver's progress in emptying the end of its store.
+#[derive(Clone, Copy, Default)]
+struct Compaction {
+    /// The piece of the table whose chunks are moved next.
+    piece: usize,
+    /// Whether anything was moved in this pass over the table.
+    has_moved: bool,
+    not_before: Duration,
+}
+
+/// Whether a store cannot grow because there is no room. Any other cause may pass.
+fn is_lack_of_room(error: &PoolError) -> bool {
+    matches!(
+        error,
+        PoolError::NoSpace { .. }
+            | PoolError::OverQuota { .. }
+            | PoolError::ConfigFull { .. }
+            | PoolError::Snapshot(SnapshotError::NoRoom { .. })
+    )
+}
+
+impl<D: BlockDevice> Saver<'_, D> {
+    /// Takes one step towards emptying the end of a store that is too large. Returns whether it has taken one.
+    async fn compact(&self, store: &Store<D>) -> Result<bool, StoreError> {
+        let (mut pass, now) = (self.compaction.take(), self.pool.clock().now());
+        if now < pass.not_before || store.awaits_record() {
+            self.compaction.set(pass);
+            return Ok(false);
+        }
+        let end = snapshots::wanted_end(self.pool, &self.owner, store);
+        let Some(end) = end.filter(|end| !store.is_free_from(*end)) else {
+            return Ok(false);
+        };
+        self.compaction.set(Compaction {
+            not_before: now + MOVE_RETRY,
+            ..Compaction::default()
+        });
+        match store.move_down(pass.piece, end).await? {
+            true => pass.has_moved = true,
+            false => pass.piece += 1,
+        }
+        if pass.piece < store.piece_count() {
+            self.compaction.set(pass);
+        } else if pass.has_moved {
+            self.compaction.set(Compaction::default());
+        }
+        Ok(true)
+    }
+
+    /// Gives the end of a store back to the pool, if the store is too large and that end is free. Returns whether to try again.
+    async fn shrink(&self, store: &Store<D>) -> bool {
+        let end = snapshots::wanted_end(self.pool, &self.owner, store);
+        let Some(end) = end.filter(|end| store.is_free_from(*end)) else {
+            return false;
+        };
+        self.end_at(Some(end));
+        self.is_resizing.set(true);
+        let size_bytes = u64::from(end) * store.chunk_bytes;
+        let shrunk = snapshots::shrink_store(self.pool, &store.volume, size_bytes).await;
+        self.end_at(None);
+        self.owner.mark_changed();
+        if let Err(error) = &shrunk {
+            tracing::debug!(store = store.volume.record().name, %error, "a snapshot store cannot shrink yet");
+        }
+        shrunk.is_err()
+    }
+
+    fn end_at(&self, end: Option<u32>) {
+        self.end.set(end);
+        if let Some(store) = self.loaded() {
+            store.end_at(end);
+        }
+    }
+
+    /// Keeps the store at the right size, and its space allocated while a snapshot is reserved.
+    async fn resize(&self, has_ended: &Cell<bool>) {
+        let (pool, layer) = (self.pool, self.owner.snapshots());
+        let (mut earmark, mut shrink_at) = (Earmark::default(), Duration::ZERO);
+        let mut may_resize = false;
+        loop {
+            let progress = layer.requests().next_progress();
+            if has_ended.get() {
+                return;
+            }
+            let Some(store) = self.loaded().filter(|_| !pool.keeper().is_closing()) else {
+                self.is_resizing.set(false);
+                progress.await;
+                continue;
+            };
+            // The store of a replica must not take the room of its own promotion.
+            may_resize = may_resize
+                || self.owner.record().replica.is_none()
+                || replicas::has_room_aside(pool).await;
+            if !may_resize {
+                self.is_resizing.set(true);
+                pool.clock().sleep(RETRY).await;
+                continue;
+            }
+            self.follow_clones(&store, &mut earmark).await;
+            // The table may have been read again meanwhile. Only the present one knows which slots are free.
+            let is_present = self.loaded().is_some_and(|it| Arc::ptr_eq(&it, &store));
+            if is_present && pool.clock().now() >= shrink_at && self.shrink(&store).await {
+                shrink_at = pool.clock().now() + IDLE_RETRY;
+            }
+            let (wanted_bytes, must_allocate) = (
+                snapshots::wanted_growth(pool, &self.owner, &store),
+                store.must_allocate(),
+            );
+            self.is_resizing.set(wanted_bytes > 0);
+            let done = match (must_allocate, wanted_bytes) {
+                (true, _) => snapshots::allocate_store(pool, &store).await,
+                (false, 0) => Ok(()),
+                (false, _) => {
+                    snapshots::grow_store(pool, &store, wanted_bytes, DATA_UNIT_BYTES).await
+                }
+            };
+            match &done {
+                Ok(()) if !must_allocate && wanted_bytes > 0 => self.stalled_since.set(None),
+                Err(error) if is_lack_of_room(error) => self.is_resizing.set(false),
+                _ => {}
+            }
+            let lack = self.keep_earmark(&store, &mut earmark).await;
+            let shortage = done.as_ref().err().map(ToString::to_string).or(lack);
+            if layer.look(|state| state.shortage != shortage) {
+                layer.change(|state| state.shortage = shortage);
+                self.owner.mark_changed();
+            }
+            if done.is_err() {
+                let progress = layer.requests().next_progress();
+                pool.clock().sleep(RETRY).await;
+                or(progress, pool.clock().sleep(IDLE_RETRY)).await;
+            } else if !must_allocate && wanted_bytes == 0 {
+                match earmark.size_bytes > 0 || pool.clock().now() < shrink_at {
+                    false => progress.await,
+                    true => or(progress, pool.clock().sleep(IDLE_RETRY)).await,
+                }
+            }
+        }
+    }
+
+    /// Finds out to which size the store may have to grow for clones.
+    async fn follow_clones(&self, store: &Store<D>, earmark: &mut Earmark) {
+        let points = self.owner.snapshots().look(|state| state.points());
+        if points != earmark.points || store.slots_per_piece() != earmark.slots_per_piece {
+            earmark.slots_per_piece = store.slots_per_piece();
+            let size_bytes = store.size_for_clones(&points).await;
+            if size_bytes != earmark.size_bytes {
+                earmark.renew_at = Duration::ZERO;
+            }
+            (earmark.size_bytes, earmark.points) = (size_bytes, points);
+            self.pool
+                .keeper()
+                .set_promised_bytes(self.owner.uuid(), size_bytes);
+        }
+    }
+
+    /// Keeps room in the pool for the snapshots that clones depend on. Returns why it cannot.
+    async fn keep_earmark(&self, store: &Store<D>, earmark: &mut Earmark) -> Option<String> {
+        self.follow_clones(store, earmark).await;
+        let (before, now) = (earmark.store_bytes, self.pool.clock().now());
+        earmark.store_bytes = store.volume.size_bytes();
+        // From time to time too, so that it follows the store to other devices.
+        let is_due =
+            earmark.size_bytes > 0 && (before != earmark.store_bytes || now >= earmark.renew_at);
+        if is_due {
+            earmark.renew_at = now + IDLE_RETRY;
+            let kept = snapshots::earmark(
+                self.pool,
+                self.owner.uuid(),
+                &store.volume,
+                earmark.size_bytes,
+            )
+            .await;
+            earmark.lack = kept.err().map(|error| {
+                format!(
+                    "not enough room is kept for the snapshots that clones are filled from: {error}"
+                )
+            });
+        } else if earmark.size_bytes == 0 {
+            self.pool.keeper().drop_earmark(self.owner.uuid());
+            earmark.lack = None;
+        }
+        earmark.lack.clone()
+    }
+}

@@ -1,0 +1,64 @@
+//! The names of the keeper's tasks. At most one task of each name runs at a time.
+
+use uuid::Uuid;
+
+/// A task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    /// Detaches plexes of a volume.
+    Detach(Uuid),
+    /// Reattaches plexes of a volume.
+    Attach(Uuid),
+    /// Copies the data that plexes of a volume lack.
+    Copy(Uuid),
+    /// Starts a queued job of a volume.
+    Queue(Uuid),
+    /// Ends the job of a volume.
+    Finish(Uuid),
+    /// Waits until the older layouts of a volume have drained. Its new plexes count from then on.
+    Drain(Uuid),
+    /// Stores the checksums of a volume, and clears the idle regions of its log.
+    Sweep(Uuid),
+    /// Changes the format of a volume's log.
+    LogFormat(Uuid),
+    /// Finishes the stuck atomic writes of a volume.
+    Intents(Uuid),
+    /// Checks the replicas of a volume's keys.
+    Keys(Uuid),
+    /// Checks the copies of the configuration.
+    Config,
+    /// Verifies the labels, the configuration and the keys.
+    Metadata,
+    /// Handles a device that fails or hangs.
+    Device(Uuid),
+    /// Frees extents.
+    Retire(Uuid),
+    /// Takes a replaced device out of the pool.
+    RemoveReplaced(Uuid),
+    /// Decides which lost copies are rebuilt.
+    Repairs,
+    /// Starts or abandons the repair of a volume.
+    Repair(Uuid),
+    /// Saves the old data of a volume for its snapshots.
+    Save(Uuid),
+    /// Gives the table or map in a store its duplicate.
+    Duplicate(Uuid),
+    /// Rolls a volume back to a snapshot.
+    Restore(Uuid),
+    /// Lets a store of a volume follow the volume, or deletes it; or deletes a volume whose transfer has ended early.
+    Store(Uuid),
+    /// Reads the snapshot of a view or clone for its clients, and fills the clone.
+    Fill(Uuid),
+    /// Computes the missing checksums of a volume.
+    Checksums(Uuid),
+    /// Deals with what the checksums of a volume have found.
+    Findings(Uuid),
+    /// Converts the checksums at rest of a volume.
+    ChecksumsAtRest(Uuid),
+    /// Runs the job with this identity that converts a volume, or moves thin volumes.
+    Move(Uuid),
+    /// Empties a sparse slab.
+    Empty,
+    /// Looks after the slabs and branches of thin volumes.
+    Thin,
+}

@@ -1,0 +1,99 @@
+//! Handling devices that return errors or do not answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use parking_lot::MappedMutexGuard;
+use pool_device::device::{Device, DeviceHealth, FailureCause};
+use pool_model::PoolEvent;
+use uuid::Uuid;
+use volume_manager::Pool;
+use volume_manager::pool::keeper::{self, DeviceTrouble};
+use volume_manager::pool::{devices, filling};
+
+/// How long a device that hung may take to return its label.
+const PROBE: Duration = Duration::from_secs(2);
+/// A device that hangs this often within an hour is failed: each of its hangs holds up the writes of guests.
+const HANGS: usize = 3;
+
+fn trouble_of<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> MappedMutexGuard<'_, DeviceTrouble> {
+    MappedMutexGuard::map(pool.keeper().device(device), |known| &mut known.trouble)
+}
+
+/// Handles one device. A device that returns errors is failed durably, unless it has the only copy of some data. One that
+/// hung is probed until it answers again.
+pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Device<D>>) {
+    let uuid = device.uuid();
+    let suspect = trouble_of(pool, uuid).take_error();
+    let hung = trouble_of(pool, uuid).hangs();
+    if device.is_disconnected() {
+        // It is missing, not broken. Nothing is recorded, and it is taken back when its server answers.
+        let mut known = trouble_of(pool, uuid);
+        known.report_failure();
+        known.stop_probing();
+        return;
+    }
+
+    let broken = match device.health() {
+        DeviceHealth::Failed { reason } => device.failure_cause().map(|cause| (cause, reason)),
+        DeviceHealth::Online => suspect,
+    };
+    if let Some((cause, reason)) = broken {
+        let needing = keeper::needing(pool, uuid);
+        if needing.is_empty() {
+            if let Err(error) = keeper::device_down(pool, uuid, cause, &reason).await {
+                keeper::note_config_failed(pool, &error);
+                trouble_of(pool, uuid).keep_error(cause, reason);
+                pool.clock().sleep(Duration::from_secs(1)).await;
+                return;
+            }
+        } else if !device.is_online() && trouble_of(pool, uuid).report_failure() {
+            // The failure is not committed. The next start may use the device again, because no other has the data.
+            pool.keeper().record_event(PoolEvent::DeviceFailed {
+                device: device.name(),
+                reason: format!("{reason}; the only copy of {}", needing.join(", ")),
+            });
+        }
+    }
+    if hung {
+        probe(pool, &device).await;
+    }
+    pool.keeper().wake();
+}
+
+async fn probe<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>) {
+    let uuid = device.uuid();
+    if trouble_of(pool, uuid).report_hang() {
+        pool.keeper().record_event(PoolEvent::DeviceHung {
+            device: device.name(),
+            reason: "operations on it do not end".into(),
+        });
+    }
+    // A device with abandoned operations in flight still hangs, so there is no need to probe it.
+    let answers = device.is_online()
+        && device.abandoned() == 0
+        && matches!(
+            device
+                .within(PROBE, pool_device::device::read_label(device))
+                .await,
+            Some(Ok(_))
+        )
+        && matches!(device.within(PROBE, device.verify()).await, Some(Ok(_)));
+    let hangs = trouble_of(pool, uuid).recent_hangs();
+    if answers && hangs >= HANGS && devices::can_do_without(pool, uuid).await {
+        let reason = format!("it has held up the I/O of guests {hangs} times within an hour");
+        if let Err(error) = keeper::device_down(pool, uuid, FailureCause::Other, &reason).await {
+            keeper::note_config_failed(pool, &error);
+        }
+        trouble_of(pool, uuid).stop_probing();
+        return;
+    }
+    trouble_of(pool, uuid).note_probe(answers, pool.clock().now());
+    if answers {
+        filling::retry_stalled(pool);
+        pool.keeper().record_event(PoolEvent::DeviceBack {
+            device: device.name(),
+        });
+    }
+}

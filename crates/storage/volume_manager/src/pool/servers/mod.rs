@@ -1,0 +1,21 @@
+//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`heads`] shares the pool with standbys. In a pool of local
+//! disks, [`machines`] decides which servers hold copies and keys, and which devices vote.
+
+mod counters;
+mod heads;
+mod life;
+mod machines;
+mod report;
+pub(super) mod votes;
+
+pub use counters::{begin_counters, counters};
+pub(super) use counters::{finish_counter, finish_counters};
+pub use heads::{
+    Head, TooLong, last_sign, lease, leave_to, not_taken_any_more, share, share_no_more,
+    tell_heads, unreserved,
+};
+pub(super) use life::{Life, check_no_other_server};
+pub use life::{leave, run_heartbeat};
+pub use machines::{Machines, default_mirrors, most_copies};
+pub(super) use machines::{count_voters, end_lease_if_cut_off, relocations};
+pub use report::{MachineState, release, states, states_except, unprotected_volumes};
