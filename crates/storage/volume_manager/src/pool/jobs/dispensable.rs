@@ -12,9 +12,9 @@ use volume::regions::Regions;
 
 use super::error::JobError;
 use super::progress::ranges_of;
+use crate::pool::PoolError;
 use crate::pool::change::PlexesChange;
 use crate::pool::keeper::{self, Decision, Trouble, region_count, stale_in};
-use crate::pool::{Pool, PoolError};
 
 impl<D: BlockDevice> PlexesChange<'_, D> {
     /// The attached plexes of a volume that fail or do not answer now. It probes them, because the device of an idle volume can
@@ -46,7 +46,7 @@ impl<D: BlockDevice> PlexesChange<'_, D> {
             let volume = volume.record().name.clone();
             return Err(VolumeError::NotServed { volume, reason }.into());
         }
-        check_dispensable(&self.pool, volume, &volume.record(), going, what)?;
+        check_dispensable(volume, &volume.record(), going, what)?;
         let in_trouble = self.plexes_in_trouble().await;
         let record = volume.record();
         let (mut held, mut elsewhere) = (
@@ -95,7 +95,6 @@ pub(super) fn indispensable<D: BlockDevice>(
 
 /// Refuses when plexes hold the only valid copy of something.
 fn check_dispensable<D: BlockDevice>(
-    pool: &Pool<D>,
     volume: &Volume<D>,
     record: &VolumeRecord,
     plexes: &[Uuid],
