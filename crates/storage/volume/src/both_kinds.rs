@@ -71,6 +71,14 @@ impl<D: BlockDevice> Volume<D> {
         self.thin().replay(&|| false).await
     }
 
+    /// How much of the data in its own copies has no checksums. `None` if that is not known. Slabs answer for themselves.
+    pub fn missing_checksum_bytes(&self) -> Option<u64> {
+        match self.record().thin {
+            Some(_) => Some(0),
+            None => self.mirror().checksum_status()?.missing_bytes,
+        }
+    }
+
     /// The space of a thin volume. It waits for nothing. `None` for a thick volume.
     pub fn thin_usage(&self) -> Option<ThinUsage> {
         self.thin().usage()

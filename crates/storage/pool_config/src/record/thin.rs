@@ -76,6 +76,14 @@ impl VolumeRecord {
         }
     }
 
+    /// How much of each copy holds the volume's data. It is zero if the data is in slabs, even while a conversion fills the copies.
+    pub fn own_data_bytes(&self) -> u64 {
+        match self.thin {
+            Some(_) => 0,
+            None => self.plex_bytes(),
+        }
+    }
+
     /// Whether it is a slab. Its [`lun`](Self::lun) is then its own number, and the owner of its store is its group.
     pub fn is_slab(&self) -> bool {
         self.store_kind() == Some(StoreKind::Slab)

@@ -61,8 +61,8 @@ struct Shown {
 /// The share of a part in the percentage.
 fn work_bytes(part: &Volume<Disk>) -> u64 {
     let record = part.record();
-    match is_comparable(&record) && record.thin.is_none() {
-        true => record.plex_bytes(),
+    match is_comparable(&record) {
+        true => record.own_data_bytes(),
         false => 0,
     }
 }

@@ -183,12 +183,12 @@ impl VolumeOps {
     /// Why a part of a volume's data cannot be read. A thin volume is judged slab by slab, because each may use other copies.
     fn loss(&self, volume: &PoolVolume<Disk>, plexes: &[Plex], view: &View) -> Option<String> {
         let record = volume.record();
-        let slabs = thin::slabs_read_by(&self.pool, &record);
-        match record.thin.is_some() && !slabs.is_empty() {
-            true => slabs
+        let slabs = thin::data_slabs(&self.pool, &record);
+        match slabs.is_empty() {
+            false => slabs
                 .iter()
                 .find_map(|slab| view.lost_slabs.get(&slab.lun()).cloned()),
-            false => what_is_lost(volume, plexes),
+            true => what_is_lost(volume, plexes),
         }
     }
 

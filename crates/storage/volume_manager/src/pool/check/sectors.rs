@@ -119,9 +119,7 @@ pub(super) fn explain(
                 named(record.store.is_none().then(|| record.name.clone()), None),
             )
         }
-        Some(at) if at >= record.plex_bytes() || record.thin.is_some() => {
-            (SectorContent::Unused, Vec::new())
-        }
+        Some(at) if at >= record.own_data_bytes() => (SectorContent::Unused, Vec::new()),
         Some(at) if record.is_slab() => {
             match maps.table(record.lun).map(|table| table.header().geometry) {
                 None => (SectorContent::Unknown, whole()),

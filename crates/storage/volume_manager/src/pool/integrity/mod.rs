@@ -188,12 +188,7 @@ pub fn of<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> Option<Checksum
     for part in parts.iter().map(|part| &**part).chain([volume]) {
         let record = part.record();
         let is_computing = record.checksums.as_ref().is_none_or(|it| it.computing);
-        let missing_bytes = match part
-            .mirror()
-            .checksum_status()
-            .and_then(|it| it.missing_bytes)
-        {
-            _ if record.thin.is_some() => 0,
+        let missing_bytes = match part.missing_checksum_bytes() {
             Some(bytes) => bytes,
             None if is_computing => record.plex_bytes(),
             None => 0,
@@ -328,17 +323,11 @@ pub fn list_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Job 
 /// Whether the job that computes checksums has something to do.
 pub fn lacks_checksums<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> bool {
     let record = volume.record();
-    let missing_bytes = volume
-        .mirror()
-        .checksum_status()
-        .and_then(|it| it.missing_bytes);
-    let has_more = missing_bytes
-        .filter(|_| record.thin.is_none())
-        .is_some_and(|bytes| {
-            let mut known = known(pool, volume);
-            known.left_bytes = known.left_bytes.min(bytes);
-            bytes > known.left_bytes
-        });
+    let has_more = volume.missing_checksum_bytes().is_some_and(|bytes| {
+        let mut known = known(pool, volume);
+        known.left_bytes = known.left_bytes.min(bytes);
+        bytes > known.left_bytes
+    });
     has_more || record.is_computing_checksums() || listed_job(pool, volume).is_some()
 }
 

@@ -407,23 +407,21 @@ fn copies<D: BlockDevice>(
     volume: &Volume<D>,
 ) -> Vec<PlexInfo> {
     let (record, mut copies) = (volume.record(), own_plexes(devices, volume));
-    if record.thin.is_some() {
-        let own = lasting_plexes(&record).count();
-        // Chunks that are on their way may have fewer copies than the volume, or had.
-        let wanted = if record.resume.relocation.is_some() {
-            0
-        } else {
-            own
-        };
-        for slab in thin::slabs_read_by(pool, &record) {
-            add_slab(
-                devices,
-                &mut copies,
-                wanted,
-                &slab.record().name,
-                own_plexes(devices, &slab),
-            );
-        }
+    let own = lasting_plexes(&record).count();
+    // Chunks that are on their way may have fewer copies than the volume, or had.
+    let wanted = if record.resume.relocation.is_some() {
+        0
+    } else {
+        own
+    };
+    for slab in thin::data_slabs(pool, &record) {
+        add_slab(
+            devices,
+            &mut copies,
+            wanted,
+            &slab.record().name,
+            own_plexes(devices, &slab),
+        );
     }
     copies
 }

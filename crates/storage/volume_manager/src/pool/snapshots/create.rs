@@ -16,11 +16,11 @@ use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::Volume;
 
+use super::SnapshotsChange;
 use super::branches::NewBranches;
 use super::error::SnapshotError;
 use super::room::{self, Need};
 use super::subject::{Draft, Subject, ready};
-use super::{SnapshotsChange, store};
 use crate::pool::{Feature, GroupChange, Pool, PoolError, check_name};
 
 /// How many snapshots a volume can have. A rollback may add to them.
@@ -157,12 +157,7 @@ pub(in crate::pool) async fn prepare<D: BlockDevice>(
     let mut subjects = Vec::new();
     for volume in &change.volumes {
         let subject = Subject::of(volume);
-        if !subject.is_thin() {
-            store::delete_unused_store(pool, volume).await?;
-            if volume.record().good_snapshots().next().is_none() {
-                store::create_snapshot_store(pool, volume).await?;
-            }
-        }
+        subject.provide_store(pool).await?;
         volume.snapshots().change(|state| state.is_creating = true);
         let is_about_to_sanitize = volume.is_about_to_sanitize();
         volume.mark_changed();

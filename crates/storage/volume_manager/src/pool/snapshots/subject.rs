@@ -13,7 +13,8 @@ use volume::{SnapshotReadError, Volume};
 use super::branches::NewBranches;
 use super::create::NewSnapshot;
 use super::error::SnapshotError;
-use crate::pool::PoolError;
+use super::store;
+use crate::pool::{Pool, PoolError};
 
 /// A volume that gets a snapshot or is rolled back. When this is dropped, its writes continue.
 pub(in crate::pool) struct Subject<D> {
@@ -60,8 +61,16 @@ impl<D: BlockDevice> Subject<D> {
         }
     }
 
-    pub(super) fn is_thin(&self) -> bool {
-        self.volume.record().thin.is_some()
+    /// Gives a thick volume a new snapshot store, unless it has one in use.
+    pub(super) async fn provide_store(&self, pool: &Pool<D>) -> Result<(), PoolError> {
+        let volume = &self.volume;
+        if volume.record().thin.is_none() {
+            store::delete_unused_store(pool, volume).await?;
+            if volume.record().good_snapshots().next().is_none() {
+                store::create_snapshot_store(pool, volume).await?;
+            }
+        }
+        Ok(())
     }
 
     /// An atomic write that has failed may still change the data.

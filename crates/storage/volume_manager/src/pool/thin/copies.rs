@@ -88,6 +88,14 @@ pub fn slabs_read_by<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> V
         .collect()
 }
 
+/// The slabs that hold the data of a volume and of its snapshots. A thick volume has none, even while it is converted.
+pub fn data_slabs<D: BlockDevice>(pool: &Pool<D>, record: &VolumeRecord) -> Vec<Arc<Volume<D>>> {
+    match record.thin {
+        Some(_) => slabs_read_by(pool, record),
+        None => Vec::new(),
+    }
+}
+
 /// The thin volumes that read any of some slabs. It visits all volumes.
 pub(in crate::pool) fn readers_of<D: BlockDevice>(
     pool: &Pool<D>,

@@ -50,7 +50,7 @@ use super::{Pool, PoolError};
 
 pub(super) use branches::{new_branch, reading, slabs_of};
 pub(super) use copies::{add_slab, readers_of};
-pub use copies::{changed_with, slabs_read_by};
+pub use copies::{changed_with, data_slabs, slabs_read_by};
 pub(super) use follow::{ThinChanges, follow, follow_commit, wait_for_checksums};
 pub(super) use full::release_room;
 pub use full::{
