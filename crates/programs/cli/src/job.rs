@@ -108,7 +108,9 @@ fn is_older_daemon(failure: &Failure, argument: &str) -> bool {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   ringfence job rate shared 200M      at most 200 MiB per second
-  ringfence job rate shared auto      no limit; the job yields to initiator I/O automatically")]
+  ringfence job rate shared auto      no limit; the job yields to initiator I/O automatically
+
+The limit of an evacuation, a replacement or a repair is for the whole device. That of a resync is for each of its volumes.")]
 pub struct RateArgs {
     /// The job.
     #[command(flatten)]

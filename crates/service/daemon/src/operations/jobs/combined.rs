@@ -1,5 +1,6 @@
 //! The commands on the one job of a device or of the pool.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -10,8 +11,9 @@ use api::protocol::{Frame, JobAction, JobChoice, JobName, Sink};
 use futures_lite::future::block_on;
 use monitoring::combined_jobs::{combined_name, is_requested};
 use monitoring::job_endings::Ending;
-use volume_manager::DeviceClosed;
+use uuid::Uuid;
 use volume_manager::pool::jobs::{self, JobInfo};
+use volume_manager::{DeviceClosed, VolumeRecord};
 
 use super::{FIRST_LOOK, JobOps, TELL, ended};
 use crate::lookup;
@@ -264,16 +266,29 @@ impl JobOps {
             return Ok(end(JobOutcome::Unknown, Some(reason.to_owned())));
         }
         let Some(device) = devices.iter().find(|it| it.name == name) else {
-            let jobs = block_on(jobs::list(&self.pool));
-            return Ok(
-                match jobs.iter().any(|it| ids.contains(&it.id.to_string())) {
-                    true => end(
-                        JobOutcome::Unknown,
-                        Some("the device has another name now".to_owned()),
-                    ),
-                    false => end(JobOutcome::Done, None),
-                },
-            );
+            // It has left the pool, unless it was renamed before all parts were done.
+            let ids = BTreeSet::from_iter(ids.iter().filter_map(|id| id.parse::<Uuid>().ok()));
+            let has_part = |record: &VolumeRecord| {
+                let waiting = record.waiting_jobs().map(|it| it.job.uuid);
+                waiting
+                    .chain(record.job.as_ref().map(|it| it.uuid))
+                    .any(|id| ids.contains(&id))
+            };
+            let mut endings = ids.iter().filter_map(|id| self.endings.of(*id));
+            let is_unfinished = endings
+                .any(|it| matches!(it.ending, Ending::Cancelled | Ending::Failed(_)))
+                || self
+                    .pool
+                    .volumes_and_stores()
+                    .iter()
+                    .any(|it| has_part(&it.record()));
+            return Ok(match is_unfinished {
+                true => end(
+                    JobOutcome::Unknown,
+                    Some("no device has that name now".to_owned()),
+                ),
+                false => end(JobOutcome::Done, None),
+            });
         };
         Ok(match device.closed {
             Some(DeviceClosed::Emptied) => end(JobOutcome::Done, None),
