@@ -10,193 +10,102 @@ use pool_config::{Change, DocumentRecord, NEED_KIND, VolumeRecord};
 
 use super::{Inner, Pool, PoolError, documents};
 
-/// Something stored in a pool that an older version would refuse, ignore or leave out of date.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Feature {
+/// Defines [`Feature`] from one row for each: its name between servers, and its words in an error.
+macro_rules! features {
+    ($($(#[$about:meta])* $feature:ident: $name:literal, $words:literal;)*) => {
+        /// Something stored in a pool that an older version would refuse, ignore or leave out of date.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Feature {
+            $($(#[$about])* $feature,)*
+        }
+
+        impl Feature {
+            /// All that this version understands.
+            pub const ALL: [Feature; [$($name),*].len()] = [$(Feature::$feature),*];
+
+            /// The name under which servers report it to each other.
+            pub fn name(self) -> &'static str {
+                match self { $(Feature::$feature => $name,)* }
+            }
+
+            /// How an error names it.
+            pub(super) fn in_words(self) -> &'static str {
+                match self { $(Feature::$feature => $words,)* }
+            }
+        }
+    };
+}
+
+features! {
     /// Counters that show when a disk was reverted.
-    DeviceCounters,
+    DeviceCounters: "device-counters", "the detection of reverted disks";
     /// Grants to all initiators whose names begin with a prefix.
-    PrefixGrants,
+    PrefixGrants: "prefix-grants", "grants to a prefix";
     /// The settings and jobs of automatic repair.
-    AutomaticRepair,
+    AutomaticRepair: "automatic-repair", "automatic repair";
     /// Tokens, webhooks and CHAP accounts that are stored in the pool.
-    PoolCredentials,
+    PoolCredentials: "pool-credentials", "credentials in the pool";
     /// Devices that are the local disks of several servers.
-    Machines,
+    Machines: "machines", "pools of local disks";
     /// Snapshots of volumes, and their stores.
-    Snapshots,
+    Snapshots: "snapshots", "snapshots";
     /// Clones and views of snapshots.
-    Clones,
+    Clones: "clones", "clones and views";
     /// Snapshots of a clone that is not filled yet.
-    CloneSnapshots,
+    CloneSnapshots: "clone-snapshots", "snapshots of a clone that is not filled yet";
     /// Volumes that are filled from an image, and identities that are kept from other storage.
-    Imports,
+    Imports: "imports", "images and identities from other storage";
     /// Scheduled verification, and the checksums that it keeps.
-    Checksums,
+    Checksums: "checksums", "scheduled verification";
     /// NVMe hosts as registrants, members and accounts, and pool addresses that serve NVMe.
-    Nvme,
+    Nvme: "nvme", "NVMe";
     /// Labels of volumes.
-    Labels,
+    Labels: "labels", "labels";
     /// Receipts of requests with idempotency keys.
-    Receipts,
+    Receipts: "receipts", "idempotency keys";
     /// The rule that only encrypted devices may be added.
-    RequiredEncryption,
+    RequiredEncryption: "required-encryption", "required encryption";
     /// Tenants.
-    Tenants,
+    Tenants: "tenants", "tenants";
     /// Rate limits of volumes.
-    Limits,
+    Limits: "limits", "rate limits";
     /// Volumes whose size is not a multiple of 4096.
-    ExactSizes,
+    ExactSizes: "exact-sizes", "sizes that are not a multiple of 4096";
     /// Holds on snapshots.
-    Holds,
+    Holds: "holds", "holds on snapshots";
     /// Volumes that initiators know by an EUI-64.
-    Eui64,
+    Eui64: "eui-64", "volumes with an EUI-64";
     /// Webhooks with a template for their body.
-    AlertTemplates,
+    AlertTemplates: "alert-templates", "templates of webhooks";
     /// New space that is zeroed in the background.
-    Zeroing,
+    Zeroing: "zeroing", "zeroing in the background";
     /// Transfers that continue after a restart or a failover.
-    ResumableTransfers,
+    ResumableTransfers: "resumable-transfers", "transfers that resume";
     /// Jobs that wait for another job or for a device.
-    QueuedJobs,
+    QueuedJobs: "queued-jobs", "queued jobs and copies that are added later";
     /// Thin volumes, their slabs and their branches.
-    Thin,
+    Thin: "thin", "thin volumes";
     /// The setting for the snapshots of a full pool, and conversions that also move their volume.
-    ThinRoom,
+    ThinRoom: "thin-room", "--give-up-snapshots, and --thin with --to";
     /// The checksums that every read verifies.
-    BlockChecksums,
+    BlockChecksums: "block-checksums", "checksums";
     /// Other sites, and the volumes that are replicated between them.
-    Replicas,
+    Replicas: "replicas", "replication";
     /// Standbys forward their portals, and each server has target ports of its own.
-    Paths,
+    Paths: "paths", "paths through a standby";
     /// Suspended tenants, and the devices and the least number of copies of a tenant.
-    TenantRules,
+    TenantRules: "tenant-rules", "suspending a tenant, or giving it devices or copies";
     /// Metadata that is stored twice on a device.
-    DuplicateMetadata,
+    DuplicateMetadata: "duplicate-metadata", "metadata that is stored twice";
     /// The fields of a replica group that version 0.2.0 cannot read.
-    ReplicaRules,
+    ReplicaRules: "replica-rules", "the newer settings of replica groups";
     /// Region logs that list active extents and missed ranges.
-    ExtentLog,
+    ExtentLog: "extent-log", "the write log of large volumes";
     /// Volumes that are protected from deletion and rollback.
-    Protection,
+    Protection: "protection", "protected volumes";
 }
 
 impl Feature {
-    /// All that this version understands.
-    pub const ALL: [Feature; 33] = [
-        Feature::DeviceCounters,
-        Feature::PrefixGrants,
-        Feature::AutomaticRepair,
-        Feature::PoolCredentials,
-        Feature::Machines,
-        Feature::Snapshots,
-        Feature::Clones,
-        Feature::CloneSnapshots,
-        Feature::Imports,
-        Feature::Checksums,
-        Feature::Nvme,
-        Feature::Labels,
-        Feature::Receipts,
-        Feature::RequiredEncryption,
-        Feature::Tenants,
-        Feature::Limits,
-        Feature::ExactSizes,
-        Feature::Holds,
-        Feature::Eui64,
-        Feature::AlertTemplates,
-        Feature::Zeroing,
-        Feature::ResumableTransfers,
-        Feature::QueuedJobs,
-        Feature::Thin,
-        Feature::ThinRoom,
-        Feature::BlockChecksums,
-        Feature::Replicas,
-        Feature::Paths,
-        Feature::TenantRules,
-        Feature::DuplicateMetadata,
-        Feature::ReplicaRules,
-        Feature::ExtentLog,
-        Feature::Protection,
-    ];
-
-    /// The name under which servers report it to each other.
-    pub fn name(self) -> &'static str {
-        match self {
-            Feature::DeviceCounters => "device-counters",
-            Feature::PrefixGrants => "prefix-grants",
-            Feature::AutomaticRepair => "automatic-repair",
-            Feature::PoolCredentials => "pool-credentials",
-            Feature::Machines => "machines",
-            Feature::Snapshots => "snapshots",
-            Feature::Clones => "clones",
-            Feature::CloneSnapshots => "clone-snapshots",
-            Feature::Imports => "imports",
-            Feature::Checksums => "checksums",
-            Feature::Nvme => "nvme",
-            Feature::Labels => "labels",
-            Feature::Receipts => "receipts",
-            Feature::RequiredEncryption => "required-encryption",
-            Feature::Tenants => "tenants",
-            Feature::Limits => "limits",
-            Feature::ExactSizes => "exact-sizes",
-            Feature::Holds => "holds",
-            Feature::Eui64 => "eui-64",
-            Feature::AlertTemplates => "alert-templates",
-            Feature::Zeroing => "zeroing",
-            Feature::ResumableTransfers => "resumable-transfers",
-            Feature::QueuedJobs => "queued-jobs",
-            Feature::Thin => "thin",
-            Feature::ThinRoom => "thin-room",
-            Feature::BlockChecksums => "block-checksums",
-            Feature::Replicas => "replicas",
-            Feature::Paths => "paths",
-            Feature::TenantRules => "tenant-rules",
-            Feature::DuplicateMetadata => "duplicate-metadata",
-            Feature::ReplicaRules => "replica-rules",
-            Feature::ExtentLog => "extent-log",
-            Feature::Protection => "protection",
-        }
-    }
-
-    /// How an error names it.
-    pub(super) fn in_words(self) -> &'static str {
-        match self {
-            Feature::DeviceCounters => "the detection of reverted disks",
-            Feature::PrefixGrants => "grants to a prefix",
-            Feature::AutomaticRepair => "automatic repair",
-            Feature::PoolCredentials => "credentials in the pool",
-            Feature::Machines => "pools of local disks",
-            Feature::Snapshots => "snapshots",
-            Feature::Clones => "clones and views",
-            Feature::CloneSnapshots => "snapshots of a clone that is not filled yet",
-            Feature::Imports => "images and identities from other storage",
-            Feature::Checksums => "scheduled verification",
-            Feature::Nvme => "NVMe",
-            Feature::Labels => "labels",
-            Feature::Receipts => "idempotency keys",
-            Feature::RequiredEncryption => "required encryption",
-            Feature::Tenants => "tenants",
-            Feature::Limits => "rate limits",
-            Feature::ExactSizes => "sizes that are not a multiple of 4096",
-            Feature::Holds => "holds on snapshots",
-            Feature::Eui64 => "volumes with an EUI-64",
-            Feature::AlertTemplates => "templates of webhooks",
-            Feature::Zeroing => "zeroing in the background",
-            Feature::QueuedJobs => "queued jobs and copies that are added later",
-            Feature::Thin => "thin volumes",
-            Feature::ThinRoom => "--give-up-snapshots, and --thin with --to",
-            Feature::BlockChecksums => "checksums",
-            Feature::Replicas => "replication",
-            Feature::Paths => "paths through a standby",
-            Feature::TenantRules => "suspending a tenant, or giving it devices or copies",
-            Feature::ResumableTransfers => "transfers that resume",
-            Feature::DuplicateMetadata => "metadata that is stored twice",
-            Feature::ReplicaRules => "the newer settings of replica groups",
-            Feature::ExtentLog => "the write log of large volumes",
-            Feature::Protection => "protected volumes",
-        }
-    }
-
     /// Whether `document` is the one with which [`Pool::set_needed`] has recorded this feature.
     pub fn is_needed_by(self, document: &DocumentRecord) -> bool {
         document.kind == NEED_KIND && document.name == self.need()

@@ -1,5 +1,5 @@
 //! Whether the devices of a pool have one history. A device from a copy of the pool that was served separately has the right
-//! label, and it may have a higher counter and a newer configuration.
+//! label, and it may have a higher counter and a newer configuration. **One history is never repaired from another.**
 //!
 //! This is decided at an opening, before any configuration is read:
 //!
