@@ -4,35 +4,34 @@ pub(super) mod alerts;
 mod checksums;
 mod device_warnings;
 mod encryption;
-mod grants;
 pub mod guests;
-mod heads;
 mod jobs;
-mod keys_room;
-mod machines;
-mod missing;
+mod local_disks;
 mod repair;
 mod replicas;
+mod servers;
 mod shared_disks;
 mod snapshots;
 mod thin;
 
+use std::path::Path;
 use std::time::Duration;
 
 use api::events::Crash;
 use api::health::Level;
 use api::model::{
-    CertificateInfo, Device, DeviceRole, DeviceStatus, Domain, Head, Machine, MemberState, Pool,
-    QuorumState, Volume, VolumeHealth,
+    CertificateInfo, Device, DeviceCause, DeviceRole, DeviceStatus, Domain, Head, Machine,
+    MemberState, Pool, QuorumState, Volume, VolumeHealth,
 };
+use api::names::{Grantee, first_few};
 use api::server_path::for_people;
+use api::size::HumanSize;
 pub use checksums::ChecksumFigures;
-pub use heads::Sharing;
 use jiff::{SignedDuration, Timestamp};
-pub use keys_room::keys_shortage;
+pub use servers::Sharing;
 pub use snapshots::single_map;
 use tls::validity::WARN_DAYS;
-use volume_manager::pool::keeper::{KeysShortage, LiteralGrant};
+use volume_manager::pool::keeper::{KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 
 use super::Step;
 
@@ -40,7 +39,7 @@ use super::Step;
 const NEWS: SignedDuration = SignedDuration::from_hours(1);
 /// What a fence may take until it is proven.
 const FENCE: Duration = Duration::from_secs(30);
-/// What mends itself as a rule has so long.
+/// The grace time of a problem that usually ends without an operator.
 const PASSING: Duration = Duration::from_secs(60);
 
 /// What there is to judge.
@@ -182,7 +181,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
             .iter()
             .map(|value| advertised(value)),
     );
-    found.extend(grants::literal(&facts.literal_grants));
+    found.extend(literal_grants(&facts.literal_grants));
     found.extend(facts.keys_shortage.iter().map(keys_shortage));
     found.extend(facts.shared_disks.iter().map(shared_disks::finding));
     found.extend(contradictions(&facts.contradictions));
@@ -205,10 +204,10 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
         Finding::new("snapshot-schedule", "", Level::Warning, why.clone())
             .advise("no schedule runs; a newer version of ringfence may have written them")
     }));
-    found.extend(machines::machines(facts));
+    found.extend(local_disks::machines(facts));
     // In a pool of several machines, their findings say more exactly why no head would take over.
-    found.extend(heads::heads(&facts.heads, facts.machines.len() < 2));
-    found.extend(heads::sharing(&facts.sharing));
+    found.extend(servers::heads(&facts.heads, facts.machines.len() < 2));
+    found.extend(servers::sharing(&facts.sharing));
     found.extend(facts.certificates.iter().filter_map(certificate));
     found.extend(alerts::alerts(&facts.alerts));
     if let Some((started, crash)) = &facts.crash
@@ -392,7 +391,7 @@ fn device(device: &Device) -> Vec<Finding> {
                 advice::command!("device replace {} NEW", name)
             )))
         }
-        DeviceStatus::Missing => Some(one("device-missing", Level::Warning, said("is missing")).advise(missing::advice(device))),
+        DeviceStatus::Missing => Some(one("device-missing", Level::Warning, said("is missing")).advise(missing_advice(device))),
         DeviceStatus::Hung => Some(
             one("device-hung", Level::Warning, said("does not answer"))
                 .advise(format!(
@@ -598,6 +597,78 @@ fn certificate(certificate: &CertificateInfo) -> Option<Finding> {
         ),
     };
     Some(finding.advise("make a new one: 'ringfence certificate renew --help'"))
+}
+
+/// The advice for a missing file or block device.
+fn missing_advice(device: &Device) -> String {
+    let is_witness = device.role == DeviceRole::Witness && device.path == Path::new("/witness");
+    let is_cut_off = device.cause == Some(DeviceCause::Disconnected);
+    let repair = match &device.head {
+        _ if device.cause == Some(DeviceCause::LeftOut) => format!(
+            "if it belongs to this copy of the pool, run '{}'",
+            advice::command!("device online {} --path PATH", device.name)
+        ),
+        Some(server) if is_witness || is_cut_off => {
+            format!(
+                "check {server} and the MTU of its links, and the device is used again automatically"
+            )
+        }
+        _ => "attach it, and it is used again automatically".to_owned(),
+    };
+    let replace = match is_witness {
+        true => "replace the witness (docs/operators/lost-servers.md)".to_owned(),
+        false => format!(
+            "'{}'",
+            advice::command!("device replace {} --path PATH", device.name)
+        ),
+    };
+    format!("{repair}; if it is permanently lost: {replace}")
+}
+
+/// Volumes have too few copies of their keys, usually because a small third device is full.
+pub fn keys_shortage(shortage: &KeysShortage) -> Finding {
+    let volumes = first_few(shortage.volumes.iter().map(String::as_str));
+    let what = format!("the keys of {volumes} have too few copies to survive the loss of a device");
+    let finding = |what| Finding::new("keys-copies", "", Level::Warning, what);
+    let Some(full) = &shortage.full else {
+        return finding(what)
+            .advise("there is room, and the copies are made automatically; if they are not, look at 'ringfence device list'")
+            .after(PASSING);
+    };
+    let name = &full.name;
+    finding(format!("{what}, because device {name} is full")).advise(format!(
+        "grow {name} from {} to at least {} MiB, plus {} KiB for each further volume; or add another device",
+        HumanSize(full.size_bytes),
+        full.needed_bytes.div_ceil(1 << 20),
+        KEYS_COPY_BYTES >> 10,
+    ))
+}
+
+/// One finding for all grants that do not do what they seem to, with the commands for the first.
+fn literal_grants(grants: &[LiteralGrant]) -> Option<Finding> {
+    let LiteralGrant {
+        volume,
+        initiator,
+        access,
+    } = grants.first()?;
+    let mut what = format!(
+        "the grant of {access} to {initiator} on volume {volume} matches only that exact name, as in the older version that stored it"
+    );
+    if grants.len() > 1 {
+        let others = first_few(grants[1..].iter().map(|grant| grant.volume.as_str()));
+        what = format!("{what}; there are more such grants on {others}");
+    }
+    let remove = advice::command!("grant {} {} --remove", volume, initiator);
+    let advice = match Grantee::parse(initiator).prefix() {
+        Some(_) => format!(
+            "make it a prefix with \"{}\", or remove it with \"{remove}\"",
+            advice::command!("grant {} {} {}", volume, initiator, access)
+        ),
+        None => format!(
+            "a prefix has its only '*' at the end; grant one, then remove this with \"{remove}\""
+        ),
+    };
+    Some(Finding::new("grant-literal", "", Level::Warning, what).advise(advice))
 }
 
 #[cfg(test)]

@@ -344,7 +344,7 @@ fn the_advice_for_a_missing_device_fits_its_place() {
         ("data", "/d1", cut_off, (true, true)),
         ("data", "/d1", None, (false, true)),
     ] {
-        let advice = super::missing::advice(&Device {
+        let advice = super::missing_advice(&Device {
             head: Some("c".to_owned()),
             cause,
             ..device(json!({ "role": role, "path": path }))
@@ -387,7 +387,7 @@ fn the_cause_of_a_device_decides_and_not_its_words() {
     };
     assert_eq!(ids(None), ["device-risk:d1"]);
     assert_eq!(ids(Some(Slow)), ["device-slow:d1", "device-risk:d1"]);
-    let advice = super::missing::advice(&Device {
+    let advice = super::missing_advice(&Device {
         cause: Some(LeftOut),
         ..device(json!({}))
     });
