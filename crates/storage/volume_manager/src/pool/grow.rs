@@ -144,7 +144,7 @@ impl<D: BlockDevice> Pool<D> {
                     .await
                     .map(|()| None);
             }
-            tenants::check_growth(&inner, &before, size_bytes)?;
+            tenants::check_growth(self, &inner, &before, size_bytes)?;
             capacity::check_growth(&inner, &before, size_bytes)?;
             let grown = grow(&inner, &before, size_bytes)?;
             // A detached plex may grow on a missing device, because its new part is stale.
@@ -204,7 +204,7 @@ impl<D: BlockDevice> Pool<D> {
                 grown.reserved.freed();
                 continue;
             }
-            if let Err(error) = tenants::check_growth(&inner, &now, size_bytes) {
+            if let Err(error) = tenants::check_growth(self, &inner, &now, size_bytes) {
                 grown.reserved.freed();
                 return Err(error);
             }

@@ -8,8 +8,8 @@
 //!   is shown as missing, and is reopened when the server answers again.
 //! - **A device that returns is checked before it is trusted.** Its label and counter are read after each reconnect, and once a
 //!   second. A counter is recorded elsewhere only after it was flushed and read back, so no crash looks like a reverted disk.
-//! - **An abandoned operation may still complete at any later time.** Until it has ended, nothing is written to its device. The
-//!   next flush waits for an abandoned flush, and fails if that one failed.
+//! - **An abandoned operation may still complete at any later time.** Until it has ended, nothing is written to its device, and
+//!   none of its space is reused. The next flush waits for an abandoned flush, and fails if that one failed.
 //! - The first flush after a device is opened drops the kernel's cache of that device. After a failed write, that cache can hold
 //!   data that is not on the disk.
 //! - A flush of a mirrored volume never vouches for writes that were made before the device was reopened.
