@@ -43,7 +43,7 @@ fn group(id: &str, mut snapshots: Vec<Snapshot>) -> GroupResponse {
     }
     let creation_time = snapshots
         .first()
-        .and_then(|snapshot| snapshot.creation_time.clone());
+        .and_then(|snapshot| snapshot.creation_time);
     let ready_to_use = snapshots.iter().all(|snapshot| snapshot.ready_to_use);
     GroupResponse {
         group_snapshot: Some(Group {
