@@ -64,7 +64,7 @@ pub async fn cluster(world: &World, kind: u8) -> [Initiator; 3] {
         world.initiator("b").await,
         world.initiator("c").await,
     ];
-    for (who, key) in all.iter().zip(1..) {
+    for (who, key) in all.iter().zip([KEY_A, KEY_B, KEY_C]) {
         register(who, key).await;
     }
     pr(&all[0], Action::Reserve, kind, KEY_A, NO_KEY).await;
@@ -285,7 +285,7 @@ fn an_unfenced_member_starts_without_a_key() {
         assert!(results[0].1.is_ok());
         b.settle().await;
         b.conflicts(write(0, 1), &[2; 512]).await;
-        register(&b, 22).await;
+        register(&b, NEW_KEY_B).await;
         b.good(write(0, 1), &[2; 512]).await;
         c.settle().await;
         is_fenced(&c).await;

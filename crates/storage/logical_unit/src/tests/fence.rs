@@ -129,7 +129,7 @@ fn a_nexus_that_learns_of_a_release_has_access_at_once() {
         let world = World::new().await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
         let c = world.initiator("c").await;
-        for (who, key) in [(&a, 1), (&b, 2), (&c, 3)] {
+        for (who, key) in [(&a, KEY_A), (&b, KEY_B), (&c, KEY_C)] {
             register(who, key).await;
         }
         pr(&b, Action::Reserve, EXCLUSIVE_ACCESS, KEY_B, NO_KEY).await;

@@ -128,7 +128,7 @@ fn only_a_session_that_serves_a_cluster_gives_up_its_writes_early() {
         b.send_to(shared, Cdb::TestUnitReady, &[]).await;
         assert_eq!(member.refusals(1100).await, DEPTH - PLACES);
         assert_eq!(plain.refusals(1100).await, 0);
-        register(&world.initiator("d").await, 1).await;
+        register(&world.initiator("d").await, KEY_D).await;
         assert_eq!(plain.refusals(1100).await, DEPTH - PLACES);
     });
 }

@@ -58,7 +58,10 @@ const RESERVATIONS_PREEMPTED: AdditionalSense = AdditionalSense {
 async fn is_told(by: &Initiator) {
     assert_eq!(by.fails(read(0, 1), &[]).await, LOST);
     assert_eq!(by.fails(write(0, 1), &[0; 512]).await, LOST);
-    for (action, key, sark) in [(Action::Clear, KEY_A, 0), (Action::Preempt, KEY_A, KEY_B)] {
+    for (action, key, sark) in [
+        (Action::Clear, KEY_A, NO_KEY),
+        (Action::Preempt, KEY_A, KEY_B),
+    ] {
         let response = pr_out(by, action, WRITE_EXCLUSIVE, key, sark).await;
         assert_eq!(sense(&response).unwrap().additional, LOST, "{action:?}");
     }
@@ -179,7 +182,7 @@ fn registering_again_lets_in_only_that_initiator() {
         let world = World::new().await;
         let [a, b, c] = recovered(&world).await;
         // With a wrong key, or none where there is one, nothing is registered.
-        for key in [0, KEY_B] {
+        for key in [NO_KEY, KEY_B] {
             let response = pr_out(&a, Action::Register, NO_TYPE, key, NEW_KEY_A).await;
             assert_eq!(response.status, Status::ReservationConflict);
         }

@@ -258,7 +258,12 @@ fn changing_to_initiators_keeps_the_keys_unless_they_are_ambiguous() {
 #[test]
 fn the_handover_of_qemu_11_succeeds_and_fences_nobody() {
     // The type that the guest reserves with, and the type that QEMU then names.
-    for (reserved, named) in [(None, 0), (Some(5), 5), (Some(1), 1), (Some(7), 0)] {
+    for (reserved, named) in [
+        (None, NO_TYPE),
+        (Some(WE_REGISTRANTS_ONLY), WE_REGISTRANTS_ONLY),
+        (Some(WRITE_EXCLUSIVE), WRITE_EXCLUSIVE),
+        (Some(WE_ALL_REGISTRANTS), NO_TYPE),
+    ] {
         run(async {
             let (world, source, other) = registered().await;
             match reserved {

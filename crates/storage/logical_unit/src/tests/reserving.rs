@@ -149,7 +149,7 @@ fn unit_attentions_of_preempt_and_clear_reach_those_concerned() {
             world.initiator("b").await,
             world.initiator("c").await,
         );
-        for (who, key) in [(&a, 1), (&b, 2), (&c, 3)] {
+        for (who, key) in [(&a, KEY_A), (&b, KEY_B), (&c, KEY_C)] {
             register(who, key).await;
         }
         pr(&a, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;

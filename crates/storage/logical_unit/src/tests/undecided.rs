@@ -57,8 +57,8 @@ fn a_failed_command_that_turns_out_durable_is_reported() {
             &[],
             &[Cause::Preempt],
         ),
-        (Action::Clear, 0, CLEARED, CLEARED, &[Cause::Clear]),
-        (Action::Release, 0, RELEASED, RELEASED, &[]),
+        (Action::Clear, NO_KEY, CLEARED, CLEARED, &[Cause::Clear]),
+        (Action::Release, NO_KEY, RELEASED, RELEASED, &[]),
     ] {
         for write in [Write::Lands, Write::IsLost] {
             run(async {
