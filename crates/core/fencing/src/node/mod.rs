@@ -60,7 +60,7 @@ pub struct Node {
 /// | `Starting`, `Lost` | `Member` | it has a key and no member is missing, or its group wins a race |
 /// | `Starting`, `Member`, `Lost` | `Racing` | it has a key, and a member has been missing for too long |
 /// | `Racing` | `Member` | its claim wins |
-/// | `Racing` | `Member` if it is active, else `Starting` | its claim is stale or refused |
+/// | `Racing` | its state before the race | its claim is stale or refused |
 /// | `Racing` | `Lost` | its claim loses |
 /// | `Member`, `Racing` | `Lost` | the storage stops answering |
 /// | all but `Left` | `Lost`, `Fenced` | the server has removed it, or has fenced it |
@@ -73,18 +73,37 @@ enum State {
     Racing {
         /// The claim stays in the member's slot until the server answers it.
         claim: SlotClaim,
-        /// See [`State::is_active`].
-        active: bool,
+        before: Before,
     },
     Lost,
     Fenced,
     Left,
 }
 
+/// The state from which a race began, and which the guest's software still assumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Before {
+    Starting,
+    Member,
+    Lost,
+}
+
 impl State {
+    /// The state apart from an open claim.
+    fn without_claim(self) -> Self {
+        match self {
+            Self::Racing { before, .. } => match before {
+                Before::Starting => Self::Starting,
+                Before::Member => Self::Member,
+                Before::Lost => Self::Lost,
+            },
+            other => other,
+        }
+    }
+
     /// Whether the guest's software was allowed to use the volumes. A hook must tell it when that ends.
     fn is_active(self) -> bool {
-        matches!(self, Self::Member | Self::Racing { active: true, .. })
+        self.without_claim() == Self::Member
     }
 }
 
@@ -238,8 +257,8 @@ impl Node {
     }
 
     fn become_fenced(&mut self, epoch: u64) {
-        let hook = match self.state {
-            State::Racing { active: true, .. } => Some(Hook::Lost {
+        let hook = match self.state.without_claim() {
+            State::Member if self.claim().is_some() => Some(Hook::Lost {
                 cause: LostCause::Race,
                 epoch,
             }),

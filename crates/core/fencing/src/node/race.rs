@@ -5,7 +5,7 @@
 
 use uuid::Uuid;
 
-use super::{Event, Hook, LostCause, Node, State};
+use super::{Before, Event, Hook, LostCause, Node, State};
 use crate::mailbox::{AnswerVerdict, LastVerdict, ServerArea, SlotClaim};
 use crate::slots::SlotSet;
 
@@ -125,8 +125,12 @@ impl Node {
             group: self.group(),
         };
         self.log(Event::Claimed(claim));
-        let active = self.state.is_active();
-        self.enter(State::Racing { claim, active });
+        let before = match self.state.without_claim() {
+            State::Member => Before::Member,
+            State::Lost => Before::Lost,
+            _ => Before::Starting,
+        };
+        self.enter(State::Racing { claim, before });
         self.sender.send_at(self.now_ms);
     }
 
@@ -146,7 +150,7 @@ impl Node {
         {
             self.report_win(verdict.epoch, verdict.fenced);
             match &mut self.state {
-                State::Racing { active, .. } => *active = true,
+                State::Racing { before, .. } => *before = Before::Member,
                 _ => self.enter(State::Member),
             }
         }
@@ -154,7 +158,7 @@ impl Node {
 
     /// Ends the race if the server has answered this member's claim.
     pub(super) fn apply_answer(&mut self, server: &ServerArea) {
-        let State::Racing { claim, active } = self.state else {
+        let State::Racing { claim, before } = self.state else {
             return;
         };
         let answer = server.answers.get(&self.slot());
@@ -177,7 +181,7 @@ impl Node {
                     peer.has_joined &= with_key.contains(slot) || claim.group.contains(slot);
                 }
                 let is_new = Some(answer.epoch) > self.races.handled_epoch;
-                if !active || is_new && !answer.fenced.is_empty() {
+                if before != Before::Member || is_new && !answer.fenced.is_empty() {
                     self.report_win(answer.epoch, answer.fenced);
                 }
                 self.enter(State::Member);
@@ -186,8 +190,7 @@ impl Node {
                 self.races.backoff_ms = (self.races.backoff_ms * 2).min(MAX_BACKOFF_MS);
                 self.become_lost(LostCause::Race);
             }
-            AnswerVerdict::Stale | AnswerVerdict::Refused if active => self.enter(State::Member),
-            AnswerVerdict::Stale | AnswerVerdict::Refused => self.enter(State::Starting),
+            AnswerVerdict::Stale | AnswerVerdict::Refused => self.enter(self.state.without_claim()),
         }
     }
 

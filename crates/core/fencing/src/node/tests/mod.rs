@@ -4,8 +4,8 @@ mod returning;
 
 use lab::{INTERVAL_MS, JOIN_MS, Lab, PROVE_MS, STORAGE_MS, TIMEOUT_MS, WINDOW_MS};
 
-use crate::mailbox::Status;
-use crate::node::{Hook, LostCause};
+use crate::mailbox::{Answer, Status};
+use crate::node::{Hook, LostCause, Output};
 use crate::slots::SlotSet;
 
 // The members, by slot.
@@ -220,4 +220,31 @@ fn after_a_race_without_a_winner_all_rejoin_when_the_network_returns() {
             "{last:?}"
         );
     }
+}
+
+/// Its services are stopped, so it needs a hook when it rejoins or is fenced.
+#[test]
+fn a_member_that_has_lost_remembers_that_during_its_next_race() {
+    let mut lab = settled(2);
+    lab.quorum = false;
+    lab.isolate(VM1, true);
+    for status in [Status::Lost, Status::Racing] {
+        while lab.node(VM0).status() != status {
+            assert!(lab.now < 60_000, "never {status:?}");
+            lab.run_ms(1);
+        }
+    }
+    let epoch = lab.server.epoch;
+    let mut fenced = lab.node(VM0).clone();
+    fenced.become_fenced(epoch);
+    assert_eq!(
+        fenced.poll_output(),
+        Some(Output::Hook(Hook::Fenced { epoch }))
+    );
+
+    let mut refused = lab.node(VM0).clone();
+    let answer = Answer::refused(refused.claim().unwrap().id, epoch, "");
+    lab.server.answers.insert(refused.slot(), answer);
+    refused.apply_answer(&lab.server);
+    assert_eq!(refused.status(), Status::Lost);
 }
