@@ -128,8 +128,8 @@ impl Tenants {
         let (has_pool, tenants, documents) = self.on_pool(async |pool| {
             Ok((
                 pool.uuid().await.is_some(),
-                tenants::list(&pool).await?,
-                documents::list(&pool, access::KIND.kind).await,
+                tenants::list(pool).await?,
+                documents::list(pool, access::KIND.kind).await,
             ))
         })?;
         let documents: BTreeMap<_, _> = documents
@@ -257,7 +257,7 @@ impl Tenants {
     /// # Errors
     /// It is.
     pub fn check_room(&self) -> Result<(), Failure> {
-        match self.on_pool(async |pool| Ok(tenants::has_room(&pool).await))? {
+        match self.on_pool(async |pool| Ok(tenants::has_room(pool).await))? {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot add anything, because the pool's configuration is half full")
                 .with_code(Code::NoSpace)
@@ -270,7 +270,7 @@ impl Tenants {
     /// # Errors
     /// The pool's configuration is three quarters full.
     pub fn check_room_for_key(&self) -> Result<(), Failure> {
-        match self.on_pool(async |pool| Ok(tenants::has_room_for_keys(&pool).await))? {
+        match self.on_pool(async |pool| Ok(tenants::has_room_for_keys(pool).await))? {
             true => Ok(()),
             false => Err(Failure::refused("tenants cannot use new idempotency keys, because the pool's configuration is nearly full")
                 .with_code(Code::NoSpace)

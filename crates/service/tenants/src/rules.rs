@@ -28,7 +28,7 @@ pub(crate) fn copies_min(copies: usize) -> Result<Option<usize>, Failure> {
 impl Tenants {
     /// The devices that store data, by name.
     fn data_devices(&self) -> Result<BTreeMap<String, DeviceInfo>, Failure> {
-        let all = self.on_pool(async |pool| Ok(devices::list_without_volumes(&pool).await))?;
+        let all = self.on_pool(async |pool| Ok(devices::list_without_volumes(pool).await))?;
         Ok(all
             .into_iter()
             .filter(|it| it.role == DeviceRole::Data)
@@ -37,7 +37,7 @@ impl Tenants {
     }
 
     fn most_copies(&self, on: Vec<String>) -> Result<usize, Failure> {
-        self.on_pool(async move |pool| Ok(servers::most_copies(&pool, &on).await))
+        self.on_pool(async move |pool| Ok(servers::most_copies(pool, &on).await))
     }
 
     /// Refuses rules with which the tenant could create no volume.
@@ -137,7 +137,7 @@ impl Tenants {
             advice::command!("tenant set {} --on DEVICE,...", name)
         );
         let on = rules.on.clone();
-        let usual = self.on_pool(async move |pool| Ok(servers::default_mirrors(&pool, &on).await));
+        let usual = self.on_pool(async move |pool| Ok(servers::default_mirrors(pool, &on).await));
         if !rules.on.is_empty() && most < copies.max(usual.ok()?) {
             let what = format!(
                 "tenant {name} cannot create its volumes, because too few of its devices can be used"

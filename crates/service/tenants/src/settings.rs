@@ -104,7 +104,7 @@ impl Tenants {
             )?;
         }
         self.change(|| {
-            self.on_pool(async move |pool| tenants::create(&pool, &name, &record).await)
+            self.on_pool(async move |pool| tenants::create(pool, &name, &record).await)
         })?;
         let tenant = self.show(&new.name)?;
         self.record(ServiceEvent::TenantCreated {
@@ -154,9 +154,7 @@ impl Tenants {
             record.copies_min = copies.unwrap_or(record.copies_min);
             record.is_suspended = set.suspended.unwrap_or(record.is_suspended);
         };
-        self.change(|| {
-            self.on_pool(async move |pool| tenants::change(&pool, &name, change).await)
-        })?;
+        self.change(|| self.on_pool(async move |pool| tenants::change(pool, &name, change).await))?;
         let tenant = self.show(&set.name)?;
         self.record(ServiceEvent::TenantChanged {
             tenant: set.name,
@@ -172,7 +170,7 @@ impl Tenants {
     /// It has volumes, or the pool cannot store the change.
     pub fn delete(&self, name: &str, by: &Operator) -> Result<(), Failure> {
         let owned = name.to_owned();
-        self.change(|| self.on_pool(async move |pool| tenants::delete(&pool, &owned).await))?;
+        self.change(|| self.on_pool(async move |pool| tenants::delete(pool, &owned).await))?;
         self.record(ServiceEvent::TenantDeleted {
             tenant: name.to_owned(),
             by: by.clone(),

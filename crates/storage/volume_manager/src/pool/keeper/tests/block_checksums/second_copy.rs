@@ -75,7 +75,7 @@ fn a_commit_of_the_keeper_keeps_the_log_of_a_conversion() {
         ..summed("v", 1, &["d0"])
     };
     let record = beside_commits(thin, async |pool| {
-        moves::convert(&pool, "v", Convert::Thick, None)
+        moves::convert(pool, "v", Convert::Thick, None)
             .await
             .map(drop)
     });

@@ -69,7 +69,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
                 let places = Places::of(pool).await;
                 all.iter()
                     .all(|it| places.copies(it) == "ab" && places.keys(it).len() == 3)
-                    && jobs::list(&pool).await.is_empty()
+                    && jobs::list(pool).await.is_empty()
             })
             .await;
             site.net.sleep(ms(10_000)).await;

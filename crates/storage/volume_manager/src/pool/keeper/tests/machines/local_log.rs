@@ -156,7 +156,7 @@ fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
         copies
             .site
             .until("a is back", async |pool| {
-                devices::get(&pool, "a3").await.unwrap().online
+                devices::get(pool, "a3").await.unwrap().online
             })
             .await;
         jobs::evacuate(&head.pool, "a2", None).await.unwrap();

@@ -365,7 +365,7 @@ impl Site {
             }
         };
         let keeping = or(
-            Box::pin(crate::upkeep::keep(&pool)),
+            Box::pin(crate::upkeep::keep(pool)),
             Box::pin(servers::run_heartbeat(pool)),
         );
         or(restart, or(keeping, Box::pin(head.take_devices_back(self)))).await;

@@ -36,7 +36,7 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
 
         site.net.power_on(head.machine);
         site.until("every slab is on both servers", async |pool| {
-            let is_busy = !jobs::list(&pool).await.is_empty();
+            let is_busy = !jobs::list(pool).await.is_empty();
             copies(pool) == [2, 2] && !is_busy
         })
         .await;
@@ -75,7 +75,7 @@ fn a_recovery_on_one_server_judges_a_thin_volume_by_its_slabs() {
         };
         jobs::migrate(&head.pool, "slab:1", to_a).await.unwrap();
         site.until("the slab has moved", async |pool| {
-            jobs::list(&pool).await.is_empty()
+            jobs::list(pool).await.is_empty()
         })
         .await;
         let places = Places::of(&head.pool).await;

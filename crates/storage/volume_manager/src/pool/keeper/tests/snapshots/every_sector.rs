@@ -210,7 +210,7 @@ fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
 
 #[test]
 fn a_verification_repairs_metadata_from_memory() {
-    damage_is_repaired_by(async |_, pool| drop(jobs::verify(&pool, "plain", true).await.unwrap()));
+    damage_is_repaired_by(async |_, pool| drop(jobs::verify(pool, "plain", true).await.unwrap()));
 }
 
 #[test]

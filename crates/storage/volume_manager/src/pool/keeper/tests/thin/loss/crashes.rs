@@ -65,12 +65,12 @@ fn giving_a_slab_up_can_be_repeated_and_serves_no_volume_that_was_not_accepted()
         pool.volume_accept_rollback("a", None).await.unwrap();
     };
     after_each_write(world, story, async |pool, mark| {
-        if thin::map(&pool).load_slab(0).await.is_err() {
+        if thin::map(pool).load_slab(0).await.is_err() {
             assert_eq!(mark, 0);
             assert!(get(&pool.volume("a").unwrap(), 0).await.is_err());
-            thin::give_up_lost_slabs(&pool, "a").await.unwrap();
+            thin::give_up_lost_slabs(pool, "a").await.unwrap();
         }
-        assert!(!snapshots::get(&pool, "b", "s").unwrap().1.is_good());
+        assert!(!snapshots::get(pool, "b", "s").unwrap().1.is_good());
         assert_holds(&*accepted_a(pool, mark).await, 0..2, 0).await;
         assert_holds(&*accept_b(pool).await, 0..2, 0).await;
     });
@@ -94,7 +94,7 @@ fn accepting_a_reverted_slab_can_be_repeated_and_leaves_no_snapshot_with_older_d
         pool.volume_accept_rollback("a", None).await.unwrap();
     };
     after_each_write(world, story, async |pool, mark| {
-        let (a, snapshot) = snapshots::get(&pool, "a", "s").unwrap();
+        let (a, snapshot) = snapshots::get(pool, "a", "s").unwrap();
         assert!(a.read_snapshot(snapshot.uuid, 0, 4096).await.is_err());
         let a = accepted_a(pool, mark).await;
         assert_holds(&a, 0..2, 1).await;
