@@ -512,7 +512,10 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         }
         Command::Jobs { command } => job::run(
             context,
-            command.unwrap_or(job::JobCommand::List { all: false }),
+            command.unwrap_or(job::JobCommand::List {
+                all: false,
+                details: false,
+            }),
         ),
         Command::Domains { command } => {
             domain::run(context, command.unwrap_or(domain::DomainCommand::List))
