@@ -223,6 +223,9 @@ fn detaching_is_a_fence(csi: &mut Controller, daemon: &mut Ringfence) -> Result<
         "initiator name",
     )?;
     csi.refuses(DELETE, &of(&id), FAILED_PRECONDITION, "still granted")?;
+    daemon.cli_ok(&["volume", "set", "pvc-one", "--protected"])?;
+    csi.refuses(DELETE, &of(&id), FAILED_PRECONDITION, "protection")?;
+    daemon.cli_ok(&["volume", "set", "pvc-one", "--protected", "off"])?;
     daemon.cli_ok(&["grant", "pvc-one", "iqn.2026-11.dev.*", "rw"])?;
     csi.refuses(DETACH, &at(&id, NODES[0]), FAILED_PRECONDITION, "may apply")?;
     daemon.cli_ok(&["grant", "pvc-one", "iqn.2026-11.dev.*", "--remove"])?;
