@@ -53,6 +53,7 @@ impl PoolOpener {
             head: Some(server.to_owned()),
             uuid: label.device.to_string(),
             state: DeviceStatus::Missing,
+            cause: None,
             reason: Some(
                 "the pool is not open yet; this server opens it as soon as it has a majority"
                     .to_owned(),
