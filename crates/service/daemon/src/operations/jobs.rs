@@ -19,7 +19,7 @@ use monitoring::job_rates::{Rates, eta_s};
 use uuid::Uuid;
 use volume_manager::Pool;
 use volume_manager::config::StoreKind;
-use volume_manager::pool::jobs::{self, DEFAULT_JOB_LIMIT, JobControl, JobInfo, JobState};
+use volume_manager::pool::jobs::{self, DEFAULT_LIMIT, JobControl, JobInfo, JobState};
 
 use super::verify::VerifyOps;
 use super::{Operations, lock};
@@ -59,7 +59,7 @@ pub(super) fn limit_of<D: block::BlockDevice>(pool: &volume_manager::Pool<D>) ->
 
 /// The limit, unless it is the default. That is not stored, so that older versions can read a backup.
 pub(super) fn chosen_limit(limit: u16) -> Option<u16> {
-    (usize::from(limit) != DEFAULT_JOB_LIMIT).then_some(limit)
+    (usize::from(limit) != DEFAULT_LIMIT).then_some(limit)
 }
 
 /// Lists and controls jobs, and measures their speed.
