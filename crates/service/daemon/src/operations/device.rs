@@ -2,7 +2,7 @@
 
 mod chores;
 mod list;
-mod place;
+mod location;
 mod reverted;
 pub(super) mod state;
 mod target_name;
