@@ -3,7 +3,7 @@
 //! | step | to thin | to thick |
 //! | --- | --- | --- |
 //! | 1. commit | an empty branch | the own copies grow to the volume's size |
-//! | 2. [copying](super::copier) | to the branch | to the own copies |
+//! | 2. [copying](copier) | to the branch | to the own copies |
 //! | 3. writes are held; commit | the volume is thin | the volume is thick, and the job is done |
 //! | 4. commit | the own copies shrink, and the job is done | |
 //!

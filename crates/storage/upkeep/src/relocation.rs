@@ -8,7 +8,7 @@
 //! | 4. commit: no volume has the job | the volumes after the job |
 //!
 //! A clone gets the job with the commit that creates it. So all volumes of a family always have the same one, and none of them
-//! is converted meanwhile. The job can be [cancelled](super::returning) until its last step.
+//! is converted meanwhile. The job can be [cancelled](moves::turn_back) until its last step.
 
 mod in_place;
 

@@ -155,7 +155,7 @@ pub async fn increment<D: BlockDevice>(
 
 /// Lets a transfer survive a restart or a failover, or continues it after one. `first_id` is the ID that it began with.
 /// Returns the ID for the further requests. The client must repeat every write that no
-/// [flush](crate::pool::parts::Transfers::transfer_flush) has covered.
+/// [flush](transfer_flush) has covered.
 ///
 /// # Errors
 /// [`SnapshotError::NoTransfer`] if it is finished or undone. After any other error, the transfer is as it was.

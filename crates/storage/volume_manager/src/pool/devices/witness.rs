@@ -5,7 +5,7 @@
 //! and it is empty. If the file is lost, a new tiebreaker is added before the old one is removed.
 //!
 //! A pool on shared disks has no such file, because only one server would reach it. In a pool of [local
-//! disks](crate::pool::machines), the file is on the witness, which is a separate computer.
+//! disks](crate::pool::servers), the file is on the witness, which is a separate computer.
 
 use block::BlockDevice;
 use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};

@@ -270,7 +270,7 @@ pub(in crate::pool) fn hold_job<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<
     super::known(pool, volume).job_holds.clone()
 }
 
-/// Whether somebody [holds](Integrity::hold_job) the job of a volume.
+/// Whether somebody [holds](hold_job) the job of a volume.
 pub fn is_job_held<D: BlockDevice>(pool: &Pool<D>, volume: Uuid) -> bool {
     let volumes = pool.keeper.integrity.volumes.lock();
     volumes

@@ -1,6 +1,6 @@
 //! The care for snapshot tables, and for the maps of clones and of zeroing. Each is stored twice in its store.
 //!
-//! This file verifies them and reports their repairs. [`duplicate`] converts those that are stored once.
+//! This file verifies them and reports their repairs. [`mod@duplicate`] converts those that are stored once.
 
 mod duplicate;
 

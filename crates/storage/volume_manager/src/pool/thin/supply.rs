@@ -1,7 +1,7 @@
 //! Adding slabs to a group, and listing them in the branches that need slots.
 //!
 //! A slab is committed first, then formatted, and listed last. One that a crash leaves without a table is listed nowhere, and
-//! the [survey](super::survey) deletes it.
+//! the [survey](mod@super::survey) deletes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
