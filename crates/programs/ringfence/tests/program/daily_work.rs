@@ -32,17 +32,18 @@ fn pool_of_two() -> Daemon {
     daemon
 }
 
-/// The thick volume `db` has 1 MiB, and the thin volume `scratch` has 2 MiB of data. Each has two copies.
+/// The thick volume `db` has 2 MiB, and the thin volume `scratch` has 3 MiB of data. Each has two copies.
+/// A job does its first MiB at once. At 1 KiB per second, the next one waits for 17 minutes.
 fn pool_with_data() -> Daemon {
     let daemon = pool_of_two();
     run(&daemon, "pool set --verify-every never");
-    run(&daemon, "volume create db --size 1M --copies 2");
+    run(&daemon, "volume create db --size 2M --copies 2");
     run(&daemon, "volume create scratch --size 8M --copies 2 --thin");
     run(&daemon, "grant db * rw");
     run(&daemon, "grant scratch * rw");
     let mut guest = log_in(&daemon, "vm1");
-    fill(&mut guest, 0, MIB, 1);
-    fill(&mut guest, 1, 2 * MIB, 2);
+    fill(&mut guest, 0, 2 * MIB, 1);
+    fill(&mut guest, 1, 3 * MIB, 2);
     log_out(&daemon, guest);
     daemon
 }
@@ -53,7 +54,7 @@ fn a_disk_is_replaced_by_one_job_and_space_is_shown_by_volume() {
     let largest = &run(&daemon, "pool space --largest 1")["volumes"];
     assert_eq!(
         *largest,
-        json!([{"volume": "scratch", "copies": 2, "data_bytes": 4 * MIB, "shared_bytes": 0, "snapshot_bytes": 0}])
+        json!([{"volume": "scratch", "copies": 2, "data_bytes": 6 * MIB, "shared_bytes": 0, "snapshot_bytes": 0}])
     );
     let space = shows(&daemon, "pool space", "scratch");
     assert!(
@@ -104,12 +105,12 @@ fn the_verification_of_the_pool_survives_a_restart_and_every_run_is_recorded() {
         run(&daemon, "job list") == json!([])
     });
 
-    rot(&daemon, "db", 1, 1_000_000);
     run(&daemon, "pool verify --rate 1K --detach");
     run(&daemon, "job pause pool");
     daemon.terminate();
     daemon.restart(&[]);
     assert_eq!(run(&daemon, "job show pool")["state"], "paused");
+    rot(&daemon, "db", 1, 2_000_000);
     run(&daemon, "job rate pool auto");
     run(&daemon, "job resume pool");
     shows(&daemon, "job wait pool", "verify of pool done");

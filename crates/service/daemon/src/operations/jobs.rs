@@ -151,7 +151,7 @@ impl JobOps {
         choice: JobChoice<'_>,
         must_be_clear: bool,
     ) -> Result<Job, Failure> {
-        let found = [lookup::volume_or_store(&self.pool, volume)?];
+        let found = [self.volume_of_job(volume)?];
         let jobs = self.with_rates(block_on(jobs::of_volumes(&self.pool, &found)));
         choice
             .among(jobs, must_be_clear)?
@@ -290,7 +290,7 @@ impl JobOps {
         if let Some(end) = self.last_combined_end(volume, choice)? {
             return Ok(end);
         }
-        lookup::volume_or_store(&self.pool, volume)?;
+        self.volume_of_job(volume)?;
         if self.job_of(volume, choice, false).is_ok() {
             return Err(Failure::wrong_state(format!(
                 "the job of volume {volume} has not finished"

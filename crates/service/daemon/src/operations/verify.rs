@@ -297,7 +297,10 @@ impl VerifyOps {
         let record = part.record();
         // The slabs have times of their own, and count their own repairs.
         let is_in_slabs = run.skips_slabs && !thin::slabs_read_by(&self.pool, &record).is_empty();
-        if !is_comparable(&record) || (is_in_slabs && record.pool_verify.repaired_bytes == 0) {
+        if !is_comparable(&record)
+            || lacks_copy(&record)
+            || (is_in_slabs && record.pool_verify.repaired_bytes == 0)
+        {
             return Ok(());
         }
         let now_ms = (!is_in_slabs).then(|| Timestamp::now().as_millisecond());
@@ -388,6 +391,11 @@ impl VerifyOps {
 /// Whether a verification has anything to compare its data with.
 fn is_comparable(record: &VolumeRecord) -> bool {
     (record.plexes.len() > 1 || record.checksums.is_some()) && !record.is_view()
+}
+
+/// Whether a copy is detached. With checksums, a verification reads the others and skips nothing.
+fn lacks_copy(record: &VolumeRecord) -> bool {
+    record.plexes.iter().any(|plex| !plex.is_attached())
 }
 
 /// When all data of a volume was last verified. A thin volume may have been verified as a whole, or slab by slab.

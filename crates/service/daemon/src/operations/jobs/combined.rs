@@ -8,12 +8,13 @@ use api::events::Operator;
 use api::failure::{Failure, FailureKind};
 use api::model::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress};
 use api::protocol::{Frame, JobAction, JobChoice, JobName, Sink};
+use disks::disk::Disk;
 use futures_lite::future::block_on;
 use monitoring::combined_jobs::{combined_name, is_requested};
 use monitoring::job_endings::Ending;
 use uuid::Uuid;
 use volume_manager::pool::jobs::{self, JobInfo};
-use volume_manager::{DeviceClosed, VolumeRecord};
+use volume_manager::{DeviceClosed, Volume, VolumeRecord};
 
 use super::{FIRST_LOOK, JobOps, TELL, ended};
 use crate::lookup;
@@ -60,6 +61,18 @@ impl JobOps {
         choice
             .0
             .is_some_and(|word| is_combined(word) || self.pool.volume(name).is_err())
+    }
+
+    /// The volume of a request that has found no combined job.
+    pub(super) fn volume_of_job(&self, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
+        lookup::volume_or_store(&self.pool, name).map_err(|no_volume| {
+            match name == Job::POOL || lookup::device_info(&self.pool, &self.threads, name).is_ok()
+            {
+                true => Failure::not_found(format!("{name} has no such job"))
+                    .advise("'ringfence job list' shows the jobs in progress"),
+                false => no_volume,
+            }
+        })
     }
 
     pub(super) fn find_combined(&self, name: &str, choice: JobChoice<'_>) -> Option<Job> {
@@ -214,10 +227,6 @@ impl JobOps {
             self.end_of_emptying(kind, name, &ids)?
         } else if name == Job::POOL {
             self.end_of_verification()?
-        } else if lookup::device_info(&self.pool, &self.threads, name).is_ok() {
-            return Err(Failure::not_found(format!(
-                "no such job is in progress on device {name}"
-            )));
         } else {
             return Ok(None);
         };

@@ -19,7 +19,7 @@ use volume_manager::config::{PoolVerificationRecord, StoredJob};
 use volume_manager::job_engine::Settings;
 
 use super::schedule::LOOK;
-use super::{Run, VerifyOps, is_comparable, last_verified};
+use super::{Run, VerifyOps, is_comparable, lacks_copy, last_verified};
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
@@ -77,10 +77,14 @@ fn add(
         Ok(found) => {
             record.checked_bytes += found.checked_bytes;
             record.repaired_bytes += found.repaired_bytes;
-            match (found.skipped_bytes, found.is_clean()) {
-                (0, true) => return,
-                (0, false) => "damage or a difference remains",
-                _ => "a copy is detached or out of date",
+            if found.mismatched_bytes > found.repaired_bytes || !found.damaged.is_empty() {
+                "damage or a difference remains"
+            } else if found.skipped_bytes > 0 || lacks_copy(&part.record()) {
+                "a copy is detached or out of date"
+            } else if !found.is_clean() {
+                "a copy of the keys is missing or out of date"
+            } else {
+                return;
             }
         }
         Err(failure) => failure.message.as_str(),
@@ -290,8 +294,7 @@ impl VerifyOps {
                 ending => Some(self.conclude_verification(&part.run, ending.ok())),
             };
         }
-        // A part that reads no data does not notice a pause.
-        let Some(found) = part.found.as_ref().filter(|_| !record.job.paused) else {
+        let Some(found) = part.found.as_ref() else {
             return Ok(false);
         };
         let uuid = part.run.volume.uuid();
@@ -303,7 +306,8 @@ impl VerifyOps {
             record.done = Some(uuid);
             self.store_record(record)?;
         }
-        Ok(true)
+        // A part that reads no data would not notice the pause, so none begins.
+        Ok(!record.job.paused)
     }
 
     /// Begins the part after `done`, if there is one.
