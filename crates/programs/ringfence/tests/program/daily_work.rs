@@ -110,11 +110,13 @@ fn the_verification_of_the_pool_survives_a_restart_and_every_run_is_recorded() {
     daemon.terminate();
     daemon.restart(&[]);
     assert_eq!(run(&daemon, "job show pool")["state"], "paused");
-    rot(&daemon, "db", 1, 2_000_000);
     run(&daemon, "job rate pool auto");
     run(&daemon, "job resume pool");
     shows(&daemon, "job wait pool", "verify of pool done");
-    assert_eq!(events(&daemon, "pool-verified")[0]["repaired_bytes"], 4096);
+
+    rot(&daemon, "db", 1, 2_000_000);
+    shows(&daemon, "pool verify", "4 KiB repaired");
+    assert_eq!(events(&daemon, "pool-verified")[1]["repaired_bytes"], 4096);
     shows(&daemon, "pool show", "4 KiB repaired");
 
     for copy in 0..2 {
