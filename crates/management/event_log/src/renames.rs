@@ -1,7 +1,7 @@
 //! Follows volumes back through their renames. An event knows a volume only by the name that it had at the time.
 //!
-//! A name stands for the volume that had it last, with that volume's earlier names. It also stands for the volumes that were deleted
-//! under it, because no other name leads to their events.
+//! A name stands for the volume that had it last, with that volume's earlier names. It also stands for the volumes that were
+//! deleted under it, because no other name leads to their events.
 
 use std::io;
 use std::ops::RangeInclusive;

@@ -9,8 +9,8 @@ use async_lock::MutexGuardArc;
 use cluster::pool_lock::PoolLock;
 use parking_lot::Mutex;
 
-/// Serializes the changes of each volume. Different volumes do not wait for each other, so a volume whose device hangs does not keep
-/// others from being fenced.
+/// Serializes the changes of each volume. Different volumes do not wait for each other, so a volume whose device hangs does
+/// not keep others from being fenced.
 pub struct ChangeLocks {
     pool: Arc<PoolLock>,
     /// By name.

@@ -1,7 +1,7 @@
 //! Operators' commands and the daemon's periodic work.
 //!
-//! Each subject is a part, such as [`VolumeOps`], with a module of its own. A part's fields are private to that module. They are its
-//! own state, and what [`wiring`] has given it. The parts form no cycle, and none of them can reach [`Operations`].
+//! Each subject is a part, such as [`VolumeOps`], with a module of its own. A part's fields are private to that module. They
+//! are its own state, and what [`wiring`] has given it. The parts form no cycle, and none of them can reach [`Operations`].
 
 #![allow(clippy::too_many_arguments)] // A part's constructor has one argument for each thing that the part uses.
 
