@@ -190,7 +190,7 @@ mod tests {
         (0..150).map(one).collect()
     }
 
-    /// The messages that a series of looks leads to. All volumes are on d1 and d2.
+    /// The messages that a series of looks leads to. All volumes are on d1 and d2. Standby b cannot use d1.
     fn messages(looks: &[(i64, &[&[Problem]])]) -> Vec<String> {
         let volume = |number| {
             serde_json::from_value(json!({
@@ -201,12 +201,16 @@ mod tests {
             .unwrap()
         };
         let volumes: Vec<Volume> = (0..150).map(volume).collect();
+        let standby = serde_json::from_value(json!({
+            "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "unusable_devices": ["d1"],
+        }));
+        let heads: [api::model::Head; 1] = [standby.unwrap()];
         let mut causes = Causes::default();
         let mut alert = Alert::new("a".into(), Destination::Command("/p".into()), Warning, None);
         let mut sent = Vec::new();
         for (second, problems) in looks {
             let problems = problems.concat();
-            let known = crate::health::causes(&problems, &[], &[], &volumes);
+            let known = crate::health::causes(&problems, &heads, &[], &volumes);
             let health = Health::with_causes(problems, &known, "");
             alert.follow(&causes.group(&health, &volumes, at(*second)), at(*second));
             sent.extend(alert.queue.drain(..).map(|message| match message {
@@ -241,10 +245,7 @@ mod tests {
         let failure = [
             problem("device-failed:d1", Warning, 0),
             problem("machine-loss:a", Warning, 0),
-            Problem {
-                what: "server b stands by, and cannot use d1".into(),
-                ..problem("head-standby:b", Warning, 0)
-            },
+            problem("head-standby:b", Warning, 0),
         ];
         let critical = [problem("configuration", Critical, 5)];
         let later = [problem("repair-no-room", Warning, 600)];

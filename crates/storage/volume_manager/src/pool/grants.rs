@@ -55,7 +55,8 @@ impl<D: BlockDevice> Pool<D> {
         self.set(volume, |record| {
             match Grantee::parse(&name) {
                 Grantee::Prefix(prefix) => {
-                    // If the volume already has one, older servers cannot open it anyway. Removing access must always be possible.
+                    // If the volume already has one, older servers cannot open it anyway.
+                    // Removing access must always be possible.
                     if record.prefix_grants.is_empty() {
                         self.check_prefix_grants()?;
                     }
