@@ -115,6 +115,10 @@ fn largest(found: &Largest) -> String {
         text += "\n\n";
         text += &table(&["LARGEST SNAPSHOTS", "DELETING FREES"], &[1], snapshots);
     }
+    text += "\n\nThe tables count all copies.";
+    if found.volumes.iter().any(|it| it.snapshot_bytes > 0) {
+        text += " SNAPSHOTS also has the data that several snapshots\nshare, and the room that a thick volume keeps ready for them.";
+    }
     text
 }
 

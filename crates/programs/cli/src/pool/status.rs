@@ -75,6 +75,9 @@ fn describe(
 ) -> String {
     let pool = &summary.pool;
     if pool.uuid.is_none() {
+        if summary.health.problems.is_empty() {
+            return super::describe(pool, None);
+        }
         return format!(
             "{}\n\n{}",
             super::describe(pool, None),
@@ -203,7 +206,13 @@ fn hardware(servers: &[Server], devices: &[Device]) -> String {
     rows.extend(device_rows(others.collect(), "", is_short));
     table(
         &[
-            "NAME", "STATE", "SIZE", "TAKEN", "ERRORS", "CKSUM", "HEALTH",
+            "NAME",
+            "STATE",
+            "SIZE",
+            "ALLOCATED",
+            "ERRORS",
+            "CKSUM",
+            "HEALTH",
         ],
         &[2, 3, 4, 5],
         rows,

@@ -46,7 +46,7 @@ pub struct Settings {
     #[arg(long, value_name = "TIME", value_parser = period)]
     pub verify_every: Option<String>,
     /// Refuse every deletion and rollback of the volume, even with --force, until this is turned off
-    #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", hide_possible_values = true, value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", hide_possible_values = true, value_parser = on_or_off)]
     pub protected: Option<bool>,
     /// At most this many commands per second, or 'none'
     #[arg(long, value_name = "N", value_parser = crate::limits::iops)]
@@ -60,6 +60,14 @@ pub struct Settings {
     /// Remove the label with this key
     #[arg(long, value_name = "KEY", value_parser = api::labels::key)]
     pub remove_label: Vec<String>,
+}
+
+fn on_or_off(text: &str) -> Result<bool, String> {
+    match text.to_lowercase().as_str() {
+        "on" | "yes" | "true" => Ok(true),
+        "off" | "no" | "false" => Ok(false),
+        _ => Err("give on or off, or put the volume's name before this option".to_owned()),
+    }
 }
 
 fn period(text: &str) -> Result<String, String> {

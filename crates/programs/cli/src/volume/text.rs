@@ -57,7 +57,17 @@ pub(super) fn list(volumes: &[Volume]) -> String {
     let kinds = [Writes::Durable, Writes::Cached].into_iter();
     let kinds = kinds.filter(|kind| volumes.iter().any(|volume| volume.writes == *kind));
     let words: Vec<_> = kinds.map(Writes::in_words).collect();
-    format!("{table}\n\nWrites: {}", words.join("; "))
+    let mut text = format!("{table}\n\nWrites: {}", words.join("; "));
+    let protected = Vec::from_iter(
+        volumes
+            .iter()
+            .filter(|it| it.protected)
+            .map(|it| it.name.as_str()),
+    );
+    if !protected.is_empty() {
+        text += &format!("\nProtected: {}", protected.join(", "));
+    }
+    text
 }
 
 pub(super) fn describe(volume: &Volume) -> String {
