@@ -37,9 +37,9 @@ pub struct LargeVolume {
 pub struct LargeSnapshot {
     /// Its volume.
     pub volume: String,
-    /// Its name.
-    pub name: String,
-    /// The data that nothing else reads.
+    /// Its name. Null stands for all snapshots of a thick volume, because their store may keep the room of a single one.
+    pub name: Option<String>,
+    /// What the pool gets back when it is deleted.
     pub own_bytes: u64,
 }
 
@@ -74,11 +74,20 @@ impl Largest {
                 shared_bytes: on_all(shared_bytes),
                 snapshot_bytes: on_all(snapshot_bytes),
             });
+            if !volume.thin {
+                all.snapshots
+                    .extend((snapshot_bytes > 0).then(|| LargeSnapshot {
+                        volume: volume.name.clone(),
+                        name: None,
+                        own_bytes: on_all(snapshot_bytes),
+                    }));
+                continue;
+            }
             all.snapshots.extend(own.iter().filter_map(|it| {
                 Some(LargeSnapshot {
                     own_bytes: on_all(it.own_bytes.filter(|bytes| *bytes > 0)?),
                     volume: it.volume.clone(),
-                    name: it.name.clone(),
+                    name: Some(it.name.clone()),
                 })
             }));
         }

@@ -108,10 +108,13 @@ fn largest(found: &Largest) -> String {
         volumes,
     );
     if !found.snapshots.is_empty() {
-        let snapshots = found
-            .snapshots
-            .iter()
-            .map(|it| vec![format!("{}@{}", it.volume, it.name), size(it.own_bytes)]);
+        let snapshots = found.snapshots.iter().map(|it| {
+            let name = match &it.name {
+                Some(name) => format!("{}@{name}", it.volume),
+                None => format!("all of {} together", it.volume),
+            };
+            vec![name, size(it.own_bytes)]
+        });
         text += "\n\n";
         text += &table(&["LARGEST SNAPSHOTS", "DELETING FREES"], &[1], snapshots);
     }

@@ -62,6 +62,9 @@ fn a_disk_is_replaced_by_one_job_and_space_is_shown_by_volume() {
         "{space}"
     );
 
+    run(&daemon, "snapshot create db@mon");
+    shows(&daemon, "pool space", "all of db together");
+
     daemon.add_device("d3", "256M");
     let begun = shows(
         &daemon,

@@ -130,7 +130,7 @@ const largestTables = ({ volumes, snapshots }) => [
     key: (it) => `${it.volume}@${it.name}`,
     empty: "",
     columns: [
-      { title: "Snapshot", cell: (it) => link(`${it.volume}@${it.name}`, "volumes", it.volume, "snapshots") },
+      { title: "Snapshot", cell: (it) => link(it.name ? `${it.volume}@${it.name}` : `All of ${it.volume} together`, "volumes", it.volume, "snapshots") },
       { title: "Deleting it frees", cell: (it) => size(it.own_bytes), numeric: true },
     ],
   }),
