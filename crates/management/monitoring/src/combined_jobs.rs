@@ -7,9 +7,6 @@ use volume_manager::config::StoreKind;
 
 use crate::job_rates::eta_s;
 
-/// The name for the work on slabs that concerns no single device.
-const THIN_VOLUMES: &str = "thin-volumes";
-
 /// The device that a job empties or brings up to date.
 fn device_of(job: &Job) -> Option<&String> {
     match (job.job, &job.to[..]) {
@@ -20,7 +17,7 @@ fn device_of(job: &Job) -> Option<&String> {
 
 /// The name of the combined job that this one is a part of.
 pub fn combined_name(job: &Job) -> Option<&str> {
-    let of_slab = StoreKind::slab_in_name(&job.volume).map(|_| THIN_VOLUMES);
+    let of_slab = StoreKind::slab_in_name(&job.volume).map(|_| Job::THIN_VOLUMES);
     device_of(job).map(String::as_str).or(of_slab)
 }
 

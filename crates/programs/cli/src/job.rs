@@ -38,7 +38,7 @@ or else the filling of the clone. Scripts should give --job for any other kind."
 pub enum JobCommand {
     /// List the current jobs
     List {
-        /// List the details, and the jobs that finished last with their results and times
+        /// Also list the jobs that finished last, with their results and times
         #[arg(long)]
         all: bool,
         /// List the part of each volume and slab separately, as --json always does
@@ -149,9 +149,15 @@ pub struct StartArgs {
 pub fn run(context: &Context, command: JobCommand) -> Result<(), Failure> {
     match command {
         JobCommand::List { all, details } => {
-            if !(all || details || context.output.json)
-                && let Some(jobs) = context.ask_if_known(commands::JobListCombined {})?
+            if !(details || context.output.json)
+                && let Some(mut jobs) = context.ask_if_known(commands::JobListCombined {})?
             {
+                if all {
+                    let show = Some(JobScope::All);
+                    jobs.extend(text::combine_finished(
+                        context.ask(commands::JobList { show })?,
+                    ));
+                }
                 return context.output.show(&jobs, |jobs| list(jobs));
             }
             let show = Some(if all {

@@ -67,6 +67,8 @@ pub struct Job {
 impl Job {
     /// The name under which the verification of the whole pool is listed.
     pub const POOL: &str = "pool";
+    /// The name for the work on slabs that concerns no single device.
+    pub const THIN_VOLUMES: &str = "thin-volumes";
 
     /// The ID of the combined job of this kind that is listed under `name`.
     pub fn combined_id(kind: JobKind, name: &str) -> String {

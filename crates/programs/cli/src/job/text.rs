@@ -19,6 +19,33 @@ pub(super) fn list(jobs: &[Job]) -> String {
     }
 }
 
+/// The finished ones among `jobs`, which has the newest first. The parts of a device's job, or of work on slabs, share a row if
+/// they have the same result and no more than a minute lies between them.
+pub(super) fn combine_finished(jobs: Vec<Job>) -> Vec<Job> {
+    let mut rows: Vec<Job> = Vec::new();
+    for mut job in jobs {
+        let Some(ended) = job.ended else { continue };
+        let of_slab =
+            pool_model::StoreKind::slab_in_name(&job.volume).map(|_| Job::THIN_VOLUMES.to_owned());
+        if let Some(name) = job.device.clone().or(of_slab) {
+            (job.volume, job.combined) = (name, true);
+        }
+        let row = rows.iter_mut().rfind(|it| {
+            it.combined
+                && job.combined
+                && (&it.volume, it.job, it.state) == (&job.volume, job.job, job.state)
+                && it
+                    .started
+                    .is_some_and(|started| started.duration_since(ended).as_secs() <= 60)
+        });
+        match row {
+            Some(row) => row.started = row.started.min(job.started),
+            None => rows.push(job),
+        }
+    }
+    rows
+}
+
 fn finished_table(jobs: &[&Job]) -> String {
     let time = |time: Option<jiff::Timestamp>| {
         time.map_or("-".to_owned(), |time| {
@@ -44,7 +71,7 @@ fn finished_table(jobs: &[&Job]) -> String {
         ]
     });
     table(
-        &["VOLUME", "JOB", "STARTED", "ENDED", "TOOK", "RESULT"],
+        &["NAME", "JOB", "STARTED", "ENDED", "TOOK", "RESULT"],
         &[4],
         rows,
     )
@@ -253,7 +280,7 @@ mod tests {
         shared  replace  queued   25%  20 GiB  512 MiB/s  0:30  d3
         1 queued, waiting for a place
 
-        VOLUME  JOB      STARTED                  ENDED                    TOOK  RESULT
+        NAME    JOB      STARTED                  ENDED                    TOOK  RESULT
         shared  replace  1970-01-01 00:00:00 UTC  1970-01-01 00:01:15 UTC  1:15  failed: why
         ");
     }

@@ -167,7 +167,14 @@ fn totals(space: &PoolSpace, details: bool) -> Vec<(&'static str, String)> {
         ("  thick volumes", space.thick_bytes),
         (snapshots, space.snapshot_store_bytes),
         ("  thin volumes", space.thin_bytes),
-        ("  keys and tables", space.overhead_bytes),
+        (
+            if details {
+                "  keys and tables"
+            } else {
+                "  metadata, jobs"
+            },
+            space.overhead_bytes,
+        ),
     ];
     let mut rows = vec![
         (whole, size(space.size_bytes)),

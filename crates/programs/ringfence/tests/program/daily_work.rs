@@ -87,6 +87,11 @@ fn a_disk_is_replaced_by_one_job_and_space_is_shown_by_volume() {
     for _ in 0..2 {
         shows(&daemon, "job wait d1", "replace of d1 done");
     }
+    let list = shows(&daemon, "job list --all", "d1 ");
+    assert!(
+        list.matches("replace").count() == 1 && !list.contains("slab"),
+        "{list}"
+    );
 }
 
 #[test]

@@ -43,7 +43,7 @@ const usedBar = (space) => bar([
   ["stores", tenant() ? "Snapshots" : "Snapshot stores", space.snapshot_store_bytes],
   ["thin", "Thin volumes", space.thin_bytes - space.shared_bytes],
   ["shared", "Shared by thin volumes", space.shared_bytes],
-  ["overhead", "Keys and tables", space.overhead_bytes],
+  ["overhead", "Metadata and running jobs", space.overhead_bytes],
   ["slabs", "Free for thin volumes", space.free_in_slabs_bytes],
   ["free", "Free", space.free_bytes - space.free_in_slabs_bytes],
 ], Math.max(space.size_bytes, space.used_bytes),
