@@ -137,7 +137,7 @@ fn rate_or_auto(text: &str) -> Result<Rate, String> {
 /// The options of every command that starts a job.
 #[derive(Clone, Debug, Args)]
 pub struct StartArgs {
-    /// Copy at most this many bytes per second, such as 200M [default: no limit, but yield to initiator I/O]
+    /// At most this many bytes per second, such as 200M [default: no limit, but yield to initiator I/O]
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     pub rate: Option<u64>,
     /// Return immediately and leave the job running. To wait for it later, run 'ringfence job wait NAME'
@@ -405,7 +405,7 @@ pub fn not_done(end: &JobEnd) -> Option<Failure> {
                 "{job} of {volume} failed: {}",
                 end.reason.as_deref().unwrap_or("the reason is not known")
             ))
-            .advise(if matches!(end.job, JobKind::Replace | JobKind::Evacuate) { "what has not moved is unchanged" } else if end.job.is_basic() { "the volume is unchanged" } else { "'ringfence volume list' shows the state of the volume" }),
+            .advise(if matches!(end.job, JobKind::Replace | JobKind::Evacuate) { "what has not moved is unchanged" } else if end.job == JobKind::Verify { "correct what 'ringfence pool status' reports, and verify again" } else if end.job.is_basic() { "the volume is unchanged" } else { "'ringfence volume list' shows the state of the volume" }),
         ),
         JobOutcome::Unknown => Some(Failure::failed(format!(
             "the result of {job} of {volume} is unknown: {}",
