@@ -196,6 +196,8 @@ fn two_servers_and_a_witness_wait_for_their_locked_disks() {
         "--invitation",
         &invitation(&a.0, "--witness"),
     ]);
+    // Sharing the pool is no failover, although the server and its host have different names.
+    assert!(await_events(&a.0, "head-serves", 1)[0]["before"].is_null());
     let on_b = |name: &str| format!("b:{}", b.0.path(name).display());
     a.0.json(&["device", "add", "b1", &on_b("b1.img"), "--size", "64M"]);
     run(&a.0, "volume create v --size 4M");

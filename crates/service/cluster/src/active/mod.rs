@@ -203,8 +203,9 @@ impl ActiveServer {
 
     /// The name of the other server from which this one took the pool over.
     pub(crate) fn predecessor(&self) -> Option<String> {
-        let before = self.before.as_ref().map(|server| server.name.clone());
-        before.filter(|name| name != self.name())
+        // A mark without a key is from before the pool was shared, and has only a host name.
+        let before = self.before.as_ref().filter(|server| server.key != 0)?;
+        (before.name != self.name()).then(|| before.name.clone())
     }
 
     /// Asks for the end or the restart of this daemon.

@@ -50,7 +50,12 @@ pub fn send(
     if let Some(named @ None) = named {
         *named = links.me().map(|me| me.name);
     }
-    let mut channel = links.call(&links.peer(server)?)?;
+    let mut channel = links.call(&links.peer(server)?).map_err(|mut failure| {
+        if failure.kind == api::failure::FailureKind::Unreachable && let Some(advice) = &mut failure.advice {
+            *advice = format!("if {server} has just failed, try again in a few seconds, after the failover; otherwise {advice}");
+        }
+        failure
+    })?;
     // An older server would hang up, which looks like a crash.
     if channel.version().number() < request.innermost().link_version() {
         return Err(Failure::refused(format!(
