@@ -1,10 +1,10 @@
-//! Which problems follow from a failed machine or device. The result groups the problems into incidents.
+//! Which problems follow from a failed server or device, or from a state of the pool. The result groups the problems into incidents.
 
 use std::collections::BTreeMap;
 
 use api::health::Problem;
 use api::health::incident::{Causes, is_device_fault, is_volume_effect, kind_and_object};
-use api::model::{Head, Machine, Volume};
+use api::model::{Head, HeadCause, Machine, Volume};
 use jiff::SignedDuration;
 
 /// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
@@ -102,7 +102,32 @@ pub fn causes(
         let cause = possible.max_by_key(|it| it.problem.since)?;
         Some((problem.id.clone(), cause.problem.id.clone()))
     };
-    problems.iter().filter_map(cause_of).collect()
+    let mut causes: Causes = problems.iter().filter_map(cause_of).collect();
+    for problem in problems {
+        if let Some(state) = explaining_state(problem, heads)
+            && problems.iter().any(|it| it.id == state)
+            && !causes.contains_key(state)
+        {
+            causes
+                .entry(problem.id.clone())
+                .or_insert_with(|| state.to_owned());
+        }
+    }
+    causes
+}
+
+/// The id of the problem of the whole pool that would explain `problem`, although nothing has failed.
+fn explaining_state(problem: &Problem, heads: &[Head]) -> Option<&'static str> {
+    let lacks_majority = |name: &str| {
+        heads
+            .iter()
+            .any(|it| it.head == name && it.cause == Some(HeadCause::NoMajority))
+    };
+    match kind_and_object(&problem.id) {
+        ("head-standby", name) if lacks_majority(name) => Some("machines-votes"),
+        ("pool-space", _) => Some("thin-full"),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -141,6 +166,7 @@ mod tests {
         let volumes: Vec<Volume> = (0..1000).map(volume).collect();
         let standby = serde_json::from_value(json!({
             "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "unusable_devices": ["b1"],
+            "cause": "no-majority",
         }));
         let causes = causes(
             &problems,
@@ -202,6 +228,25 @@ mod tests {
             problem("volume-failed:v3", Critical, 99),
         ];
         assert_eq!(incidents(problems).0, ["CRITICAL machine:b +3"]);
+    }
+
+    #[test]
+    fn a_state_of_the_pool_explains_its_warnings_but_hides_no_loss() {
+        let problems = vec![
+            problem("head-standby:b", Warning, 1),
+            problem("machines-votes", Warning, 2),
+            problem("pool-space", Warning, 3),
+            problem("thin-full", Critical, 4),
+            problem("snapshot-lost:v1", Warning, 5),
+        ];
+        assert_eq!(
+            incidents(problems).0,
+            [
+                "CRITICAL thin-full +1",
+                "WARNING machines-votes +1",
+                "WARNING snapshot-lost:v1 +0"
+            ]
+        );
     }
 
     #[test]
