@@ -52,6 +52,15 @@ impl Command {
         }
     }
 
+    /// The command in quotation marks, for one with a path in the middle of a sentence. If it has quotes of its own, it is in
+    /// parentheses instead: outer quotes that are pasted with it would undo the inner ones.
+    pub fn set_off(&self) -> String {
+        match self.to_string() {
+            line if line.contains('\'') => format!("({line})"),
+            line => format!("'{line}'"),
+        }
+    }
+
     /// Adds a list of arguments.
     pub fn with_values(mut self, values: impl IntoIterator<Item = impl ToString>) -> Self {
         self.words

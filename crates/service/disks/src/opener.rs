@@ -292,8 +292,8 @@ fn explain(path: &Path, error: &OpenError) -> Failure {
         }
         OpenError::ReadOnly { .. } => place::read_only(path).unwrap_or_else(|| {
             Failure::refused(message).advise(format!(
-                "remove its write protection (on the disk itself, or with '{}'), or name another device",
-                advice::other_program!("blockdev --setrw {}", path.display())
+                "remove its write protection (on the disk itself, or with {}), or name another device",
+                advice::other_program!("blockdev --setrw {}", path.display()).set_off()
             ))
         }),
         OpenError::LargeBlocks { .. } => Failure::refused(message).advise(

@@ -140,9 +140,10 @@ impl<'a> Locks<'a> {
         {
             UNLOCKED.lock().remove(path);
             let command =
-                advice::other_program!("cryptsetup open {} {}", luks.path.display(), luks.mapping);
+                advice::other_program!("cryptsetup open {} {}", luks.path.display(), luks.mapping)
+                    .set_off();
             return Some(format!(
-                "its LUKS container is locked; '{command}' unlocks it by hand"
+                "its LUKS container is locked; {command} unlocks it by hand"
             ));
         }
         if !containers.iter().all(is_attached) {

@@ -89,11 +89,11 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
 fn move_back(now: &str, path: &str) -> String {
     match lent(Path::new(path)) {
         Some(it) => format!(
-            "'{}' on {}",
-            advice::other_program!("mv {} {}", now, it.path.display()),
+            "{} on {}",
+            advice::other_program!("mv {} {}", now, it.path.display()).set_off(),
             it.machine
         ),
-        None => format!("'{}'", advice::other_program!("mv {} {}", now, path)),
+        None => advice::other_program!("mv {} {}", now, path).set_off(),
     }
 }
 
@@ -368,7 +368,7 @@ mod tests {
     fn a_file_is_moved_back_on_its_own_server() {
         assert_eq!(move_back("/new", "head://b/old"), "'mv /new /old' on b");
         assert_eq!(move_back("/new", "/old"), "'mv /new /old'");
-        assert_eq!(move_back("/a $(b)", "/old"), "'mv '/a $(b)' /old'");
+        assert_eq!(move_back("/a $(b)", "/old"), "(mv '/a $(b)' /old)");
     }
 
     #[test]

@@ -32,8 +32,8 @@ fn lost_list(state: &Path) -> Option<Finding> {
     );
     Some(
         Finding::new("device-list", "", Level::Critical, what).advise(format!(
-            "run '{}'; if the pool has moved to another server, remove {} instead",
-            advice::command!("pool import").with_values(paths),
+            "run {}; if the pool has moved to another server, remove {} instead",
+            advice::command!("pool import").with_values(paths).set_off(),
             state.join(known::NAME).display()
         )),
     )
