@@ -41,9 +41,12 @@ fn section(name: &str, schema: &Value) -> String {
     let mut text = format!("\n### {name}\n\n{}\n", meaning(schema));
     if let Some(fields) = schema["properties"].as_object() {
         text += "\n| field | type | meaning |\n| --- | --- | --- |\n";
-        for (name, field) in BTreeMap::from_iter(fields) {
-            let is_always_there = items(&schema["required"]).iter().any(|it| it == name);
-            let optional = if is_always_there { "" } else { ", optional" };
+        // A comment may refer to the field before it. Only this list has the order of the source.
+        let position = |name: &str| items(&schema["required"]).iter().position(|it| it == name);
+        let mut fields = Vec::from_iter(fields);
+        fields.sort_by_key(|&(name, _)| (position(name).unwrap_or(usize::MAX), name));
+        for (name, field) in fields {
+            let optional = position(name).map_or(", optional", |_| "");
             text += &format!(
                 "| `{name}` | {}{optional} | {} |\n",
                 kind(field),
