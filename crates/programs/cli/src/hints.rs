@@ -6,7 +6,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, Error};
 
-/// How wrong command lines begin, mostly in the words of ZFS and LVM, and the hint for them. `*` is any word, and `/` is a path.
+/// How wrong command lines begin, mostly in the words of ZFS and LVM, and the hint for them. `*` is any word, and
+/// `/`, `@` or `=` is a word with that sign.
 #[rustfmt::skip]
 const HINTS: &[(&str, &str)] = &[
     ("zpool, vgs, vgdisplay, pool list, pool health, pool get", "'ringfence pool status' shows the pool, and 'ringfence pool show' its settings"),
@@ -28,18 +29,19 @@ const HINTS: &[(&str, &str)] = &[
     ("pool clear, device clear", "see 'ringfence device clear-errors --help'"),
     ("lvconvert, pool attach, device attach, volume mirror", "each volume has its own number of copies; see 'ringfence volume add-copy --help'"),
     ("pool detach, device detach", "each volume has its own number of copies; see 'ringfence volume remove-copy --help'"),
-    ("lvcreate, create, volume add", "'ringfence volume create NAME --size SIZE' creates a volume"),
+    ("lvcreate, create, volume add, volume create -s, volume create -V, volume create * -s, volume create * -V", "'ringfence volume create NAME --size SIZE' creates a volume, and --thin makes it sparse"),
     ("lvextend, lvresize", "see 'ringfence volume grow --help'"),
     ("lvreduce, volume shrink, volume reduce", "a volume cannot shrink"),
     ("lvrename", "see 'ringfence volume rename --help'"),
-    ("lvchange", "see 'ringfence volume set --help'"),
+    ("volume protect, volume lock", "the option --protected prevents a deletion; see 'ringfence volume set --help'"),
+    ("lvchange, volume set =, volume set * =", "see 'ringfence volume set --help'"),
     ("lvremove, destroy, volume destroy", "see 'ringfence volume delete --help'"),
     ("snapshot destroy", "see 'ringfence snapshot delete --help'"),
     ("volume undelete, volume restore, volume recover, snapshot undelete", "only a backup brings back what was deleted; see 'ringfence snapshot restore --help'"),
     ("volume get, volume status", "'ringfence volume show NAME' shows a volume and its settings"),
     ("volume move", "see 'ringfence volume migrate --help'"),
     ("clone, volume clone, volume copy, snapshot clone", "a clone is made from a snapshot: 'ringfence volume create NAME --from VOLUME@SNAPSHOT'"),
-    ("volume snapshot, snapshot take", "'ringfence snapshot create VOLUME@NAME' takes a snapshot"),
+    ("volume snapshot, snapshot take, snapshot @, snapshot -r", "'ringfence snapshot create VOLUME@NAME' takes a snapshot"),
     ("rollback, volume rollback, snapshot revert, snapshot merge", "see 'ringfence snapshot rollback --help'"),
     ("send, volume send, volume export", "see 'ringfence snapshot send --help'"),
     ("receive, recv, snapshot recv", "see 'ringfence snapshot receive --help'"),
@@ -123,7 +125,7 @@ fn begins_with(words: &[&str], start: &str) -> bool {
     start.split(' ').all(|wanted| {
         words.next().is_some_and(|word| match wanted {
             "*" => true,
-            "/" => word.contains('/'),
+            "/" | "@" | "=" => word.contains(wanted),
             _ => *word == wanted,
         })
     })

@@ -33,6 +33,11 @@ pub fn explain(error: &PoolError) -> Failure {
             )
         ));
     }
+    if let PoolError::Job(JobError::WrongDevice { .. }) = error {
+        return failure.advise(
+            "name its own disk with --path; for a new disk, see 'ringfence device replace --help'",
+        );
+    }
     match way_out(error) {
         Some(advice) => failure.advise(advice),
         None => failure,

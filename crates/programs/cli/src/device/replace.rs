@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use api::commands;
-use api::failure::{Failure, FailureKind};
+use api::failure::{Code, Failure, FailureKind};
 use api::model::{Device, DeviceRole, DeviceStatus, Job, JobKind, PlexStatus, Volume};
+use api::size::HumanSize;
 
 use super::{ReplaceArgs, add, beside, place, warn};
 use crate::{Context, job};
@@ -124,6 +125,7 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
                 .advise(advice),
         );
     }
+    check_size(context, &old, &path, args.size)?;
     let taken: Vec<&str> = devices.iter().map(|it| it.name.as_str()).collect();
     let request = commands::DeviceAdd {
         name: args
@@ -145,7 +147,9 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
     }
     warn(context, &device);
     start(context, args, &device.name).map_err(|failure| match failure.kind {
-        FailureKind::Refused => Failure {
+        FailureKind::Refused if failure.code == Code::NoSpace => failure.advise(format!(
+"device {} holds {}; repeat the command with a larger disk. The new device {} stays in the pool", old.name, HumanSize(old.used_bytes), device.name)),
+FailureKind::Refused => Failure {
             message: format!(
                 "{}. The new device {} stays in the pool: repeat the command to use it, or run '{}' and '{}'",
                 failure.message,
@@ -157,6 +161,40 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
         },
         _ => failure,
     })
+}
+
+/// Refuses a disk that is known to be too small. Once it is in the pool, it may get a vote and be hard to remove.
+fn check_size(
+    context: &Context,
+    old: &Device,
+    path: &Path,
+    size_bytes: Option<u64>,
+) -> Result<(), Failure> {
+    let size_bytes = size_bytes.or_else(|| {
+        let head = old.head.clone();
+        let disks = path
+            .starts_with("/dev")
+            .then(|| context.ask(commands::DeviceAvailable { head }))?
+            .ok()?;
+        let disk = disks
+            .iter()
+            .find(|it| it.path == path || Path::new("/dev").join(&it.kernel_name) == path)?;
+        Some(disk.size_bytes)
+    });
+    match size_bytes {
+        Some(size_bytes) if size_bytes < old.used_bytes => Err(Failure::refused(format!(
+            "the new disk is too small: it has {}, and device {} holds {}",
+            HumanSize(size_bytes),
+            old.name,
+            HumanSize(old.used_bytes)
+        ))
+        .with_code(Code::NoSpace)
+        .advise(format!(
+            "no disk was added; use a larger one, like the old one of {}",
+            HumanSize(old.size_bytes)
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// `b1.2` for `b1`, and `b1.3` for `b1.2`.

@@ -42,7 +42,7 @@ pub enum VolumeCommand {
     Delete(delete::DeleteArgs),
     /// Grow a volume and notify its initiators (CAPACITY DATA HAS CHANGED)
     Grow(GrowArgs),
-    /// Change a volume's write mode, registrant mode, rate limits, checksums, scheduled verification or labels while it is in use
+    /// Change a volume's protection, write mode, registrant mode, rate limits, checksums, scheduled verification or labels
     Set(SetArgs),
     /// Rename a volume; its LUN and identity do not change
     Rename(RenameArgs),

@@ -298,3 +298,24 @@ fn a_new_volume_with_one_copy_says_how_to_get_two() {
     assert_eq!(daemon.json(&["volume", "show", "db"])["mirrors"], 2);
     assert!(!printed("volume create log --size 1M --copies 1").contains("one copy"));
 }
+
+#[test]
+fn a_replacement_that_is_too_small_is_not_added() {
+    let daemon = Daemon::start();
+    daemon.add_device("d1", "64M");
+    daemon.json(&["volume", "create", "db", "--size", "32M"]);
+    let path = daemon.path("small.img");
+    let refusal = daemon.fails(
+        6,
+        &[
+            "device",
+            "replace",
+            "d1",
+            "--size",
+            "16M",
+            "--path",
+            path.to_str().unwrap(),
+        ],
+    );
+    assert!(refusal.contains("too small") && !path.exists(), "{refusal}");
+}
