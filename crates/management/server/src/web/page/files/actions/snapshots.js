@@ -1,6 +1,6 @@
 // Snapshots, clones and schedules.
 
-import { call } from "../api.js";
+import { Refusal, call } from "../api.js";
 import { done, unchanged } from "../dialog.js";
 import { advanced, amount, flag, option, several, text } from "../form.js";
 import { exactTime, list, moment } from "../format.js";
@@ -115,6 +115,9 @@ export async function rollBack({ volume, name, uuid, time, group }) {
   /** @param {Form} form */
   const chosen = (form) => (together.length > 1 ? form.list("volumes") : [volume]);
   const shown = await Promise.all(together.map((it) => call("GET /volumes/{name}", { name: it })));
+  if (shown.some((it) => it.name === volume && it.protected)) {
+    throw new Refusal(409, { message: `volume ${volume} is protected from rollback`, advice: "end the protection in its settings first" });
+  }
   const damage = shown.flatMap((it) => it.damaged ?? []).filter((range) => range.snapshot === name);
   /** @param {Form} form */
   const accepts = (form) => damage.length > 0 && form.flag("accept_damage");
@@ -124,7 +127,7 @@ export async function rollBack({ volume, name, uuid, time, group }) {
     says: [
       `The data goes back to ${moment(time)}. By default, a new snapshot keeps the present data. Keys and reservations stay as they are.`,
       "Stop the guests first. A thin volume is rolled back at once. A thick one is not served until the rollback has ended.",
-      "A full pool may give up the new snapshot of a thin volume. Hold it if you must be able to undo the rollback.",
+      "A full pool may give up the new snapshot of a thin volume. If space is short, take a reserved snapshot first.",
       ...(damage.length > 0 ? [`The snapshot has damaged blocks, which guests cannot read after the rollback: ${damagedRanges(damage)}.`] : []),
     ],
     fields: [

@@ -131,6 +131,9 @@ const verification = ({ volumes, never_verified, oldest, repaired_bytes, run }) 
   "Left by that run": run?.problem,
 });
 
+export const verificationCard = () =>
+  card("Verification", button("Verify the pool", actions.verifyAll), loaded(use("GET /pool/verification", {}), verification));
+
 /** @param {Api["Summary"]} summary */
 export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, require_encryption } }) {
   const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
@@ -146,7 +149,7 @@ export function poolView({ pool: { uuid, state, config, config_space, repair, ch
       "Version": status && `${status.version}${status.unoptimized ? " (unoptimized build)" : ""}`,
       "UUID": uuid,
     })),
-    uuid && card("Verification", button("Verify the pool", actions.verifyAll), loaded(use("GET /pool/verification", {}), verification)),
+    uuid && verificationCard(),
     repair && card("Repair", [
       repair.state !== "suspended" && button("Suspend", actions.suspendRepair),
       repair.state === "suspended" && button("Resume", actions.resumeRepair),

@@ -7,6 +7,7 @@ import { duration, list, moment, sentence, size } from "../format.js";
 import { tenant, use } from "../store.js";
 import { table } from "../table.js";
 import { card, heading, link, loaded, meter, quiet, stateOf } from "../widgets.js";
+import { verificationCard } from "./administration.js";
 
 /** @type {Record<Api["JobKind"], string>} */
 const WORK = {
@@ -62,16 +63,37 @@ export const jobTable = (rows) => table({
   ],
 });
 
+/**
+ * The finished jobs, as `job list --all` shows them. The parts of a device's job, or of work on slabs, share a row if they have
+ * the same result and at most a minute lies between them.
+ * @param {Api["Job"][]} jobs the newest first
+ */
+function combineFinished(jobs) {
+  /** @type {Api["Job"][]} */
+  const rows = [];
+  /** @param {string | null | undefined} time */
+  const ms = (time) => Date.parse(time ?? "");
+  for (const job of jobs.filter((it) => it.ended)) {
+    const name = job.device ? `Device ${job.device}` : job.volume.startsWith("slab:") && "Thin volumes";
+    const row = rows.findLast((it) => it.volume === name && it.job === job.job && it.state === job.state && ms(it.started) - ms(job.ended) <= 60_000);
+    if (row) {
+      row.to = [...new Set([...row.to, ...job.to])];
+      if (ms(job.started) < ms(row.started)) row.started = job.started;
+    } else rows.push(name ? { ...job, volume: name, combined: true } : job);
+  }
+  return rows;
+}
+
 /** @param {Api["Job"][]} jobs */
 const finishedTable = (jobs) => table({
   name: "finished-jobs",
-  rows: jobs.filter((job) => job.ended && !(job.volume.startsWith("slab:") && job.state === "done")),
+  rows: combineFinished(jobs),
   key: (job) => `${job.volume} ${job.job} ${job.ended}`,
   text: (job) => `${job.volume} ${job.job} ${job.device ?? ""} ${job.state}`,
   empty: "No job has finished.",
   sortedBy: "-Ended",
   columns: [
-    { title: "Volume", cell: (job) => job.volume, by: (job) => job.volume },
+    { title: "Name", cell: (job) => job.volume, by: (job) => job.volume },
     { title: "Work", cell: work, by: (job) => job.job },
     { title: "Result", cell: stateCell, by: stateWord },
     { title: "Started", cell: (job) => job.started && moment(job.started), by: (job) => Date.parse(job.started ?? "") || 0 },
@@ -99,6 +121,7 @@ export function jobsView(summary) {
         { title: "Needs", cell: (it) => size(it.needed_bytes), by: (it) => it.needed_bytes, numeric: true },
       ],
     })),
+    !tenant() && summary.pool.uuid && verificationCard(),
     card("Finished", null, loaded(use("GET /jobs", { show: "all" }), finishedTable)),
   ];
 }

@@ -41,7 +41,7 @@ export function bar(all, scale, marks = []) {
 const usedBar = (space) => bar([
   ["thick", "Thick volumes", space.thick_bytes],
   ["stores", tenant() ? "Snapshots" : "Snapshot stores", space.snapshot_store_bytes],
-  ["thin", "Thin volumes", space.thin_bytes - space.shared_bytes],
+  ["thin", space.shared_bytes > 0 ? "Thin volumes, not shared" : "Thin volumes", space.thin_bytes - space.shared_bytes],
   ["shared", "Shared by thin volumes", space.shared_bytes],
   ["overhead", "Metadata and running jobs", space.overhead_bytes],
   ["slabs", "Free for thin volumes", space.free_in_slabs_bytes],

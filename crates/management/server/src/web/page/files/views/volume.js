@@ -144,6 +144,7 @@ export function volumeView(name, tab) {
   return [
     heading(name, [
       volumeState(brief), ` ${size(brief.size_bytes)}${brief.thin ? " thin" : ""} · ${copiesOf(brief)} · LUN ${brief.lun}`,
+      volume?.protected && " · protected",
       brief.domain && [" · fence domain ", link(brief.domain, "domains", brief.domain)],
     ], button("Grant access", () => grant(name), "primary")),
     problemsOf(/^(volume|keys|snapshots?-(?!schedule)|rollback|verify|origin|io-stuck|writes|qemu)/, name),
