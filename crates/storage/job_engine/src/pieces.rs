@@ -2,8 +2,8 @@
 //!
 //! A piece that has begun always runs to its end, because a write or a repair must not be dropped halfway.
 //!
-//! A piece holds its [permit](crate::Pace::permit) only while it uses this pool's disks. It waits for the permit before it takes a
-//! lock, and drops the permit before it waits for another site. So two jobs cannot wait for each other.
+//! A piece holds its [permit](crate::Pace::permit) only while it uses this pool's disks. It waits for the permit before it
+//! takes a lock, and drops the permit before it waits for another site. So two jobs cannot wait for each other.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

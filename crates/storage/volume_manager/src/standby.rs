@@ -2,7 +2,7 @@
 //!
 //! [`Watch`] is a pure state machine. Its input is the marks on the devices with their times, and it decides when to take the
 //! pool over. It only avoids disturbing a working server. A takeover is safe because it first takes the devices (see `heads` in
-//! the [keeper](crate::pool::servers)).
+//! [servers](crate::pool::servers)).
 //!
 //! | a device shows | it is free |
 //! | --- | --- |

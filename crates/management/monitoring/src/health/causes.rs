@@ -1,4 +1,4 @@
-//! Which problems follow from a failed server or device, or from a state of the pool. The result groups the problems into incidents.
+//! Which problems follow from a failed server or device, or from a state of the pool. This groups them into incidents.
 
 use std::collections::BTreeMap;
 

@@ -76,7 +76,8 @@ impl VolumeRecord {
         }
     }
 
-    /// How much of each copy holds the volume's data. It is zero if the data is in slabs, even while a conversion fills the copies.
+    /// How much of each copy holds the volume's data. It is zero if the data is in slabs, even while a conversion fills the
+    /// copies.
     pub fn own_data_bytes(&self) -> u64 {
         match self.thin {
             Some(_) => 0,

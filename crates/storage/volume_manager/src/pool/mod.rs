@@ -28,8 +28,8 @@
 //!   [`recover_keys`] for keys, and with [`Recovery`] for the configuration.
 //! - **A bit or record that forbids something is durable before it is acted on.** One that allows something again is written only
 //!   after the data that it describes has been flushed.
-//! - **A pool has one clock**, which is passed in when the pool is opened. A timeout counts as a hang only for the device that was
-//!   waited for ([`Device::within`]). [`Clock::at_most`] blames no device.
+//! - **A pool has one clock**, which is passed in when the pool is opened. A timeout counts as a hang only for the device
+//!   that was waited for ([`Device::within`]). [`Clock::at_most`] blames no device.
 
 mod allocated;
 pub mod block_checksums;
@@ -327,7 +327,8 @@ impl<D: BlockDevice> Pool<D> {
         &self.keeper
     }
 
-    /// Takes the pool's lock, to read the records. Unlike [`Pool::settled`], it leaves a commit with an unknown outcome unresolved.
+    /// Takes the pool's lock, to read the records. Unlike [`Pool::settled`], it leaves a commit with an unknown outcome
+    /// unresolved.
     pub async fn lock(&self) -> PoolGuard<'_, D> {
         self.inner.lock().await
     }

@@ -2,8 +2,8 @@
 //!
 //! # Rules
 //!
-//! - **A device is either online or failed.** It fails on a failed flush, on a read past its end, or on an operator's command. All
-//!   its operations then fail at once, until it is reopened.
+//! - **A device is either online or failed.** It fails on a failed flush, on a read past its end, or on an operator's command.
+//!   All its operations then fail at once, until it is reopened.
 //! - A device whose server stops answering is *disconnected*. Its operations fail in the same way, but no failure is recorded. It
 //!   is shown as missing, and is reopened when the server answers again.
 //! - **A device that returns is checked before it is trusted.** Its label and counter are read after each reconnect, and once a

@@ -1,7 +1,8 @@
 //! Volumes that do not have all of their data yet: clones, views, and new or grown volumes that are still being zeroed.
 //!
 //! Such a volume has an *origin*, which is a snapshot or zeroes. A [`map`] records which chunks the volume has itself, and its
-//! filler in `upkeep` writes the others. [`zeroes`] gives a volume zeroes as its origin, and [`undecided`] continues without a map.
+//! filler in `upkeep` writes the others. [`zeroes`] gives a volume zeroes as its origin, and [`undecided`] continues
+//! without a map.
 
 mod map;
 mod undecided;

@@ -1,5 +1,5 @@
-//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`heads`] shares the pool with standbys. In a pool of local
-//! disks, [`machines`] decides which servers hold copies and keys, and which devices vote.
+//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`heads`] shares the pool with standbys. In a pool of
+//! local disks, [`machines`] decides which servers hold copies and keys, and which devices vote.
 
 mod counters;
 mod heads;
