@@ -28,7 +28,7 @@ fn each_route_names_fields_of_its_command_and_no_get_changes_anything() {
         assert!(
             method != HttpMethod::GET
                 || operation.role == Role::Read
-                || ["token-list", "chap-list"].contains(&&*operation.op),
+                || ["token-list", "chap-list", "support"].contains(&&*operation.op),
             "{operation:?}"
         );
         let fields = fields(&operation.op);
