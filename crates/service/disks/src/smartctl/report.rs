@@ -301,10 +301,6 @@ fn temperature_limit(json: &Value) -> Option<i64> {
 }
 
 fn wear_percent(json: &Value) -> Option<u64> {
-    // Some hard disks fill in the statistic of SSDs.
-    if json["rotation_rate"].as_u64() > Some(0) {
-        return None;
-    }
     json["nvme_smart_health_information_log"]["percentage_used"]
         .as_u64()
         .or(json["scsi_percentage_used_endurance_indicator"].as_u64())
@@ -328,6 +324,10 @@ fn endurance_statistic(json: &Value) -> Option<u64> {
 
 /// The standard statistic decides, except in two cases in which the vendor's attribute shows that it is wrong.
 fn ata_wear_percent(json: &Value) -> Option<u64> {
+    // Some hard disks fill in the statistic of SSDs.
+    if json["rotation_rate"].as_u64() > Some(0) {
+        return None;
+    }
     let statistic = endurance_statistic(json);
     let is_stuck = statistic == Some(255);
     // For an unknown disk, smartctl guesses the names. Attribute 230 has such a name on some disks, and rises with wear.
