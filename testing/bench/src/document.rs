@@ -44,13 +44,17 @@ pub struct Measured<'a> {
 }
 
 /// Replaces the block of one part, and updates the README. All figures of the page are from one computer: if `hardware` is
-/// not that of the page, the other tables are removed.
+/// not that of the page, the other tables are removed. The exception is a part that [names its own](Part::has_own_hardware).
 ///
 /// # Errors
 /// When a file cannot be read or written, or lacks a block.
 pub fn write(repository: &Path, hardware: &str, measured: &Measured) -> Result<()> {
-    let mut page = on_hardware(read(repository, PAGE)?, hardware)?;
-    markdown::replace(&mut page, &measured.part.name(), &measured.block()).context(PAGE)?;
+    let (mut page, mut block) = (read(repository, PAGE)?, measured.block());
+    match measured.part.has_own_hardware() {
+        true => block += &format!("{hardware}\n"),
+        false => page = on_hardware(page, hardware)?,
+    }
+    markdown::replace(&mut page, &measured.part.name(), &block).context(PAGE)?;
     let readme = with_headlines(read(repository, README)?, &page)?;
     for (name, text) in [(PAGE, page), (README, readme)] {
         let path = repository.join(name);
@@ -76,6 +80,12 @@ fn on_hardware(mut page: String, hardware: &str) -> Result<String> {
     if markdown::block(&page, HARDWARE).context(PAGE)?.trim() != hardware {
         markdown::replace(&mut page, HARDWARE, &format!("{hardware}\n"))?;
         for name in Part::all().map(Part::name) {
+            if markdown::block(&page, &name)
+                .context(PAGE)?
+                .contains(hardware)
+            {
+                continue;
+            }
             let absent = format!(
                 "No figures are published. `cargo xtask bench --part {name}` measures them.\n"
             );
@@ -134,18 +144,25 @@ impl Measured<'_> {
 
 /// A headline without a row is left out, because the parts are written one after the other.
 fn with_headlines(mut readme: String, page: &str) -> Result<String> {
-    let mut rows = Vec::new();
+    let hardware = markdown::block(page, HARDWARE).context(PAGE)?.trim();
+    let (mut rows, mut note) = (Vec::new(), String::new());
     for headline in HEADLINES {
         let block = markdown::block(page, &headline.part.name()).context(PAGE)?;
         if let Some(mut cells) = markdown::rows::<6>(block).find(|cells| cells[0] == headline.row) {
             cells[0] = headline.name.to_owned();
+            if let Some(own) = block
+                .lines()
+                .find(|it| it.starts_with("Measured on ") && *it != hardware)
+            {
+                cells[0] += " †";
+                note = format!("† {own}\n");
+            }
             rows.push(cells);
         }
     }
-    let hardware = markdown::block(page, HARDWARE).context(PAGE)?.trim();
     let table = markdown::table(&COLUMNS, rows);
     let text = format!(
-        "{table}\nHigher is better. Each row shows the fastest peer that was measured.\n{hardware}\n"
+        "{table}\nHigher is better. Each row shows the fastest peer that was measured.\n{hardware}\n{note}"
     );
     markdown::replace(&mut readme, HEADLINE, &text).context(README)?;
     Ok(readme)
@@ -216,7 +233,7 @@ mod tests {
     fn write_part(repository: &Path, hardware: &str, part: Part) -> Result<()> {
         let rows = [
             Row::beside(
-                HEADLINES[0].row,
+                HEADLINES[3].row,
                 &[20.0, 30.0, 50.0],
                 "SPDK (aio)",
                 &[10.0; 3],
@@ -252,9 +269,13 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_has_six_rows() {
+    fn the_readme_has_all_headlines() {
         let headlines = block(root(), README, HEADLINE);
-        assert_eq!(markdown::rows::<1>(&headlines).count(), 6, "{headlines}");
+        assert_eq!(
+            markdown::rows::<1>(&headlines).count(),
+            HEADLINES.len(),
+            "{headlines}"
+        );
     }
 
     #[test]
@@ -304,7 +325,7 @@ mod tests {
                  | --- | ---: | --- | ---: | ---: | ---: |\n| fence, ms | 4.0 | idle | 2.0 | 2.00x | one round |\n\n\
                  | measure | ringfence |\n| --- | ---: |\n| start, s | 2.0 |\n\n\
                  `cargo xtask bench --part cached --seconds 2`, 3 rounds, SPDK 1.2.\n\n",
-                HEADLINES[0].row
+                HEADLINES[3].row
             )
         );
         for name in Part::all()
@@ -314,7 +335,19 @@ mod tests {
             assert_eq!(block(copy.path(), PAGE, &name), block(root(), PAGE, &name));
         }
         let headlines = block(copy.path(), README, HEADLINE);
-        assert!(headlines.contains(&format!("| {} {cells}", HEADLINES[0].name)));
+        assert!(headlines.contains(&format!("| {} {cells}", HEADLINES[3].name)));
+    }
+
+    #[test]
+    fn the_floor_names_its_computer_and_outlasts_a_full_run_on_that_one() {
+        let copy = copy_of_the_files();
+        write_part(copy.path(), OTHER_HARDWARE, Part::Floor).unwrap();
+        assert_eq!(
+            block(copy.path(), PAGE, "cached"),
+            block(root(), PAGE, "cached")
+        );
+        write_part(copy.path(), OTHER_HARDWARE, Part::Cached).unwrap();
+        assert!(block(copy.path(), PAGE, "floor").contains(OTHER_HARDWARE));
     }
 
     #[test]

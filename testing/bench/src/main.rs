@@ -226,7 +226,8 @@ fn check_publishing(arguments: &Arguments, binary: &Path, hardware: &str) -> Res
         "--write requires optimized builds of ringfence and of the benchmark"
     );
     ensure!(
-        document::is_of_hardware(checkout::root(), hardware)? || arguments.part.is_empty(),
+        document::is_of_hardware(checkout::root(), hardware)?
+            || arguments.part.iter().all(|part| part.has_own_hardware()),
         "{} has the figures of another computer. Replace all of them, with --write and no --part",
         document::PAGE
     );

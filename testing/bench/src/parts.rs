@@ -5,16 +5,18 @@ use clap::ValueEnum;
 /// In the order in which they run: those that the README shows come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
+    /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
+    Floor,
     /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
     Cached,
     /// The same with direct I/O on a disk
     Direct,
     /// Writes that are on the disk when they are acknowledged, compared with tgt and fio
     Durable,
-    /// Persistent reservations, compared with SPDK and tgt
-    Reservations,
     /// Fencing a guest on many volumes, compared with loops of PREEMPT on SPDK and tgt
     Fence,
+    /// Persistent reservations, compared with SPDK and tgt
+    Reservations,
     /// NVMe/TCP, compared with SPDK (--spdk)
     Nvme,
     /// iSCSI on all processors, compared with tgt or another build (--baseline)
@@ -23,8 +25,6 @@ pub enum Part {
     Memory,
     /// Two servers and a witness, compared with a single server. Requires root
     Servers,
-    /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
-    Floor,
     /// Two servers on files in memory, compared with SPDK's RAID-1 over NVMe/TCP (--spdk)
     Raid,
     /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
@@ -80,6 +80,11 @@ impl Part {
         !matches!(self, Self::Release | Self::Web | Self::Metrics)
     }
 
+    /// Whether its block names its own computer. It needs no other product, so it can be measured again anywhere.
+    pub fn has_own_hardware(self) -> bool {
+        self == Self::Floor
+    }
+
     pub fn is_in_readme(self) -> bool {
         HEADLINES.iter().any(|headline| headline.part == self)
     }
@@ -133,7 +138,22 @@ pub struct Headline {
     pub name: &'static str,
 }
 
-pub const HEADLINES: [Headline; 6] = [
+pub const HEADLINES: [Headline; 9] = [
+    Headline {
+        part: Part::Floor,
+        row: "files, 4 KiB writes, depth 1, IOPS",
+        name: "default volume on two servers, 4 KiB writes, depth 1, IOPS",
+    },
+    Headline {
+        part: Part::Floor,
+        row: "files, 4 KiB writes, depth 32, IOPS",
+        name: "default volume on two servers, 4 KiB writes, depth 32, IOPS",
+    },
+    Headline {
+        part: Part::Floor,
+        row: "files, 256 KiB writes, depth 8, IOPS",
+        name: "default volume on two servers, 256 KiB writes, depth 8, IOPS",
+    },
     Headline {
         part: Part::Cached,
         row: "random 4 KiB reads, depth 32, IOPS",
@@ -155,8 +175,8 @@ pub const HEADLINES: [Headline; 6] = [
         name: "durable 4 KiB writes, depth 32, IOPS",
     },
     Headline {
-        part: Part::Reservations,
-        row: "PREEMPT, per second",
+        part: Part::Floor,
+        row: "PREEMPT on one server, per second",
         name: "durable PREEMPTs per second",
     },
     Headline {
