@@ -391,27 +391,36 @@ fn ended(context: &Context, ends: &[JobEnd]) -> Result<(), Failure> {
 /// The error for a job that is not done.
 pub fn not_done(end: &JobEnd) -> Option<Failure> {
     let (volume, job) = (&end.volume, job_word(end.job.as_str()));
-    match end.outcome {
-        JobOutcome::Done => None,
-        JobOutcome::Stalled => Some(Failure::failed(format!("{job} of {volume} is stalled: {}", end.reason.as_deref().unwrap_or("the reason is not known"))).advise(match end.job {
-            kind if kind == JobKind::Clone || !kind.is_basic() => "'ringfence status' says what to do".to_owned(),
-            _ => format!(
-                "the job continues automatically once that is fixed (if a device is out of use: 'ringfence device online NAME'). To cancel it: {}",
-                advice::command!("job cancel {}", volume)
-            ),
-        })),
-        JobOutcome::Failed => Some(
-            Failure::failed(format!(
-                "{job} of {volume} failed: {}",
-                end.reason.as_deref().unwrap_or("the reason is not known")
-            ))
-            .advise(if matches!(end.job, JobKind::Replace | JobKind::Evacuate) { "what has not moved is unchanged" } else if end.job == JobKind::Verify { "correct what 'ringfence pool status' reports, and verify again" } else if end.job.is_basic() { "the volume is unchanged" } else { "'ringfence volume list' shows the state of the volume" }),
-        ),
-        JobOutcome::Unknown => Some(Failure::failed(format!(
-            "the result of {job} of {volume} is unknown: {}",
-            end.reason.as_deref().unwrap_or("the reason is not known")
-        ))),
-        JobOutcome::Cancelled => Some(Failure::failed(format!("{job} of {volume} was cancelled"))),
+    let reason = end.reason.as_deref().unwrap_or("the reason is not known");
+    Some(match end.outcome {
+        JobOutcome::Done => return None,
+        JobOutcome::Stalled => Failure::failed(format!("{job} of {volume} is stalled: {reason}"))
+            .advise(advice_if_stalled(end)),
+        JobOutcome::Failed => Failure::failed(format!("{job} of {volume} failed: {reason}"))
+            .advise(advice_if_failed(end.job)),
+        JobOutcome::Unknown => Failure::failed(format!(
+            "the result of {job} of {volume} is unknown: {reason}"
+        )),
+        JobOutcome::Cancelled => Failure::failed(format!("{job} of {volume} was cancelled")),
+    })
+}
+
+fn advice_if_stalled(end: &JobEnd) -> String {
+    if end.job == JobKind::Clone || !end.job.is_basic() {
+        return "'ringfence status' says what to do".to_owned();
+    }
+    format!(
+        "the job continues automatically once that is fixed (if a device is out of use: 'ringfence device online NAME'). To cancel it: {}",
+        advice::command!("job cancel {}", end.volume)
+    )
+}
+
+fn advice_if_failed(kind: JobKind) -> &'static str {
+    match kind {
+        JobKind::Replace | JobKind::Evacuate => "what has not moved is unchanged",
+        JobKind::Verify => "correct what 'ringfence pool status' reports, and verify again",
+        _ if kind.is_basic() => "the volume is unchanged",
+        _ => "'ringfence volume list' shows the state of the volume",
     }
 }
 

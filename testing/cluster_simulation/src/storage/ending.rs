@@ -26,9 +26,9 @@ pub async fn jobs_end(pool: &Pool) -> Result<()> {
             pool.change(json!({"op": "job-control", "volume": job["volume"], "job": job["id"], "action": "cancel"})).await?;
         }
         for volume in items(&pool.volumes().await?) {
-ensure!(items(&volume["plexes"]).all(|it| it["state"] == "attached"), "{volume}; the jobs are {jobs}");
-}
-// Replication begins a new transfer whenever it is due.
+            ensure!(items(&volume["plexes"]).all(|it| it["state"] == "attached"), "{volume}; the jobs are {jobs}");
+        }
+        // Replication begins a new transfer whenever it is due.
         ensure!(items(&jobs).all(|it| it["job"] == "send" || it["job"] == "receive"), "{jobs}");
         Ok(())
     })

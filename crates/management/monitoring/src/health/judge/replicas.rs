@@ -31,9 +31,14 @@ pub(super) fn of_group(group: &ReplicaGroup) -> impl Iterator<Item = Finding> {
 fn unconfirmed(group: &ReplicaGroup) -> Option<Finding> {
     let ReplicaGroup { name, site, .. } = group;
     group.unconfirmed.then(|| {
-let what = format!("site {site} has not answered since this site started, and may serve replica group {name} too");
-Finding::new("replica-unconfirmed", name, Level::Warning, what).advise(format!("before you start guests here, run 'ringfence replica list' at site {site}"))
-})
+        let what = format!(
+            "site {site} has not answered since this site started, and may serve replica \
+             group {name} too"
+        );
+        Finding::new("replica-unconfirmed", name, Level::Warning, what).advise(format!(
+            "before you start guests here, run 'ringfence replica list' at site {site}"
+        ))
+    })
 }
 
 fn why(group: &ReplicaGroup) -> String {
