@@ -141,7 +141,8 @@ impl Verdict {
                     format!("The path {} is not part of a multipath device.", path.name),
                     match path.transport {
                         Ok(Transport::Nvme(_)) => "Boot with nvme_core.multipath=Y.",
-                        _ => "Start multipathd, check its blacklist, and use the device in /dev/mapper.",
+                        _ => "Set 'find_multipaths yes' in /etc/multipath.conf, check its blacklist, and run \
+                              'systemctl restart multipathd'. Use only the device in /dev/mapper.",
                     });
             }
         }
@@ -235,7 +236,8 @@ impl Verdict {
     }
 
     fn check_keys(&mut self, disk: &Disk, keys: &[Registration]) {
-        const REGISTER: &str = "Register one key on all paths: run the cluster's unfencing, or \
+        const REGISTER: &str = "Let the cluster unfence this guest. Or set 'reservation_key file' in /etc/multipath.conf, \
+                                run 'multipathd reconfigure', and run \
                                 'mpathpersist --out --register-ignore --param-sark=KEY' on the multipath device.";
         let key_of = |path: &DiskPath| keys.iter().find(|it| belongs_to(&it.owner, path));
         let own: Vec<&Registration> = disk.paths.iter().filter_map(key_of).collect();
