@@ -176,18 +176,44 @@ impl Machine {
 
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
-        let own: Vec<String> = self
-            .initiators
-            .iter()
-            .map(|name| api::names::fold(name))
-            .collect();
-        let mut members = heads.iter().flatten().filter(|one| one.member == plug);
-        let is_it = members.any(|one| {
-            let mut initiators = one.initiators.iter();
-            initiators.any(|initiator| own.contains(initiator))
-        });
+        let mut members = heads.iter().flatten();
+        let is_it = members.any(|one| one.member == plug && self.is(one));
         self.boot.filter(|_| is_it)
     }
+
+    fn is(&self, member: &DomainMember) -> bool {
+        let mut own = self.initiators.iter().map(|name| api::names::fold(name));
+        own.any(|name| member.initiators.contains(&name))
+    }
+}
+
+/// A fenced member still runs and reaches the heads. In a split of two nodes, it would fence the winner in return.
+///
+/// A head that does not answer here is no reason to refuse: what can be fenced is.
+fn refuse_if_fenced(
+    options: &Options,
+    machine: &Machine,
+    plug: &str,
+    heads: &mut [Box<dyn Head>],
+) -> Result<(), String> {
+    let request = Request::MemberList(commands::MemberList {
+        domain: options.domain.clone().unwrap_or_default(),
+    });
+    for answer in ask_each(heads, &request, options.login_timeout) {
+        let Ok(Answer::Members(members)) = answer else {
+            continue;
+        };
+        let fenced = || members.iter().filter(|one| one.fence.is_some());
+        if let Some(own) = fenced().find(|one| machine.is(one))
+            && !fenced().any(|one| one.member == plug)
+        {
+            return Err(format!(
+                "this computer is the fenced member {}, so it may not fence {plug}",
+                own.member
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Carries an action out on all heads. One that fails does not keep the others from being asked: what can be fenced is.
@@ -204,6 +230,7 @@ pub(super) fn carry_out(
     match options.action {
         Action::Metadata => Ok(Outcome::said(Vec::new())),
         Action::Off | Action::Reboot => {
+            refuse_if_fenced(options, machine, &plug, heads)?;
             let request = Request::Fence(commands::Fence {
                 domain,
                 member: plug.clone(),

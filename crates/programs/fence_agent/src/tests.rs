@@ -285,6 +285,26 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
 }
 
 #[test]
+fn the_loser_of_a_split_does_not_fence_the_winner() {
+    let head = Fake::default();
+    let fence = |from: &str, plug: &str| {
+        let machine = Machine {
+            initiators: vec![format!("iqn.x:{from}")],
+            boot: None,
+        };
+        let text = format!("action=reboot\ndomain=prod\nplug={plug}");
+        act_on(&machine, &text, &[&head])
+    };
+    fence("a", "b").unwrap();
+    let error = fence("b", "a").unwrap_err();
+    assert!(error.contains("the fenced member b"), "{error}");
+    assert_eq!(*head.fenced.lock().unwrap(), [("b".to_owned(), true)]);
+    // A cluster whose members are all fenced must be able to start with one of them.
+    fence("operator", "a").unwrap();
+    fence("b", "a").unwrap();
+}
+
+#[test]
 fn off_is_what_is_proven_everywhere() {
     let (one, two) = (Fake::default(), Fake::default());
     let heads = [&one, &two];
