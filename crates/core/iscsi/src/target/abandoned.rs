@@ -135,6 +135,22 @@ impl Connection {
         }
     }
 
+    /// The Target Transfer Tag of a challenge that was sent and is unanswered.
+    pub(super) fn challenge_ttt(&self) -> Option<u32> {
+        match self.liveness.challenge {
+            Some(Challenge::Sent(ttt)) => Some(ttt),
+            _ => None,
+        }
+    }
+
+    /// Sends the ping of an unanswered challenge again. Linux drops a ping that arrives after the login, but before iscsid has
+    /// started the connection.
+    pub(super) fn repeat_challenge(&mut self) {
+        if self.challenge_ttt().is_some() && !self.tasks.values().any(Task::sequence_open) {
+            self.send_ping();
+        }
+    }
+
     /// Whether a [challenge](Connection::challenge) is unanswered.
     pub fn is_challenged(&self) -> bool {
         self.liveness.challenge.is_some()

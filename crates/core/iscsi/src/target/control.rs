@@ -49,6 +49,7 @@ impl Connection {
             .set_itt(nop.itt())
             .set_ttt(pdu::RESERVED_TAG);
         self.send_copied(answer.0, echo);
+        self.repeat_challenge();
     }
 
     /// Sends a NOP-In ping now (RFC 7143 11.19), unless one is outstanding.
@@ -60,9 +61,9 @@ impl Connection {
         self.send_ping();
     }
 
-    /// Sends a NOP-In that asks for an answer, and returns its Target Transfer Tag.
+    /// Sends a NOP-In that asks for an answer, and returns its Target Transfer Tag. It repeats an unanswered challenge.
     pub(super) fn send_ping(&mut self) -> u32 {
-        let ttt = self.new_ttt();
+        let ttt = self.challenge_ttt().unwrap_or_else(|| self.new_ttt());
         let ping = pdu::NopIn::new()
             .set_flags(pdu::FINAL)
             .set_itt(pdu::RESERVED_TAG)

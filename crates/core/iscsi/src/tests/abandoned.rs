@@ -40,8 +40,8 @@ impl Session {
         self.cmd_sn - 1
     }
 
-    /// As libiscsi sends it: with a CmdSN of its own.
-    fn ping(&mut self) {
+    /// As libiscsi sends it: with a CmdSN of its own. Returns the tags of the pings that the target has sent since.
+    fn ping(&mut self) -> Vec<u32> {
         let number = self.number();
         let nop = pdu::NopOut::new()
             .set_flags(pdu::FINAL)
@@ -49,7 +49,10 @@ impl Session {
             .set_ttt(pdu::RESERVED_TAG)
             .set_cmd_sn(number);
         let _ = self.raw.send(nop.0, &[]);
-        self.raw.all();
+        let sent = self.raw.all();
+        let nops = sent.iter().filter(|it| it.opcode() == pdu::NopIn::OPCODE);
+        let tags = nops.map(|it| pdu::NopIn(it.header).ttt());
+        tags.filter(|ttt| *ttt != pdu::RESERVED_TAG).collect()
     }
 
     fn write(&mut self) {
@@ -131,6 +134,20 @@ fn the_timer_ends_a_silent_session_and_drops_what_was_not_delivered() {
 }
 
 #[test]
+fn a_challenge_that_the_initiator_has_dropped_is_repeated_when_either_side_pings() {
+    let mut session = Session::new(OPEN_ISCSI);
+    let dropped = session.challenge();
+    session.write();
+    assert_eq!(session.ping(), [dropped]);
+    session.raw.target.ping(session.raw.now);
+    assert_eq!(pdu::NopIn(session.raw.one().header).ttt(), dropped);
+    assert_eq!(session.commands(), 0);
+    session.answer(dropped);
+    assert_eq!(session.commands(), 1);
+    assert!(session.ping().is_empty());
+}
+
+#[test]
 fn a_challenged_session_can_still_log_out() {
     let mut session = Session::new(LIBISCSI);
     session.challenge();
@@ -202,7 +219,7 @@ proptest! {
                     session.write();
                     waiting += 1;
                 }
-                Step::Ping => session.ping(),
+                Step::Ping => drop(session.ping()),
                 Step::Challenge => {
                     tags.push(session.challenge());
                     is_proven = false;
