@@ -11,6 +11,7 @@ import time
 
 BLOCK = 4096
 PLACES = 64
+REST_S = float(sys.argv[2])
 
 disk = os.open(sys.argv[1], os.O_RDWR | os.O_DIRECT | os.O_DSYNC)
 block = mmap.mmap(-1, BLOCK)
@@ -37,3 +38,5 @@ while True:
         os.rename("new", "answer")
         os.remove("ask")
         longest = 0.0
+    if REST_S:
+        time.sleep(REST_S)

@@ -1,5 +1,5 @@
 //! The guests' disk image: debootstrap's minimal Debian, then `apt-get` in a chroot, then an ext4 file.
-//! Cached under `.cache/vm` or `.cache/vm-small`, in a folder named by a hash of everything that goes into it.
+//! Cached under `.cache/vm`, `.cache/vm-small` or `.cache/vm-13`, in a folder named by a hash of everything that goes into it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,12 +13,14 @@ use crate::process::{command, run, run_within, write_program};
 
 const PACKAGES: &str = include_str!("../../e2e/vm/packages.txt");
 const MORE_PACKAGES: &str = include_str!("../../e2e/vm/more-packages.txt");
+const PACKAGES_13: &str = include_str!("../../e2e/vm/debian13-packages.txt");
+const FINISH_13: &str = include_str!("../../e2e/vm/debian13.sh");
 const INIT: &str = include_str!("../../e2e/vm/init");
 const SERVICE: &str = include_str!("../../e2e/vm/rf.service");
 const MULTIPATH: &str = include_str!("../../e2e/vm/multipath.conf");
 /// Counted up when this file changes what it builds.
 const RECIPE_VERSION: u32 = 7;
-const SIZE_MIB: u32 = 1800;
+const SIZE_MIB: u32 = 2400;
 const LIMIT: Duration = Duration::from_secs(1500);
 /// Drivers of the kernel package that no guest can meet; they would be half of the image.
 const UNUSED_DRIVERS: &[&str] = &[
@@ -48,7 +50,7 @@ pub struct Image {
     pub kernel: PathBuf,
     /// Its initramfs.
     pub initrd: PathBuf,
-    /// Root file system; guests open it with a snapshot, so that it never changes.
+    /// Root file system. Guests open it with a snapshot, unless it comes from [`Image::lasting`].
     pub root: PathBuf,
     /// What the kernel starts, as its parameters say it.
     pub init: &'static str,
@@ -72,12 +74,28 @@ impl Image {
         self
     }
 
+    /// The same for one guest, whose changes to the root file system last from boot to boot. They are kept in `folder`.
+    ///
+    /// # Errors
+    /// `qemu-img` fails.
+    pub fn lasting(mut self, folder: &Path) -> Result<Self> {
+        let original = std::mem::replace(&mut self.root, folder.join("root.qcow2"));
+        let create = ["create", "-f", "qcow2", "-F", "raw", "-b"];
+        run(command("qemu-img", create).arg(original).arg(&self.root))?;
+        Ok(self)
+    }
+
     /// The full image, built when the cache does not have it. Building takes root and one to two minutes.
     ///
     /// # Errors
     /// Not root, or a step of the build fails.
     pub fn obtain() -> Result<Self> {
-        Self::cached("vm", &[PACKAGES, MORE_PACKAGES].concat())
+        Self::cached(
+            "vm",
+            &debian_sources()?,
+            &[PACKAGES, MORE_PACKAGES].concat(),
+            "",
+        )
     }
 
     /// The image of the gate. It has no cluster software, container runtime or fio, and is built sooner.
@@ -85,17 +103,28 @@ impl Image {
     /// # Errors
     /// As for [`Image::obtain`].
     pub fn obtain_small() -> Result<Self> {
-        Self::cached("vm-small", PACKAGES)
+        Self::cached("vm-small", &debian_sources()?, PACKAGES, "")
     }
 
-    fn cached(name: &str, packages: &str) -> Result<Self> {
-        let sources = debian_sources()?;
+    /// Debian 13 with systemd, PostgreSQL and cluster software.
+    ///
+    /// # Errors
+    /// As for [`Image::obtain`].
+    pub fn obtain_debian_13() -> Result<Self> {
+        let sources = of_release(debian_sources()?, "trixie");
+        let mut image = Self::cached("vm-13", &sources, PACKAGES_13, FINISH_13)?;
+        image.memory_mib = 1024;
+        Ok(image.with_systemd())
+    }
+
+    /// `finish` is a script that runs in the chroot at the end.
+    fn cached(name: &str, sources: &[Source], packages: &str, finish: &str) -> Result<Self> {
         let cache = checkout::root().join(".cache").join(name);
         // Others may want it at the same time.
         fs::create_dir_all(checkout::root().join(".cache"))?;
         let lock = fs::File::create(cache.with_extension("lock"))?;
         lock.lock()?;
-        let folder = cache.join(recipe_hash(&sources, packages));
+        let folder = cache.join(recipe_hash(sources, &[packages, finish].concat()));
         if !folder.exists() {
             ensure!(
                 rustix::process::geteuid().is_root(),
@@ -106,7 +135,7 @@ impl Image {
             }
             fs::create_dir_all(&cache)?;
             let work = cache.join("building");
-            build(&work, &sources, packages)?;
+            build(&work, sources, packages, finish)?;
             fs::rename(&work, &folder)?;
         }
         Ok(Self {
@@ -140,6 +169,14 @@ fn debian_sources() -> Result<Vec<Source>> {
         "apt knows no Debian package lists; run 'apt-get update' first"
     );
     Ok(sources)
+}
+
+/// The same mirrors for another release: `bookworm-security` becomes `trixie-security`.
+fn of_release(mut sources: Vec<Source>, release: &str) -> Vec<Source> {
+    for Source { codename, .. } in &mut sources {
+        codename.replace_range(..codename.find('-').unwrap_or(codename.len()), release);
+    }
+    sources
 }
 
 fn parse_sources(listing: &str) -> Vec<Source> {
@@ -178,7 +215,7 @@ fn recipe_hash(sources: &[Source], packages: &str) -> String {
         .collect()
 }
 
-fn build(work: &Path, sources: &[Source], packages: &str) -> Result<()> {
+fn build(work: &Path, sources: &[Source], packages: &str, finish: &str) -> Result<()> {
     let root = work.join("root");
     let settings = root.join("etc/dpkg/dpkg.cfg.d");
     fs::create_dir_all(&settings)?;
@@ -202,6 +239,7 @@ fn build(work: &Path, sources: &[Source], packages: &str) -> Result<()> {
     prepare_apt(&root, sources)?;
     install_packages(&root, packages)?;
     install_init(&root)?;
+    run_within(command("chroot", [&root]).args(["sh", "-c", finish]), LIMIT)?;
     for (prefix, name) in [("vmlinuz-", "vmlinuz"), ("initrd.img-", "initrd")] {
         let [oldest, newest] = oldest_and_newest(&root.join("boot"), prefix)?;
         fs::copy(oldest, work.join(name))?;
@@ -273,7 +311,7 @@ fn install_packages(root: &Path, packages: &str) -> Result<()> {
          echo COMPRESSLEVEL=1 > /etc/initramfs-tools/conf.d/compression\n\
          printf 'virtio_pci\\nvirtio_blk\\next4\\n' >> /etc/initramfs-tools/modules\n\
          apt-get -q install -y --no-install-recommends {}\n\
-         cd /tmp; apt-get -q download {}; for deb in *.deb; do dpkg -x $deb /; rm $deb; done\n\
+         cd /tmp; for name in {}; do apt-get -q download $name; dpkg -x *.deb /; rm *.deb; done\n\
          apt-get clean; rm -rf /var/lib/apt/lists/*",
         install.join(" "),
         unpack.join(" ")
@@ -326,6 +364,7 @@ mod tests {
         let here = parse_sources(LISTING);
         let elsewhere = parse_sources(&LISTING.replace("http://m", "http://n"));
         let trixie = parse_sources(&LISTING.replace("bookworm", "trixie"));
+        assert_eq!(of_release(here.clone(), "trixie"), trixie);
         let hash = recipe_hash(&here, PACKAGES);
         assert_eq!(hash, recipe_hash(&elsewhere, PACKAGES));
         assert_ne!(hash, recipe_hash(&trixie, PACKAGES));

@@ -85,8 +85,12 @@ impl Guest {
     ) -> Result<Self> {
         let name = format!("guest{number}");
         let initiator = format!("iqn.2026-11.dev.ringfence.test:{name}");
+        let format = match image.root.extension().is_some_and(|it| it == "qcow2") {
+            true => "qcow2,cache=unsafe",
+            false => "raw,snapshot=on",
+        };
         let root = format!(
-            "file={},format=raw,if=none,id=root,snapshot=on",
+            "file={},format={format},if=none,id=root",
             image.root.display()
         );
         let files = Files::new(folder, &name, disks, root);

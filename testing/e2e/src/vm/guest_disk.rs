@@ -8,7 +8,7 @@ use tools::process::{command, run};
 /// A disk that a guest has beside its root.
 #[derive(Debug, Clone)]
 pub enum GuestDisk {
-    /// An archive to be unpacked; the guest cannot write to it.
+    /// An archive or a file system; the guest cannot write to it.
     Archive(PathBuf),
     /// A raw image. The guest's flushes cost nothing: only the guest can lose its power.
     Raw(PathBuf),

@@ -17,9 +17,18 @@ pub struct Writer {
 impl Writer {
     /// Starts it on a disk of the guest.
     pub fn start(guest: &mut Guest, disk: &str) -> Result<Self> {
+        Self::start_with(guest, disk, 0.0)
+    }
+
+    /// The same with five writes a second, which leaves the guest's processor to other programs.
+    pub fn start_slow(guest: &mut Guest, disk: &str) -> Result<Self> {
+        Self::start_with(guest, disk, 0.2)
+    }
+
+    fn start_with(guest: &mut Guest, disk: &str, rest_s: f32) -> Result<Self> {
         guest.ok(&format!(
             "mkdir -p /run/writer && cd /run/writer && cat > writer.py << 'END'\n{WRITER}\nEND\n\
-             (setsid python3 writer.py {disk} > log 2>&1 &)"
+             (setsid python3 writer.py {disk} {rest_s} > log 2>&1 &)"
         ))?;
         let mut writer = Writer { written: 0 };
         writer.longest_pause(guest)?;
