@@ -147,17 +147,15 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
     }
     warn(context, &device);
     start(context, args, &device.name).map_err(|failure| match failure.kind {
-        FailureKind::Refused if failure.code == Code::NoSpace => failure.advise(format!(
-            "device {} holds {}; repeat the command with a larger disk. The new device {} stays in the pool",
-            old.name,
-            HumanSize(old.used_bytes),
-            device.name
-        )),
         FailureKind::Refused => Failure {
             message: format!(
-                "{}. The new device {} stays in the pool: repeat the command to use it, or run '{}' and '{}'",
+                "{}. The new device {} stays in the pool: repeat the command {}, or run '{}' and '{}'",
                 failure.message,
                 device.name,
+                match failure.code {
+                    Code::NoSpace => "with a larger disk",
+                    _ => "to use it",
+                },
                 advice::command!("device evacuate {}", device.name),
                 advice::command!("device remove {}", device.name)
             ),

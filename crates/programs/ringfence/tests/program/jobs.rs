@@ -148,6 +148,7 @@ fn a_volume_that_is_created_while_a_disk_is_down_gets_its_copy_from_a_job() {
 fn a_refused_replacement_says_that_the_new_disk_stays() {
     let daemon = daemon();
     daemon.json(&["volume", "grow", "v", "+64M"]);
+    // It is larger than the data, but has no room for its own label and configuration too.
     let small = daemon.path("small.img");
     let refusal = daemon.fails(
         6,
@@ -156,7 +157,7 @@ fn a_refused_replacement_says_that_the_new_disk_stays() {
             "replace",
             "d1",
             "--size",
-            "64M",
+            "98M",
             "--path",
             text(&small),
         ],
