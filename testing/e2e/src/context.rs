@@ -14,7 +14,7 @@ use crate::targets::tgt::Tgt;
 use crate::targets::{Target, TargetKind, loopback_portals};
 
 /// The suite looks at a SANITIZE while it goes on; on its 32 MiB volume this makes one last eight seconds.
-const SANITIZE_RATE: &str = "4M";
+pub(crate) const SANITIZE_RATE: &str = "4M";
 const MEMORY: &str = "/dev/shm";
 const MEMORY_NEEDED_BYTES: u64 = 2 << 30;
 const DEFAULT_SEED: u64 = 1;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -12,18 +13,23 @@ use crate::targets::layout::Layout;
 use crate::targets::{Target, TargetKind};
 use tools::process::{command, finish, tail};
 
+/// The suite's program.
+pub const PROGRAM: &str = "iscsi-test-cu";
 const SKIPS: &str = include_str!("../libiscsi-skips.txt");
 const FAULTS: &str = include_str!("../libiscsi-faults.txt");
 /// Only a suite that hangs reaches this limit. It is below the limit of the step.
 const LIMIT: Duration = Duration::from_secs(1700);
 /// The longest command of the suite has 65,536 blocks. It leaves that command out on a smaller volume.
-const SIZE_MIB: u32 = 32;
+pub const SIZE_MIB: u32 = 32;
 /// With fewer tests than this the suite has not run: libiscsi 1.19 has 230.
 const TESTS_AT_LEAST: usize = 200;
 
 /// What the whole suite says of its test for write-protected disks, which has a run of its own.
 const READ_ONLY_SKIP: &str =
     "ReadOnly.ReadOnlySBC: Logical unit is not write-protected. Skipping test.";
+
+/// What a test of libiscsi 1.20 says if the test before it has closed the session.
+const NO_SESSION_SKIP: &str = ": Not an iSCSI device. Skipping test";
 
 /// What a run of the suite said.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -144,16 +150,42 @@ fn whole_suite(context: &Context, layout: Layout, block_size_bytes: u32) -> Resu
     let io = (block_size_bytes == 4096).then_some("epoll");
     let mut target = context.start_target_on(&folder, 2, layout, io)?;
     let lun = target.create_volume("suite", SIZE_MIB, block_size_bytes)?;
-    let report = run_suite(target.as_ref(), lun, &folder);
+    let urls = [0, 1].map(|portal| target.url(portal, lun));
+    let protect = || target.make_read_only("suite");
+    let report = run_whole(&installed, &urls, block_size_bytes, &folder, protect);
     target.check_running()?;
-    let mut report = report?;
-    // The one suite for disks that are write-protected, with a grant that makes this one so.
-    target.make_read_only("suite")?;
-    let read_only = run_part(target.as_ref(), lun, &folder, "ALL.ReadOnly")?;
+    report.with_context(|| target.log_tail())
+}
+
+fn installed() -> Command {
+    command::<&str>(PROGRAM, [])
+}
+
+/// Runs the whole suite on two paths of a volume. `protect` makes the volume read-only.
+///
+/// # Errors
+/// When a test fails, or skips without being in the list.
+pub fn run_whole(
+    program: &dyn Fn() -> Command,
+    urls: &[String; 2],
+    block_size_bytes: u32,
+    folder: &Path,
+    protect: impl FnOnce() -> Result<()>,
+) -> Result<String> {
+    let mut report = run_tests(program(), urls, folder, "ALL")?;
     ensure!(
-        read_only.tests == 1 && read_only.failed.is_empty() && read_only.skipped.is_empty(),
-        "on a volume granted ro: {read_only:?}"
+        report.tests >= TESTS_AT_LEAST,
+        "too few tests ran: {report:?}"
     );
+    for skip in report.skipped.clone() {
+        if let Some(test) = skip.strip_suffix(NO_SESSION_SKIP) {
+            passes_alone(program(), &urls[1], folder, test)?;
+            report.skipped.remove(&skip);
+        }
+    }
+    // The one suite for disks that are write-protected, with a grant that makes this one so.
+    protect()?;
+    passes_alone(program(), &urls[0], folder, "ReadOnly").context("on a volume granted ro")?;
     report.skipped.remove(READ_ONLY_SKIP);
     let known = known_lines(SKIPS, block_size_bytes);
     let faulty = known_lines(FAULTS, block_size_bytes);
@@ -165,11 +197,10 @@ fn whole_suite(context: &Context, layout: Layout, block_size_bytes: u32) -> Resu
         .collect();
     if !report.failed.is_empty() || !grown.is_empty() {
         bail!(
-            "{} tests, {} failed: {:#?}\nskipped but not in testing/e2e/libiscsi-skips.txt: {grown:#?}\n{}",
+            "{} tests, {} failed: {:#?}\nskipped but not in testing/e2e/libiscsi-skips.txt: {grown:#?}",
             report.tests,
             report.failed.len(),
-            report.failed,
-            target.log_tail()
+            report.failed
         );
     }
     Ok(format!(
@@ -200,41 +231,27 @@ pub fn run_suites(target: &dyn Target, lun: u16, folder: &Path, suites: &[&str])
 
 /// Runs a part of the suite with one portal.
 fn run_part(target: &dyn Target, lun: u16, folder: &Path, part: &str) -> Result<Report> {
-    let mut suite = command(
-        "iscsi-test-cu",
-        [
-            "--dataloss",
-            "--allow-sanitize",
-            &format!("--test={part}"),
-            &target.url(0, lun),
-        ],
-    );
-    suite.current_dir(folder);
-    parse(&finish(&mut suite, LIMIT)?.stdout)
+    run_tests(installed(), &[target.url(0, lun)], folder, part)
 }
 
-fn run_suite(target: &dyn Target, lun: u16, folder: &Path) -> Result<Report> {
-    let mut suite = command(
-        "iscsi-test-cu",
-        [
-            "--dataloss",
-            "--allow-sanitize",
-            "--test=ALL",
-            &target.url(0, lun),
-            &target.url(1, lun),
-        ],
-    );
-    suite.current_dir(folder);
-    let finished = finish(&mut suite, LIMIT)?;
-    std::fs::write(folder.join("iscsi-test-cu.log"), finished.text())?;
-    let report = parse(&finished.stdout).with_context(|| tail(&finished.text(), 30))?;
+/// Runs one test on one path.
+///
+/// # Errors
+/// When it fails or skips.
+pub fn passes_alone(program: Command, url: &str, folder: &Path, test: &str) -> Result<()> {
+    let report = run_tests(program, &[url.to_owned()], folder, &format!("ALL.{test}"))?;
     ensure!(
-        report.tests >= TESTS_AT_LEAST,
-        "only {} tests ran; the log ends with\n{}",
-        report.tests,
-        tail(&finished.text(), 30)
+        report.tests == 1 && report.failed.is_empty() && report.skipped.is_empty(),
+        "{test}: {report:?}"
     );
-    Ok(report)
+    Ok(())
+}
+
+fn run_tests(mut program: Command, urls: &[String], folder: &Path, tests: &str) -> Result<Report> {
+    program.args(["--dataloss", "--allow-sanitize", &format!("--test={tests}")]);
+    let finished = finish(program.args(urls).current_dir(folder), LIMIT)?;
+    std::fs::write(folder.join(format!("{tests}.log")), finished.text())?;
+    parse(&finished.stdout).with_context(|| tail(&finished.text(), 30))
 }
 
 /// Reads the suite's own listing: `Suite: S`, `  Test: T ...` and, until the next of these, what the test said. The

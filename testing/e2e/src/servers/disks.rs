@@ -14,7 +14,7 @@ use crate::heads::network::{NETWORKS, POOL_ADDRESS};
 use failing_files::{FailingFiles, Fault, HARD_DISK_RATE, Release};
 
 /// Before a power loss, flushes do not end for up to so many milliseconds. The writes of that time are lost.
-const UNFLUSHED_MS: u64 = 100;
+pub const UNFLUSHED_MS: u64 = 100;
 
 /// The disks of all machines. They must be mounted before a daemon starts, or it does not see them.
 pub struct Disks {
@@ -121,32 +121,44 @@ impl Trial {
     /// keep their unflushed writes.
     pub fn lose_power(&mut self, machines: &[usize]) -> Result<()> {
         self.guest.hurry(AROUND_A_FAULT);
-        let lab = &mut self.lab;
-        let disks = lab.disks.clone();
-        if let Some(disks) = &disks {
-            machines.iter().for_each(|it| disks.hold_flushes(*it));
-            std::thread::sleep(Duration::from_millis(self.random.below(UNFLUSHED_MS)));
-        }
-        machines
-            .iter()
-            .try_for_each(|machine| lab.machines[*machine].signal(Signal::STOP))?;
-        for machine in machines.iter().copied() {
-            lab.network.plug(NAMES[machine], &NETWORKS, false)?;
-            match &disks {
-                Some(disks) => {
-                    // It must not see the errors of its disks, and it cannot end while it waits for them.
-                    lab.machines[machine].signal(Signal::KILL)?;
-                    self.lost_writes += disks.power_cycle(machine, || lab.kill(machine))?;
-                }
-                None => lab.kill(machine)?,
-            }
-            lab.boot_again(machine)?;
-        }
+        self.lost_writes += self
+            .lab
+            .lose_power(machines, || self.random.below(UNFLUSHED_MS))?;
         Ok(())
     }
 }
 
 impl Lab {
+    /// The flushes of the machines hang for a time, and then they lose power. Returns how many writes their disks have lost.
+    pub fn lose_power(
+        &mut self,
+        machines: &[usize],
+        unflushed_ms: impl FnOnce() -> u64,
+    ) -> Result<usize> {
+        let mut lost_writes = 0;
+        let disks = self.disks.clone();
+        if let Some(disks) = &disks {
+            machines.iter().for_each(|it| disks.hold_flushes(*it));
+            std::thread::sleep(Duration::from_millis(unflushed_ms()));
+        }
+        machines
+            .iter()
+            .try_for_each(|machine| self.machines[*machine].signal(Signal::STOP))?;
+        for machine in machines.iter().copied() {
+            self.network.plug(NAMES[machine], &NETWORKS, false)?;
+            match &disks {
+                Some(disks) => {
+                    // It must not see the errors of its disks, and it cannot end while it waits for them.
+                    self.machines[machine].signal(Signal::KILL)?;
+                    lost_writes += disks.power_cycle(machine, || self.kill(machine))?;
+                }
+                None => self.kill(machine)?,
+            }
+            self.boot_again(machine)?;
+        }
+        Ok(lost_writes)
+    }
+
     /// The disks of the long step.
     pub fn disks(&self) -> Result<&Disks> {
         self.disks.as_deref().context("disks with a write cache")

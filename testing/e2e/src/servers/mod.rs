@@ -19,6 +19,7 @@ pub mod platforms;
 mod restores;
 mod round;
 pub mod setup;
+pub mod software;
 mod thin;
 mod upgrade;
 mod way_back;

@@ -14,7 +14,7 @@ use crate::vm::writer::{Pauses, Writer};
 const GUIDE: &str = include_str!("../../../../../docs/operators/multipath.md");
 
 /// The file whose first line in the guide is `first`.
-fn file_of_guide(first: &str) -> Result<String> {
+pub fn file_of_guide(first: &str) -> Result<String> {
     let (_, rest) = GUIDE
         .split_once(&format!("    # {first}\n"))
         .with_context(|| format!("{first} in the guide"))?;
@@ -26,7 +26,7 @@ fn file_of_guide(first: &str) -> Result<String> {
 }
 
 /// The commands of `volume connection` that begin with `program`.
-fn commands(lab: &Lab, volume: &str, program: &str) -> Result<String> {
+pub fn commands(lab: &Lab, volume: &str, program: &str) -> Result<String> {
     let text = lab.machines[0].cli_ok(&["volume", "connection", volume])?;
     let lines = Vec::from_iter(
         text.lines()

@@ -1,7 +1,7 @@
 //! Two servers without a pool address, whose guests have a path to each. Their witness has no open port.
 
 mod client;
-mod linux;
+pub(super) mod linux;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -125,7 +125,7 @@ impl Lab {
     }
 
     /// The registrations and the reservation of a volume, without the state of their sessions.
-    fn keys_of(&self, volume: &str) -> Result<String> {
+    pub(super) fn keys_of(&self, volume: &str) -> Result<String> {
         let keys = self.machines[self.wait_until_well()?.head].cli_json(&["keys", volume])?;
         let registered = items(&keys["registrations"])
             .map(|it| format!("{} {} {}", it["initiator"], it["target_port"], it["key"]));
