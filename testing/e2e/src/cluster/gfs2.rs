@@ -7,10 +7,9 @@ use anyhow::{Result, bail, ensure};
 
 use super::lab::{Cluster, NODES};
 use super::pacemaker::{Agent, Pacemaker};
-use super::records;
 use super::story::{self, Fate, Software};
+use super::{files, records};
 
-const FILES: &str = include_str!("../../vm/cluster/rf-files");
 const VOLUME: &str = "files";
 const VOLUME_MIB: u32 = 192;
 /// The one that is paused, and stays as it is to the end.
@@ -65,16 +64,16 @@ impl Software for Gfs2 {
 
     fn recovered(&self, cluster: &mut Cluster, loser: usize, durable: u64) -> Result<()> {
         for index in (0..NODES).filter(|&index| index != loser) {
-            let then = durable_files(cluster, index)?;
+            let then = files::durable(&mut cluster.guests[index])?;
             let name = cluster.guests[index].name.clone();
             cluster.wait_for(
                 &format!("{name} to go on in the file system"),
                 60,
-                |cluster| Ok((durable_files(cluster, index)? > then + 1).then_some(())),
+                |cluster| Ok((files::durable(&mut cluster.guests[index])? > then + 1).then_some(())),
             )?;
         }
         let witness = usize::from(loser == 0);
-        let last = verify_files(cluster, witness, loser)?;
+        let last = files::verify(&mut cluster.guests[witness], loser)?;
         ensure!(
             last >= durable,
             "file {durable} of node {} was durable before it was lost, and the last is {last}",
@@ -88,7 +87,7 @@ impl Software for Gfs2 {
     }
 
     fn durable(&self, cluster: &mut Cluster, index: usize) -> Result<u64> {
-        durable_files(cluster, index)
+        files::durable(&mut cluster.guests[index])
     }
 }
 
@@ -98,7 +97,7 @@ impl Gfs2 {
         if guest.run("mountpoint -q /mnt")?.code == 0 {
             return Ok(());
         }
-        guest.put("/usr/sbin/rf-files", "755", FILES)?;
+        guest.put("/usr/sbin/rf-files", "755", files::PROGRAM)?;
         let mounted = guest.run_within(
             &format!(
                 "mount -t gfs2 {} /mnt && (setsid rf-files {} >/run/rf-files.log 2>&1 </dev/null &)",
@@ -189,7 +188,7 @@ struct Cloned {
 impl Cloned {
     fn take(cluster: &mut Cluster) -> Result<Self> {
         let durable = (0..NODES)
-            .map(|index| Ok((index, durable_files(cluster, index)?)))
+            .map(|index| Ok((index, files::durable(&mut cluster.guests[index])?)))
             .collect::<Result<_>>()?;
         cluster
             .storage
@@ -227,7 +226,7 @@ impl Cloned {
             mounted.text
         );
         for &(owner, durable) in &self.durable {
-            let last = verify_files(cluster, 0, owner)?;
+            let last = files::verify(&mut cluster.guests[0], owner)?;
             ensure!(
                 last >= durable,
                 "the clone lacks file {durable} of node {}",
@@ -261,27 +260,4 @@ fn start_dlm(cluster: &mut Cluster, index: usize) -> Result<()> {
         20,
         "dlm_tool status; dmesg | tail -n 20",
     )
-}
-
-/// The number of the last file that a node knows to be durable.
-fn durable_files(cluster: &mut Cluster, index: usize) -> Result<u64> {
-    let text = cluster.guests[index].ok("cat /run/rf-files")?;
-    // The file is emptied and then written: it may be caught in between.
-    Ok(text.trim().parse().unwrap_or(0))
-}
-
-/// Reads all files of a node on another one and compares content and name; returns the highest number.
-fn verify_files(cluster: &mut Cluster, reader: usize, owner: usize) -> Result<u64> {
-    let folder = format!("/mnt/node{}", owner + 1);
-    let script = format!(
-        "set -e; cd {folder}; ls | sed 's/^[0-9]*-\\(.*\\)$/\\1  &/' | sha256sum -c --quiet >&2; ls | sed 's/-.*//' | sort -n | tail -n 1"
-    );
-    let answer = cluster.guests[reader].run_within(&script, Duration::from_secs(60))?;
-    ensure!(
-        answer.code == 0,
-        "files of node {}: {}",
-        owner + 1,
-        answer.text
-    );
-    Ok(answer.text.trim().parse()?)
 }

@@ -1,7 +1,9 @@
 //! Clusters of three guests that share volumes, on a network of their own: nodes that are cut off, stopped or killed are
 //! fenced, and records on the volumes prove that nothing of theirs came after.
 
+pub(crate) mod certificates;
 mod domain;
+pub(crate) mod files;
 mod gfs2;
 mod lab;
 mod node;
@@ -19,6 +21,7 @@ use anyhow::{Result, ensure};
 
 use lab::Cluster;
 use pacemaker::Agent;
+pub(crate) use pacemaker::cache_metadata;
 use storage::Kind;
 
 use crate::context::Context;

@@ -5,16 +5,23 @@ use anyhow::{Result, ensure};
 use super::domain;
 use super::lab::{Cluster, NODES};
 use super::story::{self, Software};
+use crate::vm::guest::Guest;
 
 const COROSYNC: &str = include_str!("../../vm/cluster/corosync.conf");
 const FENCE_SCSI: &str = include_str!("../../vm/cluster/fence_scsi.xml");
 const FENCE_RINGFENCE: &str = include_str!("../../vm/cluster/fence_ringfence.xml");
 const ALERTS: &str = include_str!("../../vm/cluster/alerts.xml");
 const ALERT: &str = include_str!("../../vm/cluster/alert");
-const QUICK_METADATA: &str = include_str!("../../vm/cluster/fence_scsi");
-/// Moves the real agent aside, once, and stores its metadata for [`QUICK_METADATA`].
-const KEEP_METADATA: &str = "real=/usr/lib/rf-agents/fence_scsi; [ -s $real.xml ] || \
-    { install -D /usr/sbin/fence_scsi $real && $real -o metadata > $real.xml; }";
+const QUICK_METADATA: &str = include_str!("../../vm/cluster/quick-metadata");
+
+/// Moves a fence agent aside, once, and puts a script in its place that has its metadata ready.
+pub fn cache_metadata(guest: &mut Guest, agent: &str) -> Result<()> {
+    guest.ok(&format!(
+        "real=/usr/lib/rf-agents/{agent}; [ -s $real.xml ] || \
+         {{ install -D /usr/sbin/{agent} $real && $real -o metadata > $real.xml; }}"
+    ))?;
+    guest.put(&format!("/usr/sbin/{agent}"), "755", QUICK_METADATA)
+}
 
 /// Which agent fences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,10 +58,7 @@ impl Software for Pacemaker {
         let guest = &mut cluster.guests[index];
         match self.agent {
             Agent::Ringfence => drop(guest.ok("tar -C / -xf /dev/vdb")?),
-            Agent::Scsi => {
-                guest.ok(KEEP_METADATA)?;
-                guest.put("/usr/sbin/fence_scsi", "755", QUICK_METADATA)?;
-            }
+            Agent::Scsi => cache_metadata(guest, "fence_scsi")?,
         }
         guest.put("/etc/corosync/corosync.conf", "644", COROSYNC)?;
         guest.put("/usr/sbin/rf-alert", "755", ALERT)?;

@@ -1,7 +1,7 @@
 //! What the guests of a cluster need of ringfence: its binaries and a certificate, as a disk.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -36,22 +36,7 @@ impl Tools {
         let node = context.static_node()?;
         let root = folder.join("tools");
         let certificates = folder.join("certificates");
-        let program = binary.display().to_string();
-        let issue = |options: &[&str]| {
-            let mut certificate = command(&program, ["certificate", options[0]]);
-            run(certificate.arg(&certificates).args(&options[1..]))
-        };
-        issue(&["init"])?;
-        let address = api.to_string();
-        issue(&["issue", "head", "--role", "head", "--address", &address])?;
-        issue(&[
-            "issue",
-            "node",
-            "--role",
-            "fence",
-            "--domain",
-            super::domain::NAME,
-        ])?;
+        super::certificates::issue(binary, &certificates, &[api])?;
         for file in FILES {
             let place = root.join(file);
             let name = place.file_name().unwrap_or_default();
@@ -75,17 +60,6 @@ impl Tools {
 
     /// What the head is started with, to answer fence agents.
     pub fn serve_arguments(&self) -> Vec<String> {
-        let file = |name: &str| self.certificates.join(name).display().to_string();
-        let options = [
-            // An address of the pool comes and goes.
-            ("--api", Ipv4Addr::UNSPECIFIED.to_string()),
-            ("--tls-cert", file("head.pem")),
-            ("--tls-key", file("head.key")),
-            ("--tls-ca", file("ca.pem")),
-        ];
-        options
-            .into_iter()
-            .flat_map(|(option, value)| [option.to_owned(), value])
-            .collect()
+        super::certificates::serve_arguments(&self.certificates)
     }
 }

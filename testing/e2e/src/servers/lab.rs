@@ -95,6 +95,8 @@ pub struct Lab {
     pub hides_witness: bool,
     /// Whether daemons are started with an NVMe portal.
     pub has_nvme: bool,
+    /// Further options with which daemons are started.
+    pub more_options: Vec<String>,
     /// The machines that have left their first addresses. Their own portal is on loopback.
     pub renumbered: Vec<usize>,
     /// Whether the two servers may run different versions.
@@ -131,6 +133,7 @@ impl Lab {
             names_target: true,
             hides_witness: false,
             has_nvme: false,
+            more_options: Vec::new(),
             renumbered: Vec::new(),
             has_mixed_versions: false,
             has_killed: false,
@@ -159,6 +162,7 @@ impl Lab {
         if self.names_links {
             options.extend(["--link", san.as_str(), "--link", front.as_str()]);
         }
+        options.extend(self.more_options.iter().map(String::as_str));
         self.machines[machine].start_with(&options, &[])
     }
 
