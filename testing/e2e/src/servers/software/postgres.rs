@@ -74,6 +74,10 @@ fn split(scene: &mut Scene, bench: &mut Bench) -> Result<()> {
     pacemaker::wait_for_resource(scene, 0, "postgres")?;
     bench.connect(scene)?;
     scene.guests[1].ok("dmesg | grep 'reservation conflict'")?;
+    for volume in VOLUMES {
+        let keys = scene.head()?.cli_ok(&["keys", volume])?;
+        ensure!(!keys.contains("guest2"), "the loser has a key:\n{keys}");
+    }
     scene.reboot(1)?;
     scene.split(1, false)?;
     scene.connect(1, &VOLUMES)?;
