@@ -88,11 +88,11 @@ fn open_agent_ports(context: &Context, scene: &mut Scene) -> Result<String> {
         .map(|it| pool.network.head_address(it, "front").into());
     certificates::issue(context.ringfence()?, &folder, &addresses)?;
     pool.more_options = certificates::serve_arguments(&folder);
-    for server in pool.servers {
-        pool.shut_down(server)?;
-        pool.start_machine(server)?;
-        pool.wait_until_well()?;
-    }
+    // Health warns while only one server has these options.
+    let servers = pool.servers;
+    servers.iter().try_for_each(|it| pool.shut_down(*it))?;
+    servers.iter().try_for_each(|it| pool.start_machine(*it))?;
+    pool.wait_until_well()?;
     for name in ["node.pem", "node.key", "ca.pem"] {
         let text = std::fs::read_to_string(folder.join(name))?;
         scene.each(&format!(
