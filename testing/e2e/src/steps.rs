@@ -127,9 +127,12 @@ mod tests {
 
     use super::*;
 
+    /// These have not passed yet, so `steps.txt` leaves them out. Only `e2e run` starts them.
+    const UNPROVEN: [&str; 4] = ["gfs2-nvme", "node-multipath", "postgres", "sbd"];
+
     #[test]
     fn each_step_is_listed_once_with_its_load() {
-        let mut listed = BTreeSet::new();
+        let mut listed = BTreeSet::from(UNPROVEN);
         for line in include_str!("../steps.txt").lines() {
             let fields: Vec<&str> = line.split('\t').collect();
             let [name, load, _description] = fields[..] else {

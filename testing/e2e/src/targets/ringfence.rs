@@ -127,7 +127,8 @@ impl Ringfence {
         self
     }
 
-    /// Starts the daemon once with only these options of `serve` and these variables. It keeps its network and its host name.
+    /// Starts the daemon once with only these options of `serve` and these variables. It keeps its network, its host name
+    /// and its rate of SANITIZE.
     ///
     /// # Errors
     /// When it does not come up.
@@ -203,6 +204,10 @@ impl Ringfence {
     }
 
     fn launch(&mut self, mut serve: Command) -> Result<()> {
+        if let Some(rate) = self.sanitize_rate {
+            // libiscsi's test of it sleeps for a minute and answers no ping meanwhile.
+            serve.args(["--sanitize-rate", rate, "--nop-interval", "0"]);
+        }
         if let Some(name) = self.host_name.as_deref() {
             let boot = self.path(BOOT_ID);
             if !boot.exists() {
@@ -235,10 +240,6 @@ impl Ringfence {
             serve.args(["--io", io]);
         }
         serve.args(&self.more);
-        if let Some(rate) = self.sanitize_rate {
-            // libiscsi's test of it sleeps for a minute and answers no ping meanwhile.
-            serve.args(["--sanitize-rate", rate, "--nop-interval", "0"]);
-        }
         serve
     }
 }
