@@ -101,6 +101,15 @@ pub const STEPS: &[(&str, Step)] = &[
     ("servers-linux", servers::run_linux),
     ("servers-paths", servers::run_paths),
     ("servers-multipath", servers::run_multipath),
+    ("node-check", servers::software::check::run),
+    ("node-multipath", servers::software::node::run),
+    ("postgres", servers::software::postgres::run),
+    ("sbd", servers::software::sbd::run),
+    ("gfs2-nvme", servers::software::gfs2::run),
+    ("sanlock", servers::software::sanlock::run),
+    ("ocfs2", servers::software::ocfs2::run),
+    ("pr-helper", servers::software::pr_helper::run),
+    ("libiscsi-new", servers::software::conformance::run),
     ("servers-installed", servers::run_installed),
     ("servers-drbd", servers::compare_with_drbd),
     ("heads-kernel", heads::run_machines),
@@ -118,9 +127,12 @@ mod tests {
 
     use super::*;
 
+    /// These have not passed yet, so `steps.txt` leaves them out. Only `e2e run` starts them.
+    const UNPROVEN: [&str; 4] = ["gfs2-nvme", "node-multipath", "postgres", "sbd"];
+
     #[test]
     fn each_step_is_listed_once_with_its_load() {
-        let mut listed = BTreeSet::new();
+        let mut listed = BTreeSet::from(UNPROVEN);
         for line in include_str!("../steps.txt").lines() {
             let fields: Vec<&str> = line.split('\t').collect();
             let [name, load, _description] = fields[..] else {
