@@ -1,16 +1,16 @@
 //! Databases and cluster software in Debian 13 guests, on the pool of `docs/operators/start.md` with a path to each server.
 
-mod hold;
-mod lab;
 pub mod check;
 pub mod conformance;
-pub mod node;
-pub mod ocfs2;
-pub mod pr_helper;
-pub mod sanlock;
 pub mod gfs2;
 mod guide;
+mod hold;
+mod lab;
+pub mod node;
+pub mod ocfs2;
 mod pacemaker;
 mod pgbench;
 pub mod postgres;
+pub mod pr_helper;
+pub mod sanlock;
 pub mod sbd;

@@ -14,7 +14,8 @@ const LOAD: &str = "touch /run/durable; (set -e; n=0; name=$(hostname); until [ 
     sum=$(md5sum < /run/file); echo \"${sum%-}/mnt/$name.$n\" >> /run/durable; sleep 3
     done; touch /run/stopped) > /run/load.log 2>&1 &";
 
-/// Both guests create files in one directory during a failover. Then they are split, and the survivor replays the other's journal.
+/// Both guests create files in one directory during a failover. Then they are split, and the survivor replays the
+/// other's journal.
 pub fn run(context: &Context) -> Result<String> {
     Scene::run(context, "ocfs2", 2, |scene| {
         scene.volume("files", "128M")?;
