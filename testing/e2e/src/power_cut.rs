@@ -96,6 +96,7 @@ impl Machine {
             let address = self.address(u16::try_from(index)?)?;
             let mut client = Client::new(address, VOLUME_MIB << 20, seed ^ index as u64);
             client.fill().with_context(|| format!("filling {name}"))?;
+            client.unmap_only_if_zeroed()?;
             clients.push(client.without_flushes().silent_after(SILENCE));
         }
         let mut session = clients[0].address().log_in()?;

@@ -100,6 +100,7 @@ pub struct Client {
     work: Work,
     pace: Duration,
     flushes: bool,
+    unmaps: bool,
     patience: Duration,
 }
 
@@ -138,6 +139,7 @@ impl Client {
             work: Work::default(),
             pace: Duration::ZERO,
             flushes: true,
+            unmaps: true,
             patience: PATIENCE,
         }
     }
@@ -147,6 +149,18 @@ impl Client {
     pub fn without_flushes(mut self) -> Self {
         self.flushes = false;
         self
+    }
+
+    /// Sends no UNMAP, unless the volume promises that unmapped blocks read as zeroes (LBPRZ).
+    ///
+    /// # Errors
+    /// When the volume cannot be asked.
+    pub fn unmap_only_if_zeroed(&mut self) -> Result<()> {
+        let mut session = self.log_in()?;
+        self.unmaps = session
+            .read_capacity(self.address.unit())?
+            .unmapped_reads_zeroes;
+        Ok(session.logout()?)
     }
 
     /// Takes a command without an answer for so long for a lost connection: a machine that loses its power says nothing.
@@ -440,7 +454,7 @@ impl Client {
             fua: self.flushes && dice.is_multiple_of(16),
         };
         let (kind, cdb, data_out, data_in) = match dice {
-            0..50 => {
+            0..55 if dice < 50 || !self.unmaps => {
                 let data = self.ledger.begin_write(first, count);
                 (Kind::Write, Cdb::Write(transfer), data, 0)
             }
