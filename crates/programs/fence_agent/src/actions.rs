@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::commands;
-use api::failure::{Failure, FailureKind};
+use api::failure::{Code, Failure, FailureKind};
 use api::model::DomainMember;
 use api::names::host_and_port;
 use api::protocol::{Answer, Request, unexpected};
@@ -187,35 +187,6 @@ impl Machine {
     }
 }
 
-/// A fenced member still runs and reaches the heads. In a split of two nodes, it would fence the winner in return.
-///
-/// A head that does not answer here is no reason to refuse: what can be fenced is.
-fn refuse_if_fenced(
-    options: &Options,
-    machine: &Machine,
-    plug: &str,
-    heads: &mut [Box<dyn Head>],
-) -> Result<(), String> {
-    let request = Request::MemberList(commands::MemberList {
-        domain: options.domain.clone().unwrap_or_default(),
-    });
-    for answer in ask_each(heads, &request, options.login_timeout) {
-        let Ok(Answer::Members(members)) = answer else {
-            continue;
-        };
-        let fenced = || members.iter().filter(|one| one.fence.is_some());
-        if let Some(own) = fenced().find(|one| machine.is(one))
-            && !fenced().any(|one| one.member == plug)
-        {
-            return Err(format!(
-                "this computer is the fenced member {}, so it may not fence {plug}",
-                own.member
-            ));
-        }
-    }
-    Ok(())
-}
-
 /// Carries an action out on all heads. One that fails does not keep the others from being asked: what can be fenced is.
 pub(super) fn carry_out(
     options: &Options,
@@ -230,12 +201,12 @@ pub(super) fn carry_out(
     match options.action {
         Action::Metadata => Ok(Outcome::said(Vec::new())),
         Action::Off | Action::Reboot => {
-            refuse_if_fenced(options, machine, &plug, heads)?;
             let request = Request::Fence(commands::Fence {
                 domain,
                 member: plug.clone(),
                 methods: options.methods.clone(),
                 wait_ms: u64::try_from(options.power_timeout.as_millis()).unwrap_or(u64::MAX),
+                asked_by: machine.initiators.clone(),
             });
             let limit = options.power_timeout + MARGIN;
             let answers = ask_all(heads, &request, limit)?;
@@ -323,31 +294,34 @@ fn members(
     members.collect()
 }
 
-/// Asks a head. One of a version that does not know boots is asked without, and does what it always did.
+/// Asks a head. If its version does not know a field of the request, this warns and asks again without that field.
 fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<Answer, Failure> {
     let answer = head.ask(request.clone(), limit);
-    match (answer, request) {
-        (
-            Err(failure),
-            Request::Unfence(commands::Unfence {
-                domain,
-                member,
-                boot: Some(_),
-            }),
-        ) if client::older_daemon::unknown_word(&failure) == Some("boot") => {
-            eprintln!(
-                "fence_ringfence: {} runs an older version: it restores the access of {member} whether or not the guest was restarted",
-                head.name()
-            );
-            let request = Request::Unfence(commands::Unfence {
-                domain: domain.clone(),
-                member: member.clone(),
-                boot: None,
-            });
-            head.ask(request, limit)
+    let Err(failure) = &answer else {
+        return answer;
+    };
+    let unknown = client::older_daemon::unknown_word(failure);
+    let mut older = request.clone();
+    let effect = match &mut older {
+        Request::Unfence(it) if unknown == Some("boot") => {
+            it.boot = None;
+            format!(
+                "restores the access of {} whether or not the guest was restarted",
+                it.member
+            )
         }
-        (answer, _) => answer,
-    }
+        // A new standby gives that code when the active server is older.
+        Request::Fence(it) if unknown == Some("asked_by") || failure.code == Code::HeadTooOld => {
+            it.asked_by.clear();
+            format!("fences {} even if this computer is fenced", it.member)
+        }
+        _ => return answer,
+    };
+    eprintln!(
+        "fence_ringfence: {} runs an older version: it {effect}",
+        head.name()
+    );
+    head.ask(older, limit)
 }
 
 /// Asks all heads at once.

@@ -25,8 +25,10 @@ struct Fake {
     address: Option<IpAddr>,
     /// Where the heads of its pool are, which it serves.
     pool: Vec<IpAddr>,
-    /// It does not know of boots.
+    /// It knows neither `boot` nor `asked_by`.
     old: bool,
+    /// The initiators that asked for a fence.
+    askers: Arc<Mutex<Vec<String>>>,
     /// The boots that asked for access.
     boots: Arc<Mutex<Vec<Option<Uuid>>>>,
 }
@@ -99,13 +101,20 @@ impl Head for Fake {
                     member("b", state("b")),
                 ]))
             }
+            Request::Fence(it) if self.old && !it.asked_by.is_empty() => {
+                Err(client::older_daemon::reword(Failure::usage(
+                    "the request is not understood: unknown field `asked_by`, expected `domain`",
+                )))
+            }
             Request::Fence(commands::Fence {
+                asked_by,
                 domain,
                 member,
                 wait_ms,
                 ..
             }) => {
                 assert_eq!(wait_ms, 60_000);
+                self.askers.lock().unwrap().extend(asked_by);
                 fenced.push((member.clone(), true));
                 Ok(Answer::Fence(Fence {
                     domain,
@@ -285,23 +294,26 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
 }
 
 #[test]
-fn the_loser_of_a_split_does_not_fence_the_winner() {
-    let head = Fake::default();
-    let fence = |from: &str, plug: &str| {
-        let machine = Machine {
-            initiators: vec![format!("iqn.x:{from}")],
-            boot: None,
-        };
-        let text = format!("action=reboot\ndomain=prod\nplug={plug}");
-        act_on(&machine, &text, &[&head])
+fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
+    let machine = Machine {
+        initiators: vec!["iqn.x:a".into()],
+        boot: None,
     };
-    fence("a", "b").unwrap();
-    let error = fence("b", "a").unwrap_err();
-    assert!(error.contains("the fenced member b"), "{error}");
-    assert_eq!(*head.fenced.lock().unwrap(), [("b".to_owned(), true)]);
-    // A cluster whose members are all fenced must be able to start with one of them.
-    fence("operator", "a").unwrap();
-    fence("b", "a").unwrap();
+    let (new, old) = (
+        Fake::default(),
+        Fake {
+            old: true,
+            ..Fake::default()
+        },
+    );
+    act_on(
+        &machine,
+        "action=reboot\ndomain=prod\nplug=b",
+        &[&new, &old],
+    )
+    .unwrap();
+    assert_eq!(*new.askers.lock().unwrap(), ["iqn.x:a"]);
+    assert_eq!(*old.fenced.lock().unwrap(), [("b".to_owned(), true)]);
 }
 
 #[test]

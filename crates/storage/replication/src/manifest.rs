@@ -156,7 +156,7 @@ impl VolumeManifest {
         }
     }
 
-    /// Gives a replica the settings that follow. Durable writes stay, because the site may need them for itself.
+    /// Gives a replica the settings that follow. Durable writes and lasting keys stay, because the site may need them.
     pub(crate) fn apply_to(&self, record: &mut VolumeRecord) {
         // A source of 0.2.0 sends all grants as they are.
         record.grants = without_attachments(&self.grants);
@@ -165,6 +165,9 @@ impl VolumeManifest {
         record.limits = self.limits;
         if self.writes == Writes::Durable {
             record.writes = self.writes;
+        }
+        if self.persist == Persist::Always {
+            record.persist = self.persist;
         }
     }
 

@@ -361,6 +361,7 @@ impl Model for Cluster {
                     id,
                     member,
                     methods,
+                    by: None,
                 });
             }
             Step::Unfence(member) => {

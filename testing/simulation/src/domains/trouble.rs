@@ -115,6 +115,7 @@ impl World {
                         id,
                         member,
                         methods,
+                        by: None,
                     },
                 );
             }

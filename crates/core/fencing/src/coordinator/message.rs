@@ -27,6 +27,8 @@ pub enum Input {
         member: String,
         /// Methods to use instead of the member's own.
         methods: Option<Vec<Method>>,
+        /// The member that asks, if it is one. A fenced member cannot fence one that has access.
+        by: Option<String>,
     },
     /// A request to unfence a member.
     Unfence {
@@ -298,6 +300,14 @@ pub enum RequestError {
     )]
     SameBoot {
         /// The member.
+        member: String,
+    },
+    /// The loser of a split still runs, and asks to fence the winner.
+    #[error("{by} is fenced, so it may not fence {member}; restart {by}")]
+    AskerFenced {
+        /// The member that asks.
+        by: String,
+        /// The member that keeps its access.
         member: String,
     },
     /// The configuration could not be written.

@@ -160,7 +160,15 @@ impl Coordinator {
                 id,
                 member,
                 methods,
-            } => self.request(id, request::Wish::Fence { member, methods }),
+                by,
+            } => self.request(
+                id,
+                request::Wish::Fence {
+                    member,
+                    methods,
+                    by,
+                },
+            ),
             Input::Unfence {
                 id,
                 member,

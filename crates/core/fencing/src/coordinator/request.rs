@@ -23,6 +23,7 @@ pub(super) enum Wish {
     Fence {
         member: String,
         methods: Option<Vec<Method>>,
+        by: Option<String>,
     },
     Unfence {
         member: String,
@@ -44,7 +45,11 @@ impl Coordinator {
     pub(super) fn serve(&mut self, request: Request) {
         let Request { id, wish } = request;
         let served = match wish {
-            Wish::Fence { member, methods } => self.serve_fence(id, member, methods),
+            Wish::Fence {
+                member,
+                methods,
+                by,
+            } => self.serve_fence(id, member, methods, by),
             Wish::Unfence {
                 member,
                 incarnation,
@@ -61,6 +66,7 @@ impl Coordinator {
         id: Uuid,
         member: String,
         methods: Option<Vec<Method>>,
+        by: Option<String>,
     ) -> Result<(), RequestError> {
         self.domain.member(&member)?;
         if let Some(methods) = &methods {
@@ -79,6 +85,8 @@ impl Coordinator {
                 self.wait_for_fence(id, &member);
                 return Ok(());
             }
+        } else if let Some(by) = by.filter(|by| self.domain.is_fenced(by)) {
+            return Err(RequestError::AskerFenced { by, member });
         }
         let mut next = self.domain.clone();
         let epoch = self.next_epoch();

@@ -34,6 +34,7 @@ impl Event {
                     | Self::Service(
                         ServiceEvent::TokenExpires { .. }
                             | ServiceEvent::DirtyLimitSet { .. }
+                            | ServiceEvent::VolumePersistSet { .. }
                             | ServiceEvent::VolumeProtectionSet { .. }
                             | ServiceEvent::PoolVerifyRequested { .. }
                             | ServiceEvent::PoolVerified { .. }

@@ -120,6 +120,14 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// The keys of a volume now survive every reboot of the servers.
+    #[display("{volume}: persist set to always by {by}")]
+    VolumePersistSet {
+        /// The volume.
+        volume: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// An operator started or controlled the verification of the whole pool.
     #[display("verification of the pool {action} by {by}")]
     PoolVerifyRequested {

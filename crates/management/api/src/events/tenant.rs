@@ -20,7 +20,7 @@ const KINDS: &str = "boot-unknown chap-added chap-removed cleared domain-created
     tenant-changed tenant-created token-added token-removed \
     unregistered volume-checksums-set volume-created \
     volume-deleted volume-grown volume-labels-changed volume-limits-changed volume-not-served \
-    volume-protection-set volume-registrants-changed volume-renamed volume-served volume-writes-changed";
+    volume-persist-set volume-protection-set volume-registrants-changed volume-renamed volume-served volume-writes-changed";
 
 /// The kinds whose reason concerns only the tenant.
 const OWN_REASONS: [&str; 3] = ["login-refused", "session-ended", "snapshot-lost"];

@@ -181,6 +181,7 @@ fn requests_survive_the_wire() {
         Request::VolumeSet(commands::VolumeSet {
             checksums: Some(false),
             protected: None,
+            persist_always: false,
             by_tenant: false,
             labels: Default::default(),
             verify_every: None,
@@ -373,6 +374,7 @@ fn requests_survive_the_wire() {
             member: name(),
             methods: vec![],
             wait_ms: 1,
+            asked_by: vec![],
         }),
         Request::Unfence(commands::Unfence {
             domain: name(),

@@ -128,6 +128,7 @@ pub fn fence(context: &Context, args: FenceArgs) -> Result<(), Failure> {
         member: args.member,
         methods: args.methods,
         wait_ms: args.wait,
+        asked_by: Vec::new(),
     };
     let fence = context.ask(request)?;
     if let Some(warning) = fence.warning() {

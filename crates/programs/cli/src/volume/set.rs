@@ -48,6 +48,9 @@ pub struct Settings {
     /// Refuse every deletion and rollback of the volume, even with --force, until this is turned off
     #[arg(long, value_name = "on|off", num_args = 0..=1, default_missing_value = "on", hide_possible_values = true, value_parser = on_or_off)]
     pub protected: Option<bool>,
+    /// Keep reservations across a reboot of the servers, even if they were registered without APTPL. This cannot be turned off
+    #[arg(long, value_name = "WHEN")]
+    pub persist: Option<crate::new_volume::Persist>,
     /// At most this many commands per second, or 'none'
     #[arg(long, value_name = "N", value_parser = crate::limits::iops)]
     pub iops: Option<u64>,
@@ -85,6 +88,7 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         checksums,
         verify_every,
         protected,
+        persist,
         labels,
         remove_label,
         iops,
@@ -106,6 +110,7 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
         verify_every,
         protected,
         labels,
+        persist_always: persist.is_some(),
         by_tenant: false,
     };
     let volume = context.ask(request)?;
@@ -133,6 +138,8 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
                 volume.name
             )
         });
+        let persist =
+            persist.map(|_| format!("the keys of volume {} survive every reboot", volume.name));
         let warnings = volume
             .warnings
             .iter()
@@ -142,6 +149,7 @@ pub fn run(context: &Context, SetArgs { name, settings }: SetArgs) -> Result<(),
             .chain(others)
             .chain(checksums)
             .chain(protection)
+            .chain(persist)
             .chain(warnings)
             .collect::<Vec<_>>()
             .join("\n")

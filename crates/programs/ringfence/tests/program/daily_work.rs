@@ -167,3 +167,19 @@ fn a_protected_volume_is_neither_deleted_nor_rolled_back() {
     );
     assert_eq!(events(&daemon, "volume-protection-set").len(), 2);
 }
+
+#[test]
+fn an_existing_volume_can_keep_its_keys_across_reboots() {
+    let daemon = pool_of_two();
+    assert_eq!(
+        run(&daemon, "volume create v --size 1M")["persist"],
+        "aptpl"
+    );
+    shows(
+        &daemon,
+        "volume set v --persist always",
+        "survive every reboot",
+    );
+    assert_eq!(run(&daemon, "volume set v --iops 100")["persist"], "always");
+    assert_eq!(events(&daemon, "volume-persist-set").len(), 1);
+}

@@ -209,6 +209,18 @@ impl<D: BlockDevice> Pool<D> {
         .await
     }
 
+    /// Lets the keys of a volume survive every reboot. The private region needs no commit, because its opening reads the record.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub async fn volume_persist_always(&self, name: &str) -> Result<(), PoolError> {
+        self.set(name, |record| {
+            record.persist = pool_config::Persist::Always;
+            Ok(())
+        })
+        .await
+    }
+
     /// Replaces the labels of a volume.
     ///
     /// # Errors

@@ -9,6 +9,31 @@ use crate::domain::FenceCause;
 use uuid::Uuid;
 
 #[test]
+fn of_two_members_that_fence_each_other_at_once_only_the_first_succeeds() {
+    let fence = |number, by: &str, member: &str| Input::Fence {
+        id: id(number),
+        member: member.into(),
+        methods: None,
+        by: Some(by.into()),
+    };
+    let mut scene = Scene::without_quorum("AB");
+    // The second request arrives before the first is committed.
+    scene.coordinator.handle(fence(1, "A", "B"), 0);
+    scene.give(fence(2, "B", "A"));
+    assert!(matches!(scene.reply(1), Some(Reply::Fenced(_))));
+    assert!(matches!(
+        scene.reply(2),
+        Some(Reply::Refused(RequestError::AskerFenced { .. }))
+    ));
+    assert!(scene.durable.is_fenced("B") && !scene.durable.is_fenced("A"));
+
+    // A cluster whose members are all fenced must be able to start with one of them.
+    scene.fence(3, "A", None);
+    scene.give(fence(4, "B", "A"));
+    assert!(matches!(scene.reply(4), Some(Reply::Fenced(_))));
+}
+
+#[test]
 fn a_fence_is_answered_when_it_is_proven() {
     let mut scene = Scene::without_quorum("AB");
     scene.fence(1, "B", None);
@@ -197,6 +222,7 @@ fn a_fence_waits_for_an_unfence_in_flight() {
         id: id(number),
         member: "B".into(),
         methods: None,
+        by: None,
     };
     assert_eq!(step(&mut coordinator, fence(1), false).0, ["revoke"]);
     let unfence = Input::Unfence {

@@ -135,6 +135,7 @@ impl Scene {
             id,
             member,
             methods,
+            by: None,
         });
     }
 

@@ -171,8 +171,15 @@ commands! { $
         /// How long to wait for the proof. The fence continues even if the wait times out.
         #[serde(default = "usual::wait_ms")]
         wait_ms: u64,
+        /// The initiator names of the computer that asks. If it is a fenced member, it cannot fence one that has access.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        asked_by: Vec<String>,
     } -> model::Fence,
     route: POST "/domains/{domain}/members/{member}/fence", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.asked_by.is_empty() { 1 } else { 4 }
+        }
+
         fn only_local(&self) -> Option<&'static str> {
             self.methods.iter().any(is_stonith).then_some("fence agents (stonith:) can be chosen")
         }

@@ -181,6 +181,9 @@ commands! { $
         /// Whether every deletion and rollback of the volume is refused.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         protected: Option<bool>,
+        /// From now on, keys survive a reboot of the servers even without APTPL. This cannot be turned off.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        persist_always: bool,
         /// The labels to set. Null removes a label. Other labels stay.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         labels: BTreeMap<String, Option<String>>,
@@ -190,7 +193,7 @@ commands! { $
     } -> model::Volume,
     route: POST "/volumes/{name}/set", role: Volumes, runs_on: Serving, rules: {
         fn link_version(&self) -> u8 {
-            if self.protected.is_some() { 4 } else if self.checksums.is_some() { 3 } else { 1 }
+            if self.protected.is_some() || self.persist_always { 4 } else if self.checksums.is_some() { 3 } else { 1 }
         }
     };
 

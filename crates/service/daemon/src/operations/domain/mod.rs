@@ -222,9 +222,10 @@ fn wrong(error: &DomainError) -> Failure {
 fn refused(error: &RequestError) -> Failure {
     match error {
         RequestError::Domain(error) => wrong(error),
-        RequestError::Unproven { .. } | RequestError::SameBoot { .. } | RequestError::Busy => {
-            Failure::wrong_state(error.to_string())
-        }
+        RequestError::Unproven { .. }
+        | RequestError::SameBoot { .. }
+        | RequestError::AskerFenced { .. }
+        | RequestError::Busy => Failure::wrong_state(error.to_string()),
         RequestError::Commit(_) => Failure::failed(error.to_string()),
     }
 }

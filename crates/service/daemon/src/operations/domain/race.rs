@@ -9,7 +9,7 @@ use api::failure::{Failure, FailureKind};
 use api::model::{Domain, Fence, RaceOutcome, RaceVerdict};
 use api::protocol::{DomainRace, Sink};
 use fencing::coordinator::{Input, Reply};
-use fencing::{Claim, ClaimVerdict, Method};
+use fencing::{Claim, ClaimVerdict};
 use uuid::Uuid;
 
 use super::{
@@ -31,10 +31,7 @@ fn left(name: &str) -> Failure {
 
 api::handles! { Operations (self, operator, sink):
     DomainRace(claim) => self.fence_domains.domain_race(claim, operator, sink),
-    Fence { domain, member, methods, wait_ms } => {
-        let patience = Duration::from_millis(wait_ms);
-        self.fence_domains.fence(&domain, &member, methods, patience, operator, sink)
-    },
+    Fence(request) => self.fence_domains.fence(request, operator, sink),
     Unfence { domain, member, boot } => self.fence_domains.unfence(&domain, &member, boot, operator),
 }
 
@@ -99,13 +96,12 @@ impl DomainOps {
 
     pub(in crate::operations) fn fence(
         &self,
-        name: &str,
-        member: &str,
-        methods: Vec<Method>,
-        patience: Duration,
+        request: api::commands::Fence,
         operator: &Operator,
         sink: &dyn Sink,
     ) -> Result<Fence, Failure> {
+        let (name, member, methods) = (&*request.domain, &*request.member, request.methods);
+        let patience = Duration::from_millis(request.wait_ms);
         let running = self.domains.find(name)?;
         let domain = running.domain();
         domain.member(member).map_err(|error| wrong(&error))?;
@@ -118,10 +114,15 @@ impl DomainOps {
         let unknown = self.access.unknown_initiators(&domain, member);
         let id = Uuid::new_v4();
         running.asked_by(member, operator);
+        let by = request
+            .asked_by
+            .iter()
+            .find_map(|it| domain.member_of(&api::names::fold(it)));
         let input = Input::Fence {
             id,
             member: member.to_owned(),
             methods: (!methods.is_empty()).then_some(methods),
+            by: by.map(str::to_owned),
         };
         let answer = running.ask(id, None, input);
         let reply = wait(&running, id, &answer, patience, || sink.is_gone());

@@ -16,7 +16,9 @@ use crate::lookup;
 use crate::operations::Operations;
 
 api::handles! { Operations (self, operator, sink):
-    VolumeSet { name, writes, registrants, checksums, verify_every, iops, rate_bytes_per_second, protected, labels, by_tenant } => {
+    VolumeSet {
+        name, writes, registrants, checksums, verify_every, iops, rate_bytes_per_second, protected, persist_always, labels, by_tenant
+    } => {
         let follows_pool = verify_every.as_deref() == Some(VERIFY_WITH_POOL);
         let period = |text: &str| if follows_pool { Ok(None) } else { verify_period(text) };
         let settings = VolumeSettings {
@@ -25,7 +27,7 @@ api::handles! { Operations (self, operator, sink):
             bytes_per_second: api::limits::rate(rate_bytes_per_second)?,
             verify_every_s: verify_every.as_deref().map(period).transpose().map_err(Failure::usage)?,
         };
-        let changes = Changes { settings, registrants, checksums, protected, follows_pool, by_tenant };
+        let changes = Changes { settings, registrants, checksums, protected, persist_always, follows_pool, by_tenant };
         // Wrong labels change no setting, and a refused setting changes no label.
         if !labels.is_empty() {
             self.volumes.labels_after(&name, &labels)?;
@@ -54,6 +56,7 @@ struct Changes {
     registrants: Option<Registrants>,
     checksums: Option<bool>,
     protected: Option<bool>,
+    persist_always: bool,
     /// The volume's own schedule of verifications is removed in favour of the pool's.
     follows_pool: bool,
     by_tenant: bool,
@@ -65,6 +68,7 @@ impl Changes {
             && self.registrants.is_none()
             && self.checksums.is_none()
             && self.protected.is_none()
+            && !self.persist_always
     }
 }
 
@@ -161,6 +165,17 @@ impl VolumeOps {
         Ok(())
     }
 
+    fn persist_always(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
+        let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
+        self.threads
+            .run(move || async move { pool.volume_persist_always(&owned).await })?
+            .map_err(|error| explain(&error))?;
+        let (volume, by) = (name.to_owned(), operator.clone());
+        let event = api::events::ServiceEvent::VolumePersistSet { volume, by };
+        self.audit.log().record(Event::Service(event));
+        Ok(())
+    }
+
     fn volume_change(
         &self,
         name: &str,
@@ -172,6 +187,7 @@ impl VolumeOps {
             registrants,
             checksums,
             protected,
+            persist_always,
             follows_pool,
             by_tenant,
         } = changes;
@@ -201,6 +217,9 @@ impl VolumeOps {
         }
         if let Some(on) = protected {
             self.set_protected(name, on, operator)?;
+        }
+        if persist_always {
+            self.persist_always(name, operator)?;
         }
         if !has_settings {
             let mut described = self.described(&lookup::volume(&self.pool, name)?)?;

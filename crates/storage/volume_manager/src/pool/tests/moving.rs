@@ -87,6 +87,22 @@ fn without_an_export_elsewhere_is_a_reboot() {
 }
 
 #[test]
+fn keys_from_before_persist_always_survive_a_reboot() {
+    let world = world(&[64, 64, 64]);
+    block_on(async {
+        let pool = pool(&world, 3).await;
+        pool.volume_create(request("v", 4)).await.unwrap();
+        register(&pool, "v").await;
+        let before = keys(&pool, "v").await.registrants;
+        pool.volume_persist_always("v").await.unwrap();
+        drop(pool);
+        let other = open_elsewhere(&world, &[0, 1, 2]).await.unwrap();
+        assert!(!before.is_empty());
+        assert_eq!(keys(&other, "v").await.registrants, before);
+    });
+}
+
+#[test]
 fn a_failed_import_leaves_the_pool_empty() {
     let world = world(&[64, 64, 64]);
     block_on(async {

@@ -163,6 +163,7 @@ export function settings(volume) {
       registrants: form.text("registrants") === volume.registrants ? undefined : /** @type {Api["Registrants"]} */ (form.text("registrants")),
       verify_every: tenant() || form.text("verify") === verify ? undefined : form.text("verify") || "pool",
       checksums: tenant() || form.text("checksums") === checksums ? undefined : form.text("checksums") === "on",
+      persist_always: form.flag("persist") || undefined,
       labels: Object.fromEntries(keys.filter((key) => wanted.get(key) !== labels[key]).map((key) => [key, wanted.get(key) ?? null])),
     };
   };
@@ -173,6 +174,7 @@ export function settings(volume) {
     fields: [
       select("writes", "Writes are acknowledged", WRITES, { value: volume.writes }),
       select("registrants", "One registrant is", REGISTRANTS, { value: volume.registrants }),
+      volume.persist !== "always" && flag("persist", "Keep all registrations when the server reboots", "This cannot be turned off."),
       h("div", { class: "pair" }, limitFields(volume)),
       !tenant() && select("checksums", "Checksums", CHECKSUMS, { value: checksums }),
       !tenant() && text("verify", "Verify the copies every", { optional: true, example: "30d", value: verify, help: "Or never, or pool for the pool's schedule." }),
@@ -183,7 +185,7 @@ export function settings(volume) {
       const { writes, registrants, verify_every, checksums, labels } = changes(form);
       return [[
         "volume", "set", name, option("--writes", writes), option("--registrants", registrants), option("--verify-every", verify_every),
-        checksums !== undefined && ["--checksums", form.text("checksums")], limitsOf(form, volume).words,
+        checksums !== undefined && ["--checksums", form.text("checksums")], form.flag("persist") && ["--persist", "always"], limitsOf(form, volume).words,
         Object.entries(labels).map(([key, value]) => (value === null ? ["--remove-label", key] : ["--label", `${key}=${value}`])),
       ]];
     },
