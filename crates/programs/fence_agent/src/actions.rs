@@ -177,14 +177,15 @@ impl Machine {
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
         let mut members = heads.iter().flatten();
-        let is_it = members.any(|one| one.member == plug && self.is(one));
+        let is_it = members.any(|one| one.member == plug && has_any(one, &self.initiators));
         self.boot.filter(|_| is_it)
     }
+}
 
-    fn is(&self, member: &DomainMember) -> bool {
-        let mut own = self.initiators.iter().map(|name| api::names::fold(name));
-        own.any(|name| member.initiators.contains(&name))
-    }
+fn has_any(member: &DomainMember, initiators: &[String]) -> bool {
+    initiators
+        .iter()
+        .any(|name| member.initiators.contains(&api::names::fold(name)))
 }
 
 /// Carries an action out on all heads. One that fails does not keep the others from being asked: what can be fenced is.
@@ -312,8 +313,9 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
         }
         // A new standby gives that code when the active server is older.
         Request::Fence(it) if unknown == Some("asked_by") || failure.code == Code::HeadTooOld => {
+            refuse_if_fenced(head, it, limit)?;
             it.asked_by.clear();
-            format!("fences {} even if this computer is fenced", it.member)
+            "does not notice if two members fence each other at once".to_owned()
         }
         _ => return answer,
     };
@@ -322,6 +324,31 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
         head.name()
     );
     head.ask(older, limit)
+}
+
+/// The check that an older daemon does not make: a fenced member may not fence one that has access. Without an answer, the fence
+/// is tried.
+fn refuse_if_fenced(
+    head: &mut dyn Head,
+    fence: &commands::Fence,
+    limit: Duration,
+) -> Result<(), Failure> {
+    let request = Request::MemberList(commands::MemberList {
+        domain: fence.domain.clone(),
+    });
+    let Ok(Answer::Members(mut fenced)) = head.ask(request, limit) else {
+        return Ok(());
+    };
+    fenced.retain(|it| it.fence.is_some());
+    match fenced.iter().find(|it| has_any(it, &fence.asked_by)) {
+        Some(own) if fenced.iter().all(|it| it.member != fence.member) => {
+            Err(Failure::refused(format!(
+                "{} is fenced, so it may not fence {}",
+                own.member, fence.member
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Asks all heads at once.

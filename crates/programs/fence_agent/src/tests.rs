@@ -313,6 +313,12 @@ fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
     )
     .unwrap();
     assert_eq!(*new.askers.lock().unwrap(), ["iqn.x:a"]);
+    let loser = Machine {
+        initiators: vec!["iqn.x:b".into()],
+        boot: None,
+    };
+    let error = act_on(&loser, "action=reboot\ndomain=prod\nplug=a", &[&old]).unwrap_err();
+    assert!(error.contains("b is fenced"), "{error}");
     assert_eq!(*old.fenced.lock().unwrap(), [("b".to_owned(), true)]);
 }
 

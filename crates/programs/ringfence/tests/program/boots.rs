@@ -53,3 +53,41 @@ fn the_boot_that_was_fenced_is_refused_also_after_restarts_of_the_daemon() {
     assert!(events().contains("boot-unknown"), "{}", events());
     daemon.json(&["domain", "delete", "web"]);
 }
+
+#[test]
+fn of_two_members_that_fence_each_other_one_keeps_its_access() {
+    let daemon = Daemon::start();
+    daemon.add_device("d1", "128M");
+    daemon.json(&["volume", "create", "v", "--size", "16M"]);
+    daemon.json(&["domain", "create", "web", "--volumes", "v"]);
+    let initiator = |member: &str| format!("iqn.2026-11.com.example:{member}");
+    for member in ["vm1", "vm2"] {
+        daemon.json(&[
+            "domain",
+            "member",
+            "add",
+            "web",
+            member,
+            "--initiator",
+            &initiator(member),
+        ]);
+    }
+    let requests = [("VM1", "vm2"), ("VM2", "vm1")].map(|(by, member)| {
+        let request = commands::Fence {
+            domain: "web".into(),
+            member: member.into(),
+            methods: Vec::new(),
+            wait_ms: 60_000,
+            asked_by: vec![initiator(by)],
+        };
+        let state = daemon.state();
+        std::thread::spawn(move || Client::connect(&state).unwrap().ask(request).is_ok())
+    });
+    let has_won = requests.map(|it| it.join().unwrap());
+    let domain = daemon.json(&["domain", "show", "web"]);
+    assert_ne!(has_won[0], has_won[1]);
+    assert_eq!(
+        [1, 0].map(|it| domain["members"][it]["fence"].is_object()),
+        has_won
+    );
+}
