@@ -53,26 +53,6 @@ pub fn address(index: usize) -> String {
     format!("10.78.0.{}", 11 + index)
 }
 
-/// The indented block of a guide that begins with `start`.
-pub fn block_of_guide(guide: &str, start: &str) -> Result<String> {
-    let at = guide
-        .find(&format!("    {start}"))
-        .with_context(|| format!("{start} in the guide"))?;
-    let lines = guide[at..]
-        .lines()
-        .map(str::trim)
-        .take_while(|line| !line.is_empty());
-    Ok(Vec::from_iter(lines).join("\n"))
-}
-
-/// The command in a guide's running text that begins with `start`.
-pub fn command_of_guide<'a>(guide: &'a str, start: &str) -> Result<&'a str> {
-    guide
-        .split('`')
-        .find(|it| it.starts_with(start))
-        .with_context(|| format!("{start} in the guide"))
-}
-
 impl Scene {
     /// Sets up a pool without volumes, boots `count` guests, and runs the scenario.
     pub fn run(

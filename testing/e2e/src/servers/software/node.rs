@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::lab::{Scene, address, block_of_guide};
+use super::guide::block_of_guide;
+use super::lab::{Scene, address};
 use crate::context::Context;
 use crate::servers::lab::{eventually, items};
 use crate::vm::writer::Writer;

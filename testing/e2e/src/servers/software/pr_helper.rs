@@ -4,7 +4,8 @@
 
 use anyhow::{Result, ensure};
 
-use super::lab::{Scene, block_of_guide};
+use super::guide::block_of_guide;
+use super::lab::Scene;
 use crate::context::Context;
 use crate::vm::writer::Writer;
 

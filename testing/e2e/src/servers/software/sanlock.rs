@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::lab::{Scene, block_of_guide, command_of_guide};
+use super::guide::{block_of_guide, command_of_guide};
+use super::lab::Scene;
 use crate::context::Context;
 use crate::heads::network::HUB;
 use crate::vm::guest::Guest;
