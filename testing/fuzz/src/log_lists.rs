@@ -24,7 +24,7 @@ pub fn run(data: &[u8]) {
     let crc = crc32c::crc32c(&bytes[..508]);
     bytes[508..512].copy_from_slice(&crc.to_le_bytes());
 
-    let empty = encode_missed(VOLUME, 1, &Ranges::default());
+    let empty = encode_missed(VOLUME, 1, &Ranges::default(), None);
     let mut missed = [&empty[..32], &(runs.len() as u64).to_le_bytes()[..], runs].concat();
     damage(&mut missed[..HEADER_BYTES], &recipe[12..]);
     let crc = crc32c::crc32c(&missed[8..]);
@@ -39,7 +39,7 @@ pub fn run(data: &[u8]) {
     );
     assert!(lists.active().all(|bytes| !bytes.is_empty()));
     if let Some((sequence, ranges)) = &lists.missed {
-        let again = encode_missed(VOLUME, *sequence, ranges);
+        let again = encode_missed(VOLUME, *sequence, ranges, lists.exact);
         bytes[2 * ACTIVE_LIST_BYTES..][..again.len()].copy_from_slice(&again);
         assert_eq!(Lists::decode(&bytes, VOLUME).missed, lists.missed);
     }

@@ -204,7 +204,7 @@ impl VolumeRecord {
         if self.replica.is_some() || self.known_as.is_some() {
             needs.push(REPLICAS);
         }
-        if self.extent_bytes.is_some() {
+        if self.extent_bytes.is_some() || self.plexes.iter().any(|it| it.overflow.is_some()) {
             needs.push(EXTENT_LOG);
         }
         if self.padding_bytes > 0 {

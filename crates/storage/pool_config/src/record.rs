@@ -237,6 +237,9 @@ pub struct Plex {
     pub columns: Vec<Column>,
     /// Its intents of atomic writes and its region log, on a device of the plex.
     pub log: Extent,
+    /// Room for the missed ranges that do not fit into its log, on the same device. It is added when it is first needed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overflow: Option<Extent>,
     /// Whether it takes part in I/O.
     #[serde(flatten)]
     pub state: PlexState,
@@ -255,6 +258,7 @@ impl Plex {
             .iter()
             .flat_map(|column| &column.extents)
             .chain(std::iter::once(&self.log))
+            .chain(&self.overflow)
             .chain(self.checksums.iter().flat_map(|area| &area.extents))
     }
 

@@ -1,5 +1,5 @@
-//! Gives the region log of a volume its lists, once all servers are upgraded. A volume that no longer has a log stops needing
-//! them, so that older versions read its record again.
+//! Gives the region log of a volume its lists, once all servers are upgraded, and overflow areas when it needs them. A volume
+//! that no longer has a log loses both, so that older versions read its record again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use block::BlockDevice;
 use job_engine::Tasks;
 use uuid::Uuid;
 use volume::Volume;
-use volume_manager::Pool;
 use volume_manager::pool::keeper::Backoff;
-use volume_manager::pool::region_logs;
+use volume_manager::pool::region_logs::{self, overflow};
+use volume_manager::{Pool, PoolError};
 
 use super::task::Key;
 
@@ -38,7 +38,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
         volume.uuid(),
         region_logs::wanted_extent_bytes(pool, volume),
     );
-    if wanted == volume.record().extent_bytes {
+    if wanted == volume.record().extent_bytes && overflow::lacking(volume).is_empty() {
         return true;
     }
     if delays
@@ -60,16 +60,30 @@ async fn change_log_format<D: BlockDevice>(
     delays: &FormatDelays,
     volume: Arc<Volume<D>>,
 ) {
-    // No log is created or dropped under this lock.
-    let plexes = pool.change_plexes(&volume).await;
-    let wanted = region_logs::wanted_extent_bytes(pool, &volume);
-    let outcome = plexes
-        .commit_shared(move |record| record.extent_bytes = wanted)
-        .await;
+    let outcome = change(pool, &volume).await;
     let (uuid, mut delays) = (volume.uuid(), delays.0.borrow_mut());
     match outcome {
         Ok(()) => _ = delays.remove(&uuid),
         Err(_) => delays.entry(uuid).or_default().failed(pool.clock().now()),
     }
     pool.keeper().volume(uuid).log_format_failure = outcome.err().map(|error| error.to_string());
+}
+
+async fn change<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<(), Arc<PoolError>> {
+    if !overflow::lacking(volume).is_empty() {
+        return Ok(overflow::add(pool, volume).await?);
+    }
+    // No log is created or dropped under this lock.
+    let plexes = pool.change_plexes(volume).await;
+    let wanted = region_logs::wanted_extent_bytes(pool, volume);
+    let commit = plexes.commit_shared(move |record| {
+        record.extent_bytes = wanted;
+        if wanted.is_none() {
+            record.plexes.iter_mut().for_each(|it| it.overflow = None);
+        }
+    });
+    commit.await
 }

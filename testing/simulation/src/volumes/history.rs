@@ -313,6 +313,9 @@ fn look(life: &Life, random: &mut Random, boot: u64) {
             if volume.record().extent_bytes.is_some() && !volume.mirror().active().is_empty() {
                 *summary.interrupted.entry("log with lists").or_default() += 1;
             }
+            if volume.mirror().needs_overflow() {
+                *summary.interrupted.entry("full missed list").or_default() += 1;
+            }
         }
         for (kind, ..) in life.active.borrow().values() {
             *summary.interrupted.entry(kind).or_default() += 1;

@@ -351,6 +351,15 @@ pub fn old_log(volume: &str, reason: &str) -> Finding {
         .advise("make room in the pool's configuration or bring its devices back ('ringfence pool show'); the log is then converted within 5 minutes")
 }
 
+/// A copy has missed more writes than the log can list, and the pool could not add room for them.
+pub fn full_missed_list(volume: &str, reason: &str) -> Finding {
+    let what = format!(
+        "volume {volume} cannot store exactly which writes a copy has missed, so a restart would make its resync much longer ({reason})"
+    );
+    Finding::new("missed-list-full", volume, Level::Warning, what)
+        .advise("bring that copy back before you restart the active server, or make room; the pool tries again within 5 minutes")
+}
+
 fn configuration_space(pool: &Pool) -> Option<Finding> {
     let space = pool.config_space.as_ref()?;
     let what = match space.used_percent() {

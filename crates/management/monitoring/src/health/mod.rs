@@ -18,7 +18,7 @@ pub use differences::Differences;
 pub use inspections::{Inspected, Inspections};
 pub use judge::alerts::with_alerts;
 pub use judge::{
-    ChecksumFigures, Facts, Finding, Sharing, guests, is_well, judge, keys_shortage, old_log,
-    single_map,
+    ChecksumFigures, Facts, Finding, Sharing, full_missed_list, guests, is_well, judge,
+    keys_shortage, old_log, single_map,
 };
 pub use memory::Memory;

@@ -314,6 +314,9 @@ impl HealthOps {
         let old_logs = region_logs::unconverted(&self.pool).into_iter();
         findings
             .extend(old_logs.map(|(volume, reason)| monitoring::health::old_log(&volume, &reason)));
+        for (volume, reason) in region_logs::overflow::refused(&self.pool) {
+            findings.push(monitoring::health::full_missed_list(&volume, &reason));
+        }
         findings.extend(self.verification.verification_findings(Timestamp::now()));
         findings.extend(self.encryption.tiebreaker_finding()?);
         findings.extend(self.servers.address_findings());

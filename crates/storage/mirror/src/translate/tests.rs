@@ -87,6 +87,7 @@ fn plex(uuid: u128, device: u128, layout: PlexLayout, columns: &[Vec<u64>]) -> P
         layout,
         columns,
         log: extent(device, 1 << 40, 4096),
+        overflow: None,
         state: PlexState::Attached,
         replaces: None,
         checksums: None,

@@ -88,6 +88,7 @@ pub(super) fn plex(number: usize, disks: &[usize], bytes: u64) -> Plex {
         layout,
         columns,
         log: extent(disks[0], LOG_AT, PLEX_LOG_BYTES),
+        overflow: None,
         state: PlexState::Attached,
         replaces: None,
         checksums: None,

@@ -271,7 +271,11 @@ impl Placing<'_> {
         })
     }
 
-    fn private(&mut self, device: Uuid, length_bytes: u64) -> Result<Option<Extent>, PoolError> {
+    pub(super) fn private(
+        &mut self,
+        device: Uuid,
+        length_bytes: u64,
+    ) -> Result<Option<Extent>, PoolError> {
         self.taking.private(self.config, device, length_bytes)
     }
 
@@ -354,6 +358,7 @@ impl Placing<'_> {
                 .map(|extents| Column { extents })
                 .collect(),
             log,
+            overflow: None,
             state: PlexState::Attached,
             replaces: None,
             checksums: area_of(area),

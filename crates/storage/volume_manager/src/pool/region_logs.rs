@@ -7,6 +7,7 @@
 //! log and the write table. An operation that settles, repairs or copies on an older layout may still write data that it read
 //! earlier. The log is dropped when those layouts have drained.
 
+pub mod overflow;
 #[cfg(any(test, feature = "simulation"))]
 mod small;
 
@@ -14,6 +15,7 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use pool_config::{Change, PoolRecord, VolumeRecord};
+use volume::regions::overflow::OVERFLOW_BYTES;
 use volume::regions::{ACTIVE_BYTES, EXTENT_BYTES};
 use volume::{MIN_REGION_BYTES, Volume};
 
@@ -28,6 +30,7 @@ pub(super) struct LogSizes {
     extent_bytes: u64,
     least_region_bytes: u64,
     default_limit_bytes: u64,
+    overflow_bytes: u64,
 }
 
 impl Default for LogSizes {
@@ -36,6 +39,7 @@ impl Default for LogSizes {
             extent_bytes: EXTENT_BYTES,
             least_region_bytes: MIN_REGION_BYTES,
             default_limit_bytes: ACTIVE_BYTES,
+            overflow_bytes: OVERFLOW_BYTES,
         }
     }
 }

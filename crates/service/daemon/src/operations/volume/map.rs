@@ -73,6 +73,19 @@ impl VolumeOps {
         for plex in 0..map.plexes() {
             whole(&map, Area::Log { plex }, &devices, &mut extents);
         }
+        for (position, plex) in record.plexes.iter().enumerate() {
+            extents.extend(plex.overflow.map(|area| MapEntry {
+                region: MapRegion::Log,
+                checksums: false,
+                slab: None,
+                copy: copy(position),
+                column: None,
+                offset_bytes: plex.log.length_bytes,
+                length_bytes: area.length_bytes,
+                device: devices.name(area.device),
+                device_offset_bytes: area.offset_bytes,
+            }));
+        }
         checksum_areas(&map, &record, &devices, &mut extents);
         Ok(VolumeMap {
             volume: name.to_owned(),

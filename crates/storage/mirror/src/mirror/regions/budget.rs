@@ -33,6 +33,7 @@ pub struct ActiveBudget {
     limit_bytes: AtomicU64,
     used_bytes: AtomicU64,
     sector_extents: AtomicUsize,
+    listed_runs: AtomicUsize,
 }
 
 impl Default for ActiveBudget {
@@ -41,6 +42,7 @@ impl Default for ActiveBudget {
             limit_bytes: AtomicU64::new(ACTIVE_BYTES),
             used_bytes: AtomicU64::new(0),
             sector_extents: AtomicUsize::new(SECTOR_EXTENTS),
+            listed_runs: AtomicUsize::new(usize::MAX),
         }
     }
 }
@@ -64,6 +66,11 @@ impl ActiveBudget {
     /// Shortens the sectors of the active list, so that those of a small simulated volume overflow.
     pub fn set_sector_extents(&self, most: usize) {
         self.sector_extents.store(most.min(SECTOR_EXTENTS), Relaxed);
+    }
+
+    /// Shortens the missed list for the same purpose.
+    pub fn set_listed_runs(&self, most: usize) {
+        self.listed_runs.store(most, Relaxed);
     }
 }
 
@@ -104,6 +111,10 @@ impl Share {
     pub(super) fn is_tight(&self, bytes: u64) -> bool {
         self.bytes > 0
             && self.budget.used_bytes() + bytes + self.bytes / 2 > self.budget.limit_bytes() / 8 * 7
+    }
+
+    pub(super) fn listed_runs(&self) -> usize {
+        self.budget.listed_runs.load(Relaxed)
     }
 
     pub(super) fn sector_extents(&self) -> usize {

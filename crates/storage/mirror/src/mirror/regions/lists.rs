@@ -4,9 +4,11 @@
 //! loses no extent that it did not remove. Both copies are always written, and one intact copy of a sector is enough.
 //!
 //! The *missed list* has the ranges in which stale plexes may differ. Its two copies are written in turn. The active list names
-//! the version that it relies on, so an older one is never taken for it.
+//! the version that it relies on, so an older one is never taken for it. If it had to close gaps, it can refer to the exact
+//! ranges in an [overflow area](super::overflow).
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::ops::{Range, RangeInclusive};
 
 use block::{SECTOR_BYTES, aligned_buffer};
@@ -15,6 +17,7 @@ use uuid::Uuid;
 
 use super::Ranges;
 use super::log_page::{LOG_BYTES, LOG_OFFSET, PAGE_BYTES};
+use super::overflow::Reference;
 
 /// Sectors of the active list.
 pub const ACTIVE_SECTORS: usize = 16;
@@ -37,6 +40,7 @@ const ACTIVE_MAGIC: u32 = u32::from_le_bytes(*b"RFRA");
 const MISSED_MAGIC: u32 = u32::from_le_bytes(*b"RFRM");
 /// Both lists have headers of this length.
 const HEADER_BYTES: usize = 40;
+const HASH_BYTES: usize = 8;
 const OFFSET_CRC32C: usize = SECTOR_BYTES - 4;
 
 const _: () = assert!(LISTS_OFFSET + LISTS_BYTES as u64 == crate::PLEX_LOG_BYTES);
@@ -117,11 +121,19 @@ fn decode_active(sector: &[u8], number: usize, volume: Uuid) -> Option<ActiveSec
     })
 }
 
-/// The gap before each run and its length, as LEB128 numbers of units.
-fn encode_runs(ranges: &Ranges) -> Vec<u8> {
+/// The gap before each run and its length, as LEB128 numbers of units. Each run is widened to whole units.
+pub(super) fn encode_runs(ranges: &Ranges) -> Vec<u8> {
     let (mut bytes, mut at) = (Vec::new(), 0);
-    for edge in ranges.iter().flat_map(|run| [run.start, run.end]) {
-        let mut units = (edge - at) / MISSED_UNIT_BYTES;
+    let edges = |run: Range<u64>| {
+        [
+            run.start / MISSED_UNIT_BYTES,
+            run.end.div_ceil(MISSED_UNIT_BYTES),
+        ]
+    };
+    for edge in ranges.iter().flat_map(edges) {
+        // Two runs can share a unit.
+        let edge = edge.max(at);
+        let mut units = edge - at;
         while units >= 0x80 {
             bytes.push(units as u8 | 0x80);
             units >>= 7;
@@ -132,7 +144,7 @@ fn encode_runs(ranges: &Ranges) -> Vec<u8> {
     bytes
 }
 
-fn decode_runs(bytes: &[u8]) -> Option<Ranges> {
+pub(super) fn decode_runs(bytes: &[u8]) -> Option<Ranges> {
     let (mut edges, mut at) = (Vec::new(), 0u64);
     for number in bytes.split_inclusive(|byte| *byte < 0x80) {
         if number.len() > 7 || *number.last()? >= 0x80 {
@@ -152,40 +164,57 @@ fn decode_runs(bytes: &[u8]) -> Option<Ranges> {
 /// Closes gaps between ranges of whole units until they fit into the missed list.
 pub fn make_fit(ranges: &mut Ranges) {
     ranges.coarsen(MISSED_LIST_BYTES / 2);
-    while HEADER_BYTES + encode_runs(ranges).len() > MISSED_LIST_BYTES {
+    while HEADER_BYTES + encode_runs(ranges).len() + HASH_BYTES > MISSED_LIST_BYTES {
         ranges.coarsen(ranges.len() * 15 / 16);
     }
 }
 
 /// The used pages of one copy of the missed list, in an aligned buffer. The ranges come from [`make_fit`].
-pub fn encode_missed(volume: Uuid, sequence: u64, ranges: &Ranges) -> Bytes {
+pub fn encode_missed(
+    volume: Uuid,
+    sequence: u64,
+    ranges: &Ranges,
+    exact: Option<Reference>,
+) -> Bytes {
     let runs = encode_runs(ranges);
-    let end = HEADER_BYTES + runs.len();
+    let end = HEADER_BYTES + runs.len() + exact.map_or(0, |_| HASH_BYTES);
     let mut list = aligned_buffer(end.next_multiple_of(PAGE_BYTES));
     let mut rest = &mut list[..];
     rest.put_u32_le(MISSED_MAGIC);
     rest.put_u32_le(0);
     rest.put_u64_le(sequence);
     rest.put_u128(volume.as_u128());
-    rest.put_u64_le(runs.len() as u64);
+    rest.put_u32_le(runs.len() as u32);
+    rest.put_u32_le(exact.map_or(0, |it| it.length_bytes.get()));
     rest.put_slice(&runs);
+    if let Some(exact) = exact {
+        rest.put_u64_le(exact.hash);
+    }
     let crc = crc32c::crc32c(&list[8..end]);
     list[4..8].copy_from_slice(&crc.to_le_bytes());
     list.freeze()
 }
 
-fn decode_missed(list: &[u8], volume: Uuid) -> Option<(u64, Ranges)> {
+fn decode_missed(list: &[u8], volume: Uuid) -> Option<(u64, Ranges, Option<Reference>)> {
     let mut rest = list;
     let (magic, crc) = (rest.get_u32_le(), rest.get_u32_le());
-    let (sequence, owner, length) = (rest.get_u64_le(), rest.get_u128(), rest.get_u64_le());
-    let runs = rest.get(..usize::try_from(length).ok()?)?;
+    let (sequence, owner) = (rest.get_u64_le(), rest.get_u128());
+    let (length, exact_bytes) = (rest.get_u32_le(), rest.get_u32_le());
+    let (runs, mut rest) = rest.split_at_checked(length as usize)?;
+    let exact = match NonZeroU32::new(exact_bytes) {
+        Some(length_bytes) => Some(Reference {
+            length_bytes,
+            hash: rest.try_get_u64_le().ok()?,
+        }),
+        None => None,
+    };
     if magic != MISSED_MAGIC
         || owner != volume.as_u128()
-        || crc != crc32c::crc32c(&list[8..HEADER_BYTES + runs.len()])
+        || crc != crc32c::crc32c(&list[8..list.len() - rest.len()])
     {
         return None;
     }
-    Some((sequence, decode_runs(runs)?))
+    Some((sequence, decode_runs(runs)?, exact))
 }
 
 /// What the lists of one log say.
@@ -201,6 +230,8 @@ pub struct Lists {
     pub copies_differ: bool,
     /// The sequence number and the ranges of the missed list, unless it is lost.
     pub missed: Option<(u64, Ranges)>,
+    /// The exact ranges that the missed list refers to.
+    pub exact: Option<Reference>,
     /// Which copy of the missed list is the newer one.
     pub newest_missed: u8,
     /// The highest sequence number.
@@ -237,8 +268,9 @@ impl Lists {
         let newest = copies
             .into_iter()
             .flatten()
-            .max_by_key(|(_, (sequence, _))| *sequence);
-        if let Some((copy, (sequence, ranges))) = newest {
+            .max_by_key(|(_, (sequence, ..))| *sequence);
+        if let Some((copy, (sequence, ranges, exact))) = newest {
+            lists.exact = exact;
             lists.newest_missed = copy;
             lists.highest = lists.highest.max(sequence);
             lists.missed = (sequence >= needed && !lists.is_damaged).then_some((sequence, ranges));

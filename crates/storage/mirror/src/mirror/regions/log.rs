@@ -16,6 +16,7 @@ use super::active::Active;
 use super::lists::{active_offset, encode_active, encode_missed, missed_offset};
 use super::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES, PAGES};
 use super::missed::Missed;
+use super::overflow::Overflow;
 use super::{RegionTracker, Regions, Slot};
 use crate::mirror::HANG_LIMIT;
 use block::BlockDevice;
@@ -59,6 +60,7 @@ pub(super) struct PlexLog<D> {
     pub(super) incarnation: u64,
     /// First byte of the plex's log extent on the device.
     pub(super) offset_bytes: u64,
+    pub(super) overflow: Option<Overflow>,
     /// Every change up to this one is durable here.
     pub(super) durable: u64,
     /// A write of this log is in progress.
@@ -86,6 +88,7 @@ impl<D: BlockDevice> PlexLog<D> {
             incarnation: device.incarnation(),
             device,
             offset_bytes,
+            overflow: None,
             durable: 0,
             writing: false,
             is_abandoned: false,
@@ -190,6 +193,9 @@ struct Write<D> {
     device: Arc<Device<D>>,
     incarnation: u64,
     offset_bytes: u64,
+    overflow: Option<Overflow>,
+    /// Writes of the overflow area, at offsets on the device. They are durable before the steps begin.
+    exact: Vec<(u64, Bytes)>,
     steps: Steps,
     /// The state of the log afterwards.
     newest: Newest,
@@ -199,6 +205,11 @@ struct Write<D> {
 
 impl<D: BlockDevice> Write<D> {
     async fn run(&self) -> Result<(), VolumeError> {
+        if !self.exact.is_empty() {
+            self.device
+                .write_all_durably(self.incarnation, self.exact.iter().cloned())
+                .await?;
+        }
         for step in self.steps.iter().filter(|step| !step.is_empty()) {
             let writes = step
                 .iter()
@@ -342,16 +353,19 @@ impl<D: BlockDevice> RegionTracker<D> {
             device: log.device.clone(),
             incarnation: log.incarnation,
             offset_bytes: log.offset_bytes,
+            overflow: log.overflow,
+            exact: Vec::new(),
             steps: Steps::default(),
             newest: log.newest,
             sequence: up_to,
         };
-        write.steps = self.steps(image, durable, &mut write.newest);
+        write.steps = self.steps(image, durable, &mut write);
         Turn::Lead(write)
     }
 
     /// The writes for all changes after `durable`.
-    fn steps(&self, image: &Image<D>, durable: u64, newest: &mut Newest) -> Steps {
+    fn steps(&self, image: &Image<D>, durable: u64, write: &mut Write<D>) -> Steps {
+        let newest = &mut write.newest;
         let mut steps = [Vec::new(), self.pages(image, durable, newest), Vec::new()];
         let (active, missed) = (&image.active, &image.missed);
         let Some(extent_shift) = active.extent_shift else {
@@ -368,9 +382,12 @@ impl<D: BlockDevice> RegionTracker<D> {
         if writes_missed {
             // It comes before an extent leaves the log, and before a region becomes stale without a write.
             let copy = newest.missed.map_or(0, |copy| 1 - copy);
+            let area = write.overflow.filter(|_| missed.is_coarse);
+            let (reference, exact) = area.and_then(|it| it.encode(copy, &missed.exact)).unzip();
+            write.exact = exact.unwrap_or_default();
             steps[0].push((
                 missed_offset(copy),
-                encode_missed(self.volume, missed.sequence, &missed.stored),
+                encode_missed(self.volume, missed.sequence, &missed.stored, reference),
             ));
             newest.missed = Some(copy);
         }

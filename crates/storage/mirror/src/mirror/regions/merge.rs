@@ -12,7 +12,7 @@ use super::log_page::{
 };
 use block::{BlockDevice, SECTOR_BYTES, aligned_buffer};
 use page_store::READ_PATIENCE;
-use pool_config::VolumeRecord;
+use pool_config::{Plex, VolumeRecord};
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
@@ -32,6 +32,7 @@ pub(super) async fn read_log<D: BlockDevice>(
     device: &Device<D>,
     offset_bytes: u64,
     volume: Uuid,
+    plex: &Plex,
 ) -> Result<LogPages, VolumeError> {
     let reading = device.read(
         offset_bytes + LOG_OFFSET,
@@ -39,7 +40,11 @@ pub(super) async fn read_log<D: BlockDevice>(
     );
     let (result, bytes) = device.in_time(READ_PATIENCE, "read", reading).await?;
     result?;
-    Ok(parse_log(&bytes, volume))
+    let mut log = parse_log(&bytes, volume);
+    if let Some(lists) = &mut log.lists {
+        super::overflow::refine(lists, plex, device).await;
+    }
+    Ok(log)
 }
 
 fn parse_log(bytes: &[u8], volume: Uuid) -> LogPages {

@@ -23,10 +23,12 @@ const MOST_RUNS: usize = 1 << 19;
 /// The missed ranges.
 #[derive(Clone, Default)]
 pub(super) struct Missed {
-    exact: Ranges,
+    pub(super) exact: Ranges,
     /// What the log is to have. It includes `exact`, and fits into the missed list.
     pub(super) stored: Ranges,
-    /// The sequence number of the last change of `stored`.
+    /// Gaps of `stored` were closed, so logs with an [overflow area](super::overflow) get `exact` too.
+    pub(super) is_coarse: bool,
+    /// The sequence number of the last change that the log needs.
     pub(super) sequence: u64,
 }
 
@@ -40,10 +42,11 @@ impl<D> Image<D> {
                 .missed
                 .stored
                 .insert(start..range.end.next_multiple_of(MISSED_UNIT_BYTES));
-            self.missed.exact.insert(range);
+            has_changed |= self.missed.exact.insert(range) && self.missed.is_coarse;
         }
         if self.missed.exact.len() > MOST_RUNS {
             self.missed.exact.coarsen(MOST_RUNS / 8 * 7);
+            has_changed = true;
         }
         if has_changed {
             self.store_missed();
@@ -53,8 +56,19 @@ impl<D> Image<D> {
 
     /// Has the missed list written again.
     pub(super) fn store_missed(&mut self) {
-        make_fit(&mut self.missed.stored);
+        self.fit_missed();
         self.missed.sequence = self.step();
+    }
+
+    /// Closes gaps until `stored` fits into the missed list. Returns whether it has closed any.
+    fn fit_missed(&mut self) -> bool {
+        let (stored, most) = (&mut self.missed.stored, self.active.share.listed_runs());
+        let runs = stored.len();
+        stored.coarsen(most);
+        make_fit(stored);
+        let has_closed = stored.len() < runs;
+        self.missed.is_coarse |= has_closed;
+        has_closed
     }
 
     /// Whether any plex is stale in the region, or is not durably valid yet.
@@ -64,22 +78,22 @@ impl<D> Image<D> {
             .any(|it| it.stale.set.get(region) || it.slot.stale.get(region))
     }
 
-    /// Forgets those of `regions` in which no plex is stale.
+    /// Forgets those of `regions` in which no plex is stale. The log may keep them, so it is written only after the last one.
     pub(super) fn forget_missed(&mut self, regions: impl IntoIterator<Item = u32>) {
         if self.missed.exact.is_empty() {
             return;
         }
-        let mut has_changed = false;
         for region in regions {
             let bytes = self.active.geometry.bytes_of(region);
             if !self.is_any_stale(region) && self.missed.exact.remove(&bytes) {
-                has_changed |= self.missed.stored.remove(&bytes);
+                self.missed.stored.remove(&bytes);
             }
         }
         if self.missed.exact.is_empty() {
-            self.missed.stored = Ranges::default();
-        }
-        if has_changed {
+            self.missed = Missed::default();
+            self.store_missed();
+        } else if self.fit_missed() {
+            // A removal has split a run.
             self.store_missed();
         }
     }

@@ -40,6 +40,7 @@ mod merge;
 mod missed;
 mod only_plex;
 mod open;
+pub mod overflow;
 mod read_lists;
 mod settle;
 mod sweep;

@@ -229,7 +229,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             let mut missed = Ranges::from_iter(self.geometry.ranges_of(&set));
             if self.slot(plex.uuid).is_some() {
                 // Where it had writes in flight when it left, it may have data that the others lack.
-                let mut own = read_log(&device, offset_bytes, next.uuid).await?;
+                let mut own = read_log(&device, offset_bytes, next.uuid, plex).await?;
                 self.drop_known_lists(plex.uuid, &mut own);
                 let (regions, ranges) = own_losses(&own, plex.uuid, next, self.geometry);
                 set.union(&regions);
@@ -274,6 +274,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             image.members.push(member);
             image.add_missed_where_stale(&missed);
         }
+        image.follow_overflow(next);
         Ok(image.touch_all())
     }
 
@@ -309,6 +310,9 @@ impl<D: BlockDevice> RegionTracker<D> {
     pub(crate) fn follow(&self, record: &VolumeRecord, budget: &Arc<ActiveBudget>) {
         let mut image = self.image.lock();
         image.active.share.move_to(budget);
+        if image.follow_overflow(record) {
+            image.store_missed();
+        }
         if image.active.extent_shift.is_none() && record.extent_bytes.is_some() {
             image.active.extent_shift = shift_of(record.extent_bytes);
             image.store_missed();
@@ -396,6 +400,7 @@ impl<D: BlockDevice> RegionTracker<D> {
                         PlexLog::new(image.sequence + 1, log.device.clone(), log.offset_bytes);
                     new.incarnation = log.incarnation;
                     new.newest = log.newest;
+                    new.overflow = log.overflow;
                     new
                 });
                 copy
@@ -432,7 +437,7 @@ pub(super) async fn read_image<D: BlockDevice>(
                 Some(found) if is_there(map, *position, devices) => found,
                 _ => return (plex.uuid, Err("a device of it is missing".to_owned())),
             };
-            let pages = read_log(&device, offset_bytes, record.uuid).await;
+            let pages = read_log(&device, offset_bytes, record.uuid, plex).await;
             let log = match pages {
                 Ok(pages) => Ok((device, offset_bytes, pages)),
                 Err(error) => Err(format!("its region log: {error}")),
@@ -497,6 +502,7 @@ pub(super) async fn read_image<D: BlockDevice>(
         }
         image.members.push(member);
     }
+    image.follow_overflow(record);
     let is_lent = logs.iter().any(|(_, (device, ..))| device.is_lent());
     let logs: Vec<_> = logs
         .iter()

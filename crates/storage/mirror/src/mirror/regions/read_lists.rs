@@ -28,7 +28,11 @@ pub(super) fn adopt_lists<D>(
         image.active.extent_shift = found.or(shift_of(record.extent_bytes.or(Some(EXTENT_BYTES))));
         (image.missed.sequence, image.missed.stored) = first.missed.clone().unwrap_or_default();
         let is_equal = |it: &&Lists| {
-            !it.copies_differ && it.extents == first.extents && it.missed == first.missed
+            // Exact ranges may not fit into the list, and an area that was unreadable may be readable later.
+            it.exact.is_none()
+                && !it.copies_differ
+                && it.extents == first.extents
+                && it.missed == first.missed
         };
         is_uniform = all.len() == logs.len() && first.missed.is_some() && all.iter().all(is_equal);
     }

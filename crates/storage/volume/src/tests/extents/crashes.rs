@@ -169,3 +169,55 @@ fn a_log_without_lists_or_without_room_in_them_has_whole_regions() {
         );
     }
 }
+
+const OVERFLOW_AT: u64 = 46 * MIB;
+
+/// The second copy misses writes, of which the missed list can hold only one. Later writes lie in the gaps that it has closed.
+fn overflowed() -> (Lab, [u64; 5]) {
+    let (lab, offsets) = (small(true), [0, 15, 7, 2, 9].map(|it| it * MIB));
+    lab.record.lock().plexes[0].overflow = Some(extent(0, OVERFLOW_AT, 8192));
+    lab.reports.active_budget.set_listed_runs(1);
+    lab.world.run(async {
+        let (devices, volume) = lab.volume(true).await;
+        lab.detach(&volume, &devices, &[plex_uuid(1)])
+            .await
+            .unwrap();
+        lab.world.record();
+        for at in offsets {
+            fill(&volume, at, 4096, 1).await;
+            volume.mirror().close_clean().await.unwrap();
+        }
+    });
+    (lab, offsets)
+}
+
+#[test]
+fn the_overflow_area_keeps_the_work_exact_after_a_crash_at_any_moment() {
+    let (lab, offsets) = overflowed();
+    lab.world.crashes(2, 9, |crash| {
+        if crash.is_in_sample(2) {
+            let after = lab.with_world(lab.world.with_images(crash.images));
+            // One extent may be active.
+            let work = assert_differences_are_known(&after, &offsets);
+            assert!(work <= MIB + 4 * (64 << 10), "{work}");
+        }
+    });
+}
+
+#[test]
+fn a_damaged_or_outdated_overflow_area_widens_the_work() {
+    let (lab, offsets) = overflowed();
+    let mut area = vec![0; 8192];
+    lab.world.image(0).read(OVERFLOW_AT, &mut area);
+    let swapped = [&area[4096..], &area[..4096]].concat();
+    let widened = 15 * MIB + (64 << 10);
+    for (content, work) in [
+        (area, 5 * (64 << 10)),
+        (swapped, widened),
+        (vec![0; 8192], widened),
+    ] {
+        let after = lab.after(Stop::Kill, 1);
+        after.world.overwrite(0, OVERFLOW_AT, &content);
+        assert_eq!(assert_differences_are_known(&after, &offsets), work);
+    }
+}

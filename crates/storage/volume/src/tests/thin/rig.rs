@@ -83,6 +83,7 @@ fn plex_at(disk: usize, room: u16, bytes: u64) -> Plex {
             extents: vec![extent(disk, start, bytes)],
         }],
         log: extent(disk, start + LOG_AT, PLEX_LOG_BYTES),
+        overflow: None,
         state: PlexState::Attached,
         replaces: None,
         checksums: None,

@@ -68,7 +68,7 @@ pub(in crate::pool) fn closed(config: &Config, device: Uuid) -> Option<DeviceClo
     })
 }
 
-/// Whether `record` has an extent on `device` that `before` lacks.
+/// Whether `record` has an extent on `device` that `before` lacks. An overflow area does not count, because it leaves with its log.
 fn new_on(record: &VolumeRecord, before: Option<&VolumeRecord>, device: Uuid) -> bool {
     let within = |old: &Extent, new: &Extent| {
         old.device == new.device
@@ -78,6 +78,7 @@ fn new_on(record: &VolumeRecord, before: Option<&VolumeRecord>, device: Uuid) ->
     record
         .extents()
         .filter(|extent| extent.device == device)
+        .filter(|extent| record.plexes.iter().all(|it| it.overflow != Some(**extent)))
         .any(|new| !before.is_some_and(|before| before.extents().any(|old| within(old, new))))
 }
 

@@ -90,7 +90,7 @@ fn places(config: &Config, used_pages: u32, whole: &BTreeSet<Uuid>) -> Vec<Exten
     let data = volumes.filter(|volume| whole.contains(&volume.uuid));
     let mut places: Vec<Extent> = keys.map(|keys| start_of(keys.extent, 0)).collect();
     places.extend(documents.flat_map(|document| &document.extents));
-    places.extend(logs.map(|plex| plex.log));
+    places.extend(logs.flat_map(|plex| [plex.log].into_iter().chain(plex.overflow)));
     places.extend(data.flat_map(VolumeRecord::extents));
     for device in config.devices.values() {
         let at = |offset_bytes, end_bytes: u64| Extent {

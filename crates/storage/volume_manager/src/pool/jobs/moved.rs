@@ -122,6 +122,7 @@ mod tests {
                 offset_bytes: 1 << 40,
                 length_bytes: volume::PLEX_LOG_BYTES,
             },
+            overflow: None,
             state: PlexState::Attached,
             replaces: None,
             checksums: None,

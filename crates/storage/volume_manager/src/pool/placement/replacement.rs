@@ -124,6 +124,7 @@ impl Placing<'_> {
             layout: old.layout,
             columns,
             log,
+            overflow: None,
             state: PlexState::Attached,
             replaces: Some(old.uuid),
             checksums: area_of(area),

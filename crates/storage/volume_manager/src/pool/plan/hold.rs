@@ -206,6 +206,7 @@ impl<'a> Taker<'a> {
                 layout,
                 columns: columns.collect::<Result<_, _>>()?,
                 log: self.private(&copy.log, PLEX_LOG_BYTES, "the log of a copy")?,
+                overflow: None,
                 state: PlexState::Attached,
                 replaces: None,
                 checksums: self.checksums(&copy.log, request.plex_size().checksum_bytes)?,

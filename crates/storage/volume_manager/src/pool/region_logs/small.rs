@@ -14,6 +14,8 @@ pub struct SmallLogs {
     limit_bytes: u64,
     /// The list of active extents has so little room that it overflows.
     overflows: bool,
+    /// The missed list has room for one run.
+    lists_one_run: bool,
     /// Volumes begin with the format of version 0.2.0.
     begins_without_lists: bool,
 }
@@ -29,6 +31,7 @@ impl SmallLogs {
             limit_bytes: [3, 5, 8, 64][choice(2)] * MIB,
             overflows: choice(3) == 0,
             begins_without_lists: choice(4) == 0,
+            lists_one_run: choice(5) < 2,
         })
     }
 
@@ -42,9 +45,13 @@ impl SmallLogs {
             },
             least_region_bytes: self.region_bytes,
             default_limit_bytes: self.limit_bytes,
+            overflow_bytes: crate::allocator::PRIVATE_UNIT_BYTES,
         };
         let budget = &pool.keeper.reports().active_budget;
         budget.set_limit(self.limit_bytes);
+        if self.lists_one_run {
+            budget.set_listed_runs(1);
+        }
         if self.overflows {
             budget.set_sector_extents(0);
         }

@@ -9,6 +9,7 @@ use crate::pool::Feature;
 use crate::pool::{devices, jobs, region_logs};
 
 mod conversion;
+mod overflow;
 
 const GIB: u64 = 1 << 30;
 const SIZE_BYTES: u64 = 10 << 40;
