@@ -28,6 +28,9 @@ pub struct Arguments {
     /// amd64 or arm64 [default: that of this computer]
     #[arg(long, value_name = "NAME", value_parser = Architecture::named)]
     architecture: Option<Architecture>,
+    /// Build nothing, and make only the package for servers from this `ringfence`. That needs no musl toolchain
+    #[arg(long, value_name = "PATH")]
+    program: Option<PathBuf>,
 }
 
 /// How the packages are compressed, as dpkg-deb and rpm call it: older systems know xz.
@@ -57,24 +60,15 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         Some(version) => version.clone(),
         None => own_version()?,
     };
-    let foreign = architecture
-        .is_foreign()
-        .then(|| triple(architecture, "gnu"))
-        .transpose()?;
-    let triple = triple(architecture, "musl")?;
-    let linked = build_programs(
-        &arguments.profile,
-        foreign.as_deref(),
-        CRATES,
-        &["ringfence"],
-    )?;
-    let names = ["fence_ringfence", "ringfence-node"];
-    let unlinked = build_programs(&arguments.profile, Some(&triple), CRATES, &names)?;
+    let (ringfence, unlinked) = match &arguments.program {
+        Some(program) => (std::path::absolute(program)?, None),
+        None => build(&arguments.profile, architecture)
+            .map(|(program, folder)| (program, Some(folder)))?,
+    };
     let out = target_folder()?.join("packages");
     fs::create_dir_all(&out)?;
     let work = tempfile::tempdir()?;
     let pages = work.path().join("pages");
-    let ringfence = linked.join("ringfence");
     let [for_deb, for_rpm] = match &*arguments.profile {
         "release" | "dist" => COMPRESSED,
         _ => PLAIN,
@@ -89,14 +83,18 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         manual.arg(&ringfence).arg("manual");
     }
     run(manual.arg(&pages))?;
-    for package in [
-        for_storage(work.path(), &pages, &ringfence, architecture)?,
-        for_guests(work.path(), &pages, &unlinked, architecture)?,
-    ] {
+    let mut packages = vec![for_storage(work.path(), &pages, &ringfence, architecture)?];
+    if let Some(unlinked) = &unlinked {
+        packages.push(for_guests(work.path(), &pages, unlinked, architecture)?);
+    }
+    for package in packages {
         let rpm = make_rpm(&package, &version, for_rpm, work.path(), &out)?;
         // The last one: it puts its own files into the tree.
         let deb = make_deb(&package, &version, for_deb, work.path(), &out)?;
         println!("{}\n{}", deb.display(), rpm.display());
+    }
+    if arguments.program.is_some() {
+        return Ok(());
     }
     let deb = make_deb(
         &for_proxmox(work.path())?,
@@ -111,6 +109,19 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         println!("{}", file.display());
     }
     Ok(())
+}
+
+/// Returns `ringfence`, and the folder of the static programs for guests.
+fn build(profile: &str, architecture: Architecture) -> Result<(PathBuf, PathBuf)> {
+    let foreign = architecture
+        .is_foreign()
+        .then(|| triple(architecture, "gnu"))
+        .transpose()?;
+    let triple = triple(architecture, "musl")?;
+    let linked = build_programs(profile, foreign.as_deref(), CRATES, &["ringfence"])?;
+    let names = ["fence_ringfence", "ringfence-node"];
+    let unlinked = build_programs(profile, Some(&triple), CRATES, &names)?;
+    Ok((linked.join("ringfence"), unlinked))
 }
 
 /// Each commit has a higher one than those before it.
