@@ -52,12 +52,12 @@ fn a_full_disk_is_reported_and_the_area_goes_with_the_log() {
             ..mirror("v", 64 * GIB)
         };
         let volume = pool.volume_create(wanted).await.unwrap();
+        devices::fail(&pool, "d1").await.unwrap();
         for mib in (0..10).rev().map(|bits| 1 << bits) {
             let _ = pool
                 .volume_create(request(&format!("f{mib}"), mib, 1, &["d0"]))
                 .await;
         }
-        devices::fail(&pool, "d1").await.unwrap();
         write_scattered(&volume, 10, 1).await;
         until(&world, 20, "reported", || {
             !overflow::refused(&pool).is_empty()
