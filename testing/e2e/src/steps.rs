@@ -105,6 +105,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("node-multipath", servers::software::node::run),
     ("postgres", servers::software::postgres::run),
     ("sbd", servers::software::sbd::run),
+    ("mpath-watchdog", servers::software::watchdog::run),
     ("gfs2-nvme", servers::software::gfs2::run),
     ("sanlock", servers::software::sanlock::run),
     ("ocfs2", servers::software::ocfs2::run),
@@ -127,12 +128,9 @@ mod tests {
 
     use super::*;
 
-    /// These have not passed yet, so `steps.txt` leaves them out. Only `e2e run` starts them.
-    const UNPROVEN: [&str; 4] = ["gfs2-nvme", "node-multipath", "postgres", "sbd"];
-
     #[test]
     fn each_step_is_listed_once_with_its_load() {
-        let mut listed = BTreeSet::from(UNPROVEN);
+        let mut listed = BTreeSet::new();
         for line in include_str!("../steps.txt").lines() {
             let fields: Vec<&str> = line.split('\t').collect();
             let [name, load, _description] = fields[..] else {

@@ -65,7 +65,9 @@ impl Block<'_> {
     pub fn run(self, scene: &mut Scene) -> Result<()> {
         let server = match self.place {
             "guest1" | "one node" | "that guest" => return self.run_in_guests(scene, 1),
-            "guest1 and guest2" | "every node" => return self.run_in_guests(scene, 2),
+            "guest1 and guest2" | "every node" => {
+                return self.run_in_guests(scene, scene.guests.len());
+            }
             "a" | "a server" => scene.head()?,
             "remote" => &scene.pool.machines[scene.pool.spare()?],
             other => bail!("unknown computer {other}"),

@@ -14,3 +14,4 @@ pub mod postgres;
 pub mod pr_helper;
 pub mod sanlock;
 pub mod sbd;
+pub mod watchdog;

@@ -9,6 +9,7 @@ use super::lab::Scene;
 use super::pacemaker;
 use crate::cluster::cache_metadata;
 use crate::context::Context;
+use crate::servers::lab::eventually;
 
 /// Longer than the guide's watchdog timeout.
 const WATCHED: Duration = Duration::from_secs(45);
@@ -30,6 +31,15 @@ pub fn run(context: &Context) -> Result<String> {
         );
         pacemaker::wait_for_fence(scene, 1)?;
         scene.guests[0].ok(&format!("sbd -d {disk} list | grep 'guest2.reset.guest1'"))?;
+
+        // The two sessions of the reset guest time out one after the other. A failover between them would leave a warning
+        // that it has only one path.
+        eventually("the sessions of the reset guest to end", || {
+            let sessions = scene.head()?.cli_ok(&["sessions"])?;
+            ensure!(!sessions.contains("guest2"), "{sessions}");
+            Ok(())
+        })?;
+        stay_up(scene, 1)?;
 
         // Without its peer, a guest survives only as long as it reads the disk.
         scene.fail_over(|scene| stay_up(scene, 1))?;
