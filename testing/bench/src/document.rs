@@ -43,16 +43,14 @@ pub struct Measured<'a> {
     pub versions: &'a [(&'a str, String)],
 }
 
-/// Replaces the block of one part, and updates the README. All figures of the page are from one computer: if `hardware` is
-/// not that of the page, the other tables are removed. The exception is a part that [names its own](Part::has_own_hardware).
+/// Replaces the block of one part, and updates the README. The block names `hardware` unless the page does.
 ///
 /// # Errors
 /// When a file cannot be read or written, or lacks a block.
 pub fn write(repository: &Path, hardware: &str, measured: &Measured) -> Result<()> {
     let (mut page, mut block) = (read(repository, PAGE)?, measured.block());
-    match measured.part.has_own_hardware() {
-        true => block += &format!("{hardware}\n"),
-        false => page = on_hardware(page, hardware)?,
+    if markdown::block(&page, HARDWARE).context(PAGE)?.trim() != hardware {
+        block += &format!("{hardware}\n");
     }
     markdown::replace(&mut page, &measured.part.name(), &block).context(PAGE)?;
     let readme = with_headlines(read(repository, README)?, &page)?;
@@ -63,36 +61,17 @@ pub fn write(repository: &Path, hardware: &str, measured: &Measured) -> Result<(
     Ok(())
 }
 
-/// Whether the page's figures are from this hardware. It also checks the blocks, so that a run fails before it measures.
+/// Checks the blocks, so that a run fails before it measures.
 ///
 /// # Errors
 /// When a file cannot be read, or lacks a block.
-pub fn is_of_hardware(repository: &Path, hardware: &str) -> Result<bool> {
+pub fn check(repository: &Path) -> Result<()> {
     let page = read(repository, PAGE)?;
     for part in Part::all() {
         markdown::block(&page, &part.name()).context(PAGE)?;
     }
     with_headlines(read(repository, README)?, &page)?;
-    Ok(markdown::block(&page, HARDWARE)?.trim() == hardware)
-}
-
-fn on_hardware(mut page: String, hardware: &str) -> Result<String> {
-    if markdown::block(&page, HARDWARE).context(PAGE)?.trim() != hardware {
-        markdown::replace(&mut page, HARDWARE, &format!("{hardware}\n"))?;
-        for name in Part::all().map(Part::name) {
-            if markdown::block(&page, &name)
-                .context(PAGE)?
-                .contains(hardware)
-            {
-                continue;
-            }
-            let absent = format!(
-                "No figures are published. `cargo xtask bench --part {name}` measures them.\n"
-            );
-            markdown::replace(&mut page, &name, &absent).context(PAGE)?;
-        }
-    }
-    Ok(page)
+    Ok(())
 }
 
 impl Measured<'_> {
@@ -145,7 +124,7 @@ impl Measured<'_> {
 /// A headline without a row is left out, because the parts are written one after the other.
 fn with_headlines(mut readme: String, page: &str) -> Result<String> {
     let hardware = markdown::block(page, HARDWARE).context(PAGE)?.trim();
-    let (mut rows, mut note) = (Vec::new(), String::new());
+    let (mut rows, mut others) = (Vec::new(), Vec::new());
     for headline in HEADLINES {
         let block = markdown::block(page, &headline.part.name()).context(PAGE)?;
         if let Some(mut cells) = markdown::rows::<6>(block).find(|cells| cells[0] == headline.row) {
@@ -154,12 +133,17 @@ fn with_headlines(mut readme: String, page: &str) -> Result<String> {
                 .lines()
                 .find(|it| it.starts_with("Measured on ") && *it != hardware)
             {
-                cells[0] += " †";
-                note = format!("† {own}\n");
+                let known = others.iter().position(|it| *it == own);
+                cells[0] += &format!(" {}", "†".repeat(1 + known.unwrap_or(others.len())));
+                others.extend(known.is_none().then_some(own));
             }
             rows.push(cells);
         }
     }
+    let note: String = (1..)
+        .zip(others)
+        .map(|(count, own)| "†".repeat(count) + " " + own + "\n")
+        .collect();
     let table = markdown::table(&COLUMNS, rows);
     let text = format!(
         "{table}\nHigher is better. Each row shows the fastest peer that was measured.\n{hardware}\n{note}"
@@ -313,7 +297,7 @@ mod tests {
     fn a_part_replaces_its_own_block_and_its_rows_of_the_readme() {
         let copy = copy_of_the_files();
         let hardware = block(root(), PAGE, HARDWARE);
-        assert!(is_of_hardware(copy.path(), hardware.trim()).unwrap());
+        check(copy.path()).unwrap();
         write_part(copy.path(), hardware.trim(), Part::Cached).unwrap();
         let cells = "| 30.0 | SPDK (aio) | 10.0 | 3.00x | 2.00 to 5.00 |\n";
         assert_eq!(
@@ -339,38 +323,24 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_names_its_computer_and_outlasts_a_full_run_on_that_one() {
+    fn a_part_from_another_computer_names_it() {
         let copy = copy_of_the_files();
-        write_part(copy.path(), OTHER_HARDWARE, Part::Floor).unwrap();
-        assert_eq!(
-            block(copy.path(), PAGE, "cached"),
-            block(root(), PAGE, "cached")
-        );
         write_part(copy.path(), OTHER_HARDWARE, Part::Cached).unwrap();
-        assert!(block(copy.path(), PAGE, "floor").contains(OTHER_HARDWARE));
-    }
-
-    #[test]
-    fn no_figure_of_other_hardware_remains() {
-        let copy = copy_of_the_files();
-        write_part(copy.path(), "Measured on an older computer.", Part::Cached).unwrap();
-        assert!(!is_of_hardware(copy.path(), OTHER_HARDWARE).unwrap());
-        write_part(copy.path(), OTHER_HARDWARE, Part::Many).unwrap();
-        for part in Part::all() {
-            let block = block(copy.path(), PAGE, &part.name());
-            assert_eq!(block.contains('|'), part == Part::Many, "{block}");
-            assert!(block.contains(&format!("--part {}", part.name())));
-        }
+        assert!(block(copy.path(), PAGE, "cached").contains(OTHER_HARDWARE));
         let headlines = block(copy.path(), README, HEADLINE);
-        assert_eq!(markdown::rows::<1>(&headlines).count(), 0);
-        assert!(headlines.contains(OTHER_HARDWARE));
+        let mark = headlines
+            .lines()
+            .find_map(|it| it.strip_suffix(OTHER_HARDWARE))
+            .unwrap();
+        assert!(headlines.contains(&format!("| {} {mark}|", HEADLINES[3].name)));
+        assert_eq!(headlines.matches(&format!(" {mark}|")).count(), 1);
     }
 
     #[test]
     fn nothing_is_written_if_the_readme_has_no_block() {
         let copy = copy_of_the_files();
         std::fs::write(copy.path().join(README), "no markers").unwrap();
-        is_of_hardware(copy.path(), OTHER_HARDWARE).unwrap_err();
+        check(copy.path()).unwrap_err();
         write_part(copy.path(), OTHER_HARDWARE, Part::Many).unwrap_err();
         assert_eq!(
             read(copy.path(), PAGE).unwrap(),

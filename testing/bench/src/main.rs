@@ -181,7 +181,7 @@ fn run(arguments: &Arguments) -> Result<()> {
             .to_owned(),
     ));
     if arguments.write {
-        check_publishing(arguments, &binary, &hardware)?;
+        check_publishing(&binary)?;
     }
 
     let mut failed = Vec::new();
@@ -219,19 +219,13 @@ fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn check_publishing(arguments: &Arguments, binary: &Path, hardware: &str) -> Result<()> {
+fn check_publishing(binary: &Path) -> Result<()> {
     let version = process::run(&mut command(&binary.to_string_lossy(), ["--version"]))?;
     ensure!(
         !version.contains("unoptimized") && !cfg!(debug_assertions),
         "--write requires optimized builds of ringfence and of the benchmark"
     );
-    ensure!(
-        document::is_of_hardware(checkout::root(), hardware)?
-            || arguments.part.iter().all(|part| part.has_own_hardware()),
-        "{} has the figures of another computer. Replace all of them, with --write and no --part",
-        document::PAGE
-    );
-    Ok(())
+    document::check(checkout::root())
 }
 
 impl Arguments {

@@ -80,11 +80,6 @@ impl Part {
         !matches!(self, Self::Release | Self::Web | Self::Metrics)
     }
 
-    /// Whether its block names its own computer. It needs no other product, so it can be measured again anywhere.
-    pub fn has_own_hardware(self) -> bool {
-        self == Self::Floor
-    }
-
     pub fn is_in_readme(self) -> bool {
         HEADLINES.iter().any(|headline| headline.part == self)
     }
