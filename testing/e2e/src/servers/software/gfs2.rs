@@ -125,6 +125,9 @@ fn writes(scene: &mut Scene, index: usize) -> Result<()> {
 fn split(scene: &mut Scene, disk: &str) -> Result<u64> {
     // GFS2 does not use the first 64 KiB, to which this writes.
     ensure!(scene.guests[1].can_write(disk)?, "a member cannot write");
+    // GFS2 allocates an inode in one transaction, waits for a cluster lock, and writes the inode in another. A node that is cut
+    // off in between leaks that block on any storage, and fsck.gfs2 would report it.
+    scene.guests[1].ok("touch /run/rf-stop; while pgrep -x rf-files; do sleep 0.2; done")?;
     scene.split(1, true)?;
     pacemaker::wait_for_fence(scene, 1)?;
     ensure!(!scene.guests[1].can_write(disk)?, "the fenced guest writes");
