@@ -68,7 +68,8 @@ pub(in crate::pool) fn closed(config: &Config, device: Uuid) -> Option<DeviceClo
     })
 }
 
-/// Whether `record` has an extent on `device` that `before` lacks. An overflow area does not count, because it leaves with its log.
+/// Whether `record` has an extent on `device` that `before` lacks. An overflow area does not count, because it leaves with
+/// its log.
 fn new_on(record: &VolumeRecord, before: Option<&VolumeRecord>, device: Uuid) -> bool {
     let within = |old: &Extent, new: &Extent| {
         old.device == new.device
