@@ -177,15 +177,44 @@ impl Machine {
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
         let mut members = heads.iter().flatten();
-        let is_it = members.any(|one| one.member == plug && has_any(one, &self.initiators));
+        let is_it = members.any(|one| one.member == plug && self.is(one));
         self.boot.filter(|_| is_it)
+    }
+
+    fn is(&self, member: &DomainMember) -> bool {
+        let mut own = self.initiators.iter().map(|name| api::names::fold(name));
+        own.any(|name| member.initiators.contains(&name))
     }
 }
 
-fn has_any(member: &DomainMember, initiators: &[String]) -> bool {
-    initiators
-        .iter()
-        .any(|name| member.initiators.contains(&api::names::fold(name)))
+/// A fenced member still runs and reaches the heads. In a split of two nodes, it would fence the winner in return.
+///
+/// Each daemon makes this check for its own pool, unless it is older. Only the agent sees all pools.
+/// A server that does not answer is no reason to refuse, because the other pools can still fence.
+fn refuse_if_fenced(
+    options: &Options,
+    machine: &Machine,
+    plug: &str,
+    heads: &mut [Box<dyn Head>],
+) -> Result<(), String> {
+    let request = Request::MemberList(commands::MemberList {
+        domain: options.domain.clone().unwrap_or_default(),
+    });
+    for answer in ask_each(heads, &request, options.login_timeout) {
+        let Ok(Answer::Members(members)) = answer else {
+            continue;
+        };
+        let fenced = || members.iter().filter(|one| one.fence.is_some());
+        if let Some(own) = fenced().find(|one| machine.is(one))
+            && !fenced().any(|one| one.member == plug)
+        {
+            return Err(format!(
+                "this computer is the fenced member {}, so it may not fence {plug}",
+                own.member
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Carries an action out on all heads. One that fails does not keep the others from being asked: what can be fenced is.
@@ -202,6 +231,7 @@ pub(super) fn carry_out(
     match options.action {
         Action::Metadata => Ok(Outcome::said(Vec::new())),
         Action::Off | Action::Reboot => {
+            refuse_if_fenced(options, machine, &plug, heads)?;
             let request = Request::Fence(commands::Fence {
                 domain,
                 member: plug.clone(),
@@ -313,7 +343,6 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
         }
         // A new standby gives that code when the active server is older.
         Request::Fence(it) if unknown == Some("asked_by") || failure.code == Code::HeadTooOld => {
-            refuse_if_fenced(head, it, limit)?;
             it.asked_by.clear();
             "does not notice if two members fence each other at once".to_owned()
         }
@@ -324,31 +353,6 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
         head.name()
     );
     head.ask(older, limit)
-}
-
-/// The check that an older daemon does not make: a fenced member may not fence one that has access. Without an answer, the fence
-/// is tried.
-fn refuse_if_fenced(
-    head: &mut dyn Head,
-    fence: &commands::Fence,
-    limit: Duration,
-) -> Result<(), Failure> {
-    let request = Request::MemberList(commands::MemberList {
-        domain: fence.domain.clone(),
-    });
-    let Ok(Answer::Members(mut fenced)) = head.ask(request, limit) else {
-        return Ok(());
-    };
-    fenced.retain(|it| it.fence.is_some());
-    match fenced.iter().find(|it| has_any(it, &fence.asked_by)) {
-        Some(own) if fenced.iter().all(|it| it.member != fence.member) => {
-            Err(Failure::refused(format!(
-                "{} is fenced, so it may not fence {}",
-                own.member, fence.member
-            )))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Asks all heads at once.

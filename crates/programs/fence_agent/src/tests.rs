@@ -294,6 +294,27 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
 }
 
 #[test]
+fn a_member_that_is_fenced_in_one_pool_fences_the_winner_in_none() {
+    let (first, second) = (Fake::default(), Fake::default());
+    let fence = |from: &str, plug: &str, pools: &[&Fake]| {
+        let machine = Machine {
+            initiators: vec![format!("iqn.x:{from}")],
+            boot: None,
+        };
+        let text = format!("action=reboot\ndomain=prod\nplug={plug}");
+        act_on(&machine, &text, pools)
+    };
+    fence("a", "b", &[&second]).unwrap();
+    let error = fence("b", "a", &[&first, &second]).unwrap_err();
+    assert!(error.contains("the fenced member b"), "{error}");
+    assert_eq!(*first.fenced.lock().unwrap(), []);
+    assert_eq!(*second.fenced.lock().unwrap(), [("b".to_owned(), true)]);
+    // A cluster whose members are all fenced must be able to start with one of them.
+    fence("operator", "a", &[&second]).unwrap();
+    fence("b", "a", &[&second]).unwrap();
+}
+
+#[test]
 fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
     let machine = Machine {
         initiators: vec!["iqn.x:a".into()],
@@ -313,12 +334,6 @@ fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
     )
     .unwrap();
     assert_eq!(*new.askers.lock().unwrap(), ["iqn.x:a"]);
-    let loser = Machine {
-        initiators: vec!["iqn.x:b".into()],
-        boot: None,
-    };
-    let error = act_on(&loser, "action=reboot\ndomain=prod\nplug=a", &[&old]).unwrap_err();
-    assert!(error.contains("b is fenced"), "{error}");
     assert_eq!(*old.fenced.lock().unwrap(), [("b".to_owned(), true)]);
 }
 
