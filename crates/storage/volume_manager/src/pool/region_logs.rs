@@ -131,10 +131,18 @@ pub async fn drop_region_log<D: BlockDevice>(pool: &Pool<D>, volume: Arc<Volume<
 
 /// The names of the volumes whose log could not get its lists, each with the reason.
 pub fn unconverted<D: BlockDevice>(pool: &Pool<D>) -> Vec<(String, String)> {
-    let mut volumes = pool.awake_volumes();
-    volumes.retain(|it| it.record().extent_bytes.is_none());
-    let failed = volumes.iter().filter_map(|volume| {
-        wanted_extent_bytes(pool, volume)?;
+    failures(pool, |volume| {
+        volume.record().extent_bytes.is_none() && wanted_extent_bytes(pool, volume).is_some()
+    })
+}
+
+/// Why the last change of its log failed, for each volume that still `needs` that change.
+fn failures<D: BlockDevice>(
+    pool: &Pool<D>,
+    needs: impl Fn(&Arc<Volume<D>>) -> bool,
+) -> Vec<(String, String)> {
+    let volumes = pool.awake_volumes();
+    let failed = volumes.iter().filter(|it| needs(it)).filter_map(|volume| {
         let known = pool.keeper.volume(volume.uuid());
         let failure = known.log_format_failure.clone()?;
         Some((volume.record().name.clone(), failure))

@@ -70,15 +70,5 @@ async fn add_to<D: BlockDevice>(
 
 /// The names of the volumes that could not get an area, each with the reason.
 pub fn refused<D: BlockDevice>(pool: &Pool<D>) -> Vec<(String, String)> {
-    let mut volumes = pool.awake_volumes();
-    volumes.retain(|it| !lacking(it).is_empty());
-    let failed = volumes.iter().filter_map(|volume| {
-        let failure = pool
-            .keeper
-            .volume(volume.uuid())
-            .log_format_failure
-            .clone()?;
-        Some((volume.record().name.clone(), failure))
-    });
-    failed.collect()
+    super::failures(pool, |volume| !lacking(volume).is_empty())
 }
