@@ -504,3 +504,38 @@ fn a_write_that_reaches_only_a_copy_that_became_valid_is_done() {
         assert_eq!((lab.content(0)[0], lab.content(1)[0]), (1, 3));
     });
 }
+
+#[test]
+fn a_copy_that_only_one_log_calls_valid_misses_no_acknowledged_write() {
+    let lab = lab(2);
+    lab.world.run(async {
+        let (devices, volume) = lab.volume(true).await;
+        lab.detach(&volume, &devices, &[plex_uuid(0)])
+            .await
+            .unwrap();
+        fill(&volume, 0, 4096, 1).await;
+        lab.attach(&volume, &devices, with(&volume, back(0)), &[])
+            .await;
+        fill(&volume, 0, 4096, 1).await;
+        volume.mirror().sync_region(0, &Unpaced).await.unwrap();
+        let log = LOG_AT + LOG_OFFSET..LOG_AT + PLEX_LOG_BYTES;
+        lab.world.inject(0, on_changes(Effect::Error, log).once());
+        volume.mirror().finish(&[0]).await.unwrap_err();
+        lab.world.inject(0, on_changes(Effect::Error, FIRST).once());
+        let writing = async {
+            fill(&volume, 0, 4096, 2).await;
+            volume.flush().await.unwrap();
+        };
+        // The power fails right after the acknowledgement, so the keeper acts only if the write waits for it.
+        let keeping = async {
+            lab.world.clock().sleep(Duration::from_secs(1)).await;
+            lab.clone().keep(volume.clone(), devices.clone()).await;
+        };
+        or(writing, keeping).await;
+    });
+    let lab = lab.after(Stop::PowerCut, 1);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        assert_eq!(read(&volume, 0, 512).await, [2; 512]);
+    });
+}

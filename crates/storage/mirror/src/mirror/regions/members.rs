@@ -245,6 +245,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             }
             for region in regions {
                 if member.slot.copying.get(*region) && member.stale.set.clear(*region) {
+                    member.slot.maybe_valid.set(*region);
                     cleared.push((member.slot.uuid, *region));
                     member.stale.sequence = next;
                 }
@@ -267,6 +268,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             {
                 member.slot.stale.clear(*region);
                 member.slot.copying.clear(*region);
+                member.slot.maybe_valid.clear(*region);
             }
         }
         image.forget_missed(cleared.iter().map(|(_, region)| *region));
@@ -274,7 +276,7 @@ impl<D: BlockDevice> RegionTracker<D> {
         self.notify();
     }
 
-    /// Undoes [`Self::clear_stale`], which could not be made durable.
+    /// Undoes [`Self::clear_stale`] in the image. Some logs may have that change, so the regions still take every write.
     pub(crate) fn restore_stale(&self, cleared: &[(Uuid, u32)]) {
         let mut image = self.image.lock();
         let next = image.step();

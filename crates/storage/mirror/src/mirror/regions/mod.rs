@@ -16,7 +16,7 @@
 //! **Ordering.** All atomics are sequentially consistent. Their order matters in these cases:
 //!
 //! - A region becomes valid by clearing stale and then copying. [`Slot::takes_writes`] loads copying and then stale. A writer
-//!   that sees copying cleared therefore sees stale cleared too, and does not skip the plex.
+//!   that sees copying cleared therefore sees stale cleared too, and does not skip the plex. The same holds for `maybe_valid`.
 //! - When a plex is detached, `leaving` is set before anything is durable. It is cleared after the layout without the plex is
 //!   published, which is after its stale set became visible. Writers load `leaving` first.
 
@@ -74,6 +74,9 @@ pub struct Slot {
     pub(super) stale: AtomicRegions,
     /// The regions that are being filled. They receive writes although they are stale.
     pub(super) copying: AtomicRegions,
+    /// The stale regions that a log may already call valid, because a write of the logs is under way or has failed. They must
+    /// not miss a write.
+    maybe_valid: AtomicRegions,
     /// It is being detached. It receives writes as if it were valid everywhere, and an operation that fails on it waits for the
     /// layout without it.
     pub(super) leaving: AtomicBool,
@@ -91,6 +94,7 @@ impl Slot {
             uuid,
             stale: AtomicRegions::new(stale),
             copying: AtomicRegions::new(&Regions::new(stale.count(), false)),
+            maybe_valid: AtomicRegions::new(&Regions::new(stale.count(), false)),
             leaving: AtomicBool::new(false),
             refusals: AtomicU64::new(0),
             reads: AtomicU32::new(0),
@@ -110,7 +114,10 @@ impl Slot {
 
     /// Whether writes to the region must go to it. The order of the loads matters: see the text of the module.
     pub(super) fn takes_writes(&self, region: u32) -> bool {
-        self.is_leaving() || self.copying.get(region) || !self.stale.get(region)
+        self.is_leaving()
+            || self.copying.get(region)
+            || self.maybe_valid.get(region)
+            || !self.stale.get(region)
     }
 
     /// Declares that the plex holds the only copy of some data.
@@ -271,9 +278,9 @@ impl<D> RegionTracker<D> {
         if slot.is_leaving() || regions.is_empty() {
             return false;
         }
-        let stale = regions
-            .clone()
-            .all(|region| member.stale.set.get(region) && slot.stale.get(region));
+        let stale = regions.clone().all(|region| {
+            member.stale.set.get(region) && !slot.maybe_valid.get(region) && slot.stale.get(region)
+        });
         if stale {
             for region in regions {
                 slot.copying.clear(region);
