@@ -43,7 +43,8 @@ pub fn run(context: &Context) -> Result<String> {
     followed.with_context(|| clues(&mut machines))
 }
 
-/// Reports the write rates of ringfence and of DRBD, both without encryption, and what DRBD's failover does to a reservation.
+/// Reports the write rates of ringfence and of DRBD, and what DRBD's failover does to a reservation. Neither has encryption or
+/// checksums.
 ///
 /// # Errors
 /// One of the two cannot be set up.
@@ -55,6 +56,10 @@ pub fn compare(context: &Context) -> Result<String> {
     let drbd = drbd::measure(&mut machines).context("DRBD under LIO")?;
     println!("{drbd}");
     let rates = follow_first_page(&mut machines, " --no-encryption").and_then(|()| {
+        run_long(
+            &mut machines[0],
+            "ringfence volume set shared --checksums off",
+        )?;
         let guest = &mut machines[2];
         Client::at(guest, POOL_ADDRESS)?.write_rates(guest)
     });
