@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use serde_json::json;
 use simulated_kernel::{sleep, timeout};
 
+use crate::crash_images;
 use crate::forecast::wait_until_served;
 use crate::guests::{self, Content, Place};
 use crate::world::{Fault, World};
@@ -21,6 +22,7 @@ pub async fn fence_in_a_failover(world: Rc<World>) -> Result<()> {
     // Otherwise the victim's writes would only wait for the first slab.
     disk.write(0, 4096).await?;
     site.wait_for_standby().await?;
+    crash_images::start(&world).await?;
     disk.resume();
     guests::fence_under_way(&world).await;
     timeout(

@@ -11,11 +11,12 @@ use simulated_kernel::{note, sleep, timeout};
 use crate::forecast::wait_until_served;
 use crate::storage::Storage;
 use crate::world::{Phase, Site, Topology, World, eventually, items};
-use crate::{faults, forecast, guests, replica};
+use crate::{crash_images, faults, forecast, guests, replica};
 
 pub async fn run(world: Rc<World>, rounds: u32) -> Result<()> {
     let random = &mut world.random();
     world.guests_unmap.set(true);
+    crash_images::start(&world).await?;
     let replication = replica::start(&world).await?;
     let mut storage = Storage::start(&world).await?;
     for round in 1..=rounds {
@@ -83,7 +84,7 @@ async fn check_health(world: &World) -> Result<()> {
         let health = health.with_context(|| format!("health on {}", computer.name))?;
         for problem in items(&health["problems"]) {
             let id = problem["id"].as_str().context("a problem has no ID")?;
-            let has_crashed = id.starts_with("crash") && world.crash_points() > 0;
+            let has_crashed = id.starts_with("crash") && world.crashes() > 0;
             ensure!(
                 has_crashed || world.is_expected(id),
                 "{} reports {problem}",

@@ -1,11 +1,12 @@
 //! The whole cluster on a simulated kernel: servers, sites, guests and operators, with faults that follow from a seed.
 //!
-//! The program `ringfence` runs unchanged, and this crate sees it only as its users do. Another build has another history for the
-//! same seed, so each oracle must hold for any order of events.
+//! The program `ringfence` runs unchanged. Apart from its crash images, this crate sees it only as its users do. Another build has
+//! another history for the same seed, so each oracle must hold for any order of events.
 #![cfg(target_arch = "x86_64")]
 
 mod aimed;
 mod cases;
+mod crash_images;
 mod failover;
 mod faults;
 mod forecast;
@@ -24,7 +25,7 @@ use futures_lite::future::or;
 pub use planted_bugs::{all_cases, case_that_finds};
 pub use simulated_kernel::Outcome;
 use simulated_kernel::timeout;
-pub use world::{Pairs, Product};
+pub use world::{Images, Pairs, Product};
 use world::{Plan, RECOVERY_TIME, Verdict, World};
 
 /// What happens after the sites are set up.
@@ -62,7 +63,9 @@ pub struct Report {
     /// The first promise that was broken.
     pub violation: Option<String>,
     /// The number of power cuts and kills.
-    pub crash_points: u64,
+    pub crashes: u64,
+    /// The crash images.
+    pub images: Images,
     /// The features and faults that have met.
     pub pairs: Pairs,
 }
@@ -95,7 +98,8 @@ async fn report(product: Product, seed: u64, script: Script) -> Report {
     if let Some(world) = world {
         // A panic comes first, because it explains a timeout.
         world.check_for_panics();
-        (report.crash_points, report.pairs) = (world.crash_points(), world.pairs());
+        (report.crashes, report.pairs) = (world.crashes(), world.pairs());
+        report.images = world.images.take();
     }
     match result {
         Some(Ok(())) => {}

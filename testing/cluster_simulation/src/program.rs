@@ -6,7 +6,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
-use cluster_simulation::{Pairs, Product, Script, all_cases, case_that_finds};
+use cluster_simulation::{Images, Pairs, Product, Script, all_cases, case_that_finds};
 use planted::Rule;
 
 #[derive(Parser)]
@@ -26,6 +26,12 @@ struct Arguments {
     /// Continue until the histories had so many power cuts and kills
     #[arg(long, default_value_t = 0, conflicts_with = "case")]
     crash_points: u64,
+    /// Continue until so many crash images were checked wholly
+    #[arg(long, default_value_t = 0, conflicts_with = "case")]
+    images: u64,
+    /// Check a crash image after one of so many changes of the disks, or with 0 after none. The history stays the same
+    #[arg(long, default_value_t = 2, value_name = "N")]
+    image_every: u64,
     /// The rounds of faults in each history
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rounds: u32,
@@ -42,7 +48,7 @@ struct Arguments {
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// Continue after a history has failed
-    #[arg(long, conflicts_with = "crash_points")]
+    #[arg(long, conflicts_with_all = ["crash_points", "images"])]
     keep_going: bool,
     /// Print how often each pair of features and faults has met
     #[arg(long)]
@@ -55,6 +61,7 @@ pub fn run() -> Result<()> {
     let product = Product {
         program: program.with_context(|| format!("cannot find {}", arguments.binary.display()))?,
         environment: environment(arguments.planted),
+        image_every: arguments.image_every,
     };
     let case = all_cases().find(|it| Some(it.name) == arguments.case.as_deref());
     let script = case.map_or(Script::Rounds(arguments.rounds), Script::Case);
@@ -67,28 +74,38 @@ pub fn run() -> Result<()> {
             first..first.saturating_add(arguments.seeds),
         );
     }
-    let (mut histories, mut failed, mut crash_points, mut pairs) = (0, 0, 0, Pairs::default());
-    while (histories < arguments.seeds || crash_points < arguments.crash_points)
+    let (mut histories, mut failed, mut crashes, mut pairs) = (0, 0, 0, Pairs::default());
+    ensure!(
+        arguments.images == 0 || arguments.image_every > 0,
+        "--images needs an --image-every above 0"
+    );
+    let mut images = Images::default();
+    while (histories < arguments.seeds
+        || crashes < arguments.crash_points
+        || images.whole < arguments.images)
         && (failed == 0 || arguments.keep_going)
     {
         let (seed, start) = (first.wrapping_add(histories), Instant::now());
         let outcome = cluster_simulation::run(&product, seed, script);
         let report = &outcome.value;
         println!(
-            "seed {seed}: {} crash points, {:.0?} simulated in {:.1?}, {} system calls, fingerprint {:016x}",
-            report.crash_points,
+            "seed {seed}: {} crashes, {}, {:.0?} simulated in {:.1?}, {} calls, fingerprint {:016x}",
+            report.crashes,
+            report.images,
             outcome.elapsed,
             start.elapsed(),
             outcome.system_calls,
             outcome.fingerprint
         );
         histories += 1;
-        crash_points += report.crash_points;
+        crashes += report.crashes;
+        images += report.images;
         pairs.add(&report.pairs);
         if let Some(violation) = &report.violation {
             failed += 1;
             println!(
-                "FAILED: {violation}\nReplay it on the same build with: --seed {seed} {script} --log FILE"
+                "FAILED: {violation}\nReplay it on the same build with: --seed {seed} {script} --image-every {} --log FILE",
+                arguments.image_every
             );
         }
         if let Some(file) = &arguments.log {
@@ -106,7 +123,7 @@ pub fn run() -> Result<()> {
         print!("{pairs}");
     }
     println!(
-        "{histories} histories, {crash_points} crash points, {}",
+        "{histories} histories, {crashes} power cuts and kills, {images}, {}",
         pairs.summary()
     );
     ensure!(failed == 0, "{failed} of them failed");

@@ -6,11 +6,15 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use random::Random;
+
 use crate::executor::{Notify, new_id, random, random_micros, sleep};
 
 const SECTOR: u64 = 512;
 /// The unit in which file systems allocate.
 const BLOCK: u64 = 4096;
+/// How much of a cache a power cut can lose.
+const LOST_PERMILLE: [u64; 5] = [0, 100, 500, 900, 1000];
 type Sector = Box<[u8; SECTOR as usize]>;
 
 /// How the disk of a file behaves.
@@ -53,6 +57,7 @@ pub struct Inode {
     pub locks: Vec<Weak<bool>>,
     pub size: u64,
     flushed_size: u64,
+    revision: u64,
     sectors: BTreeMap<u64, Sector>,
     written_blocks: BTreeSet<u64>,
     unflushed: Vec<Unflushed>,
@@ -78,6 +83,7 @@ fn overlap(sector: u64, offset: u64, length: u64) -> [Range<usize>; 2] {
 
 impl Inode {
     fn replace(&mut self, sector: u64, content: Option<Sector>) -> Option<Sector> {
+        self.revision += 1;
         match content {
             Some(content) => self.sectors.insert(sector, content),
             None => self.sectors.remove(&sector),
@@ -162,20 +168,27 @@ impl Inode {
         (self.sectors.len() as u64).max(self.reserved / SECTOR)
     }
 
-    /// Each sector keeps one of the contents that it has had since the last flush.
-    pub fn lose_cache(&mut self) {
-        let lost_permille = random(|it| *it.one_of(&[0, 100, 500, 900, 1000]));
-        let mut kept = BTreeSet::new();
-        while let Some(change) = self.unflushed.pop() {
+    /// The sectors that a power cut takes back. Each gets one of the contents that it has had since the last flush.
+    fn losses(&self, lost_permille: u64, random: &mut Random) -> BTreeMap<u64, Option<Sector>> {
+        let (mut kept, mut lost) = (BTreeSet::new(), BTreeMap::new());
+        for change in self.unflushed.iter().rev() {
             let is_new =
                 self.size > self.flushed_size && change.sector >= self.flushed_size / SECTOR;
-            if !is_new && !kept.contains(&change.sector) && random(|it| it.permille(lost_permille))
-            {
-                self.replace(change.sector, change.before);
+            if !is_new && !kept.contains(&change.sector) && random.permille(lost_permille) {
+                lost.insert(change.sector, change.before.clone());
             } else {
                 kept.insert(change.sector);
             }
         }
+        lost
+    }
+
+    pub fn lose_cache(&mut self) {
+        let lost_permille = random(|it| *it.one_of(&LOST_PERMILLE));
+        for (sector, content) in random(|it| self.losses(lost_permille, it)) {
+            self.replace(sector, content);
+        }
+        self.unflushed.clear();
         // A file system stores a new size only after the data. So a file that has grown loses its end, but has no gaps.
         if self.size > self.flushed_size && lost_permille > 0 {
             let end = random(|it| it.within(self.flushed_size..self.size)) / BLOCK * BLOCK;
@@ -268,6 +281,24 @@ impl File {
             data[part].copy_from_slice(&content[inside]);
         }
         data
+    }
+
+    /// A number that rises with each change of its content.
+    pub fn revision(&self) -> u64 {
+        self.inode.borrow().revision
+    }
+
+    /// Shows the offset and the content of each sector that a power cut could leave now, except zeroes. The file does not change.
+    pub fn after_power_cut(&self, random: &mut Random, show: &mut dyn FnMut(u64, &[u8])) {
+        let inode = self.inode.borrow();
+        let lost = inode.losses(*random.one_of(&LOST_PERMILLE), random);
+        let kept = inode.sectors.iter().filter(|it| !lost.contains_key(it.0));
+        let older = lost
+            .iter()
+            .filter_map(|(sector, it)| Some((sector, it.as_ref()?)));
+        for (sector, content) in kept.chain(older) {
+            show(sector * SECTOR, &content[..]);
+        }
     }
 
     /// Writes `data` at `offset`.

@@ -158,6 +158,11 @@ impl Host {
             .provide(path.as_ref(), libc::S_IFDIR | 0o755);
     }
 
+    /// The names in a directory.
+    pub fn list(&self, directory: &str) -> Vec<String> {
+        self.machine.files.borrow().list(directory.as_ref())
+    }
+
     /// The file at `path`.
     pub fn file(&self, path: &str) -> Option<File> {
         self.machine.files.borrow().find(path.as_ref()).ok()

@@ -4,16 +4,19 @@
 use cluster_simulation::{CASES, Outcome, Product, Report, Script};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_ringfence");
+const IMAGE_EVERY: u64 = 8;
 
 fn passes(seed: u64, script: Script) -> Outcome<Report> {
     let product = Product {
         program: PROGRAM.into(),
         environment: Vec::new(),
+        image_every: IMAGE_EVERY,
     };
     let outcome = cluster_simulation::run(&product, seed, script);
     if let Some(violation) = &outcome.value.violation {
         panic!(
-            "{}\n{violation}\nReplay: cargo xtask sim --cluster --binary {PROGRAM} --seed {seed} {script} --log FILE",
+            "{}\n{violation}\nReplay: cargo xtask sim --cluster --binary {PROGRAM} --seed {seed} {script} \
+             --image-every {IMAGE_EVERY} --log FILE",
             tools::process::tail(&outcome.log, 200)
         );
     }
@@ -35,6 +38,7 @@ fn a_seed_replays_exactly() {
     for (line, repeated) in first.log.lines().zip(again.log.lines()) {
         assert_eq!(line, repeated);
     }
+    assert!(first.value.images.whole > 0 && first.value.images.degraded_starts > 0);
     assert_eq!(first.fingerprint, again.fingerprint);
     assert_ne!(first.fingerprint, other.fingerprint);
 }

@@ -110,6 +110,35 @@ impl Access {
         self.guests.iter().all(|it| it.has_key().is_some())
     }
 
+    /// Judges the keys on the disks at any moment. A change that is not acknowledged may be there or not.
+    pub fn check_stored(&self, stored: &reservation::State) -> anyhow::Result<()> {
+        let found = BTreeSet::from_iter(stored.registrants.values().map(|it| it.key.0));
+        let present = self
+            .guests
+            .iter()
+            .filter(|it| it.has_key().unwrap_or(found.contains(&it.key)));
+        let expected = BTreeSet::from_iter(present.map(|it| it.key));
+        anyhow::ensure!(
+            found == expected,
+            "it has the keys {found:?}, and not {expected:?}"
+        );
+        let Some(key) = self.holder else {
+            return Ok(());
+        };
+        // A PREEMPT that removes the holder's key also takes its reservation.
+        let is_held = stored.reservation.as_ref().is_some_and(|it| {
+            let holder = it.holder.as_ref().and_then(|nexus| stored.key_of(nexus));
+            it.kind as u8 == self.kind as u8
+                && (holder.is_none_or(|it| it.0 == key) || !found.contains(&key))
+        });
+        anyhow::ensure!(
+            is_held,
+            "key {key} has reserved it, and it has {:?}",
+            stored.reservation
+        );
+        Ok(())
+    }
+
     /// Judges keys that were read while they were certain, and learns from them.
     pub fn check(&mut self, found: &Keys) -> Result<(), String> {
         let expected = BTreeSet::from_iter(

@@ -38,6 +38,8 @@ pub struct Shared {
     initiators: RefCell<[Rc<Initiator>; GUESTS]>,
     pub(super) ledger: RefCell<Ledger>,
     pub(super) access: RefCell<Access>,
+    /// The snapshots that it must have, the oldest first.
+    pub(super) snapshots: RefCell<Vec<(String, Content)>>,
     excuses: RefCell<BTreeSet<Excuse>>,
     is_paused: Cell<bool>,
     is_detached: Cell<bool>,
@@ -87,6 +89,7 @@ pub async fn attach_paused(world: &Rc<World>, place: Place, content: Content) ->
         initiators: RefCell::new(guests.initiators(world, &volume)),
         ledger: RefCell::new(Ledger::new(&content)),
         access: RefCell::new(Access::new(kind, [(); GUESTS].map(|()| guests.new_key()))),
+        snapshots: RefCell::default(),
         excuses: RefCell::default(),
         is_paused: Cell::new(true),
         is_detached: Cell::new(false),
@@ -125,6 +128,20 @@ impl Disk {
     /// What a snapshot may have that was taken at some instant of this time.
     pub fn content_between(&self, from: Duration, to: Duration) -> Content {
         self.ledger.borrow().content_between(from, to)
+    }
+
+    /// The same for a snapshot that was taken. Crash images check it too.
+    pub fn note_snapshot(&self, name: &str, from: Duration, to: Duration) -> Content {
+        let content = self.content_between(from, to);
+        self.snapshots
+            .borrow_mut()
+            .push((name.to_owned(), content.clone()));
+        content
+    }
+
+    /// The snapshot may be deleted from now on.
+    pub fn forget_snapshot(&self, name: &str) {
+        self.snapshots.borrow_mut().retain(|it| it.0 != name);
     }
 
     /// Returns when no guest waits for an answer. A guest that is fenced stays fenced.
@@ -328,6 +345,7 @@ impl Disk {
         standing.revision += 1;
         if standing.has(Gate::Closed) {
             self.ledger.borrow_mut().fence(guest, now());
+            self.guests.acknowledgements.count();
         } else {
             self.ledger.borrow_mut().unfence(guest, now());
         }

@@ -14,7 +14,7 @@ use super::disk::{Activity, Disk};
 use super::volume::insist;
 use crate::world::{Feature, World};
 
-const NAME: &str = "web";
+pub(super) const NAME: &str = "web";
 
 pub(super) struct Domain {
     world: Rc<World>,
@@ -22,7 +22,7 @@ pub(super) struct Domain {
     _activities: Vec<Activity>,
 }
 
-fn member(guest: usize) -> String {
+pub(super) fn member(guest: usize) -> String {
     format!("vm{guest}")
 }
 

@@ -123,6 +123,7 @@ impl Disk {
         let answer = self.execute(guest, &session, &request).await.map(drop);
         let outcome = match answer {
             Ok(()) if how != Writing::Unmap && self.make_durable(guest, &session, how).await => {
+                self.guests.acknowledgements.count();
                 Outcome::Stored(now())
             }
             Err(Refusal::NoAnswer) => Outcome::Lost(session.repeats_are_safe_from()),

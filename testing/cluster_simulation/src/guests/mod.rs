@@ -4,6 +4,7 @@
 //! keys (`access`).
 
 mod access;
+mod acknowledged;
 mod checks;
 mod content;
 mod disk;
@@ -23,6 +24,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+pub use acknowledged::{Acknowledged, Served};
 pub use checks::{finish, read_volume, served};
 pub use content::{Content, Instants, is_guest_data};
 pub use disk::{Disk, Excuse, attach, attach_paused};
@@ -50,8 +52,30 @@ struct Guests {
     last_number: Cell<u32>,
     has_domain: Cell<bool>,
     is_finishing: Cell<bool>,
-    fences: Cell<u64>,
-    fence_sent: Notify,
+    fences: Events,
+    /// Of durable writes and of fences.
+    acknowledgements: Events,
+}
+
+/// Something that happens again and again.
+#[derive(Default)]
+struct Events {
+    total: Cell<u64>,
+    counted: Notify,
+}
+
+impl Events {
+    fn count(&self) {
+        self.total.update(|total| total + 1);
+        self.counted.notify();
+    }
+
+    async fn next(&self) {
+        let before = self.total.get();
+        self.counted
+            .until(|| (self.total.get() > before).then_some(()))
+            .await;
+    }
 }
 
 impl Guests {
@@ -84,8 +108,8 @@ impl Guests {
             last_number: Cell::default(),
             has_domain: Cell::default(),
             is_finishing: Cell::default(),
-            fences: Cell::default(),
-            fence_sent: Notify::default(),
+            fences: Events::default(),
+            acknowledgements: Events::default(),
         }
     }
 
@@ -123,17 +147,21 @@ impl Guests {
     async fn announce_fence(&self, random: &mut Random) {
         let longest = *random.one_of(&[300, 3000, 10_000]);
         sleep(Duration::from_micros(random.below(longest))).await;
-        self.fences.set(self.fences.get() + 1);
-        self.fence_sent.notify();
+        self.fences.count();
     }
 }
 
 /// Returns when the next fence is being sent.
 pub async fn fence_under_way(world: &World) {
-    let guests = Guests::of(world);
-    let before = guests.fences.get();
-    guests
-        .fence_sent
-        .until(|| (guests.fences.get() > before).then_some(()))
-        .await;
+    Guests::of(world).fences.next().await;
+}
+
+/// Returns when the next durable write or fence has been acknowledged.
+pub async fn next_acknowledgement(world: &World) {
+    Guests::of(world).acknowledgements.next().await;
+}
+
+/// How many of those there have been.
+pub fn acknowledgements(world: &World) -> u64 {
+    Guests::of(world).acknowledgements.total.get()
 }

@@ -112,12 +112,8 @@ impl Volume {
             .collect()
     }
 
-    /// Reads the areas and all blocks with data.
-    pub async fn read_all(
-        &self,
-        content: &Content,
-        mut read: impl AsyncFnMut(Range<u64>) -> Answer,
-    ) -> Answer<Vec<(u64, Vec<u8>)>> {
+    /// The areas and all blocks with data, in pieces that fit into a request.
+    pub fn runs(&self, content: &Content) -> Vec<Range<u64>> {
         let blocks_of = |range: Range<u64>| range.step_by(BLOCK_BYTES as usize);
         let blocks = BTreeSet::from_iter(
             self.areas()
@@ -128,11 +124,20 @@ impl Volume {
         let blocks = Vec::from_iter(blocks.range(..self.size_bytes).copied());
         let runs =
             blocks.chunk_by(|one, next| one + BLOCK_BYTES == *next && next % TRANSFER_BYTES > 0);
+        runs.map(|run| run[0]..run[run.len() - 1] + BLOCK_BYTES)
+            .collect()
+    }
+
+    /// Reads all of them.
+    pub async fn read_all(
+        &self,
+        content: &Content,
+        mut read: impl AsyncFnMut(Range<u64>) -> Answer,
+    ) -> Answer<Vec<(u64, Vec<u8>)>> {
         let mut parts = Vec::new();
-        for run in runs {
-            let data =
-                persist(async || read(run[0]..run[run.len() - 1] + BLOCK_BYTES).await).await?;
-            parts.push((run[0], data.into()));
+        for run in self.runs(content) {
+            let data = persist(async || read(run.clone()).await).await?;
+            parts.push((run.start, data.into()));
         }
         Ok(parts)
     }

@@ -9,7 +9,7 @@ use simulated_kernel::{Condition, note, sleep};
 use super::pool::{Outcome, Pool, number};
 use super::{MIB, data_rot, metadata_rot};
 use crate::guests::{self, Content, Place};
-use crate::world::{Disk, Fault, Topology, items};
+use crate::world::{Disk, Fault, Feature, Topology, items};
 
 /// The log of such a volume lists extents. Its guests write to more of them than the pool's dirty limit allows.
 const LARGE_BYTES: u64 = 64 << 30;
@@ -18,6 +18,7 @@ pub async fn inject(pool: &Pool, disks_fail: bool) -> Result<()> {
     let random = &mut pool.world.random();
     // A second bad sector could be the other copy of the first.
     let mut metadata_is_intact = true;
+    let has_large_disks = pool.site.plan.disk_bytes > 4 * LARGE_BYTES;
     loop {
         sleep(Duration::from_millis(random.below(6000))).await;
         if !pool.world.continues().await {
@@ -26,7 +27,7 @@ pub async fn inject(pool: &Pool, disks_fail: bool) -> Result<()> {
         let disk = random.one_of(&pool.site.disks);
         let longest_ms = *random.one_of(&[200, 3000, 8000]);
         let time = Duration::from_millis(random.below(longest_ms));
-        match random.below(15) {
+        match random.below(if has_large_disks { 24 } else { 15 }) {
             0 => {
                 let delay = Duration::from_millis(random.within(5..700));
                 impair(pool, disk, Fault::SlowDisk, Condition::Slow(delay), time).await?;
@@ -48,10 +49,8 @@ pub async fn inject(pool: &Pool, disks_fail: bool) -> Result<()> {
                 metadata_is_intact = !metadata_rot::strike(pool, disk, random).await?
             }
             9..12 => data_rot::episode(pool, random).await?,
-            12 if can_spare_a_disk(pool) => replace(pool, disk).await?,
-            12.. if pool.site.plan.disk_bytes > 4 * LARGE_BYTES => {
-                use_large_mirror(pool, disk, time).await?
-            }
+            12..15 if can_spare_a_disk(pool) => replace(pool, disk).await?,
+            12.. if has_large_disks => use_large_mirror(pool, disk, time).await?,
             _ => {}
         }
     }
@@ -97,12 +96,13 @@ async fn use_large_mirror(pool: &Pool, disk: &Disk, time: Duration) -> Result<()
     const WORK: Duration = Duration::from_secs(8);
     let name = pool.new_name("large");
     let request = json!({
-        "op": "volume-create", "name": name, "size_bytes": LARGE_BYTES, "checksums": false,
+        "op": "volume-create", "name": name, "size_bytes": LARGE_BYTES, "checksums": pool.world.random().one_in(2),
         "shape": {"mirrors": pool.most_copies()},
     });
     if !pool.create(&name, request).await? {
         return Ok(());
     }
+    let _feature = pool.world.using(Feature::LargeMirror);
     let guests = guests::attach(&pool.world, Place::new(0, &name), Content::default()).await;
     sleep(WORK).await;
     if pool.world.continues().await {
@@ -141,7 +141,10 @@ async fn replace(pool: &Pool, old: &Disk) -> Result<()> {
                 it["state"] != "evacuating" && it["state"] != "evacuated",
                 "{it}"
             ),
-            None => _ = pool.ask(add.clone()).await?,
+            None => {
+                let _feature = pool.world.using(Feature::ReplacedDisk);
+                pool.ask(add.clone()).await?;
+            }
         }
         Ok(())
     })

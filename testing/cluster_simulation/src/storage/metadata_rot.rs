@@ -41,7 +41,7 @@ pub fn spoil(pool: &Pool, disk: &Disk, sector: u64, random: &mut Random) {
 /// Tells whether it has found a sector to spoil.
 pub async fn strike(pool: &Pool, disk: &Disk, random: &mut Random) -> Result<bool> {
     let (Ok(start), Ok(mut areas)) = (
-        start_in_file(pool, disk).await,
+        pool.site.start_in_file(disk).await,
         areas(pool, disk, random).await,
     ) else {
         return Ok(false);
@@ -95,15 +95,4 @@ async fn areas(pool: &Pool, disk: &Disk, random: &mut Random) -> Result<Vec<Rang
         areas.push(start..start + number(&extent["length_bytes"]));
     }
     Ok(areas)
-}
-
-/// A shared disk is a volume in the array's file.
-async fn start_in_file(pool: &Pool, disk: &Disk) -> Result<u64> {
-    let Some(array) = &pool.site.array else {
-        return Ok(0);
-    };
-    let map = array
-        .request(json!({"op": "volume-map", "name": disk.name, "offset_bytes": 0}))
-        .await?;
-    Ok(number(&map["extents"][0]["device_offset_bytes"]))
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use simulated_kernel::now;
 
 use super::BLOCK;
-use super::operator::Operator;
+use super::operator::{Operator, Volume};
 use super::pool::{Outcome, Pool, text};
 use super::reshape::{Shape, may_be_thick};
 use crate::guests::{self, Content, Disk, Excuse, Instants};
@@ -58,7 +58,7 @@ impl Snapshot {
         let taken = volumes[..count].iter().map(|(volume, disk)| Self {
             volume: (*volume).to_owned(),
             name: name.clone(),
-            content: disk.content_between(begun, ended),
+            content: disk.note_snapshot(&name, begun, ended),
         });
         Ok(taken.collect())
     }
@@ -133,8 +133,11 @@ impl Operator {
     }
 
     pub async fn delete_snapshot(&mut self, index: usize) -> Result<()> {
-        let snapshots = &mut self.volumes[index].snapshots;
+        let Volume {
+            snapshots, disk, ..
+        } = &mut self.volumes[index];
         let snapshot = snapshots.remove(self.random.index(snapshots.len()));
+        disk.forget_snapshot(&snapshot.name);
         // During a fault it may be unreadable.
         _ = snapshot.check(&self.pool).await;
         let request =

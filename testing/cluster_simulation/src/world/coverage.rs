@@ -1,4 +1,4 @@
-//! Counts how often each pair of features and faults has met.
+//! Counts how often each pair of features and faults has met, and the crash images.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ listed! {
 
     Iscsi Nvme Multipath Fence Grant Domain
 
-    Thin Checksums Snapshot Rollback Clone Job Tenant
+    Thin Checksums Snapshot Rollback Clone Job Tenant LargeMirror ReplacedDisk
 
     Replication Drill SiteSwitch Promotion
 }
@@ -95,6 +95,39 @@ impl fmt::Display for Pairs {
     }
 }
 
+/// How many crash images were checked.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Images {
+    /// Those in which all volumes were read.
+    pub whole: u64,
+    /// Those in which a failed device or a lost snapshot kept a volume from being served.
+    pub partial: u64,
+    /// The starts that served all volumes without one of the computers or disks.
+    pub degraded_starts: u64,
+}
+
+impl std::ops::AddAssign for Images {
+    fn add_assign(&mut self, other: Self) {
+        self.whole += other.whole;
+        self.partial += other.partial;
+        self.degraded_starts += other.degraded_starts;
+    }
+}
+
+impl fmt::Display for Images {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            whole,
+            partial,
+            degraded_starts,
+        } = self;
+        write!(
+            f,
+            "{whole} whole and {partial} partial images, {degraded_starts} degraded starts"
+        )
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Coverage {
     present: RefCell<BTreeMap<Subject, usize>>,
@@ -113,6 +146,10 @@ impl Coverage {
         }
         *present.entry(new).or_default() += 1;
         Ongoing(Rc::clone(self), new)
+    }
+
+    pub fn has_had(&self, fault: Fault) -> bool {
+        self.present.borrow().contains_key(&Subject::Fault(fault))
     }
 
     pub fn has_fault(&self) -> bool {

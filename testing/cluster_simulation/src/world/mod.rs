@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 pub use command::{CommandError, Reply, items};
 use coverage::{Coverage, Subject};
-pub use coverage::{Fault, Feature, Ongoing, Pairs};
+pub use coverage::{Fault, Feature, Images, Ongoing, Pairs};
 pub use plan::{Plan, SitePlan, Topology};
 use random::Random;
 pub use server::{Product, Server};
@@ -67,6 +67,9 @@ pub struct World {
     pub guests_unmap: Cell<bool>,
     /// The state of the module `guests`, which alone knows its type.
     pub guests: OnceCell<Rc<dyn Any>>,
+    /// See [`Product::image_every`].
+    pub image_every: u64,
+    pub images: RefCell<Images>,
     verdict: Rc<Verdict>,
     random: RefCell<Random>,
     coverage: Rc<Coverage>,
@@ -96,6 +99,8 @@ impl World {
             sites,
             guests_unmap: Cell::new(false),
             guests: OnceCell::new(),
+            image_every: product.image_every,
+            images: RefCell::default(),
             verdict: Rc::clone(verdict),
             random: RefCell::new(Random::new(seed).fork()),
             coverage: Rc::default(),
@@ -133,7 +138,7 @@ impl World {
     }
 
     /// The number of power cuts and kills so far.
-    pub fn crash_points(&self) -> u64 {
+    pub fn crashes(&self) -> u64 {
         self.computers()
             .map(|it| it.power_cuts() + it.kills.get())
             .sum()
@@ -175,6 +180,11 @@ impl World {
     pub fn fault(&self, fault: Fault) -> Ongoing {
         self.faults_begun.set(self.faults_begun.get() + 1);
         self.coverage.begin(Subject::Fault(fault))
+    }
+
+    /// Whether such a fault has begun at any time.
+    pub fn has_had(&self, fault: Fault) -> bool {
+        self.coverage.has_had(fault)
     }
 
     /// `None` while a fault lasts. If two calls return the same number, there was no fault between them.

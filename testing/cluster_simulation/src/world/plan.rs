@@ -51,7 +51,7 @@ impl SitePlan {
                 Topology::LocalDisks => 1 + random.index(2),
                 Topology::SharedDisks => 3,
             },
-            disk_bytes: *random.one_of(&[256 << 20, 1 << 30, 64 << 30, 10 << 40]),
+            disk_bytes: *random.one_of(&[256 << 20, 1 << 30, 64 << 30, 1 << 40, 10 << 40]),
             networks: 1 + random.index(2),
             pool_address: topology != Topology::Single && random.one_in(3),
             reactors: 1 + random.index(2),

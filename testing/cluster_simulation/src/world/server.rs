@@ -21,6 +21,8 @@ pub struct Product {
     pub program: PathBuf,
     /// The environment of its daemons.
     pub environment: Vec<(String, String)>,
+    /// One of so many changes of its disks gets a crash image. With 0, none does.
+    pub image_every: u64,
 }
 
 /// A server, a witness or an array.

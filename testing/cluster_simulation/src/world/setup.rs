@@ -117,6 +117,7 @@ async fn add_disks(
             name,
             server,
             path,
+            lun: None,
             file,
         });
     }
@@ -139,9 +140,9 @@ async fn local_disks(site: &Site, witness: &Rc<Server>) -> Result<Vec<Disk>> {
 
 async fn shared_disks(site: &Site, array: &Rc<Server>) -> Result<Vec<Disk>> {
     let bytes = site.plan.disk_bytes;
-    let disks = add_disks(array, array, site.plan.disks, 2 * bytes).await?;
+    let mut disks = add_disks(array, array, site.plan.disks, 2 * bytes).await?;
     let mut join = "server join".to_owned();
-    for (lun, Disk { name, .. }) in disks.iter().enumerate() {
+    for (lun, Disk { name, lun: url, .. }) in disks.iter_mut().enumerate() {
         let create = json!({
             "op": "volume-create", "name": name, "size_bytes": bytes, "on": [name], "lun": lun,
             "checksums": false, "grants": {"*": "rw"},
@@ -151,6 +152,7 @@ async fn shared_disks(site: &Site, array: &Rc<Server>) -> Result<Vec<Disk>> {
         let add = json!({"op": "device-add", "name": name, "path": path});
         site.servers[0].request(add).await.context("device add")?;
         join = format!("{join} {path}");
+        *url = Some(path);
     }
     site.servers[1]
         .command(&join)

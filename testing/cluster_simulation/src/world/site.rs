@@ -21,6 +21,8 @@ pub struct Disk {
     /// The computer that has the file.
     pub server: Rc<Server>,
     pub path: String,
+    /// The URL of a shared disk.
+    pub lun: Option<String>,
     /// For a shared disk, this is the array's own device. The LUN begins somewhere inside it.
     pub file: File,
 }
@@ -77,6 +79,19 @@ impl Site {
     pub async fn command(&self, line: &str) -> Reply {
         let server = self.active().await.ok_or(CommandError::NotSent)?;
         server.command(line).await
+    }
+
+    /// Where a disk begins in its file. A shared disk is a volume of the array.
+    pub async fn start_in_file(&self, disk: &Disk) -> Result<u64> {
+        let Some(array) = &self.array else {
+            return Ok(0);
+        };
+        let map = array
+            .request(json!({"op": "volume-map", "name": disk.name, "offset_bytes": 0}))
+            .await?;
+        map["extents"][0]["device_offset_bytes"]
+            .as_u64()
+            .context("a LUN has no extent")
     }
 
     /// Waits until a server is active and lists the volumes.

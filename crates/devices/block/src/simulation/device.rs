@@ -17,12 +17,13 @@ use super::image::Change;
 use super::operation::Counts;
 use super::{Request, Silent, SimWorld};
 use crate::device::without_reservations;
-use crate::{Allocation, BlockDevice, Changed, ContentCheck, Written};
+use crate::{Allocation, BlockDevice, Changed, ContentCheck, Machine, Written};
 
 /// A handle of one disk of a world.
 pub struct SimDevice {
     world: SimWorld,
     disk: usize,
+    machine: Option<Machine>,
     /// The disk's connection when this handle was made.
     connection: u64,
     counts: Arc<Counts>,
@@ -45,7 +46,7 @@ struct Checked {
 }
 
 impl SimDevice {
-    pub(super) fn new(world: SimWorld, disk: usize) -> SimDevice {
+    pub(super) fn new(world: SimWorld, disk: usize, machine: Option<Machine>) -> SimDevice {
         let connection = world.inner.lock().disks[disk].connection;
         let reconnects = world.inner.lock().disks[disk].reconnects;
         SimDevice {
@@ -56,6 +57,7 @@ impl SimDevice {
             }),
             world,
             disk,
+            machine,
             connection,
             counts: Arc::default(),
             flushed: AtomicBool::new(false),
@@ -241,6 +243,10 @@ impl Drop for Running<'_> {
 impl BlockDevice for SimDevice {
     fn size_bytes(&self) -> u64 {
         self.world.inner.lock().disks[self.disk].size_bytes
+    }
+
+    fn machine(&self) -> Option<&Machine> {
+        self.machine.as_ref()
     }
 
     fn alignment_bytes(&self) -> usize {

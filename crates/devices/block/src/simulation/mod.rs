@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::Clock;
+use crate::{Clock, Machine};
 use clock::Skew;
 use disk::Disk;
 use history::Event;
@@ -172,7 +172,12 @@ impl SimWorld {
 
     /// A new handle of a disk, as after a restart.
     pub fn device(&self, disk: usize) -> Arc<SimDevice> {
-        Arc::new(SimDevice::new(self.clone(), disk))
+        self.device_in(disk, None)
+    }
+
+    /// The same, for a disk that may be a local disk of one of several servers.
+    pub fn device_in(&self, disk: usize, machine: Option<Machine>) -> Arc<SimDevice> {
+        Arc::new(SimDevice::new(self.clone(), disk, machine))
     }
 
     /// A world of the same disks with these contents, healthy and without history.
