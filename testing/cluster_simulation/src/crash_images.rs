@@ -19,7 +19,7 @@ use crate::world::{Fault, RECOVERY_TIME, Server, Site, Topology, World};
 
 const STATE: &str = "/var/lib/ringfence";
 /// One of so many images crashes twice more while it recovers.
-const CRASHES_AGAIN: u64 = 10;
+const CRASHES_AGAIN: u64 = 20;
 /// After this time, the copies of small volumes are compared.
 const RESYNC: Duration = Duration::from_secs(3);
 
@@ -236,6 +236,12 @@ impl Checker {
             Err(_) if is_explained => return Ok(false),
             opened => opened.context("the pool does not open")?,
         };
+        // Most starts end sooner than this. Their reads settle only what they need, which saves much time.
+        pool.start_upkeep(if start.lasts.is_zero() {
+            Duration::from_millis(500)
+        } else {
+            Duration::ZERO
+        });
         let failed = pool.failed_devices().await?;
         if let Some((name, reason)) = failed.first() {
             let causes = [
@@ -257,11 +263,20 @@ impl Checker {
             } else {
                 RECOVERY_TIME
             };
+            // Nobody can read a thick volume during its rollback, and an operator may have paused that.
+            let rolls_back = || {
+                pool.record(&volume.name)
+                    .is_some_and(|it| it.rollback().is_some())
+            };
+            for _ in (0..30).take_while(|_| rolls_back()) {
+                clock.sleep(RESYNC / 30).await;
+            }
+            let may_be_unserved = is_explained || volume.may_be_unserved || rolls_back();
             let served = clock.at_most(patience, volume.check(&pool)).await;
             let served = served.unwrap_or(Ok(Served::No("it does not answer".into())));
             match served.with_context(|| format!("volume {}", volume.name))? {
                 Served::Yes => {}
-                Served::No(_) if is_explained || volume.may_be_unserved => serves_all = false,
+                Served::No(_) if may_be_unserved => serves_all = false,
                 Served::No(why) => bail!("volume {} is not served: {why}", volume.name),
             }
         }

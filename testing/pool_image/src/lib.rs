@@ -5,11 +5,11 @@
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use block::simulation::{SimDevice, spawn};
 use block::{Clock, aligned_buffer};
-use futures_lite::future::or;
 use repeatable_clock as _;
 use uuid::Uuid;
 use volume_manager::pool::{devices, documents, jobs, servers, snapshots};
@@ -19,7 +19,7 @@ use volume_manager::{DeviceSource, Head, Pool, Server, standby};
 /// The future of an operation.
 pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + 'a>>;
 
-/// A pool whose background work is running.
+/// A pool whose heartbeat is running.
 pub struct OpenPool(Arc<Pool<SimDevice>>);
 
 impl OpenPool {
@@ -72,11 +72,19 @@ impl OpenPool {
             });
             pool.withhold([].into());
             let running = Arc::clone(&pool);
-            spawn(
-                async move { or(upkeep::keep(&running), servers::run_heartbeat(&running)).await },
-            );
+            spawn(async move { servers::run_heartbeat(&running).await });
             Ok(Self(pool))
         })
+    }
+
+    /// Starts its jobs and repairs.
+    #[inline(never)]
+    pub fn start_upkeep(&self, delay: Duration) {
+        let pool = Arc::clone(&self.0);
+        spawn(async move {
+            pool.clock().sleep(delay).await;
+            upkeep::keep(&pool).await;
+        });
     }
 
     /// The names of the devices that wait for an operator, each with the reason.

@@ -100,7 +100,7 @@ impl fmt::Display for Pairs {
 pub struct Images {
     /// Those in which all volumes were read.
     pub whole: u64,
-    /// Those in which a failed device or a lost snapshot kept a volume from being served.
+    /// Those in which a failed device, a rollback or a lost snapshot kept a volume from being served.
     pub partial: u64,
     /// The starts that served all volumes without one of the computers or disks.
     pub degraded_starts: u64,
