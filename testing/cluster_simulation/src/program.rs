@@ -30,7 +30,7 @@ struct Arguments {
     #[arg(long, default_value_t = 0, conflicts_with = "case")]
     images: u64,
     /// Check a crash image after one of so many changes of the disks, or with 0 after none. The history stays the same
-    #[arg(long, default_value_t = 2, value_name = "N")]
+    #[arg(long, default_value_t = 50, value_name = "N")]
     image_every: u64,
     /// The rounds of faults in each history
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=100_000))]

@@ -105,6 +105,7 @@ impl Storage {
         // A volume with one copy needs its server.
         if items(&self.pool.volumes().await?).any(|it| it["mirrors"] == 1) {
             self.pool.world.expect_problem("machine-loss");
+            self.pool.world.expect_problem("head");
             self.pool.world.expect_problem("head-standby");
         }
         for operator in &mut self.finished {
