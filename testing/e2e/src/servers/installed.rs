@@ -43,7 +43,7 @@ pub fn run(context: &Context) -> Result<String> {
     followed.with_context(|| clues(&mut machines))
 }
 
-/// Reports the write rates of ringfence and of DRBD, and what DRBD's failover does to a reservation. Neither has encryption or
+/// Reports the write rates of ringfence and of DRBD, and what a failover does to a reservation. Neither has encryption or
 /// checksums.
 ///
 /// # Errors
@@ -61,7 +61,9 @@ pub fn compare(context: &Context) -> Result<String> {
             "ringfence volume set shared --checksums off",
         )?;
         let guest = &mut machines[2];
-        Client::at(guest, POOL_ADDRESS)?.write_rates(guest)
+        let rates = Client::at(guest, POOL_ADDRESS)?.write_rates(guest)?;
+        println!("ringfence: {rates}");
+        Ok(format!("{rates}, {}", lose_servers(&mut machines)?))
     });
     Ok(format!(
         "ringfence: {}; {drbd}",
@@ -196,7 +198,9 @@ fn follow_first_page(machines: &mut [Guest; 4], invite_options: &str) -> Result<
     let lines = steps.iter().flat_map(|step| &step.lines);
     lines
         .filter(|line| line.computer != WORKSTATION)
-        .try_for_each(|line| reader.follow(&mut shells, *line))
+        .try_for_each(|line| reader.follow(&mut shells, *line))?;
+    // The page ends with a switch.
+    wait_until_protected(&mut machines[0])
 }
 
 fn wait_until_protected(server: &mut Guest) -> Result<()> {

@@ -59,6 +59,8 @@ impl Client {
     /// Registers a key that is to outlast a power loss, and reserves the disk as `fence_scsi` does. Returns the reservation.
     pub fn reserve(&self, guest: &mut Guest) -> Result<String> {
         let disk = &self.disk;
+        // This clears the unit attention of an earlier failover.
+        self.reservation(guest)?;
         guest.ok(&format!(
             "sg_persist -n -o --register-ignore --param-aptpl --param-sark={KEY} {disk} && \
              sg_persist -n -o --reserve --prout-type=5 --param-rk={KEY} {disk}"
