@@ -1,7 +1,7 @@
 //! The whole cluster on a simulated kernel: servers, sites, guests and operators, with faults that follow from a seed.
 //!
-//! The program `ringfence` runs unchanged. Apart from its crash images, this crate sees it only as its users do. Another build has
-//! another history for the same seed, so each oracle must hold for any order of events.
+//! The program `ringfence` runs unchanged. Apart from its crash images, this crate sees it only as its users do.
+//! Another build has another history for the same seed, so each oracle must hold for any order of events.
 #![cfg(target_arch = "x86_64")]
 
 mod aimed;

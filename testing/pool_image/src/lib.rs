@@ -1,6 +1,6 @@
 //! Opens images of a pool's disks with the real storage code, inside a running `SimWorld`.
 //!
-//! That code is generic, and slow to compile. All futures here are boxed, so that a change of the caller does not compile it again.
+//! That code is generic, and slow to compile. All futures here are boxed, so that the caller does not compile it again.
 
 use std::ops::Range;
 use std::pin::Pin;
