@@ -42,3 +42,22 @@ fn a_seed_replays_exactly() {
     assert_eq!(first.fingerprint, again.fingerprint);
     assert_ne!(first.fingerprint, other.fingerprint);
 }
+
+#[test]
+#[cfg(debug_assertions)]
+fn the_crash_images_of_a_random_history_find_lost_keys_and_lost_writes() {
+    for rule in ["stored-keys", "durable-write"] {
+        let product = Product {
+            program: PROGRAM.into(),
+            environment: vec![("RINGFENCE_PLANTED".into(), rule.into())],
+            image_every: 1,
+        };
+        let found = cluster_simulation::run(&product, 1, Script::Rounds(4))
+            .value
+            .violation;
+        let is_found = found
+            .as_ref()
+            .is_some_and(|it| it.starts_with("a crash image"));
+        assert!(is_found, "{rule}: {found:?}");
+    }
+}
