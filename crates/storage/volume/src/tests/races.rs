@@ -505,8 +505,10 @@ fn a_write_that_reaches_only_a_copy_that_became_valid_is_done() {
     });
 }
 
-#[test]
-fn a_copy_that_only_one_log_calls_valid_misses_no_acknowledged_write() {
+const LOG: std::ops::Range<u64> = LOG_AT + LOG_OFFSET..LOG_AT + PLEX_LOG_BYTES;
+
+/// The first copy is filled, and only the log of the second one learns that. `then` writes twos, which must survive a power cut.
+fn after_a_failed_finish(then: impl AsyncFnOnce(&Lab, &Volume<SimDevice>, &Devices)) {
     let lab = lab(2);
     lab.world.run(async {
         let (devices, volume) = lab.volume(true).await;
@@ -518,24 +520,86 @@ fn a_copy_that_only_one_log_calls_valid_misses_no_acknowledged_write() {
             .await;
         fill(&volume, 0, 4096, 1).await;
         volume.mirror().sync_region(0, &Unpaced).await.unwrap();
-        let log = LOG_AT + LOG_OFFSET..LOG_AT + PLEX_LOG_BYTES;
-        lab.world.inject(0, on_changes(Effect::Error, log).once());
+        lab.world.inject(0, on_changes(Effect::Error, LOG).once());
         volume.mirror().finish(&[0]).await.unwrap_err();
-        lab.world.inject(0, on_changes(Effect::Error, FIRST).once());
-        let writing = async {
-            fill(&volume, 0, 4096, 2).await;
-            volume.flush().await.unwrap();
-        };
-        // The power fails right after the acknowledgement, so the keeper acts only if the write waits for it.
-        let keeping = async {
-            lab.world.clock().sleep(Duration::from_secs(1)).await;
-            lab.clone().keep(volume.clone(), devices.clone()).await;
-        };
-        or(writing, keeping).await;
+        then(&lab, &volume, &devices).await;
+        volume.flush().await.unwrap();
     });
     let lab = lab.after(Stop::PowerCut, 1);
     lab.world.run(async {
         let (_devices, volume) = lab.volume(false).await;
         assert_eq!(read(&volume, 0, 512).await, [2; 512]);
+    });
+}
+
+#[test]
+fn a_copy_that_only_one_log_calls_valid_misses_no_acknowledged_write() {
+    for detaches in [true, false] {
+        after_a_failed_finish(async |lab, volume, devices| {
+            lab.world.inject(0, on_changes(Effect::Error, FIRST).once());
+            // The keeper acts only if the write waits for it.
+            let keeping = async {
+                lab.world.clock().sleep(Duration::from_secs(1)).await;
+                match detaches {
+                    true => lab.detach(volume, devices, &[plex_uuid(0)]).await.unwrap(),
+                    false => volume
+                        .mirror()
+                        .mark_stale(plex_uuid(0), &region(0))
+                        .await
+                        .unwrap(),
+                }
+                lab.world.clock().sleep(HANG_LIMIT).await;
+                panic!("the write still waits");
+            };
+            or(fill(volume, 0, 4096, 2), keeping).await;
+        });
+    }
+}
+
+#[test]
+fn an_abandoned_filling_never_lands_in_a_copy_that_a_log_calls_valid() {
+    after_a_failed_finish(async |lab, volume, _| {
+        let hang = 100 * HANG_LIMIT;
+        lab.world
+            .inject(0, on_changes(Effect::Hang(Some(hang)), FIRST).once());
+        volume.mirror().sync_region(0, &Unpaced).await.unwrap_err();
+        fill(volume, 0, 4096, 2).await;
+        lab.world.clock().sleep(hang).await;
+    });
+}
+
+#[test]
+fn no_log_write_overtakes_one_that_a_failed_grow_has_abandoned() {
+    let lab = lab(2);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(true).await;
+        let hang = 100 * HANG_LIMIT;
+        lab.world
+            .inject(0, on_changes(Effect::Hang(Some(hang)), LOG).once());
+        let larger = record(volume.record().plexes.clone(), 5 * MIB);
+        assert!(volume.mirror().begin_grow(&larger).await.is_err());
+        fill(&volume, 0, 4096, 1).await;
+        assert!(lab.world.time() > hang);
+    });
+}
+
+#[test]
+fn a_failed_marking_leaves_the_region_stale_that_a_write_has_entered() {
+    let lab = lab(2);
+    lab.world.run(async {
+        let (devices, volume) = lab.volume(true).await;
+        lab.detach(&volume, &devices, &[plex_uuid(1)])
+            .await
+            .unwrap();
+        let failing = Effect::HangAndLoss(Duration::from_secs(1));
+        lab.world.inject(0, on_changes(failing, LOG).once());
+        let first = region(0);
+        let marking = volume.mirror().mark_stale(plex_uuid(1), &first);
+        let (marked, ()) = futures_lite::future::zip(marking, fill(&volume, 0, 4096, 1)).await;
+        marked.unwrap_err();
+        assert_eq!(
+            volume.mirror().stale_of(plex_uuid(1)).unwrap().to_vec(),
+            [0]
+        );
     });
 }

@@ -24,6 +24,7 @@ use job_engine::{InFlight, run_pieces};
 use thiserror::Error;
 use uuid::Uuid;
 
+use super::members::DetachError;
 use super::{Ranges, RegionTracker, Regions, Slot};
 use crate::mirror::checksums::probes::{Rule, keeps};
 use crate::mirror::plex_fan_out::{Failure, OperationKind};
@@ -98,6 +99,7 @@ impl<D: BlockDevice> Mirror<D> {
     /// [`SyncError`]. The region stays stale.
     pub async fn sync_region<P: Pace>(&self, region: u32, pace: &P) -> Result<Synced, SyncError> {
         self.settle_region(region, pace).await?;
+        boxed(self.confirm_stale(region)).await?;
         let mut synced = Synced::default();
         let (tracker, targets) = self.begin_copying(region)?;
         if targets.is_empty() {
@@ -112,6 +114,31 @@ impl<D: BlockDevice> Mirror<D> {
             }
         }
         result.map(|()| synced)
+    }
+
+    /// Makes a region durably stale again after a [`Mirror::finish`] that failed. A write of the next filling may be abandoned,
+    /// and must not land in a region that a log calls valid.
+    async fn confirm_stale(&self, region: u32) -> Result<(), SyncError> {
+        let tracked = self.tracked()?;
+        let slots = tracked.layout().plexes.iter().flat_map(|it| &it.slot);
+        let plexes = Vec::from_iter(
+            slots
+                .filter(|it| it.maybe_valid.get(region))
+                .map(|it| it.uuid),
+        );
+        let count = tracked.tracker().geometry.count;
+        drop(tracked);
+        for plex in plexes {
+            let mut regions = Regions::new(count, false);
+            regions.set(region);
+            self.mark_stale(plex, &regions)
+                .await
+                .map_err(|error| match error {
+                    DetachError::LastCopy { .. } => SyncError::NoCopy(region),
+                    DetachError::Logs(failed) => SyncError::Failed(failed),
+                })?;
+        }
+        Ok(())
     }
 
     /// Lets writes to a region go to the plexes that are to be filled there.

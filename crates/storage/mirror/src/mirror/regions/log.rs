@@ -67,7 +67,7 @@ pub(super) struct PlexLog<D> {
     writing: bool,
     /// The last write was abandoned. It could land over a later write to the same copies, so none starts until the device has
     /// ended it.
-    is_abandoned: bool,
+    pub(super) is_abandoned: bool,
     pub(super) newest: Newest,
 }
 

@@ -127,6 +127,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             member.trouble = None;
             let count = self.geometry.count;
             member.slot.copying.store(&Regions::new(count, false));
+            member.slot.maybe_valid.store(&Regions::new(count, false));
             // Only now that the new layout is published: see "Ordering" in the parent module.
             member.slot.leaving.store(false, Ordering::SeqCst);
         }
@@ -212,6 +213,9 @@ impl<D: BlockDevice> RegionTracker<D> {
     pub(crate) fn show_stale(&self, plex: Uuid, regions: &Regions) {
         if let Some(slot) = self.slot(plex) {
             slot.stale.union(regions);
+            for region in regions.iter() {
+                slot.maybe_valid.clear(region);
+            }
         }
         self.notify();
     }
@@ -220,8 +224,13 @@ impl<D: BlockDevice> RegionTracker<D> {
     pub(crate) fn unmark_stale(&self, plex: Uuid, regions: &Regions) {
         let mut image = self.image.lock();
         let next = image.step();
+        let dirty = image.dirty.set.clone();
         if let Some(member) = image.member(plex) {
             let mut new = regions.clone();
+            if member.misses_writes() {
+                // A write that has begun meanwhile relies on the mark.
+                new.subtract(&dirty);
+            }
             for region in regions.iter() {
                 if member.slot.stale.get(region) {
                     new.clear(region);

@@ -345,6 +345,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             if let (Some(log), Some(other)) = (&mut member.log, other) {
                 log.newest = other.newest;
                 log.durable = 0;
+                log.is_abandoned |= other.is_abandoned;
             }
         }
     }
@@ -401,6 +402,7 @@ impl<D: BlockDevice> RegionTracker<D> {
                     new.incarnation = log.incarnation;
                     new.newest = log.newest;
                     new.overflow = log.overflow;
+                    new.is_abandoned = log.is_abandoned;
                     new
                 });
                 copy
