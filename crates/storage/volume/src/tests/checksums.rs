@@ -485,3 +485,37 @@ fn a_marked_block_stays_damaged_while_its_region_is_in_doubt() {
         assert!(is_refused(&volume, AT).await);
     });
 }
+
+#[test]
+fn a_pinned_block_gets_no_checksum_before_its_data_is_durable() {
+    let lab = written(1);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        volume.mirror().pin_damage(&[block_at(AT)]).await.unwrap();
+        let (disk, at) = place(&lab, 0, AT);
+        let in_part = Fault::new(Effect::ErrorInPart).on(Operations::CHANGES);
+        lab.world.inject(disk, in_part.range(block_at(at)).once());
+        volume.write(AT, vec![2; BLOCK].into()).await.unwrap_err();
+        lab.world
+            .inject(disk, Fault::new(Effect::Error).on(Operations::FLUSHES));
+        volume
+            .mirror()
+            .settle_region(5, &Unpaced)
+            .await
+            .unwrap_err();
+    });
+}
+
+#[test]
+fn a_closed_volume_pins_no_damage() {
+    let lab = written(1);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        volume.shut();
+        volume
+            .mirror()
+            .pin_damage(&[block_at(AT)])
+            .await
+            .unwrap_err();
+    });
+}

@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use block::simulation::{Stop, spawn};
+use block::simulation::{Effect, Fault, Operations, Stop, spawn};
 use random::Random;
 
 use super::lab::*;
 use super::*;
+use crate::regions::lists::{ACTIVE_LIST_BYTES, LISTS_OFFSET};
 use crate::regions::log_page::LOG_OFFSET;
 use crate::regions::{ACTIVE_BYTES, EXTENT_BYTES};
 
@@ -293,5 +294,35 @@ fn a_volume_without_room_delays_neither_a_fence_nor_another_volume() {
                 .await
                 .unwrap();
         }
+    });
+}
+
+#[test]
+fn a_repeated_log_write_leaves_the_newest_missed_list_alone() {
+    let lab = large(TIB, false);
+    let active = LOG_AT + LISTS_OFFSET..LOG_AT + LISTS_OFFSET + 2 * ACTIVE_LIST_BYTES as u64;
+    let missed = active.end..LOG_AT + PLEX_LOG_BYTES;
+    lab.world.run(async {
+        let (devices, volume) = lab.volume(true).await;
+        lab.detach(&volume, &devices, &[plex_uuid(1)])
+            .await
+            .unwrap();
+        fill(&volume, 0, 4096, 1).await;
+        let (sender, written) = std::sync::mpsc::channel();
+        lab.world.observe(move |landing| {
+            if missed.contains(&landing.offset_bytes) {
+                sender.send(landing.offset_bytes).unwrap();
+            }
+        });
+        lab.world.inject(
+            0,
+            Fault::new(Effect::Error)
+                .on(Operations::CHANGES)
+                .range(active),
+        );
+        volume.mirror().close_clean().await.unwrap_err();
+        lab.world.clear_faults(0);
+        fill(&volume, GIB, 4096, 1).await;
+        assert_ne!(written.try_recv().unwrap(), written.try_recv().unwrap());
     });
 }

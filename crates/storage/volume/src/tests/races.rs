@@ -603,3 +603,68 @@ fn a_failed_marking_leaves_the_region_stale_that_a_write_has_entered() {
         );
     });
 }
+
+#[test]
+fn a_repair_reaches_a_copy_that_fails_in_it_or_is_detached() {
+    for (plexes, believed, absent) in [(2, 0, None), (3, 1, Some(2))] {
+        let lab = lab(plexes);
+        lab.world.run(async {
+            let (devices, volume) = lab.volume(true).await;
+            lab.world.rot(1, FIRST.start, 3);
+            let right = lab.content(believed);
+            match absent {
+                Some(plex) => lab
+                    .detach(&volume, &devices, &[plex_uuid(plex)])
+                    .await
+                    .unwrap(),
+                None => lab.world.inject(1, on_changes(Effect::Error, FIRST).once()),
+            }
+            let repairing = async {
+                let repair = Repair::Believing(plex_uuid(believed));
+                let compared = volume
+                    .mirror()
+                    .compare_region(0, repair, &[], &Unpaced)
+                    .await;
+                assert!(compared.unwrap().mismatches[0].repaired);
+            };
+            or(repairing, lab.clone().keep(volume.clone(), devices.clone())).await;
+            let mut next = VolumeRecord::clone(&volume.record());
+            attach_all(&mut next);
+            lab.attach(&volume, &devices, next, &[]).await;
+            lab.resync(&volume).await;
+            assert!((0..plexes).all(|plex| lab.content(plex) == right));
+        });
+    }
+}
+
+#[test]
+fn settling_includes_a_copy_that_is_about_to_become_valid() {
+    let lab = lab(2);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(true).await;
+        fill(&volume, 0, 4096, 1).await;
+        volume
+            .mirror()
+            .mark_stale(plex_uuid(1), &region(0))
+            .await
+            .unwrap();
+        volume.mirror().sync_region(0, &Unpaced).await.unwrap();
+        let second = Duration::from_secs(1);
+        lab.world
+            .inject(0, on_changes(Effect::Hang(Some(2 * second)), LOG).once());
+        let guest = async {
+            lab.world.clock().sleep(second).await;
+            for disk in 0..2 {
+                lab.world
+                    .inject(disk, on_changes(Effect::Error, FIRST).once());
+            }
+            volume.write(0, vec![2; 4096].into()).await.unwrap_err();
+            // A part of the write has landed.
+            lab.world.rot(1, FIRST.start, 3);
+            read(&volume, 0, 4096).await;
+        };
+        let (valid, ()) = futures_lite::future::zip(volume.mirror().finish(&[0]), guest).await;
+        assert_eq!(valid.unwrap(), [0]);
+        assert!(lab.content(0) == lab.content(1));
+    });
+}

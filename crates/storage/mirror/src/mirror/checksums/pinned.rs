@@ -85,8 +85,12 @@ impl<D: BlockDevice> Mirror<D> {
     /// # Errors
     /// [`VolumeError`]. The ranges must not be committed then.
     pub async fn pin_damage(&self, ranges: &[Range<u64>]) -> Result<(), VolumeError> {
-        let Some(table) = self.checksum_table().filter(|_| !ranges.is_empty()) else {
+        if ranges.is_empty() {
             return Ok(());
+        }
+        let Some(table) = self.checksum_table() else {
+            // A closed volume has no table either, but its checksums will count again.
+            return self.layout().map(drop);
         };
         table.pins.change(|pinned| pinned.extend_from_slice(ranges));
         for range in ranges {

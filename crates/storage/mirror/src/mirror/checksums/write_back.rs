@@ -80,11 +80,10 @@ fn changed(
     let mut sums = [Sum::MISSING; ENTRIES];
     leaf.copy_to(0, &mut sums);
     changes.apply(0, &mut sums);
-    // The entries beyond the end of the volume are set when it grows.
     let is_alike = sums[..blocks].iter().all(|sum| *sum == sums[0]);
-    let is_end_alike = sums[blocks..]
-        .iter()
-        .all(|sum| [sums[0], Sum::MISSING].contains(sum));
+    // The entries beyond the end of the volume are set when it grows. One that has changed shows that it has grown meanwhile.
+    let is_unset = |at: usize| sums[at] == Sum::MISSING && !changes.covers(&(at..at + 1));
+    let is_end_alike = (blocks..ENTRIES).all(|at| sums[at] == sums[0] || is_unset(at));
     match Link::to_all(sums[0]).filter(|_| is_alike && is_end_alike) {
         Some(link) => (link, None),
         None if blocks == 0 => (Link::MISSING, None),
@@ -358,5 +357,18 @@ impl<D: BlockDevice> Mirror<D> {
         fan_out.for_keeper().await.map_err(SyncError::Failed)?;
         // The failures of a closed volume are not returned.
         Ok(self.layout().map(drop)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_write_to_new_space_does_not_get_the_checksum_of_zeroes() {
+        let mut changes = Changes::default();
+        changes.fill(20..21, Sum::MISSING);
+        let (_, page) = changed(&Leaf::Alike(Sum::ZEROES), &changes, 10, 1, Link::MISSING);
+        assert_eq!(page.unwrap().entries[20], Sum::MISSING.0);
     }
 }

@@ -219,6 +219,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
 
         let (mut at, mut written, mut counted) = (chunk.start, 0u8, Vec::new());
+        let mut for_stale_plexes = Vec::new();
         for run in verdicts.chunk_by(|one, next| one == next) {
             let (verdict, range) = (
                 run[0],
@@ -246,6 +247,10 @@ impl<D: BlockDevice> Mirror<D> {
                     push_copies(&mut fan_out, layout, having, wrong, &range, &change)?;
                     fan_out.valid = wrong | having;
                     fan_out.for_client().await?;
+                    // A logged write would put a checksum in doubt. That checksum also finds a plex that has missed the repair.
+                    if verdict.differ != 0 && proof == Proof::Vote {
+                        for_stale_plexes.push((range.clone(), change));
+                    }
                 }
                 written |= readable;
             }
@@ -301,6 +306,14 @@ impl<D: BlockDevice> Mirror<D> {
             self.flushes(layout, tracker, written, 0..0)
                 .for_client()
                 .await?;
+        }
+        let is_all_compared = readable.count_ones() as usize == self.record().plexes.len();
+        if !is_all_compared || tracker.has_absent_plex() {
+            // A logged write also reaches the plexes that return or are being filled. It comes second, because settling after a
+            // crash could otherwise spread the wrong version.
+            for (range, change) in for_stale_plexes {
+                boxed(self.write_locked(layout, tracker, range, change)).await?;
+            }
         }
         if let Some(table) = table {
             let is_equal =

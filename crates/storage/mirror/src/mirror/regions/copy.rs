@@ -373,6 +373,8 @@ impl<D: BlockDevice> Mirror<D> {
             if !self.is_present(tracker) {
                 return Ok(Vec::new());
             }
+            // A closed volume does not return the failure of a flush.
+            self.layout()?;
             let (cleared, sequence) = tracker.clear_stale(regions);
             if !cleared.is_empty() {
                 let logged = self

@@ -204,7 +204,7 @@ struct Write<D> {
 }
 
 impl<D: BlockDevice> Write<D> {
-    async fn run(&self) -> Result<(), VolumeError> {
+    async fn run(&self, has_stored_missed: &mut bool) -> Result<(), VolumeError> {
         if !self.exact.is_empty() {
             self.device
                 .write_all_durably(self.incarnation, self.exact.iter().cloned())
@@ -217,6 +217,7 @@ impl<D: BlockDevice> Write<D> {
             self.device
                 .write_all_durably(self.incarnation, writes)
                 .await?;
+            *has_stored_missed = !self.steps[0].is_empty();
         }
         Ok(())
     }
@@ -233,6 +234,8 @@ struct Lead<'a, D: BlockDevice> {
     write: Write<D>,
     /// `None` if it was abandoned.
     done: Option<bool>,
+    /// The first step, which has the missed list, is durable.
+    has_stored_missed: bool,
 }
 
 impl<D: BlockDevice> Drop for Lead<'_, D> {
@@ -250,6 +253,9 @@ impl<D: BlockDevice> Drop for Lead<'_, D> {
             if self.done == Some(true) {
                 log.durable = log.durable.max(self.write.sequence);
                 log.newest = self.write.newest;
+            } else if self.has_stored_missed {
+                // A page that relies on the new list may have landed, so the next attempt must not overwrite that list.
+                log.newest.missed = log.newest.missed.and(self.write.newest.missed);
             }
         }
         drop(image);
@@ -281,8 +287,9 @@ impl<D: BlockDevice> RegionTracker<D> {
                         tracker: self,
                         write,
                         done: None,
+                        has_stored_missed: false,
                     };
-                    let result = lead.write.run().await;
+                    let result = lead.write.run(&mut lead.has_stored_missed).await;
                     lead.done = Some(result.is_ok());
                     result?;
                 }
@@ -442,6 +449,11 @@ impl<D: BlockDevice> RegionTracker<D> {
             .filter(|member| member.is_logged())
             .map(|member| member.slot.uuid)
             .collect()
+    }
+
+    /// Whether some plex is not fully attached, so that it misses writes.
+    pub(super) fn has_absent_plex(&self) -> bool {
+        self.image.lock().members.iter().any(Member::misses_writes)
     }
 
     /// The last change.

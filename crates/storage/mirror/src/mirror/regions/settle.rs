@@ -64,6 +64,18 @@ fn offsets(range: &Range<u64>) -> impl Iterator<Item = u64> + use<> {
     range.clone().step_by(BLOCK_BYTES as usize)
 }
 
+impl<D: BlockDevice> Layout<D> {
+    /// The readable plexes of a region, and those that a log may call valid already, as a bit mask.
+    fn to_settle(&self, region: u32) -> u8 {
+        let mut filled = 0;
+        for (index, plex) in self.plexes.iter().enumerate() {
+            let slot = plex.slot.as_ref().filter(|it| !it.is_leaving());
+            filled |= u8::from(slot.is_some_and(|it| it.maybe_valid.get(region))) << index;
+        }
+        filled | self.readable(region)
+    }
+}
+
 impl<D: BlockDevice> Mirror<D> {
     /// Settles the chunks of a range, for a read. It fails if no plex can read a block of the range.
     pub async fn settle(
@@ -137,7 +149,7 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(false);
         }
         let regions = tracker.regions_of(&chunk);
-        let readable = layout.readable(regions.start);
+        let readable = layout.to_settle(regions.start);
         let plexes =
             Vec::from_iter((0..layout.plexes.len()).filter(|index| readable >> index & 1 == 1));
         let (is_mirrored, table) = (plexes.len() > 1, layout.active_checksums());
@@ -170,7 +182,10 @@ impl<D: BlockDevice> Mirror<D> {
             is_unanswered = copies.found.is_unanswered;
         }
         let names = Vec::from_iter(plexes.iter().map(|index| layout.plexes[*index].uuid));
-        if (is_mirrored || !differing.is_empty()) && tracker.must_flush(&chunk, &names) {
+        // A pinned checksum must not become durable before its data.
+        let is_pinned = table.is_some_and(|it| it.pins.touch(&chunk));
+        if (is_mirrored || is_pinned || !differing.is_empty()) && tracker.must_flush(&chunk, &names)
+        {
             self.flushes(layout, tracker, readable, regions)
                 .for_client()
                 .await?;

@@ -164,7 +164,8 @@ impl<D: BlockDevice> Mirror<D> {
         }
         // Not while a grow writes the logs for another size.
         let _changing = self.changing.lock().await;
-        if !self.is_present(tracker) {
+        // A closed volume does not return the failure of a flush.
+        if !self.is_present(tracker) || self.is_closed() {
             return Ok(());
         }
         if let Some(sequence) = tracker.remove_unused(chosen) {
