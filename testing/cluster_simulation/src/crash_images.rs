@@ -281,29 +281,36 @@ impl Checker {
             }
         }
         clock.sleep(start.lasts).await;
-        for volume in volumes
-            .iter()
-            .filter(|_| start.lasts == RESYNC && !is_explained)
-        {
-            let is_short = pool
-                .record(&volume.name)
-                .is_some_and(|it| it.thin.is_none() && it.size_bytes < 1 << 30);
-            // A verification is refused while some jobs run.
-            if is_short
-                && let Some(Ok(bytes @ 1..)) = clock
-                    .at_most(RESYNC, pool.differing_bytes(&volume.name))
-                    .await
-            {
-                bail!(
-                    "the copies of volume {} differ in {bytes} bytes",
-                    volume.name
-                );
+        if start.lasts == RESYNC && !is_explained {
+            for volume in volumes {
+                self.compare_copies(disks, &pool, &volume.name).await?;
             }
         }
         if serves_all && !start.absent.is_empty() {
             self.world.images.borrow_mut().degraded_starts += 1;
         }
         Ok(serves_all)
+    }
+
+    /// Compares the copies of a small thick volume, and counts whether that was possible. It is refused while some jobs run.
+    async fn compare_copies(&self, disks: &SimWorld, pool: &OpenPool, name: &str) -> Result<()> {
+        let record = pool.record(name);
+        if !record
+            .is_some_and(|it| it.thin.is_none() && it.plexes.len() > 1 && it.size_bytes < 1 << 30)
+        {
+            return Ok(());
+        }
+        let compared = disks
+            .clock()
+            .at_most(RESYNC, pool.differing_bytes(name))
+            .await;
+        let mut images = self.world.images.borrow_mut();
+        match compared {
+            Some(Ok(0)) => images.equal_mirrors += 1,
+            Some(Ok(bytes)) => bail!("the copies of volume {name} differ in {bytes} bytes"),
+            Some(Err(_)) | None => images.uncompared_mirrors += 1,
+        }
+        Ok(())
     }
 }
 

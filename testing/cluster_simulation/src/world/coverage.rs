@@ -104,6 +104,10 @@ pub struct Images {
     pub partial: u64,
     /// The starts that served all volumes without one of the computers or disks.
     pub degraded_starts: u64,
+    /// How often all copies of a volume were compared after a resync.
+    pub equal_mirrors: u64,
+    /// How often that comparison was refused, failed or took too long.
+    pub uncompared_mirrors: u64,
 }
 
 impl std::ops::AddAssign for Images {
@@ -111,6 +115,8 @@ impl std::ops::AddAssign for Images {
         self.whole += other.whole;
         self.partial += other.partial;
         self.degraded_starts += other.degraded_starts;
+        self.equal_mirrors += other.equal_mirrors;
+        self.uncompared_mirrors += other.uncompared_mirrors;
     }
 }
 
@@ -120,10 +126,13 @@ impl fmt::Display for Images {
             whole,
             partial,
             degraded_starts,
+            equal_mirrors,
+            uncompared_mirrors,
         } = self;
         write!(
             f,
-            "{whole} whole and {partial} partial images, {degraded_starts} degraded starts"
+            "{whole} whole and {partial} partial images, {degraded_starts} degraded starts, \
+             {equal_mirrors} equal and {uncompared_mirrors} uncompared mirrors"
         )
     }
 }
