@@ -17,7 +17,7 @@ use crate::table::{Bar, Row};
 use crate::volumes::{add_direct_device, create_volume};
 
 /// The last release.
-pub const COMMIT: &str = "00fb285";
+pub const COMMIT: &str = "6677d630";
 
 /// Measures in alternating runs: a cached volume in memory, and a durable one with two copies on the disk.
 ///

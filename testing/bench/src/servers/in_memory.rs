@@ -22,7 +22,7 @@ pub(super) const WORKLOADS: [(&str, Pattern); 3] = [
     ("256 KiB writes, depth 8", LONG_WRITES),
 ];
 const DEVICE_MIB: u64 = VOLUME_MIB + SPARE_MIB;
-/// Neither SPDK's RAID-1 nor the last release has checksums.
+/// SPDK's RAID-1 has no checksums.
 const NO_CHECKSUMS: &[&str] = &["--no-checksums"];
 
 /// A local mirror and two servers, each compared with the same on the release `commit`.
@@ -35,7 +35,7 @@ pub fn beside_release(
     commit: &str,
     plan: &Plan,
 ) -> Result<Vec<Row>> {
-    let mirror = |name: &str, binary, options: &[&str]| -> Result<(Ringfence, Subject)> {
+    let mirror = |name: &str, binary| -> Result<(Ringfence, Subject)> {
         let mut daemon = Ringfence::new(binary, &memory.join(name), loopback_portals(1)?)?;
         daemon.start()?;
         for device in ["a", "b"] {
@@ -43,34 +43,34 @@ pub fn beside_release(
         }
         let volume = filled(
             &daemon,
-            &[&["--mirrors", "2", "--writes", "durable"], options].concat(),
+            &[&["--mirrors", "2", "--writes", "durable"], NO_CHECKSUMS].concat(),
         )?;
         Ok((daemon, volume))
     };
-    let servers = |name: &str, binary, options| -> Result<(Pool, Subject)> {
+    let servers = |name: &str, binary| -> Result<(Pool, Subject)> {
         let pool = Pool::start(&memory.join(name), binary, Link::Encrypted, DEVICE_MIB)?;
-        let volume = filled(pool.head(), options)?;
+        let volume = filled(pool.head(), NO_CHECKSUMS)?;
         Ok((pool, volume))
     };
     let compare = |kind: &str, ours: &Subject, theirs: &Subject| {
         rows(
             kind,
             commit,
-            Bar::RatioAtLeast(1.5),
+            Bar::NotClearlyWorse,
             plan,
             |it| rate(ours, it, plan),
             |it| rate(theirs, it, plan),
         )
     };
     let mirrors = [
-        mirror("mirror", ours, NO_CHECKSUMS)?,
-        mirror("released-mirror", released, &[])?,
+        mirror("mirror", ours)?,
+        mirror("released-mirror", released)?,
     ];
     let mut all = compare("a local mirror in memory", &mirrors[0].1, &mirrors[1].1)?;
     drop(mirrors);
     let pools = [
-        servers("servers", ours, NO_CHECKSUMS)?,
-        servers("released-servers", released, &[])?,
+        servers("servers", ours)?,
+        servers("released-servers", released)?,
     ];
     all.extend(compare("two servers in memory", &pools[0].1, &pools[1].1)?);
     Ok(all)
