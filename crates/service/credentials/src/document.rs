@@ -2,6 +2,9 @@
 //!
 //! An entry never changes, and its id is never used again. The ids of removed entries are kept. Two copies are merged by taking
 //! all entries of both that neither has removed. So the order of merges does not matter, and no old copy can bring an entry back.
+//!
+//! The pool forgets its removals from time to time, and then begins a new generation. A copy of an earlier generation can remove
+//! entries, but cannot add any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +18,8 @@ use sha2::{Digest, Sha256};
 pub const MAX_BYTES: usize = 180 << 10;
 /// The length of an id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
+/// A generation ends with so many removals. Older versions cannot read the next one, so few pools should reach it.
+pub(super) const MAX_REMOVALS: usize = 4000;
 
 /// All entries, by id. A field that this version does not know may restrict an entry, so it is an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,9 +34,12 @@ pub struct Document {
     /// The CHAP accounts.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub chap: BTreeMap<String, ChapAccount>,
-    /// The ids of all entries that were removed.
+    /// The ids of the entries that were removed in this generation.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<String>,
+    /// How often the pool has forgotten its removals. `None` if it never has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
 }
 
 /// The id of an entry, or the digest of a document.
@@ -47,8 +55,51 @@ pub fn token_id(token: &token::Stored) -> String {
 }
 
 impl Document {
+    /// Begins the next generation if this one is full. The pool must store the result before any server uses it.
+    pub fn forget_removals_if_many(&mut self) {
+        if self.removed.len() >= MAX_REMOVALS {
+            self.removed.clear();
+            self.generation = Some(self.generation.unwrap_or(0).saturating_add(1));
+        }
+    }
+
+    /// Drops what belongs to one pool. CHAP accounts protect the volumes of that pool.
+    pub(super) fn leave_pool(&mut self) {
+        self.chap.clear();
+        self.generation = None;
+    }
+
+    /// Whether a file that has the entry `id` must be an old one.
+    pub(super) fn may_have_removed(&self, id: &String) -> bool {
+        self.removed.contains(id) || !self.has(id) && self.generation.is_some()
+    }
+
+    pub(super) fn has(&self, id: &String) -> bool {
+        self.tokens.contains_key(id) || self.webhooks.contains_key(id) || self.chap.contains_key(id)
+    }
+
+    /// Keeps only the chosen entries.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&String) -> bool) {
+        self.tokens.retain(|id, _| is_kept(id));
+        self.webhooks.retain(|id, _| is_kept(id));
+        self.chap.retain(|id, _| is_kept(id));
+    }
+
+    /// Merges another copy into this one. The entries in `new` count in any generation.
+    pub(super) fn merge(&mut self, other: &Document, new: &BTreeSet<String>) {
+        let mut older = other.clone();
+        if self.generation < older.generation {
+            std::mem::swap(self, &mut older);
+        }
+        if older.generation < self.generation {
+            older.retain(|id| new.contains(id));
+            older.removed.retain(|id| self.has(id));
+        }
+        self.apply(&older);
+    }
+
     /// Adds the entries and removals of `other`.
-    pub fn merge(&mut self, other: &Document) {
+    pub(super) fn apply(&mut self, other: &Document) {
         fn merge<T: Clone + Ord>(
             ours: &mut BTreeMap<String, T>,
             theirs: &BTreeMap<String, T>,
@@ -74,11 +125,22 @@ impl Document {
         tokens.chain(self.webhooks.keys()).chain(self.chap.keys())
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        let tokens = self.tokens.values().map(|it| it.name.as_str());
+        let webhooks = self.webhooks.values().map(|it| it.name.as_str());
+        tokens
+            .chain(webhooks)
+            .chain(self.chap.values().map(|it| it.user.as_str()))
+    }
+
     /// Its digests.
     pub fn digests(&self) -> Digests {
         Digests {
             all: id_of(self),
-            removed: id_of(&self.removed),
+            removed: match self.generation {
+                Some(generation) => id_of(&(generation, &self.removed)),
+                None => id_of(&self.removed),
+            },
         }
     }
 

@@ -117,13 +117,14 @@ fn follow_tokens(document: &mut Document, file: &[Stored]) {
         ..Document::default()
     };
     // A file with a removed token is an old copy. What it lacks was not removed.
-    if !change.ids().any(|id| document.removed.contains(id)) {
+    if !change.ids().any(|id| document.may_have_removed(id)) {
         let gone = document.tokens.iter().filter(|(id, token)| {
             token.is_for_older_versions() && !change.tokens.contains_key(*id)
         });
         change.removed = gone.map(|(id, _)| id.clone()).collect();
     }
-    document.merge(&change);
+    change.retain(|id| !document.may_have_removed(id));
+    document.apply(&change);
 }
 
 /// Whether `alert` of the file is this webhook. An older version drops the id and the options when it writes the file.
@@ -152,10 +153,11 @@ fn follow_webhooks(document: &mut Document, file: &[Alert]) {
         }
     }
     let mut ids = file.iter().filter_map(|alert| alert.id.as_ref());
-    if !ids.any(|id| document.removed.contains(id)) {
+    if !ids.any(|id| document.may_have_removed(id)) {
         let webhooks = document.webhooks.iter();
         let gone = webhooks.filter(|(id, w)| !file.iter().any(|alert| is_same(id, w, alert)));
         change.removed = gone.map(|(id, _)| id.clone()).collect();
     }
-    document.merge(&change);
+    change.retain(|id| !document.may_have_removed(id));
+    document.apply(&change);
 }

@@ -12,6 +12,7 @@ mod files;
 mod saved;
 mod standby;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -57,6 +58,8 @@ struct State {
     cache: Cache,
     /// Of the document in `cache`.
     digests: Digests,
+    /// The entries that this process has added, and is about to share.
+    new: BTreeSet<String>,
     chap_file: Option<Accounts>,
     chap_observer: Option<ChapObserver>,
     standby: Option<standby::Standby>,
@@ -86,6 +89,7 @@ impl Credentials {
             state: Mutex::new(State {
                 digests: loaded.cache.document.digests(),
                 cache: loaded.cache,
+                new: BTreeSet::new(),
                 chap_file: None,
                 chap_observer: None,
                 standby: None,
@@ -115,8 +119,15 @@ impl Credentials {
     pub fn merge(&self, other: &Document) -> (Document, Document) {
         let mut state = self.state.lock();
         let before = state.cache.document.clone();
-        state.cache.published.extend(other.ids().cloned());
-        self.apply(&mut state, other);
+        self.merge_into(&mut state, other);
+        (before, state.cache.document.clone())
+    }
+
+    /// Adds the result of [`Credentials::plan_restore`]. Returns this copy as it was before, and as it is now.
+    pub fn restore(&self, change: &Document) -> (Document, Document) {
+        let mut state = self.state.lock();
+        let before = state.cache.document.clone();
+        self.apply(&mut state, change);
         (before, state.cache.document.clone())
     }
 
@@ -149,8 +160,7 @@ impl Credentials {
         let since = state.unreadable.unwrap_or_else(Timestamp::now);
         state.unreadable = document.is_none().then_some(since);
         if let Some(document) = &document {
-            state.cache.published.extend(document.ids().cloned());
-            self.apply(&mut state, document);
+            self.merge_into(&mut state, document);
         }
         if was_unreadable != document.is_none() || state.unsaved.is_some() {
             self.put_in_force(&mut state);
@@ -211,11 +221,10 @@ impl Credentials {
         }
     }
 
-    /// CHAP accounts protect the volumes of one pool, so they do not move to another pool on this machine.
     fn belong_to(&self, state: &mut State, pool: Uuid) {
         let cache = &mut state.cache;
         if cache.pool.replace(pool).is_some_and(|old| old != pool) {
-            cache.document.chap.clear();
+            cache.document.leave_pool();
             cache.published.clear();
             self.put_in_force(state);
         }
@@ -228,7 +237,30 @@ impl Credentials {
 
     fn apply(&self, state: &mut State, change: &Document) {
         let before = state.cache.document.clone();
-        state.cache.document.merge(change);
+        state
+            .new
+            .extend(change.ids().filter(|id| !before.has(id)).cloned());
+        state.cache.document.apply(change);
+        if state.cache.document != before {
+            self.put_in_force(state);
+        }
+    }
+
+    fn merge_into(&self, state: &mut State, other: &Document) {
+        let before = state.cache.document.clone();
+        state.cache.document.merge(other, &state.new);
+        if before.generation < other.generation {
+            let mut dropped = before.clone();
+            dropped.retain(|id| !state.cache.document.has(id) && !other.removed.contains(id));
+            for name in dropped.names() {
+                tracing::warn!(
+                    name,
+                    "a token, webhook or CHAP account of this server was dropped, because the pool does not have it"
+                );
+            }
+        }
+        state.new.retain(|id| !other.has(id));
+        state.cache.published.extend(other.ids().cloned());
         if state.cache.document != before {
             self.put_in_force(state);
         }
@@ -242,7 +274,8 @@ impl Credentials {
             published,
             ..
         } = &mut state.cache;
-        published.retain(|id| !document.removed.contains(id));
+        published.retain(|id| document.has(id));
+        state.new.retain(|id| document.has(id));
         state.digests = document.digests();
         let tokens = self.tokens.set(document.tokens.values().cloned().collect());
         let alerts = self

@@ -120,10 +120,16 @@ impl Credentials {
             return Ok(Sharing::Withheld);
         }
         let document = self.publish();
+        let offered = document.generation;
         let reply = (serving.ask)(&Offer { key, document });
         self.note_sharing(reply.as_ref().err());
-        let theirs = reply?;
-        self.merge(&theirs);
+        // Without an answer, the pool may have the new entries, and an operator may remove them there.
+        let theirs = reply.inspect_err(|_| self.state.lock().new.clear())?;
+        let (_, merged) = self.merge(&theirs);
+        if offered < theirs.generation && merged != theirs {
+            // The pool has not taken the new entries of an earlier generation.
+            return self.exchange();
+        }
         let mut state = self.state.lock();
         if let Some(standby) = &mut state.standby {
             standby.merged.push_front(theirs.digests().removed);

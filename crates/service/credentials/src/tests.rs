@@ -93,11 +93,13 @@ fn in_any_order_of_merges_all_agree_and_nothing_removed_returns() {
             }
             added.extend(change.tokens.keys().cloned());
             removed.extend(change.removed.iter().cloned());
-            copies[who].merge(&change);
+            copies[who].apply(&change);
         }
         for first in 0..3 {
             let mut all = copies[first].clone();
-            copies.iter().for_each(|copy| all.merge(copy));
+            copies
+                .iter()
+                .for_each(|copy| all.merge(copy, &BTreeSet::new()));
             assert!(all.tokens.keys().eq(added.difference(&removed)));
         }
     }
@@ -227,4 +229,81 @@ fn a_document_of_a_newer_version_lets_nobody_in() {
     let accounts = head.credentials.chap().unwrap();
     assert!(accounts.iscsi.initiators.is_empty() && accounts.hosts.is_empty());
     assert!(head.credentials.facts().unreadable.is_some());
+}
+
+/// Does what the active server does after many removals. Returns the pool's document.
+fn forget_removals(active: &Head) -> Document {
+    let mut in_pool = active.credentials.publish();
+    in_pool
+        .removed
+        .extend((0..document::MAX_REMOVALS).map(|it| it.to_string()));
+    in_pool.forget_removals_if_many();
+    let (_, now) = active.credentials.merge(&in_pool);
+    assert!(now.removed.is_empty());
+    in_pool
+}
+
+#[test]
+fn old_files_bring_back_nothing_whose_removal_is_forgotten() {
+    let mut head = Head::new();
+    let token = head.add_token("t");
+    head.add_alert("hook", webhook("a"));
+    let old = FILES.map(|file| fs::read(head.file(file)).unwrap());
+    head.credentials.remove_token("t").unwrap();
+    head.credentials.remove_alert("hook", false).unwrap();
+    let newer = head.add_token("newer");
+    let in_pool = forget_removals(&head);
+    for count in 1..=FILES.len() {
+        for (file, content) in FILES.iter().zip(&old).take(count) {
+            fs::write(head.file(file), content).unwrap();
+        }
+        head.restart();
+        head.credentials
+            .serve(Some(POOL), Ok(Some(in_pool.clone())))
+            .unwrap();
+        assert!(!head.accepts(&token) && head.accepts(&newer) && head.alerts().is_empty());
+    }
+}
+
+#[test]
+fn a_standby_that_has_missed_a_generation_shares_only_its_own_changes() {
+    let (active, standby) = (Head::new(), Head::new());
+    let [kept, forgotten, removed] =
+        ["kept", "forgotten", "removed"].map(|it| active.add_token(it));
+    standby.credentials.merge(&active.credentials.publish());
+    standby.credentials.stand_by(POOL, 7);
+    let answering = active.credentials.clone();
+    let ask: exchange::Ask = Arc::new(move |offer| Ok(answering.merge(&offer.document).1));
+    standby
+        .credentials
+        .see(Some(active.credentials.digests()), ask.clone());
+    active.credentials.remove_token("forgotten").unwrap();
+    forget_removals(&active);
+    standby.credentials.remove_token("removed").unwrap();
+    let added = standby.add_token("added");
+    standby.credentials.exchange().unwrap();
+    assert_eq!(
+        active.credentials.document(),
+        standby.credentials.document()
+    );
+    standby
+        .credentials
+        .see(Some(active.credentials.digests()), ask);
+    for head in [active, standby] {
+        let accepted = [&kept, &added, &forgotten, &removed].map(|it| head.accepts(it));
+        assert_eq!(accepted, [true, true, false, false]);
+    }
+}
+
+#[test]
+fn the_generation_of_one_pool_removes_nothing_from_another() {
+    let (head, other) = (Head::new(), Head::new());
+    head.credentials.serve(Some(POOL), Ok(None)).unwrap();
+    forget_removals(&head);
+    let token = other.add_token("t");
+    let imported = Ok(Some(other.credentials.publish()));
+    head.credentials
+        .serve(Some(Uuid::from_u128(2)), imported)
+        .unwrap();
+    assert!(head.accepts(&token));
 }

@@ -91,8 +91,12 @@ const EXTENT_LOG: &str = "extent-log";
 /// The volume is protected. A reader that ignored this would let it be deleted.
 const PROTECTION: &str = "protection";
 
+/// The pool has forgotten which credentials were removed. A reader that ignored this would bring them back from an old copy.
+const CREDENTIAL_GENERATIONS: &str = "credential-generations";
+
 /// All names that are known.
 const KNOWN: &[&str] = &[
+    CREDENTIAL_GENERATIONS,
     PROTECTION,
     EXTENT_LOG,
     DUPLICATE_METADATA,

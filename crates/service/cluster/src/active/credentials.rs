@@ -67,7 +67,10 @@ impl ActiveServer {
         } else if !self.pool.may_write(Feature::PoolCredentials) {
             Ok(Sharing::Withheld)
         } else {
-            let (pool, document) = (Arc::clone(&self.pool), self.credentials.publish());
+            let (pool, mut document) = (Arc::clone(&self.pool), self.credentials.publish());
+            if pool.may_write(Feature::CredentialGenerations) {
+                document.forget_removals_if_many();
+            }
             let kept = self.run(move || async move {
                 // An older version would serve the pool without CHAP. It must refuse the pool for as long as an account is
                 // stored.
@@ -75,13 +78,21 @@ impl ActiveServer {
                 if has_accounts {
                     pool.set_needed(Feature::PoolCredentials, true).await?;
                 }
+                if document.generation.is_some() {
+                    pool.set_needed(Feature::CredentialGenerations, true)
+                        .await?;
+                }
                 if document != in_pool {
                     pool.documents_of(KIND).store(NAME, &document).await?;
                 }
                 pool.set_needed(Feature::PoolCredentials, has_accounts)
                     .await
+                    .map(|()| document)
             })?;
-            kept.map(|()| Sharing::Stored)
+            if let Ok(stored) = &kept {
+                self.credentials.merge(stored);
+            }
+            kept.map(|_| Sharing::Stored)
                 .map_err(|error| explain(&error))
         };
         // Before the pool has a document, each server has its own credentials, as in older versions.
@@ -140,7 +151,7 @@ impl ActiveServer {
         self.read_credentials()?;
         let (change, warnings) = self.credentials.plan_restore(saved, by)?;
         if !dry_run {
-            record_changes(&self.log, &self.credentials.merge(&change), by);
+            record_changes(&self.log, &self.credentials.restore(&change), by);
             self.share_and_tell()?;
         }
         Ok(warnings)

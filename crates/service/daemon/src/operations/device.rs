@@ -744,6 +744,10 @@ fn ends_with_pool(document: &DocumentRecord) -> bool {
         monitoring::disk_health::DOCUMENT.kind,
         receipts::KIND,
     ];
-    let features = [Feature::PoolCredentials, Feature::RequiredEncryption];
+    let features = [
+        Feature::PoolCredentials,
+        Feature::CredentialGenerations,
+        Feature::RequiredEncryption,
+    ];
     kinds.contains(&document.kind.as_str()) || features.iter().any(|it| it.is_needed_by(document))
 }

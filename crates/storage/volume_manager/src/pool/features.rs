@@ -103,6 +103,8 @@ features! {
     ExtentLog: "extent-log", "the write log of large volumes";
     /// Volumes that are protected from deletion and rollback.
     Protection: "protection", "protected volumes";
+    /// Credentials whose old removals are forgotten.
+    CredentialGenerations: "credential-generations", "forgetting removed credentials";
 }
 
 impl Feature {
