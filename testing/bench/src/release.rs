@@ -11,7 +11,7 @@ use crate::data_path::WORKLOADS;
 use crate::load::{self, Subject};
 use crate::pinned::{self, Client, OVERHEAD_MIB, SPAN_MIB};
 use crate::plan::Plan;
-use crate::servers::in_memory;
+use crate::servers::{in_memory, scattered};
 use crate::session::Pattern;
 use crate::table::{Bar, Row};
 use crate::volumes::{add_direct_device, create_volume};
@@ -81,6 +81,12 @@ pub fn measure(
     }
     rows.extend(in_memory::beside_release(
         memory,
+        [binary, released],
+        COMMIT,
+        plan,
+    )?);
+    rows.extend(scattered::beside_release(
+        disk,
         [binary, released],
         COMMIT,
         plan,
