@@ -84,6 +84,8 @@ pub struct Access {
     pub holder: Option<u64>,
     /// The last one that was read.
     pub generation: u32,
+    /// The revision of each standing when a guest last read the keys.
+    read_at: [u64; GUESTS],
     /// The sessions on which a REGISTER was lost. It may still arrive, and would rightly undo a PREEMPT.
     pub lost_registrations: Vec<Rc<Session>>,
     /// The PREEMPT that is under way may have been carried out.
@@ -97,6 +99,7 @@ impl Access {
             kind,
             holder: None,
             generation: 0,
+            read_at: [0; GUESTS],
             lost_registrations: Vec::new(),
             has_tried_to_preempt: false,
         }
@@ -116,8 +119,15 @@ impl Access {
         let present = self
             .guests
             .iter()
-            .filter(|it| it.has_key().unwrap_or(found.contains(&it.key)));
-        let expected = BTreeSet::from_iter(present.map(|it| it.key));
+            .zip(self.read_at)
+            .filter(|(it, read_at)| {
+                // A domain removes the key from a volume that is not served only when that volume is served again.
+                let may_be_pending = it.domain == Gate::Closed && it.revision != *read_at;
+                it.has_key()
+                    .filter(|_| !may_be_pending)
+                    .unwrap_or(found.contains(&it.key))
+            });
+        let expected = BTreeSet::from_iter(present.map(|(it, _)| it.key));
         anyhow::ensure!(
             found == expected,
             "it has the keys {found:?}, and not {expected:?}"
@@ -158,6 +168,7 @@ impl Access {
             ));
         }
         (self.holder, self.generation) = (found.holders.first().copied(), found.generation);
+        self.read_at = self.guests.each_ref().map(|it| it.revision);
         Ok(())
     }
 }
