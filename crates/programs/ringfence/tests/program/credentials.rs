@@ -297,3 +297,30 @@ fn they_work_on_every_head_and_a_removed_token_on_none() {
     a.daemon.json(&["token", "remove", "kept"]);
     assert_eq!(status(&b.http, &kept), 401);
 }
+
+#[test]
+fn a_pool_that_removals_have_filled_takes_tokens_again() {
+    let mut daemon = start();
+    daemon.add_device("d1", "64M");
+    let (kept, removed) = (add_token(&daemon, "kept"), add_token(&daemon, "removed"));
+    let files = ["credentials.json", "tokens.json"].map(|it| daemon.state().join(it));
+    let old = files.each_ref().map(|it| fs::read(it).unwrap());
+    daemon.json(&["token", "remove", "removed"]);
+    daemon.kill();
+    let mut copy: Value = serde_json::from_slice(&fs::read(&files[0]).unwrap()).unwrap();
+    copy["document"]["removed"] = (0..9700).map(|it| format!("{it:016x}")).collect();
+    fs::write(&files[0], copy.to_string()).unwrap();
+    daemon.restart(&WITH_HTTP);
+    wait_until("the removals are forgotten", || {
+        fs::read(&files[0]).unwrap().len() < 2000
+    });
+    let added = add_token(&daemon, "added");
+
+    daemon.kill();
+    for (file, content) in files.iter().zip(old) {
+        fs::write(file, content).unwrap();
+    }
+    daemon.restart(&WITH_HTTP);
+    let answers = [&kept, &added, &removed].map(|token| status(&daemon.http, token));
+    assert_eq!(answers, [200, 200, 401]);
+}
