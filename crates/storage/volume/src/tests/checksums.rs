@@ -519,3 +519,40 @@ fn a_closed_volume_pins_no_damage() {
             .unwrap_err();
     });
 }
+
+#[test]
+fn a_resync_takes_an_unreadable_block_from_the_stale_copy_only_if_it_passes_its_checksum() {
+    for is_outdated in [false, true] {
+        let lab = written(2);
+        lab.world.run(async {
+            let (_devices, volume) = lab.volume(false).await;
+            let mut stale = Regions::new(volume.mirror().regions(), false);
+            stale.set(5);
+            volume
+                .mirror()
+                .mark_stale(plex_uuid(1), &stale)
+                .await
+                .unwrap();
+            fill(&volume, if is_outdated { AT } else { AT + 4096 }, BLOCK, 2).await;
+            let (disk, at) = place(&lab, 0, AT);
+            lab.world.inject(
+                disk,
+                Fault::new(Effect::Error)
+                    .on(Operations::READS)
+                    .range(block_at(at)),
+            );
+            let synced = volume.mirror().sync_region(5, &Unpaced).await.unwrap();
+            assert_eq!(
+                synced.unreadable,
+                Vec::from_iter(is_outdated.then(|| block_at(AT)))
+            );
+            if !is_outdated {
+                assert_eq!(volume.mirror().finish(&[5]).await.unwrap(), [5]);
+                assert_eq!(
+                    read(&volume, AT, 2 * BLOCK).await,
+                    [[1; BLOCK], [2; BLOCK]].concat()
+                );
+            }
+        });
+    }
+}

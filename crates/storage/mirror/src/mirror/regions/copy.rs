@@ -316,6 +316,17 @@ impl<D: BlockDevice> Mirror<D> {
                 let sums = self.sums(table, chunk).await?;
                 self.correct_found(layout, tracker, table, &sums, &mut found)
                     .await?;
+                if !found.unreadable.is_empty() && !tracker.is_in_doubt(chunk) {
+                    for plex in (0..8)
+                        .map(|index| targets & 1 << index)
+                        .filter(|it| *it != 0)
+                    {
+                        let stale = self.read_any(layout, plex, chunk).await;
+                        if table.is_active() {
+                            found.complete_from(&stale, &sums);
+                        }
+                    }
+                }
             }
             let unreadable = found.unreadable.iter().cloned();
             filling.synced.borrow_mut().unreadable.extend(unreadable);

@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::copy::BLOCK_BYTES;
 use crate::chunks::push_range;
+use crate::mirror::checksums::Sum;
 use crate::mirror::write::Change;
 use crate::mirror::{Layout, Mirror};
 use crate::translate::Area;
@@ -37,6 +38,25 @@ impl Found {
             .any(|range| range.contains(&offset_bytes));
         let at = (offset_bytes - self.range.start) as usize;
         (!is_unreadable).then(|| &self.data[at..self.data.len().min(at + BLOCK_BYTES as usize)])
+    }
+
+    /// Takes the unreadable blocks from a stale plex, where they pass their checksums.
+    pub(super) fn complete_from(&mut self, stale: &Found, sums: &[Sum]) {
+        let (mut data, mut unreadable) = (aligned_buffer(self.data.len()), Vec::new());
+        data.copy_from_slice(&self.data);
+        let blocks = self.range.clone().step_by(BLOCK_BYTES as usize).zip(sums);
+        for (at, sum) in blocks.filter(|(at, _)| self.block(*at).is_none()) {
+            match stale
+                .block(at)
+                .filter(|it| sum.is_checksum() && !sum.rejects(it))
+            {
+                Some(block) => {
+                    data[(at - self.range.start) as usize..][..block.len()].copy_from_slice(block)
+                }
+                None => push_range(&mut unreadable, at..self.range.end.min(at + BLOCK_BYTES)),
+            }
+        }
+        (self.data, self.unreadable) = (data.freeze(), unreadable);
     }
 
     /// The content as writes of data and deallocations of zeroes. Unreadable ranges are left out.
