@@ -58,6 +58,11 @@ pub const CASES: &[Case] = &[
         script: |world| Box::pin(storage::cases::intact_copy_returns(world)),
     },
     Case {
+        name: "bad-sector-in-a-resync",
+        plan: || storage::cases::plan(3),
+        script: |world| Box::pin(aimed::damage::bad_sector_in_a_resync(world)),
+    },
+    Case {
         name: "rot-in-a-failover",
         plan: || Plan::new(&[Topology::LocalDisks]),
         script: |world| Box::pin(aimed::damage::rot_in_a_failover(world)),

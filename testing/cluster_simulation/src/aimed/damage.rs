@@ -85,6 +85,27 @@ pub async fn rot_in_a_failover(world: Rc<World>) -> Result<()> {
     verify(&world).await
 }
 
+/// A sector of one copy becomes unreadable, and the other copy misses a write next to it. The resync keeps both blocks.
+pub async fn bad_sector_in_a_resync(world: Rc<World>) -> Result<()> {
+    const OLD: u8 = 0x5a;
+    let site = world.site();
+    let (unreadable, away) = (&site.disks[0], &site.disks[1].name);
+    create(&world, MIRROR).await?;
+    let guest = client(&world).await?;
+    guest.fill(block(0), OLD).await?;
+    unreadable
+        .file
+        .make_unreadable(sector_with(unreadable, OLD)?);
+    site.command(&format!("device fail {away}")).await?;
+    guest.fill(block(1), 2).await?;
+    site.command(&format!("device online {away}")).await?;
+    eventually("the block is readable", async || {
+        guest.expect(block(0), OLD).await
+    })
+    .await?;
+    guest.expect(block(1), 2).await
+}
+
 /// A write overtakes a slow read of the same block. Neither is damage.
 pub async fn overtaken_read(world: Rc<World>) -> Result<()> {
     create(&world, "--checksums").await?;
