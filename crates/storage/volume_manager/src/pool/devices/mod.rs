@@ -55,7 +55,7 @@ pub(super) use closed::{being_emptied, closed, complete};
 pub use extend::extend;
 pub(super) use fail::text_of_losses;
 pub use fail::{Loss, can_do_without, fail, fail_forced, losses_without};
-pub use online::{online, release};
+pub use online::{online, release, wait_until_idle};
 pub(super) use places::{Secured, take, take_space_of_logs};
 pub use places::{conditions, secure_places};
 pub use rename::rename;

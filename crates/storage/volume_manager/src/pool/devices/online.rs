@@ -33,6 +33,9 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a volume's I/O may take to end before the volume is reopened.
 const REST_PATIENCE: Duration = Duration::from_secs(20);
+/// How long an operator waits for the last operations of a failed device, and how often they are counted.
+const IDLE_PATIENCE: Duration = Duration::from_secs(10);
+const IDLE_POLL: Duration = Duration::from_millis(50);
 
 /// Volumes with attached plexes on a device that is to be reopened.
 pub(super) struct Attached<D> {
@@ -123,6 +126,22 @@ pub(super) async fn detach_before_reopening<D: BlockDevice>(
             .extend(readers.filter(|volume| volume.fault().is_none()));
     }
     Ok(found)
+}
+
+/// Gives a failed device some time to end its last operations, which [`release`] needs. A slow disk may still have some.
+///
+/// # Errors
+/// [`PoolError::NoSuchDevice`].
+pub async fn wait_until_idle<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<(), PoolError> {
+    if let Some(device) = pool.handle_of(super::record(pool, name).await?.uuid) {
+        let idle = async {
+            while !device.is_online() && device.in_flight() > 0 {
+                device.clock().sleep(IDLE_POLL).await;
+            }
+        };
+        device.clock().at_most(IDLE_PATIENCE, idle).await;
+    }
+    Ok(())
 }
 
 /// Closes the handle of a failed device, so that it can be reopened.

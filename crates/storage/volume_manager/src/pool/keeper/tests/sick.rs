@@ -135,6 +135,28 @@ fn a_copy_that_hangs_three_times_in_an_hour_stays_out_until_an_operator_brings_i
 }
 
 #[test]
+fn the_last_write_of_a_failed_disk_is_awaited_unless_it_hangs() {
+    for (millis, is_released) in [(3000, true), (60_000, false)] {
+        let world = SimWorld::seeded(3);
+        world.run(async {
+            let (pool, _, volume) = served(&world, 3).await;
+            world.inject(1, delay(millis));
+            let write = volume.write(0, filled(1));
+            let written = world
+                .clock()
+                .at_most(Duration::from_millis(100), write)
+                .await;
+            assert!(written.is_none());
+            let uuid = devices::record(&pool, "d1").await.unwrap().uuid;
+            pool.handle_of(uuid).unwrap().fail("it is slow");
+            assert!(devices::release(&pool, "d1").await.is_err());
+            devices::wait_until_idle(&pool, "d1").await.unwrap();
+            assert_eq!(devices::release(&pool, "d1").await.is_ok(), is_released);
+        });
+    }
+}
+
+#[test]
 fn a_disk_with_the_only_copy_of_a_volume_is_not_failed_for_its_hangs() {
     let world = SimWorld::seeded(4);
     world.run(async {
