@@ -487,7 +487,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
         VolumeHealth::Failed if volume.zeroing.as_ref().is_some_and(|zeroing| zeroing.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.thin => Some(
             one("volume-failed", Level::Critical, format!("volume {name} cannot read all of its chunks{}", reason()))
-                .advise("check the devices of its slabs ('ringfence device list'); 'ringfence health' has advice for each slab"),
+                .advise("check the devices of its slabs ('ringfence device list'); 'ringfence status' has advice for each slab"),
         ),
         VolumeHealth::Failed => Some(
             one("volume-failed", Level::Critical, format!("volume {name} has no complete copy of its data{}", reason()))

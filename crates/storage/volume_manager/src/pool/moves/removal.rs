@@ -1,7 +1,7 @@
 //! `remove-copy` of a thin volume. A relocation moves the chunks of its family to slabs that have one copy less.
 //!
 //! If the pool has no room for that, one commit drops a copy of the slabs and of the volumes. That needs slabs which no other
-//! family uses. It is only the second choice, because a slab that was made with one copy stores its table twice.
+//! family uses. It is only the second choice, because a mirrored slab of 0.2.0 stores its table only once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

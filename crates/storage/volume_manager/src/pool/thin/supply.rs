@@ -394,9 +394,8 @@ async fn create_slab<D: BlockDevice>(
     };
     let created = async {
         pool.create(request, Purpose::Store(store)).await?;
-        Ok(super::map(pool)
-            .format_slab(number, room.copies == 1)
-            .await?)
+        // A mirror needs the second table too, because a failover leaves it with one valid copy.
+        Ok(super::map(pool).format_slab(number, true).await?)
     }
     .await;
     super::memory(pool).making.remove(&number);

@@ -5,7 +5,7 @@ use super::votes::protected;
 use super::*;
 use crate::pool::thin::servers;
 use crate::pool::{Surviving, Survivor};
-use crate::pool::{devices, jobs};
+use crate::pool::{block_checksums, devices, jobs};
 
 #[test]
 fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
@@ -44,6 +44,41 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
         site.net.power_off(next.machine);
         assert_holds(&site.head().await.pool.volume("t").unwrap(), 4..40, 2).await;
     });
+}
+
+#[test]
+fn a_failover_onto_a_damaged_sector_of_a_table_loses_nothing() {
+    // The block's checksum is in doubt at first, and stored after the rest.
+    for rest_ms in [0, 7000] {
+        let world = SimWorld::seeded(5402);
+        world.run(async {
+            let (site, head) = protected(&world, "a1 b1 w1").await;
+            site.start('b');
+            prepare(&head.pool).await;
+            let request = CreateVolume {
+                writes: Writes::Durable,
+                ..thin("t", 8, 2, &[])
+            };
+            let t = head.pool.volume_create(request).await.unwrap();
+            block_checksums::set(&head.pool, "t", true).await.unwrap();
+            site.net.sleep(ms(5000)).await;
+            put(&t, 0..4, 1).await;
+            site.net.sleep(ms(rest_ms)).await;
+            let slab = crate::pool::thin::slab(&head.pool, 0).unwrap().record();
+            let b1 = devices::get(&head.pool, "b1").await.unwrap().uuid;
+            let plex = slab.plexes.iter().find(|it| it.is_on(b1)).unwrap();
+            let table = plex.columns[0].extents[0].offset_bytes + 4096;
+
+            site.net.power_off('a');
+            world.rot(site.net.disk("b1"), table + 16, 0);
+            assert_holds(&site.head().await.pool.volume("t").unwrap(), 0..4, 1).await;
+            site.net.power_on('a');
+            site.until("the pool is protected", is_protected).await;
+            site.net.sleep(ms(10_000)).await;
+            site.net.power_off('b');
+            assert_holds(&site.head().await.pool.volume("t").unwrap(), 0..4, 1).await;
+        });
+    }
 }
 
 #[test]

@@ -28,7 +28,7 @@ async fn table_sectors(pool: &TestPool) -> Vec<DeviceSector> {
         config(pool).await.devices,
     );
     let (copies, mut sectors) = (slab.record().plexes.len(), Vec::new());
-    let geometry = Geometry::new(slab.size_bytes(), CHUNK as u32, copies == 1).unwrap();
+    let geometry = Geometry::new(slab.size_bytes(), CHUNK as u32, true).unwrap();
     for plex in 0..copies {
         for table in geometry.table_offsets() {
             let ranges = slab.map().translate(Area::Public { plex }, table, BLOCK);
@@ -84,10 +84,13 @@ fn damage_on_one_copy_of_a_mirror_is_no_loss() {
             assert_finds(&world, &all, FindingKind::DamagedCopy, damaged).await;
             assert_eq!(checked(&world, &all, &[]).await.stored_bytes, 4 * CHUNK);
             let some = [disk_of(&damaged[0]), 2];
-            assert_finds(&world, &some, FindingKind::NotChecked, damaged).await;
+            assert_finds(&world, &some, FindingKind::DamagedCopy, damaged).await;
             // The daemon agrees with the check.
             assert_is_repaired(&world, &all, &damaged[0]).await;
             tables.iter().for_each(|sector| damage(&world, sector));
+            let on_disk = tables.iter().filter(|it| it.device == damaged[0].device);
+            let on_disk = Vec::from_iter(on_disk.cloned());
+            assert_finds(&world, &some, FindingKind::NotChecked, &on_disk).await;
             assert_finds(&world, &all, FindingKind::Lost, &tables).await;
         });
     }

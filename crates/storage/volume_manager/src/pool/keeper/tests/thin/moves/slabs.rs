@@ -162,7 +162,7 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
             .columns[0]
             .extents[0]
             .offset_bytes;
-        let geometry = volume::thin::Geometry::new(record.size_bytes, CHUNK as u32, false).unwrap();
+        let geometry = volume::thin::Geometry::new(record.size_bytes, CHUNK as u32, true).unwrap();
         for offset_bytes in [
             geometry.table_offsets().next().unwrap(),
             geometry.slot_offset(3),
