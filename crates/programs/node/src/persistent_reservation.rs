@@ -125,11 +125,11 @@ struct NvmeCommand {
 #[cfg(target_pointer_width = "64")]
 const _: () = assert!(size_of::<ScsiCommand>() == 88 && size_of::<NvmeCommand>() == 72);
 
-/// Sends PERSISTENT RESERVE IN with READ FULL STATUS to a SCSI disk. The data is padded with zeroes.
+/// Sends PERSISTENT RESERVE IN to a SCSI disk. The data is padded with zeroes.
 ///
 /// # Errors
 /// Those of open(2) and the ioctl, or the command has failed.
-pub fn read_full_status(disk: &Path) -> io::Result<Vec<u8>> {
+pub fn reserve_in(disk: &Path, action: PersistentReserveInAction) -> io::Result<Vec<u8>> {
     const SG_IO: Opcode = 0x2285;
     const FROM_DEVICE: i32 = -3;
     const CHECK_CONDITION: u8 = 0x02;
@@ -137,7 +137,7 @@ pub fn read_full_status(disk: &Path) -> io::Result<Vec<u8>> {
     const ATTEMPTS: usize = 16;
     let file = File::open(disk)?;
     let cdb = Cdb::PersistentReserveIn(PersistentReserveIn {
-        action: PersistentReserveInAction::ReadFullStatus,
+        action,
         allocation_length: u16::MAX,
     })
     .encode();

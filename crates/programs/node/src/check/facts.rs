@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use scsi::cdb::PersistentReserveInAction::{self, ReadFullStatus, ReportCapabilities};
+
 use crate::paths::designators;
 
 /// The value of a timeout that is turned off.
@@ -26,8 +28,12 @@ pub trait Guest {
     fn sysfs(&self) -> &Path;
     /// The output of `multipathd` with these arguments.
     fn multipathd(&self, arguments: &[&str]) -> io::Result<String>;
-    /// A SCSI disk's READ FULL STATUS data, or an NVMe namespace's extended Reservation Report.
-    fn keys(&self, disk: &str, namespace: Option<u32>) -> io::Result<Vec<u8>>;
+    /// A SCSI disk's answer to PERSISTENT RESERVE IN.
+    fn reserve_in(&self, disk: &str, action: PersistentReserveInAction) -> io::Result<Vec<u8>>;
+    /// An NVMe namespace's extended Reservation Report.
+    fn reservation_report(&self, disk: &str, namespace: u32) -> io::Result<Vec<u8>>;
+    /// Whether a read of the first block ends in a reservation conflict.
+    fn refuses_reads(&self, disk: &str) -> io::Result<bool>;
 }
 
 /// A volume, over one protocol.
@@ -37,7 +43,7 @@ pub struct Disk {
     pub paths: Vec<DiskPath>,
     /// `None` without dm-multipath.
     pub map: Option<io::Result<Map>>,
-    pub keys: io::Result<Vec<Registration>>,
+    pub keys: io::Result<Keys>,
 }
 
 /// One path to a volume.
@@ -85,8 +91,19 @@ pub struct Map {
     /// How long I/O is queued while no path works.
     pub queueing_s: u32,
     pub fails_back: bool,
-    /// multipathd has a key that it registers on new paths.
-    pub has_key: bool,
+    /// The key that multipathd registers on new paths, if the volume has it already.
+    pub key: Option<u64>,
+    /// The paths of all maps that dm-multipath does not use, whatever sysfs says of them.
+    failed_paths: Vec<String>,
+}
+
+/// The reservation state of a volume.
+pub struct Keys {
+    pub registrations: Vec<Registration>,
+    /// They survive a reboot of all servers.
+    pub persist: bool,
+    /// A fence domain refuses this guest, although the volume has no reservation.
+    pub is_fenced: bool,
 }
 
 /// A key on a volume.
@@ -146,7 +163,7 @@ fn disk(guest: &dyn Guest, blocks: &[PathBuf]) -> Disk {
             None => session(guest.sysfs(), block).map(Transport::Iscsi),
         },
     };
-    let paths: Vec<DiskPath> = blocks
+    let mut paths: Vec<DiskPath> = blocks
         .iter()
         .filter(|it| !is_native(it))
         .map(path)
@@ -156,22 +173,23 @@ fn disk(guest: &dyn Guest, blocks: &[PathBuf]) -> Disk {
     for path in paths.iter().filter(|path| path.is_up) {
         keys = keys.or_else(|_| {
             let device = native.map_or_else(|| path.name.clone(), |block| name_of(block));
-            let data = guest.keys(&device, namespace)?;
-            let parsed = match namespace {
-                Some(_) => nvme_keys(&data),
-                None => scsi_keys(&data),
-            };
-            parsed.ok_or_else(|| io::Error::other("the list is incomplete"))
+            read_keys(guest, &device, namespace)
         });
     }
     let map_name = blocks.iter().find_map(|block| map_above(block));
+    let map = map_name.as_ref().map(|name| map(guest, name));
+    if let Some(Ok(map)) = &map {
+        for path in &mut paths {
+            path.is_up &= !map.failed_paths.contains(&path.name);
+        }
+    }
     Disk {
         device: match &map_name {
             Some(name) => format!("/dev/mapper/{name}"),
             None => format!("/dev/{}", name_of(native.unwrap_or(&blocks[0]))),
         },
         paths,
-        map: map_name.map(|name| map(guest, &name)),
+        map,
         keys,
     }
 }
@@ -227,6 +245,7 @@ fn map_above(block: &Path) -> Option<String> {
 
 fn map(guest: &dyn Guest, name: &str) -> io::Result<Map> {
     let maps = guest.multipathd(&["show", "maps", "raw", "format", "%n,%Q,%F"])?;
+    let paths = guest.multipathd(&["show", "paths", "raw", "format", "%d,%t"])?;
     let config = guest.multipathd(&["show", "config"])?;
     let key = guest.multipathd(&["getprkey", "map", name])?;
     let parse = || {
@@ -239,6 +258,9 @@ fn map(guest: &dyn Guest, name: &str) -> io::Result<Map> {
         let row = after(&maps, &format!("{name},"))?;
         let (queueing, failback) = row.split_once(',')?;
         let polling_s: u32 = after(&config, "polling_interval ")?.parse().ok()?;
+        let failed = paths
+            .lines()
+            .filter_map(|line| line.trim().strip_suffix(",failed"));
         Some(Map {
             queueing_s: match queueing.split_once(' ').unwrap_or(("", queueing)) {
                 (_, "on") => FOREVER,
@@ -249,10 +271,33 @@ fn map(guest: &dyn Guest, name: &str) -> io::Result<Map> {
                 _ => return None,
             },
             fails_back: !matches!(failback, "manual" | "undef" | "-"),
-            has_key: key.starts_with("0x"),
+            key: match after(&key, "0x") {
+                Some(key) => Some(u64::from_str_radix(key.trim_end_matches(":aptpl"), 16).ok()?),
+                None => None,
+            },
+            failed_paths: failed.map(str::to_owned).collect(),
         })
     };
     parse().ok_or_else(|| io::Error::other("its answer does not describe this disk"))
+}
+
+fn read_keys(guest: &dyn Guest, device: &str, namespace: Option<u32>) -> io::Result<Keys> {
+    // Bit 0 of the flags is PTPLS in NVMe, and PTPL_A in SCSI.
+    let parsed = if let Some(namespace) = namespace {
+        let report = guest.reservation_report(device, namespace)?;
+        nvme_keys(&report).zip(report.get(9).copied())
+    } else {
+        let capabilities = guest.reserve_in(device, ReportCapabilities)?;
+        scsi_keys(&guest.reserve_in(device, ReadFullStatus)?).zip(capabilities.get(3).copied())
+    };
+    let (registrations, flags) =
+        parsed.ok_or_else(|| io::Error::other("the list is incomplete"))?;
+    let is_reserved = registrations.iter().any(|it| it.holds.is_some());
+    Ok(Keys {
+        registrations,
+        persist: flags & 1 == 1,
+        is_fenced: !is_reserved && guest.refuses_reads(device)?,
+    })
 }
 
 fn scsi_keys(data: &[u8]) -> Option<Vec<Registration>> {

@@ -7,12 +7,17 @@ mod facts;
 mod tests;
 mod verdict;
 
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::Command;
 
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use scsi::cdb::PersistentReserveInAction;
+
 use crate::error::NodeError;
-use crate::persistent_reservation::{read_full_status, reservation_report};
+use crate::persistent_reservation::{reservation_report, reserve_in};
 use facts::Guest;
 use verdict::{Answer, Verdict};
 
@@ -25,8 +30,10 @@ impl Guest for ThisGuest {
     }
 
     fn multipathd(&self, arguments: &[&str]) -> io::Result<String> {
-        // systemd would start a stopped multipathd to answer the question.
-        if !Path::new("/run/multipathd.pid").exists() {
+        // systemd would start a stopped multipathd to answer the question. A killed one leaves its pid file behind.
+        let program = fs::read_to_string("/run/multipathd.pid")
+            .and_then(|pid| fs::read_to_string(format!("/proc/{}/comm", pid.trim())));
+        if !program.is_ok_and(|name| name.trim() == "multipathd") {
             return Err(io::Error::other("it is not running"));
         }
         let output = Command::new("multipathd").args(arguments).output()?;
@@ -36,12 +43,21 @@ impl Guest for ThisGuest {
         }
     }
 
-    fn keys(&self, disk: &str, namespace: Option<u32>) -> io::Result<Vec<u8>> {
-        let disk = Path::new("/dev").join(disk);
-        match namespace {
-            Some(namespace) => reservation_report(&disk, namespace),
-            None => read_full_status(&disk),
-        }
+    fn reserve_in(&self, disk: &str, action: PersistentReserveInAction) -> io::Result<Vec<u8>> {
+        reserve_in(&Path::new("/dev").join(disk), action)
+    }
+
+    fn reservation_report(&self, disk: &str, namespace: u32) -> io::Result<Vec<u8>> {
+        reservation_report(&Path::new("/dev").join(disk), namespace)
+    }
+
+    fn refuses_reads(&self, disk: &str) -> io::Result<bool> {
+        #[repr(align(4096))]
+        struct Block([u8; 4096]);
+        let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+        let file = rustix::fs::open(Path::new("/dev").join(disk), flags, Mode::empty())?;
+        // Linux reports a reservation conflict as EBADE. Any other error, such as a damaged block, is no fence.
+        Ok(rustix::io::read(file, &mut Block([0; 4096]).0) == Err(Errno::BADE))
     }
 }
 

@@ -16,6 +16,9 @@ struct Fake {
     root: tempfile::TempDir,
     maps: &'static str,
     map_key: &'static str,
+    map_paths: &'static str,
+    persists: bool,
+    refuses_reads: bool,
     scsi_keys: Vec<FullStatus>,
     report: Vec<u8>,
 }
@@ -28,6 +31,7 @@ impl Guest for Fake {
     fn multipathd(&self, arguments: &[&str]) -> io::Result<String> {
         Ok(match arguments {
             ["show", "maps", ..] => format!("mpathab,off,manual\n{}\n", self.maps),
+            ["show", "paths", ..] => self.map_paths.into(),
             ["show", "config"] => {
                 "defaults {\n\tmax_polling_interval 8\n\tpolling_interval 2\n}\n".into()
             }
@@ -35,12 +39,21 @@ impl Guest for Fake {
         })
     }
 
-    fn keys(&self, disk: &str, namespace: Option<u32>) -> io::Result<Vec<u8>> {
-        match (disk, namespace) {
-            ("sd1" | "sd2", None) => Ok(encode_full_status(1, &self.scsi_keys)),
-            ("nvme0n1", Some(7)) => Ok(self.report.clone()),
-            _ => Err(io::ErrorKind::NotFound.into()),
-        }
+    fn reserve_in(&self, disk: &str, action: PersistentReserveInAction) -> io::Result<Vec<u8>> {
+        assert!(matches!(disk, "sd1" | "sd2"));
+        Ok(match action {
+            PersistentReserveInAction::ReadFullStatus => encode_full_status(1, &self.scsi_keys),
+            _ => vec![0, 8, 1, 0x80 | u8::from(self.persists), 0, 0, 0, 0],
+        })
+    }
+
+    fn reservation_report(&self, disk: &str, namespace: u32) -> io::Result<Vec<u8>> {
+        assert_eq!((disk, namespace), ("nvme0n1", 7));
+        Ok(self.report.clone())
+    }
+
+    fn refuses_reads(&self, _: &str) -> io::Result<bool> {
+        Ok(self.refuses_reads)
     }
 }
 
@@ -51,6 +64,9 @@ impl Fake {
             root: tempfile::tempdir().unwrap(),
             maps: "mpatha,150 chk,immediate",
             map_key: "0xa1\n",
+            map_paths: "sd1,active\nsd2,active\nsd22,failed\n",
+            persists: true,
+            refuses_reads: false,
             scsi_keys: Vec::new(),
             report: Vec::new(),
         };
@@ -118,6 +134,8 @@ impl Fake {
         let (mut header, mut entry) = ([0; 64], [0; 64]);
         // RTYPE is write exclusive for registrants only, and the one registrant holds the reservation.
         (header[4], header[5], entry[2]) = (3, 1, 1);
+        // PTPLS
+        header[9] = 1;
         entry[8..16].copy_from_slice(&KEY.to_le_bytes());
         entry[16..32].copy_from_slice(host.as_bytes());
         guest.report = [header, entry].concat();
@@ -141,6 +159,22 @@ impl Fake {
         self.remove("block/sd2");
         self.remove("block/sd1/holders");
         self.set("iscsi_session/session1", attributes);
+    }
+
+    /// Leaves one NVMe path, below dm-multipath instead of NVMe's own multipath.
+    fn nvme_below_map(&mut self, maps: &'static str) {
+        self.remove("block/nvme0n1");
+        self.remove("block/nvme0c1n1");
+        let blocks = self.sysfs().join("class/block");
+        fs::rename(blocks.join("nvme0c0n1"), blocks.join("nvme0n1")).unwrap();
+        self.set("block/nvme0n1/holders/dm-0/dm", "uuid=mpath-3 name=mpatha");
+        self.maps = maps;
+    }
+
+    fn add_other_guest(&mut self, key: u64) {
+        let mut other = self.scsi_keys[1].clone();
+        other.transport_id.name.push('0');
+        self.scsi_keys.push(FullStatus { key, ..other });
     }
 
     fn verdicts(&self) -> Vec<Verdict> {
@@ -189,6 +223,7 @@ fn iscsi_paths_and_timeouts_are_judged() {
         (Yes, Yes, "slow-failover", |it| it.set("iscsi_connection/connection2:0", "recv_tmo=0 ping_tmo=0")),
         (No, Yes, "stays-on-dead-path", |it| it.set("iscsi_session/session1", "recovery_tmo=off")),
         (No, Yes, "path-down one-server", |it| it.set("block/sd1/device", "state=transport-offline")),
+        (No, Yes, "path-down one-server", |it| it.map_paths = "sd1,active\nsd2,failed\n"),
         (No, Yes, "path-not-joined gives-up-early", |it| it.remove("block/sd2/holders")),
         (Conditional, Yes, "one-server", |it| it.single_path("recovery_tmo=120")),
         (No, Yes, "gives-up-early one-server", |it| it.single_path("recovery_tmo=5")),
@@ -212,6 +247,12 @@ fn the_key_of_each_iscsi_path_is_judged() {
         (Yes, No, "no-key", |it| it.scsi_keys.iter_mut().for_each(|key| key.transport_id.name.push('0'))),
         (No, Conditional, "path-without-key shared-key", |it| it.scsi_keys[1].transport_id.name.push('0')),
         (Yes, Yes, "key-unknown-to-multipathd", |it| it.map_key = "none\n"),
+        (Yes, Yes, "key-unknown-to-multipathd", |it| it.map_key = "0xb2\n"),
+        (Yes, Yes, "", |it| { it.add_other_guest(0xb2); it.map_key = "0xa1:aptpl\n" }),
+        (Yes, No, "foreign-key-in-multipathd", |it| { it.add_other_guest(0xb2); it.map_key = "0xb2:aptpl\n" }),
+        (Yes, Conditional, "keys-not-persistent", |it| it.persists = false),
+        (Conditional, Conditional, "no-reservation path-without-key", |it| drop(it.scsi_keys.remove(0))),
+        (Yes, No, "fenced", |it| { it.scsi_keys.clear(); it.refuses_reads = true }),
     ];
     assert_cases(Fake::iscsi, cases);
 }
@@ -230,6 +271,9 @@ fn nvme_paths_timeouts_and_keys_are_judged() {
         (No, Yes, "path-down one-server", |it| it.set(PATH, "device/state=connecting")),
         (Conditional, Yes, "one-server", |it| it.set(PATH, "ana_state=optimized")),
         (No, Yes, "path-without-key", |it| it.set(PATH, &format!("device/hostid={}", uuid::Uuid::nil()))),
+        (Yes, Conditional, "keys-not-persistent", |it| it.report[9] = 0),
+        (Conditional, Yes, "one-server", |it| it.nvme_below_map("mpatha,on,immediate")),
+        (No, Yes, "gives-up-early one-server", |it| it.nvme_below_map("mpatha,off,immediate")),
         (Unknown, Unknown, "keys-unreadable", |it| it.report.truncate(64)),
     ];
     assert_cases(Fake::nvme, cases);

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::facts::{
-    Controller, Disk, DiskPath, Owner, PORTS_PER_SERVER, Registration, Reservation, Session,
+    Controller, Disk, DiskPath, Keys, Owner, PORTS_PER_SERVER, Registration, Reservation, Session,
     Transport,
 };
 
@@ -16,6 +16,8 @@ const FAILOVER_S: u32 = 30;
 const SILENT_PATH_S: u32 = 3;
 /// The same rule for NVMe's keep-alive time.
 const KEEP_ALIVE_S: u32 = 5;
+
+const REJOIN: &str = "If it was fenced, reboot it. Then start its cluster software.";
 
 /// The answer to one of the two questions, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -86,7 +88,15 @@ impl Verdict {
         if disk.paths.iter().all(|path| path.transport.is_ok()) {
             verdict.check_servers(disk);
             match &disk.keys {
-                Ok(keys) => verdict.check_keys(disk, keys),
+                Ok(keys) if keys.is_fenced => verdict.add(
+                    (Fencing, No, "fenced"),
+                    "A fence domain has fenced this guest already.",
+                    REJOIN,
+                ),
+                Ok(keys) => {
+                    verdict.check_reservation(keys);
+                    verdict.check_keys(disk, &keys.registrations);
+                }
                 // A path without a key would fail after a failover, so neither question can be answered.
                 Err(error) => {
                     for question in [Failover, Fencing] {
@@ -133,7 +143,8 @@ impl Verdict {
                 self.add(
                     (Failover, answer, "path-down"),
                     format!("The path {} is down.", path.name),
-                    "Check its network and its server, or disconnect it if that portal is gone.",
+                    "Check its network and its server, or disconnect it if that portal is gone. \
+                     If it was failed by hand, run 'multipathd reinstate path' with its name.",
                 );
             }
             if !path.is_joined && disk.paths.len() > 1 {
@@ -179,16 +190,17 @@ impl Verdict {
     }
 
     fn check_session(&mut self, disk: &Disk, path: &DiskPath, session: &Session) {
+        // A new login alone would lose the key, because open-iscsi gives each session another ISID.
         const PINGS: &str = "Set node.conn[0].timeo.noop_out_interval to 1 and noop_out_timeout to 2 \
-                             with 'iscsiadm -m node -o update', and log in again.";
+                             with 'iscsiadm -m node -o update', and reboot.";
         // All paths fail during a failover, because a standby only forwards to the active server.
         match disk.map.as_ref().filter(|_| path.is_joined) {
             Some(Ok(map)) => self.check_wait(session.recovery_s.saturating_add(map.queueing_s),
                 "Set 'no_path_retry 150' in /etc/multipath.conf, and run 'multipathd reconfigure'."),
             Some(Err(_)) => {}
             None => self.check_wait(session.recovery_s,
-                "Set node.session.timeo.replacement_timeout to 120 with 'iscsiadm -m node -o update', and log in again. \
-                 If multipathd runs, blacklist this disk, because multipathd shortens that time."),
+                "Set node.session.timeo.replacement_timeout to 120 with 'iscsiadm -m node -o update', and reboot. \
+                 Put all volumes of this target under multipath or none, because multipathd shortens that time."),
         }
         let silent_s = session.ping_timeout_s.saturating_add(session.recovery_s);
         if session.ping_interval_s == 0 || session.ping_timeout_s == 0 {
@@ -200,7 +212,7 @@ impl Verdict {
         } else if disk.paths.len() > 1 && silent_s < SILENT_PATH_S {
             self.add((Failover, No, "late-write"),
                 format!("A silent path is given up after {silent_s} s, so a delayed write could overwrite a newer one."),
-                "Set node.conn[0].timeo.noop_out_timeout to 3 with 'iscsiadm -m node -o update', and log in again.");
+                "Set node.conn[0].timeo.noop_out_timeout to 3 with 'iscsiadm -m node -o update', and reboot.");
         }
         if path.is_joined && disk.paths.len() > 1 && session.recovery_s > FAILOVER_S {
             self.add((Failover, No, "stays-on-dead-path"),
@@ -220,6 +232,11 @@ impl Verdict {
             controller.give_up_s,
             "Connect again with '--ctrl-loss-tmo -1', and leave fast_io_fail_tmo off.",
         );
+        // Below dm-multipath, NVMe fails I/O at once while it reconnects.
+        if let Some(Ok(map)) = &disk.map {
+            self.check_wait(map.queueing_s,
+                "Boot with nvme_core.multipath=Y, or set 'no_path_retry 150' in the defaults of /etc/multipath.conf.");
+        }
         if keep_alive_s >= io_timeout_s || disk.paths.len() > 1 && keep_alive_s < KEEP_ALIVE_S {
             self.add((Failover, No, "late-write"),
                 format!("With a keep-alive time of {keep_alive_s} s and an I/O timeout of {io_timeout_s} s, \
@@ -235,39 +252,52 @@ impl Verdict {
         }
     }
 
-    fn check_keys(&mut self, disk: &Disk, keys: &[Registration]) {
-        const REGISTER: &str = "Let the cluster unfence this guest. Or set 'reservation_key file' in /etc/multipath.conf, \
-                                run 'multipathd reconfigure', and run \
-                                'mpathpersist --out --register-ignore --param-sark=KEY' on the multipath device.";
-        let key_of = |path: &DiskPath| keys.iter().find(|it| belongs_to(&it.owner, path));
-        let own: Vec<&Registration> = disk.paths.iter().filter_map(key_of).collect();
-        let is_reserved = keys.iter().any(|it| it.holds.is_some());
-        if !is_reserved {
+    fn check_reservation(&mut self, keys: &Keys) {
+        if keys.registrations.iter().all(|it| it.holds.is_none()) {
             self.add((Fencing, Conditional, "no-reservation"),
                 "The volume has no reservation, so removing a key does not stop this guest's writes.",
                 "Start the cluster's fencing, or make sure that a fence domain has this volume. A mailbox or an SBD disk needs neither.");
+        } else if !keys.persist {
+            self.add((Fencing, Conditional, "keys-not-persistent"),
+                "A reboot of all servers would drop the reservation. Without a fence domain, a fenced guest could then write.",
+                "On a server, run 'ringfence volume set VOLUME --persist always'.");
         }
+    }
+
+    fn check_keys(&mut self, disk: &Disk, keys: &[Registration]) {
+        let key_of = |path: &DiskPath| keys.iter().find(|it| belongs_to(&it.owner, path));
+        let own: Vec<&Registration> = disk.paths.iter().filter_map(key_of).collect();
+        let is_reserved = keys.iter().any(|it| it.holds.is_some());
         let Some(first) = own.first() else {
             if is_reserved {
                 self.add((Fencing, No, "no-key"),
                     "The volume is reserved, and this guest has no key. It is fenced already, or has not joined its cluster.",
-                    "If it was fenced, reboot it. Then start its cluster software.");
+                    REJOIN);
             }
             return;
         };
+        let register = match first.owner {
+            // A registration without APTPL would turn it off for all keys of the volume.
+            Owner::Initiator { .. } => {
+                "Set 'reservation_key file' in /etc/multipath.conf, run 'multipathd reconfigure', and run \
+                 'mpathpersist --out --register-ignore --param-aptpl --param-sark=KEY' on the multipath device."
+            }
+            Owner::Host(_) => "Connect all paths with the same host ID.",
+        };
         for path in disk.paths.iter().filter(|path| key_of(path).is_none()) {
+            let answer = if is_reserved { No } else { Conditional };
             self.add(
-                (Failover, No, "path-without-key"),
+                (Failover, answer, "path-without-key"),
                 format!(
                     "The path {} has no key, so a reservation refuses its writes.",
                     path.name
                 ),
-                REGISTER,
+                register,
             );
         }
         if own.iter().any(|it| it.key != first.key) {
             self.add((Fencing, No, "different-keys"),
-                "The paths have different keys, so preempting one key leaves a path that can write.", REGISTER);
+                "The paths have different keys, so preempting one key leaves a path that can write.", register);
         }
         if own
             .iter()
@@ -293,7 +323,28 @@ impl Verdict {
                 "Give each guest its own key. One guest may use the same key over iSCSI and NVMe.",
             );
         }
-        if matches!(&disk.map, Some(Ok(map)) if !map.has_key) {
+        if let Some(Ok(map)) = &disk.map {
+            self.check_key_of_multipathd(map.key, first, keys);
+        }
+    }
+
+    fn check_key_of_multipathd(
+        &mut self,
+        key: Option<u64>,
+        own: &Registration,
+        keys: &[Registration],
+    ) {
+        if key == Some(own.key) {
+            return;
+        }
+        if let Some(other) = keys
+            .iter()
+            .find(|it| Some(it.key) == key && !is_same_guest(&it.owner, &own.owner))
+        {
+            self.add((Fencing, No, "foreign-key-in-multipathd"),
+                format!("multipathd has another guest's key {:#x}, and would register it on a path that returns after a fence.", other.key),
+                "Set 'reservation_key file' in /etc/multipath.conf, remove that key there and from /etc/multipath/prkeys, and run 'multipathd reconfigure'.");
+        } else {
             self.add((Failover, Yes, "key-unknown-to-multipathd"),
                 "multipathd does not know the key, so it does not register new paths.",
                 "Unless ringfence-node registers them, set 'reservation_key file' in /etc/multipath.conf, and register with mpathpersist.");

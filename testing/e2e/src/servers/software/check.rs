@@ -78,7 +78,12 @@ fn correct_iscsi(scene: &mut Scene) -> Result<()> {
         "a path without a key can write"
     );
     correct_multipath(scene, "path-without-key")?;
-    scene.passes_check(0)
+    scene.passes_check(0)?;
+
+    scene.guests[0].ok("multipathd fail path sdb")?;
+    let correction = scene.fails_check(0, "path-down")?;
+    scene.guests[0].ok(&format!("{} sdb", String::from_iter(quoted(&correction))))?;
+    scene.wait_for_check(0)
 }
 
 fn correct_nvme(scene: &mut Scene) -> Result<()> {
@@ -104,7 +109,13 @@ fn correct_nvme(scene: &mut Scene) -> Result<()> {
     let reserve = format!(
         "nvme resv-register {namespace} --nrkey=1 --rrega=0 && nvme resv-acquire {namespace} --crkey=1 --rtype=3 --racqa=0"
     );
-    scene.guests[0].ok(&reserve).map(drop)
+    scene.guests[0].ok(&reserve)?;
+    let correction = scene.correction(0, 0, "keys-not-persistent")?;
+    let command = String::from_iter(quoted(&correction)).replace("VOLUME", "nvme");
+    scene
+        .head()?
+        .cli_ok(&Vec::from_iter(command.split(' ').skip(1)))
+        .map(drop)
 }
 
 fn verify_through_failovers(scene: &mut Scene) -> Result<String> {

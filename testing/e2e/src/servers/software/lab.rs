@@ -292,12 +292,17 @@ impl Scene {
 
     /// `ringfence node check` refuses a guest with this finding. Returns the correction that it prints.
     pub fn fails_check(&mut self, index: usize, finding: &str) -> Result<String> {
+        self.correction(index, 1, finding)
+    }
+
+    /// `ringfence node check` has this exit code and this finding. Returns the correction that it prints.
+    pub fn correction(&mut self, index: usize, expected: i32, finding: &str) -> Result<String> {
         let (code, disks) = self.check(index)?;
         let mut findings = items(&disks).flat_map(|it| items(&it["findings"]));
-        let found = findings.find(|it| code == 1 && it["code"] == finding);
+        let found = findings.find(|it| code == expected && it["code"] == finding);
         let correction = found.and_then(|it| it["correction"].as_str());
         let correction = correction.with_context(|| {
-            format!("node check should fail with {finding}, but exits with {code}: {disks:#}")
+            format!("node check should report {finding}, but exits with {code}: {disks:#}")
         })?;
         Ok(correction.to_owned())
     }

@@ -53,6 +53,7 @@ pub fn run(context: &Context) -> Result<String> {
             scene.writable_paths(loser, VOLUMES[loser])? == 0,
             "the fenced member can write"
         );
+        scene.fails_check(loser, "fenced")?;
         start(scene, loser)?;
         ensure!(
             scene.writable_paths(loser, VOLUMES[loser])? == 2,
