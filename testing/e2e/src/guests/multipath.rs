@@ -52,7 +52,8 @@ pub fn two_portals(lab: &mut Lab) -> Result<()> {
     for guest in &mut lab.guests {
         guest.run("multipathd shutdown")?;
         guest.wait_until("! killall -q -0 multipathd", 20, "multipathd show daemon")?;
-        guest.ok("multipath -F")?;
+        // After a write, udev opens the map to look for a file system.
+        guest.ok("udevadm settle && multipath -F")?;
     }
     Ok(())
 }

@@ -271,7 +271,7 @@ impl Rig<'_> {
         let ext4 = file_system("ext4", ONE_WRITER);
         let (used, raw, failed) = (
             attach("used", &ext4)?,
-            attach("raw", &block(ONE_WRITER))?,
+            attach("used-raw", &block(ONE_WRITER))?,
             attach("failed", &ext4)?,
         );
         self.guest.twice(STAGE, &raw.stage())?;

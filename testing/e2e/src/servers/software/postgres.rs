@@ -124,7 +124,7 @@ fn start_clone(scene: &mut Scene, guide: &Guide, bench: &Bench) -> Result<()> {
         acknowledged.len()
     ));
     scene.guests[0].ok(&format!(
-        "{} && umount /srv/data /srv/wal && multipath -F && iscsiadm -m node --logout && iscsiadm -m node -o delete",
+        "{} && umount /srv/data /srv/wal && udevadm settle && multipath -F && iscsiadm -m node --logout && iscsiadm -m node -o delete",
         as_postgres("pg_ctl stop -D /srv/data/pg")
     )).map(drop)
 }
