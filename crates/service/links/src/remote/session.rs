@@ -3,7 +3,7 @@
 //! | the lender is silent for | what happens |
 //! | --- | --- |
 //! | [`REDIAL_AFTER`], or the connection breaks | all its links are tried; unanswered requests are sent again on the new one |
-//! | [`SILENCE`] | the disk is [`Disconnected`] for good |
+//! | [`SILENCE`] | the disk is disconnected for good |
 //!
 //! A disk that was taken is also disconnected if the lender has opened it again: writes that were not flushed may be lost.
 //!

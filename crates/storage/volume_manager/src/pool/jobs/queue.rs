@@ -2,7 +2,7 @@
 //!
 //! - An evacuation or a replacement waits for the volume's current job.
 //! - A copy that a new volume could not get waits for a device.
-//! - A [command](super::command) waits for the volume's current job, and for the commands before it.
+//! - A [command] waits for the volume's current job, and for the commands before it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
