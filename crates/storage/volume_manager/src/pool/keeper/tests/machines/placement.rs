@@ -182,13 +182,21 @@ impl Trial<'_> {
                     .filter(|it| it.extents().all(is_online));
                 online.any(|it| !it.is_attached() || volume.mirror().missing_bytes(it.uuid) > 0)
             };
+            // Keys that move have their new copy before the old one leaves the record.
+            let moves_keys = |record: &VolumeRecord| record.keys.len() > record.keys_wanted.into();
             is_quiet(pool).await
+                && !places.config.volumes.values().any(moves_keys)
                 && !places.config.volumes.values().any(is_behind)
                 && (machines.len() < 3 || places.quorums_survive() || self.is_full(pool).await)
         };
         self.site
             .until("the quorums survive any machine", is_safe)
             .await;
+        // Beside a full disk, keys may still find room on another one. That change must not be blamed on the next command.
+        let pool = &self.head.pool;
+        if !Places::of(pool).await.quorums_survive() && self.is_full(pool).await {
+            self.site.net.sleep(ms(5_000)).await;
+        }
     }
 
     /// Whether keys have no place because a disk has no room. The voters must be right even then.
