@@ -113,6 +113,11 @@ pub struct Registration {
     pub holds: Option<Reservation>,
 }
 
+/// Whether one of these keys holds a reservation.
+pub fn is_reserved(keys: &[Registration]) -> bool {
+    keys.iter().any(|it| it.holds.is_some())
+}
+
 pub enum Owner {
     /// A missing ISID or target port stands for all.
     Initiator {
@@ -282,21 +287,22 @@ fn map(guest: &dyn Guest, name: &str) -> io::Result<Map> {
 }
 
 fn read_keys(guest: &dyn Guest, device: &str, namespace: Option<u32>) -> io::Result<Keys> {
-    // Bit 0 of the flags is PTPLS in NVMe, and PTPL_A in SCSI.
     let parsed = if let Some(namespace) = namespace {
         let report = guest.reservation_report(device, namespace)?;
-        nvme_keys(&report).zip(report.get(9).copied())
+        nvme_keys(&report).zip(report.get(9).map(|ptpls| ptpls & 1 == 1))
     } else {
         let capabilities = guest.reserve_in(device, ReportCapabilities)?;
-        scsi_keys(&guest.reserve_in(device, ReadFullStatus)?).zip(capabilities.get(3).copied())
+        let persist = scsi::pr::Capabilities::parse(&capabilities)
+            .map(|it| it.persist_through_power_loss_active);
+        scsi_keys(&guest.reserve_in(device, ReadFullStatus)?).zip(persist.ok())
     };
-    let (registrations, flags) =
+    let (registrations, persist) =
         parsed.ok_or_else(|| io::Error::other("the list is incomplete"))?;
-    let is_reserved = registrations.iter().any(|it| it.holds.is_some());
+    let is_fenced = !is_reserved(&registrations) && guest.refuses_reads(device)?;
     Ok(Keys {
         registrations,
-        persist: flags & 1 == 1,
-        is_fenced: !is_reserved && guest.refuses_reads(device)?,
+        persist,
+        is_fenced,
     })
 }
 

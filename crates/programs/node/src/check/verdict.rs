@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::facts::{
     Controller, Disk, DiskPath, Keys, Owner, PORTS_PER_SERVER, Registration, Reservation, Session,
-    Transport,
+    Transport, is_reserved,
 };
 
 /// How long a guest must be able to wait. A failover usually takes under 10 s, and stuck I/O can delay a switch by 15 s more.
@@ -253,7 +253,7 @@ impl Verdict {
     }
 
     fn check_reservation(&mut self, keys: &Keys) {
-        if keys.registrations.iter().all(|it| it.holds.is_none()) {
+        if !is_reserved(&keys.registrations) {
             self.add((Fencing, Conditional, "no-reservation"),
                 "The volume has no reservation, so removing a key does not stop this guest's writes.",
                 "Start the cluster's fencing, or make sure that a fence domain has this volume. A mailbox or an SBD disk needs neither.");
@@ -267,7 +267,7 @@ impl Verdict {
     fn check_keys(&mut self, disk: &Disk, keys: &[Registration]) {
         let key_of = |path: &DiskPath| keys.iter().find(|it| belongs_to(&it.owner, path));
         let own: Vec<&Registration> = disk.paths.iter().filter_map(key_of).collect();
-        let is_reserved = keys.iter().any(|it| it.holds.is_some());
+        let is_reserved = is_reserved(keys);
         let Some(first) = own.first() else {
             if is_reserved {
                 self.add((Fencing, No, "no-key"),
