@@ -167,6 +167,8 @@ fn granted(grant: &Grant) -> String {
             advice::command!("keys remove {} {}", volume, left.key)
         )
     }));
+    // A guest has the same key on each of its paths.
+    lines.dedup();
     lines.join("\n")
 }
 
@@ -433,6 +435,7 @@ mod tests {
             initiator: "iqn.x:a".to_owned(),
             holder: true,
         });
+        taken.keys_left.extend_from_within(..);
         insta::assert_snapshot!(granted(&taken), @r"
         iqn.x:a: none on shared
         iqn.x:a is still registered with key 0x00000000000000a1 and holds the reservation; remove that with: ringfence keys remove shared 0x00000000000000a1

@@ -118,10 +118,23 @@ pub fn designators(disk: &Path) -> Vec<(u8, Vec<u8>)> {
     found
 }
 
+/// The NGUID of the volume to which a disk in sysfs leads, over either protocol.
+pub fn volume_nguid(disk: &Path) -> Option<String> {
+    let mut designators = designators(disk).into_iter();
+    match designators.find(|(kind, _)| UNIT_IDENTIFIERS.contains(kind)) {
+        Some((_, identifier)) => Some(format!("{:0<32}", hex::encode(identifier))),
+        None => namespace_nguid(disk),
+    }
+}
+
+fn namespace_nguid(disk: &Path) -> Option<String> {
+    let guid = fs::read_to_string(disk.join("nguid")).ok()?;
+    Some(guid.trim().replace('-', ""))
+}
+
 /// Whether a disk in sysfs is the volume's NVMe namespace. Its NGUID is the NAA identifier, padded with zeroes.
 fn is_namespace(disk: &Path, naa: &str) -> bool {
-    fs::read_to_string(disk.join("nguid"))
-        .is_ok_and(|guid| guid.trim().replace('-', "") == format!("{naa:0<32}"))
+    namespace_nguid(disk) == Some(format!("{naa:0<32}"))
 }
 
 #[cfg(test)]

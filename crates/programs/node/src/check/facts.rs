@@ -8,7 +8,8 @@ use std::{fs, io};
 
 use scsi::cdb::PersistentReserveInAction::{self, ReadFullStatus, ReportCapabilities};
 
-use crate::paths::designators;
+use super::writers::{Writers, writers};
+use crate::paths::{designators, volume_nguid};
 
 /// The value of a timeout that is turned off.
 pub const FOREVER: u32 = u32::MAX;
@@ -26,6 +27,8 @@ const REPORT_ENTRY_BYTES: usize = 64;
 pub trait Guest {
     /// Where sysfs is mounted.
     fn sysfs(&self) -> &Path;
+    /// Where procfs is mounted.
+    fn procfs(&self) -> &Path;
     /// The output of `multipathd` with these arguments.
     fn multipathd(&self, arguments: &[&str]) -> io::Result<String>;
     /// A SCSI disk's answer to PERSISTENT RESERVE IN.
@@ -40,6 +43,8 @@ pub trait Guest {
 pub struct Disk {
     /// The device file that programs should use.
     pub device: String,
+    /// It is the same over iSCSI and NVMe.
+    pub nguid: Option<String>,
     pub paths: Vec<DiskPath>,
     /// `None` without dm-multipath.
     pub map: Option<io::Result<Map>>,
@@ -53,6 +58,8 @@ pub struct DiskPath {
     pub is_up: bool,
     /// It belongs to a device of dm-multipath, or of NVMe's own multipath.
     pub is_joined: bool,
+    /// A program that has opened this path itself for writing.
+    pub writer: Option<String>,
     pub transport: io::Result<Transport>,
 }
 
@@ -149,11 +156,15 @@ pub fn disks(guest: &dyn Guest) -> Vec<Disk> {
         let wwid = wwid.unwrap_or_else(|_| name_of(&block));
         volumes.entry(wwid).or_default().push(block);
     }
-    volumes.values().map(|blocks| disk(guest, blocks)).collect()
+    let writers = writers(guest.procfs());
+    volumes
+        .values()
+        .map(|blocks| disk(guest, blocks, &writers))
+        .collect()
 }
 
 /// Describes a volume from its folders in `/sys/class/block`, of which there is at least one.
-fn disk(guest: &dyn Guest, blocks: &[PathBuf]) -> Disk {
+fn disk(guest: &dyn Guest, blocks: &[PathBuf], writers: &Writers) -> Disk {
     let namespace = number(&blocks[0], "nsid").ok();
     // The parent of NVMe's multipath device is the subsystem, which has no transport.
     let is_native =
@@ -161,26 +172,24 @@ fn disk(guest: &dyn Guest, blocks: &[PathBuf]) -> Disk {
     let native = blocks.iter().find(is_native);
     let path = |block: &PathBuf| DiskPath {
         name: name_of(block),
-        is_up: says(block, "device/state", "running") || says(block, "device/state", "live"),
+        is_up: is_up(block),
         is_joined: native.is_some() || map_above(block).is_some(),
+        writer: writers
+            .get(&Path::new("/dev").join(name_of(block)))
+            .cloned(),
         transport: match namespace {
             Some(_) => controller(block).map(Transport::Nvme),
             None => session(guest.sysfs(), block).map(Transport::Iscsi),
         },
     };
-    let mut paths: Vec<DiskPath> = blocks
-        .iter()
-        .filter(|it| !is_native(it))
-        .map(path)
-        .collect();
+    let path_blocks = || blocks.iter().filter(|it| !is_native(it));
     // Each path reports the keys of all. A command on a path that is down would wait for it.
     let mut keys = Err(io::Error::other("no path is up"));
-    for path in paths.iter().filter(|path| path.is_up) {
-        keys = keys.or_else(|_| {
-            let device = native.map_or_else(|| path.name.clone(), |block| name_of(block));
-            read_keys(guest, &device, namespace)
-        });
+    for block in path_blocks().filter(|block| is_up(block)) {
+        keys = keys.or_else(|_| read_keys(guest, &name_of(native.unwrap_or(block)), namespace));
     }
+    // The kernel may have given up a path while that command waited.
+    let mut paths: Vec<DiskPath> = path_blocks().map(path).collect();
     let map_name = blocks.iter().find_map(|block| map_above(block));
     let map = map_name.as_ref().map(|name| map(guest, name));
     if let Some(Ok(map)) = &map {
@@ -193,10 +202,15 @@ fn disk(guest: &dyn Guest, blocks: &[PathBuf]) -> Disk {
             Some(name) => format!("/dev/mapper/{name}"),
             None => format!("/dev/{}", name_of(native.unwrap_or(&blocks[0]))),
         },
+        nguid: blocks.iter().find_map(|block| volume_nguid(block)),
         paths,
         map,
         keys,
     }
+}
+
+fn is_up(block: &Path) -> bool {
+    says(block, "device/state", "running") || says(block, "device/state", "live")
 }
 
 fn session(sysfs: &Path, block: &Path) -> io::Result<Session> {
@@ -345,18 +359,20 @@ fn nvme_keys(data: &[u8]) -> Option<Vec<Registration>> {
     list.collect()
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
+/// The sorted entries of a folder. A missing folder has none.
+pub fn entries(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();
     paths
 }
 
-fn name_of(block: &Path) -> String {
-    block.file_name().unwrap_or_default().display().to_string()
+pub fn name_of(folder: &Path) -> String {
+    folder.file_name().unwrap_or_default().display().to_string()
 }
 
-fn text(folder: &Path, attribute: &str) -> io::Result<String> {
+/// An attribute, without the end of its line.
+pub fn text(folder: &Path, attribute: &str) -> io::Result<String> {
     let path = folder.join(attribute);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(text.trim().to_owned()),

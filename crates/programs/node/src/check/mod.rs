@@ -6,6 +6,7 @@ mod facts;
 #[cfg(test)]
 mod tests;
 mod verdict;
+mod writers;
 
 use std::fs;
 use std::io::{self, Write};
@@ -27,6 +28,10 @@ struct ThisGuest;
 impl Guest for ThisGuest {
     fn sysfs(&self) -> &Path {
         Path::new("/sys")
+    }
+
+    fn procfs(&self) -> &Path {
+        Path::new("/proc")
     }
 
     fn multipathd(&self, arguments: &[&str]) -> io::Result<String> {
@@ -66,7 +71,7 @@ impl Guest for ThisGuest {
 /// # Errors
 /// The guest has no volume, or an answer is "no" or "unknown".
 pub fn print_check(json: bool) -> Result<(), NodeError> {
-    let verdicts: Vec<Verdict> = facts::disks(&ThisGuest).iter().map(Verdict::of).collect();
+    let verdicts = Verdict::of_all(&facts::disks(&ThisGuest));
     let text = match json {
         true => format!("{:#}\n", serde_json::json!({ "disks": verdicts })),
         false => verdicts.iter().map(ToString::to_string).collect(),

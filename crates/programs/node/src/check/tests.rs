@@ -19,12 +19,18 @@ struct Fake {
     map_paths: &'static str,
     persists: bool,
     refuses_reads: bool,
+    /// The kernel gives up this path while a command waits on it.
+    dying_path: &'static str,
     scsi_keys: Vec<FullStatus>,
     report: Vec<u8>,
 }
 
 impl Guest for Fake {
     fn sysfs(&self) -> &Path {
+        self.root.path()
+    }
+
+    fn procfs(&self) -> &Path {
         self.root.path()
     }
 
@@ -41,6 +47,10 @@ impl Guest for Fake {
 
     fn reserve_in(&self, disk: &str, action: PersistentReserveInAction) -> io::Result<Vec<u8>> {
         assert!(matches!(disk, "sd1" | "sd2"));
+        if disk == self.dying_path {
+            self.set(&format!("block/{disk}/device"), "state=transport-offline");
+            return Err(io::ErrorKind::TimedOut.into());
+        }
         Ok(match action {
             PersistentReserveInAction::ReadFullStatus => encode_full_status(1, &self.scsi_keys),
             _ => vec![0, 8, 1, 0x80 | u8::from(self.persists), 0, 0, 0, 0],
@@ -67,6 +77,7 @@ impl Fake {
             map_paths: "sd1,active\nsd2,active\nsd22,failed\n",
             persists: true,
             refuses_reads: false,
+            dying_path: "",
             scsi_keys: Vec::new(),
             report: Vec::new(),
         };
@@ -90,7 +101,13 @@ impl Fake {
             let [high, low] = port.to_be_bytes();
             fs::write(
                 device.join("vpd_pg83"),
-                [0, 0x83, 0, 8, 0x51, 0x94, 0, 4, 0, 0, high, low],
+                [
+                    &[
+                        0, 0x83, 0, 20, 0x51, 0x94, 0, 4, 0, 0, high, low, 1, 3, 0, 8,
+                    ][..],
+                    &[0x33; 8],
+                ]
+                .concat(),
             )
             .unwrap();
             symlink(device, guest.sysfs().join(format!("class/{block}/device"))).unwrap();
@@ -122,7 +139,11 @@ impl Fake {
 
     /// The same over NVMe.
     fn nvme() -> Self {
-        let (mut guest, host) = (Self::new(), uuid::Uuid::from_u128(0x1234));
+        Self::new().with_nvme()
+    }
+
+    fn with_nvme(self) -> Self {
+        let (mut guest, host) = (self, uuid::Uuid::from_u128(0x1234));
         guest.set("block/nvme0n1", "wwid=uuid.1 nsid=7 device/model=ringfence");
         for (block, state) in [
             ("block/nvme0c0n1", "optimized"),
@@ -171,6 +192,13 @@ impl Fake {
         self.maps = maps;
     }
 
+    fn open(&self, program: &str, file: &str) {
+        let process = self.procfs().join("42");
+        fs::create_dir_all(process.join("fd")).unwrap();
+        fs::write(process.join("comm"), program).unwrap();
+        symlink(file, process.join("fd/7")).unwrap();
+    }
+
     fn add_other_guest(&mut self, key: u64) {
         let mut other = self.scsi_keys[1].clone();
         other.transport_id.name.push('0');
@@ -178,7 +206,7 @@ impl Fake {
     }
 
     fn verdicts(&self) -> Vec<Verdict> {
-        facts::disks(self).iter().map(Verdict::of).collect()
+        Verdict::of_all(&facts::disks(self))
     }
 }
 
@@ -222,11 +250,16 @@ fn iscsi_paths_and_timeouts_are_judged() {
         (No, Yes, "late-write", |it| it.set("iscsi_connection/connection2:0", "ping_tmo=1")),
         (Yes, Yes, "slow-failover", |it| it.set("iscsi_connection/connection2:0", "recv_tmo=0 ping_tmo=0")),
         (No, Yes, "stays-on-dead-path", |it| it.set("iscsi_session/session1", "recovery_tmo=off")),
-        (No, Yes, "path-down one-server", |it| it.set("block/sd1/device", "state=transport-offline")),
-        (No, Yes, "path-down one-server", |it| it.map_paths = "sd1,active\nsd2,failed\n"),
-        (No, Yes, "path-not-joined gives-up-early", |it| it.remove("block/sd2/holders")),
+        (No, Yes, "path-down", |it| it.set("block/sd1/device", "state=transport-offline")),
+        (No, Yes, "path-down", |it| it.map_paths = "sd1,active\nsd2,failed\n"),
+        (No, Yes, "path-not-joined", |it| it.remove("block/sd2/holders")),
         (Conditional, Yes, "one-server", |it| it.single_path("recovery_tmo=120")),
         (No, Yes, "gives-up-early one-server", |it| it.single_path("recovery_tmo=5")),
+        (No, Yes, "path-down", |it| it.dying_path = "sd1"),
+        (No, Yes, "path-used-directly", |it| it.open("sbd", "/dev/sd2")),
+        (Yes, Yes, "", |it| it.open("sbd", "/dev/dm-0")),
+        (Yes, Yes, "", |it| it.open("multipathd", "/dev/sd2")),
+        (Conditional, Yes, "one-server", |it| { it.single_path("recovery_tmo=120"); it.open("sbd", "/dev/sd1") }),
         (Unknown, Unknown, "path-unreadable", |it| it.remove("iscsi_session")),
     ];
     assert_cases(Fake::iscsi, cases);
@@ -268,7 +301,7 @@ fn nvme_paths_timeouts_and_keys_are_judged() {
         (No, Yes, "gives-up-early", |it| it.set(PATH, "device/fast_io_fail_tmo=0")),
         (No, Yes, "late-write", |it| it.set(PATH, "device/kato=2")),
         (No, Yes, "late-write", |it| it.set(PATH, "queue/io_timeout=5000")),
-        (No, Yes, "path-down one-server", |it| it.set(PATH, "device/state=connecting")),
+        (No, Yes, "path-down", |it| it.set(PATH, "device/state=connecting")),
         (Conditional, Yes, "one-server", |it| it.set(PATH, "ana_state=optimized")),
         (No, Yes, "path-without-key", |it| it.set(PATH, &format!("device/hostid={}", uuid::Uuid::nil()))),
         (Yes, Conditional, "keys-not-persistent", |it| it.report[9] = 0),
@@ -277,6 +310,20 @@ fn nvme_paths_timeouts_and_keys_are_judged() {
         (Unknown, Unknown, "keys-unreadable", |it| it.report.truncate(64)),
     ];
     assert_cases(Fake::nvme, cases);
+}
+
+#[test]
+fn a_volume_needs_the_same_key_over_both_protocols() {
+    for (volume, key, answer) in [(3333, 0xa1, Yes), (3333, 0xb2, No), (4444, 0xb2, Yes)] {
+        let mut guest = Fake::iscsi().with_nvme();
+        guest.set(
+            "block/nvme0n1",
+            &format!("nguid=33333333-3333-{volume}-0000-000000000000"),
+        );
+        guest.report[64 + 8] = key;
+        let answers = Vec::from_iter(guest.verdicts().iter().map(|it| it.can_be_fenced));
+        assert_eq!(answers, [answer; 2], "volume {volume}, key {key:#x}");
+    }
 }
 
 #[test]
@@ -295,7 +342,7 @@ fn a_mistake_of_all_paths_is_printed_once_with_its_correction() {
 /dev/mapper/mpatha (sd1, sd2)
   survives a failover: NO
     - I/O fails after 1 s without a server. It must wait at least 30 s.
-      Set 'no_path_retry 150' in /etc/multipath.conf, and run 'multipathd reconfigure'.
+      Set 'no_path_retry 150' in /etc/multipath.conf (the device section for RINGFNCE, or else defaults), and run 'multipathd reconfigure'.
   can be fenced: yes
 ";
     assert_eq!(guest.verdicts()[0].to_string(), expected);

@@ -62,7 +62,12 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    pub fn of(disk: &Disk) -> Self {
+    /// One verdict for each of a guest's disks.
+    pub fn of_all(disks: &[Disk]) -> Vec<Self> {
+        disks.iter().map(|disk| Self::of(disk, disks)).collect()
+    }
+
+    fn of(disk: &Disk, all: &[Disk]) -> Self {
         let mut verdict = Self {
             device: disk.device.clone(),
             paths: disk.paths.iter().map(|path| path.name.clone()).collect(),
@@ -96,6 +101,7 @@ impl Verdict {
                 Ok(keys) => {
                     verdict.check_reservation(keys);
                     verdict.check_keys(disk, &keys.registrations);
+                    verdict.check_other_protocol(disk, all);
                 }
                 // A path without a key would fail after a failover, so neither question can be answered.
                 Err(error) => {
@@ -103,7 +109,8 @@ impl Verdict {
                         verdict.add(
                             (question, Unknown, "keys-unreadable"),
                             format!("The keys cannot be read: {error}."),
-                            "Run this check as root, while the volume is served.",
+                            "This check needs root, an active server and a grant: see 'ringfence grants' on a server. \
+                             If the volume was deleted, remove its disks from this guest.",
                         );
                     }
                 }
@@ -140,31 +147,39 @@ impl Verdict {
         for path in &disk.paths {
             if !path.is_up {
                 let answer = if reaches_two_servers(disk) { Yes } else { No };
-                self.add(
-                    (Failover, answer, "path-down"),
+                self.add((Failover, answer, "path-down"),
                     format!("The path {} is down.", path.name),
-                    "Check its network and its server, or disconnect it if that portal is gone. \
-                     If it was failed by hand, run 'multipathd reinstate path' with its name.",
-                );
+                    match disk.map {
+                        Some(_) => "Check its network, its server and the grant, or disconnect it if that portal is gone. \
+                                    If it was failed by hand, run 'multipathd reinstate path' with its name.",
+                        None => "Check its network, its server and the grant, or disconnect it if that portal is gone.",
+                    });
+            }
+            if let Some(writer) = path.writer.as_ref().filter(|_| path.is_joined) {
+                self.add((Failover, No, "path-used-directly"),
+                    format!("{writer} has opened the path {} itself, so its I/O fails with that path.", path.name),
+                    "Give that program the device in /dev/mapper. A name that begins with wwn- can lead to one path.");
             }
             if !path.is_joined && disk.paths.len() > 1 {
                 self.add((Failover, No, "path-not-joined"),
                     format!("The path {} is not part of a multipath device.", path.name),
                     match path.transport {
                         Ok(Transport::Nvme(_)) => "Boot with nvme_core.multipath=Y.",
-                        _ => "Set 'find_multipaths yes' in /etc/multipath.conf, check its blacklist, and run \
-                              'systemctl restart multipathd'. Use only the device in /dev/mapper.",
+                        _ => "Unmount it, and deactivate LVM on it. Set 'find_multipaths yes' in the defaults section of /etc/multipath.conf, \
+                              check its blacklist, and run 'systemctl restart multipathd'. Use only the device in /dev/mapper.",
                     });
             }
         }
     }
 
     fn check_servers(&mut self, disk: &Disk) {
-        if !reaches_two_servers(disk) {
+        // A path that is down has its own finding.
+        if !reaches_two_servers(disk) && disk.paths.iter().all(|path| path.is_up) {
             self.add(
                 (Failover, Conditional, "one-server"),
                 "No working path is known to lead to a second server.",
-                "Make sure that this guest uses a pool address, or connect it to each server.",
+                "Connect this guest to each server, unless it uses a pool address. \
+                 Compare 'iscsiadm -m session' or 'nvme list-subsys' with 'ringfence pool address list' on a server.",
             );
         }
     }
@@ -176,7 +191,7 @@ impl Verdict {
                 "Start multipathd, because failed paths do not return without it. Run this check as root."),
             Some(Ok(map)) if !map.fails_back && reaches_two_servers(disk) => self.add((Failover, Yes, "no-failback"),
                 "After a switch, this guest may stay on a slower, forwarded path.",
-                "Set 'failback immediate' in /etc/multipath.conf, and run 'multipathd reconfigure'."),
+                "Set 'failback immediate' in /etc/multipath.conf (the device section for RINGFNCE, or else defaults), and run 'multipathd reconfigure'."),
             _ => {}
         }
     }
@@ -191,15 +206,17 @@ impl Verdict {
 
     fn check_session(&mut self, disk: &Disk, path: &DiskPath, session: &Session) {
         // A new login alone would lose the key, because open-iscsi gives each session another ISID.
-        const PINGS: &str = "Set node.conn[0].timeo.noop_out_interval to 1 and noop_out_timeout to 2 \
-                             with 'iscsiadm -m node -o update', and reboot.";
+        const PINGS: &str = "Run 'iscsiadm -m node -o update -n node.conn[0].timeo.noop_out_interval -v 1 \
+                             -n node.conn[0].timeo.noop_out_timeout -v 2', and reboot.";
         // All paths fail during a failover, because a standby only forwards to the active server.
         match disk.map.as_ref().filter(|_| path.is_joined) {
             Some(Ok(map)) => self.check_wait(session.recovery_s.saturating_add(map.queueing_s),
-                "Set 'no_path_retry 150' in /etc/multipath.conf, and run 'multipathd reconfigure'."),
+                "Set 'no_path_retry 150' in /etc/multipath.conf (the device section for RINGFNCE, or else defaults), and run 'multipathd reconfigure'."),
             Some(Err(_)) => {}
+            // This path must join a multipath device first, which changes its timeout.
+            None if disk.paths.len() > 1 => {}
             None => self.check_wait(session.recovery_s,
-                "Set node.session.timeo.replacement_timeout to 120 with 'iscsiadm -m node -o update', and reboot. \
+                "Run 'iscsiadm -m node -o update -n node.session.timeo.replacement_timeout -v 120', and reboot. \
                  Put all volumes of this target under multipath or none, because multipathd shortens that time."),
         }
         let silent_s = session.ping_timeout_s.saturating_add(session.recovery_s);
@@ -212,12 +229,12 @@ impl Verdict {
         } else if disk.paths.len() > 1 && silent_s < SILENT_PATH_S {
             self.add((Failover, No, "late-write"),
                 format!("A silent path is given up after {silent_s} s, so a delayed write could overwrite a newer one."),
-                "Set node.conn[0].timeo.noop_out_timeout to 3 with 'iscsiadm -m node -o update', and reboot.");
+                "Run 'iscsiadm -m node -o update -n node.conn[0].timeo.noop_out_timeout -v 3', and reboot.");
         }
         if path.is_joined && disk.paths.len() > 1 && session.recovery_s > FAILOVER_S {
             self.add((Failover, No, "stays-on-dead-path"),
                 format!("I/O waits on a dead path for over {FAILOVER_S} s before it uses another."),
-                "Set 'fast_io_fail_tmo 1' in /etc/multipath.conf, and run 'multipathd reconfigure'.");
+                "Set 'fast_io_fail_tmo 1' in /etc/multipath.conf (the device section for RINGFNCE, or else defaults), and run 'multipathd reconfigure'.");
         }
     }
 
@@ -230,24 +247,24 @@ impl Verdict {
         } = *controller;
         self.check_wait(
             controller.give_up_s,
-            "Connect again with '--ctrl-loss-tmo -1', and leave fast_io_fail_tmo off.",
+            "Stop using the disk, disconnect, and connect with '--ctrl-loss-tmo -1', and leave fast_io_fail_tmo off.",
         );
         // Below dm-multipath, NVMe fails I/O at once while it reconnects.
         if let Some(Ok(map)) = &disk.map {
             self.check_wait(map.queueing_s,
-                "Boot with nvme_core.multipath=Y, or set 'no_path_retry 150' in the defaults of /etc/multipath.conf.");
+                "Boot with nvme_core.multipath=Y, or set 'no_path_retry 150' in the defaults section of /etc/multipath.conf.");
         }
         if keep_alive_s >= io_timeout_s || disk.paths.len() > 1 && keep_alive_s < KEEP_ALIVE_S {
             self.add((Failover, No, "late-write"),
                 format!("With a keep-alive time of {keep_alive_s} s and an I/O timeout of {io_timeout_s} s, \
                      a delayed write could overwrite a newer one."),
-                "Connect again with '--keep-alive-tmo 5', and keep nvme_core.io_timeout at 30 or more.");
+                "Stop using the disk, disconnect, and connect with '--keep-alive-tmo 5', and keep nvme_core.io_timeout at 30 or more.");
         }
         if reconnect_delay_s > 1 {
             self.add(
                 (Failover, Yes, "slow-failover"),
                 format!("This guest waits {reconnect_delay_s} s before each attempt to reconnect."),
-                "Connect again with '--reconnect-delay 1'.",
+                "Stop using the disk, disconnect, and connect with '--reconnect-delay 1'.",
             );
         }
     }
@@ -265,8 +282,7 @@ impl Verdict {
     }
 
     fn check_keys(&mut self, disk: &Disk, keys: &[Registration]) {
-        let key_of = |path: &DiskPath| keys.iter().find(|it| belongs_to(&it.owner, path));
-        let own: Vec<&Registration> = disk.paths.iter().filter_map(key_of).collect();
+        let own: Vec<&Registration> = own_keys(disk).collect();
         let is_reserved = is_reserved(keys);
         let Some(first) = own.first() else {
             if is_reserved {
@@ -279,12 +295,16 @@ impl Verdict {
         let register = match first.owner {
             // A registration without APTPL would turn it off for all keys of the volume.
             Owner::Initiator { .. } => {
-                "Set 'reservation_key file' in /etc/multipath.conf, run 'multipathd reconfigure', and run \
+                "Set 'reservation_key file' in the defaults section of /etc/multipath.conf, run 'multipathd reconfigure', and run \
                  'mpathpersist --out --register-ignore --param-aptpl --param-sark=KEY' on the multipath device."
             }
             Owner::Host(_) => "Connect all paths with the same host ID.",
         };
-        for path in disk.paths.iter().filter(|path| key_of(path).is_none()) {
+        for path in disk
+            .paths
+            .iter()
+            .filter(|path| key_of(disk, path).is_none())
+        {
             let answer = if is_reserved { No } else { Conditional };
             self.add(
                 (Failover, answer, "path-without-key"),
@@ -328,6 +348,18 @@ impl Verdict {
         }
     }
 
+    fn check_other_protocol(&mut self, disk: &Disk, all: &[Disk]) {
+        let is_same_volume =
+            |it: &&Disk| it.nguid.is_some() && it.nguid == disk.nguid && it.device != disk.device;
+        for other in all.iter().filter(is_same_volume) {
+            if own_keys(other).any(|there| own_keys(disk).any(|here| here.key != there.key)) {
+                self.add((Fencing, No, "different-keys"),
+                    format!("{} is the same volume with another key, so preempting one key leaves a disk that can write.", other.device),
+                    "Use one protocol for this volume, or register the same key over both.");
+            }
+        }
+    }
+
     fn check_key_of_multipathd(
         &mut self,
         key: Option<u64>,
@@ -343,11 +375,11 @@ impl Verdict {
         {
             self.add((Fencing, No, "foreign-key-in-multipathd"),
                 format!("multipathd has another guest's key {:#x}, and would register it on a path that returns after a fence.", other.key),
-                "Set 'reservation_key file' in /etc/multipath.conf, remove that key there and from /etc/multipath/prkeys, and run 'multipathd reconfigure'.");
+                "Set 'reservation_key file' in the defaults section of /etc/multipath.conf, remove that key there and from /etc/multipath/prkeys, and run 'multipathd reconfigure'.");
         } else {
             self.add((Failover, Yes, "key-unknown-to-multipathd"),
                 "multipathd does not know the key, so it does not register new paths.",
-                "Unless ringfence-node registers them, set 'reservation_key file' in /etc/multipath.conf, and register with mpathpersist.");
+                "Unless ringfence-node registers them, set 'reservation_key file' in the defaults section of /etc/multipath.conf, and register with mpathpersist.");
         }
     }
 }
@@ -360,6 +392,16 @@ fn reaches_two_servers(disk: &Disk) -> bool {
         Transport::Nvme(controller) => Some(controller.is_forwarded.into()),
     });
     servers.collect::<BTreeSet<u16>>().len() > 1
+}
+
+fn key_of<'a>(disk: &'a Disk, path: &DiskPath) -> Option<&'a Registration> {
+    let mut keys = disk.keys.as_ref().ok()?.registrations.iter();
+    keys.find(|it| belongs_to(&it.owner, path))
+}
+
+/// The keys of this guest's paths to a disk.
+fn own_keys(disk: &Disk) -> impl Iterator<Item = &Registration> {
+    disk.paths.iter().filter_map(|path| key_of(disk, path))
 }
 
 /// Whether a registration applies to a path.
@@ -407,7 +449,16 @@ impl fmt::Display for Verdict {
             };
             writeln!(f, "  {title}: {answer}")?;
             for finding in self.findings.iter().filter(|it| it.question == question) {
-                writeln!(f, "    - {}\n      {}", finding.text, finding.correction)?;
+                let label = if finding.answer == Yes {
+                    "Advice: "
+                } else {
+                    ""
+                };
+                writeln!(
+                    f,
+                    "    - {label}{}\n      {}",
+                    finding.text, finding.correction
+                )?;
             }
         }
         Ok(())

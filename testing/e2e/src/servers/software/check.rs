@@ -32,7 +32,9 @@ pub fn run(context: &Context) -> Result<String> {
             code == 0 && items(&disks).filter(is_right).count() == 2,
             "{disks:#}"
         );
-        verify_through_failovers(scene)
+        let verified = verify_through_failovers(scene)?;
+        use_both_protocols(scene)?;
+        Ok(verified)
     })
 }
 
@@ -80,6 +82,13 @@ fn correct_iscsi(scene: &mut Scene) -> Result<()> {
     correct_multipath(scene, "path-without-key")?;
     scene.passes_check(0)?;
 
+    // A program that only reads a path, as udev does, is accepted.
+    scene.guests[0].ok("sleep 600 7</dev/sda >/dev/null 2>&1 &")?;
+    scene.passes_check(0)?;
+    let writer = scene.guests[0].ok("sleep 600 7<>/dev/sda >/dev/null 2>&1 & echo $!")?;
+    scene.fails_check(0, "path-used-directly")?;
+    scene.guests[0].ok(&format!("kill {writer}"))?;
+
     scene.guests[0].ok("multipathd fail path sdb")?;
     let correction = scene.fails_check(0, "path-down")?;
     scene.guests[0].ok(&format!("{} sdb", String::from_iter(quoted(&correction))))?;
@@ -116,6 +125,21 @@ fn correct_nvme(scene: &mut Scene) -> Result<()> {
         .head()?
         .cli_ok(&Vec::from_iter(command.split(' ').skip(1)))
         .map(drop)
+}
+
+/// The guest also reaches its iSCSI volume over NVMe, first with another key and then with the same.
+fn use_both_protocols(scene: &mut Scene) -> Result<()> {
+    let (nqn, namespace) = (super::lab::nqn(&scene.guests[0]), scene.namespace("scsi")?);
+    scene.head()?.cli_ok(&["grant", "scsi", &nqn, "rw"])?;
+    scene.guests[0].wait_for_path(&namespace)?;
+    scene.guests[0].ok(&format!(
+        "nvme resv-register {namespace} --nrkey=2 --rrega=0"
+    ))?;
+    scene.fails_check(0, "different-keys")?;
+    scene.guests[0].ok(&format!(
+        "nvme resv-register {namespace} --crkey=2 --nrkey=1 --rrega=2"
+    ))?;
+    scene.wait_for_check(0)
 }
 
 fn verify_through_failovers(scene: &mut Scene) -> Result<String> {
