@@ -1,6 +1,6 @@
 //! The refusal of a daemon that does not know a request or one of its fields.
 
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 
 /// How the message of every released daemon begins.
 const REFUSAL: &str = "the request is not understood: unknown ";
@@ -22,6 +22,11 @@ pub fn unknown_word(failure: &Failure) -> Option<&str> {
     Some(failure.message.strip_prefix(REWORDED)?.trim_matches('\''))
 }
 
+/// Whether the daemon is too old for the request, or is a standby whose active server is too old.
+pub fn is_too_old(failure: &Failure) -> bool {
+    unknown_word(failure).is_some() || failure.code == Code::HeadTooOld
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -40,6 +45,11 @@ mod tests {
         assert_eq!(
             (other.message.as_str(), unknown_word(&other)),
             ("unknown field `job`", None)
+        );
+        let of_standby = Failure::refused("a runs an older version").with_code(Code::HeadTooOld);
+        assert_eq!(
+            [&older, &of_standby, &other].map(is_too_old),
+            [true, true, false]
         );
     }
 }

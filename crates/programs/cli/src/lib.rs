@@ -373,8 +373,8 @@ impl Context {
         use api::failure::Code;
         match self.ask(command) {
             Err(failure)
-                if client::older_daemon::unknown_word(&failure).is_some()
-                    || matches!(failure.code, Code::HeadTooOld | Code::NotPermitted) =>
+                if client::older_daemon::is_too_old(&failure)
+                    || failure.code == Code::NotPermitted =>
             {
                 Ok(None)
             }

@@ -50,9 +50,7 @@ pub(super) fn uuid(text: &str) -> std::result::Result<Uuid, String> {
 /// Whether the daemon has refused a request because its version does not know a part of it.
 pub(super) fn is_of_older_daemon(status: &Status) -> bool {
     let failure = status.source().and_then(|it| it.downcast_ref::<Failure>());
-    failure
-        .and_then(client::older_daemon::unknown_word)
-        .is_some()
+    failure.is_some_and(client::older_daemon::is_too_old)
 }
 
 impl Controller {

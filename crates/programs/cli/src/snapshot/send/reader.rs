@@ -102,11 +102,12 @@ impl<'a> Sending<'a> {
         let mut client = self.context.connect()?;
         match client.ask(self.command(Part::empty(done_bytes), true)) {
             Ok(_) => Ok(Connection(client, true)),
-            // A standby that forwards the request reports an older active server as a refusal.
+            // A standby that forwards the request reports an older active server as a refusal. That of 0.2.0 has no code.
             Err(failure)
                 if matches!(
                     (failure.kind, failure.code),
-                    (FailureKind::Usage, _) | (FailureKind::Refused, Code::Other)
+                    (FailureKind::Usage, _)
+                        | (FailureKind::Refused, Code::HeadTooOld | Code::Other)
                 ) =>
             {
                 Ok(Connection(client, false))
