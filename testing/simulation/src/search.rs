@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use block::simulation::trace::on_large_stack;
 use parking_lot::Mutex;
 
-/// A history that takes longer goes round in circles. It takes a second or two on a processor of its own; others may have
-/// work for it too.
+/// A history that takes longer counts as an endless loop. With a processor of its own, it takes seconds.
 const HISTORY_LIMIT: Duration = Duration::from_secs(600);
 
 /// A history that broke a promise.
@@ -185,7 +184,7 @@ impl Search {
                     tell(
                         simulation,
                         *seed,
-                        "VIOLATION something goes round in circles",
+                        "VIOLATION the history does not end; if its replay does, this computer was overloaded",
                     );
                     std::process::exit(1);
                 }
