@@ -1,7 +1,7 @@
 //! This guest's member, incarnation and key.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -13,6 +13,7 @@ use crate::error::NodeError;
 const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 const HOST_NQN_FILE: &str = "/etc/nvme/hostnqn";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
+const RANDOM_DEVICE: &str = "/dev/urandom";
 
 /// This guest's slot. It is found by the given name, or else by the iSCSI initiator name or the host NQN.
 ///
@@ -147,16 +148,22 @@ pub fn key(run_dir: &Path, domain: Uuid, member: &str) -> Result<u64, NodeError>
     }
 }
 
-/// A random number.
+/// A random number that must be unique, but need not be secret.
+///
+/// It does not wait for entropy, which an idle guest without RDRAND may never collect. The crate `getrandom` does so in a program
+/// that is linked statically with glibc.
 ///
 /// # Errors
-/// When the kernel has none.
+/// The device cannot be read.
 pub fn random() -> Result<u64, NodeError> {
-    getrandom::u64().map_err(|error| NodeError::File {
-        what: "cannot get random numbers from",
-        path: "the kernel".into(),
-        error: io::Error::other(error.to_string()),
-    })
+    let mut bytes = [0; 8];
+    let read = fs::File::open(RANDOM_DEVICE).and_then(|mut it| it.read_exact(&mut bytes));
+    read.map_err(|error| NodeError::File {
+        what: "the source of random numbers",
+        path: RANDOM_DEVICE.into(),
+        error,
+    })?;
+    Ok(u64::from_ne_bytes(bytes))
 }
 
 /// Makes a directory, unless it is there.
