@@ -1,6 +1,7 @@
 //! The connection of an initiator. It is the only way to send a response, and it checks the head's lease first. Data that was
 //! read may be out of date if another head serves the pool by now.
 
+use std::cell::Cell;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
@@ -24,6 +25,10 @@ enum Transport {
 pub(crate) struct LeasedStream {
     transport: Transport,
     lease: Arc<Lease>,
+    /// A flush has begun, and has not succeeded yet.
+    is_flushing: Cell<bool>,
+    /// An empty list, whose memory each flush uses again.
+    chunks: Cell<Vec<Bytes>>,
 }
 
 impl Incoming {
@@ -48,19 +53,51 @@ impl Incoming {
                 Transport::Forwarded(Tunnel::of_active(opened)?, origin)
             }
         };
-        Ok(LeasedStream { transport, lease })
+        Ok(LeasedStream {
+            transport,
+            lease,
+            is_flushing: Cell::new(false),
+            chunks: Cell::default(),
+        })
     }
 }
 
 impl LeasedStream {
-    /// Waits until the lease is in force, and sends. Returns the emptied list.
-    pub(crate) async fn send(&self, chunks: Vec<Bytes>) -> (io::Result<()>, Vec<Bytes>) {
-        if planted::keeps(planted::Rule::LeaseBeforeAnswer) {
-            self.lease.in_force(reactor::now).await;
+    /// Sends what `take` puts into the list, until it puts nothing there. Each send waits until the lease is in force, and is
+    /// followed by `on_sent`. Returns at once if another task is flushing, because that task sends this output too.
+    ///
+    /// **After a flush has failed or was cancelled, each later one returns `Ok` and sends nothing.** The connection must be closed.
+    /// The rest of a response is lost then, and the initiator would accept later bytes as the data of its read.
+    pub(crate) async fn flush(
+        &self,
+        take: impl Fn(&mut Vec<Bytes>),
+        on_sent: impl Fn(),
+    ) -> io::Result<()> {
+        if self.is_flushing.replace(true) {
+            return Ok(());
         }
-        self.send_now(chunks).await
+        let mut chunks = self.chunks.take();
+        take(&mut chunks);
+        while !chunks.is_empty() {
+            if planted::keeps(planted::Rule::LeaseBeforeAnswer) {
+                self.lease.in_force(reactor::now).await;
+            }
+            let sent;
+            (sent, chunks) = self.send_now(chunks).await;
+            sent?;
+            on_sent();
+            take(&mut chunks);
+        }
+        self.chunks.set(chunks);
+        self.is_flushing.set(false);
+        Ok(())
     }
 
+    pub(crate) fn is_flushing(&self) -> bool {
+        self.is_flushing.get()
+    }
+
+    /// Returns the emptied list.
     async fn send_now(&self, mut chunks: Vec<Bytes>) -> (io::Result<()>, Vec<Bytes>) {
         match &self.transport {
             Transport::Direct(stream) => stream.send_vectored(chunks).await,
@@ -146,5 +183,43 @@ impl LeasedStream {
             Transport::Direct(stream) => stream.peer_addr(),
             Transport::Forwarded(_, origin) => origin.peer,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use futures_lite::future::poll_once;
+
+    use super::*;
+
+    async fn send(stream: &LeasedStream, text: &'static str) {
+        let output = Cell::new(Some(Bytes::from(text)));
+        let take = |chunks: &mut Vec<Bytes>| chunks.extend(output.take());
+        stream.flush(take, || {}).await.unwrap();
+    }
+
+    #[test]
+    fn nothing_follows_a_response_that_was_cancelled_while_it_waited_for_the_lease() {
+        let test = async {
+            let listener = reactor::TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let guest = std::net::TcpStream::connect(listener.local_addr()).unwrap();
+            let incoming = Incoming::Direct(listener.accept().await.unwrap());
+            let lease = Arc::new(Lease::default());
+            let stream = incoming.into_stream(Arc::clone(&lease)).unwrap();
+            send(&stream, "1").await;
+            send(&stream, "2").await;
+            lease.limit(true);
+            assert!(poll_once(send(&stream, "3")).await.is_none());
+            lease.limit(false);
+            send(&stream, "4").await;
+            stream.close();
+            guest
+        };
+        let mut guest = reactor::block_on(&reactor::Config::default(), test).unwrap();
+        let mut received = String::new();
+        guest.read_to_string(&mut received).unwrap();
+        assert_eq!(received, "12");
     }
 }

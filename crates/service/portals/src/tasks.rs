@@ -2,7 +2,6 @@
 
 mod budget;
 
-use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 
@@ -30,15 +29,6 @@ impl<End: From<io::Error>> Beside<End> {
 impl<End> Drop for Beside<End> {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-/// Holds the `sending` flag.
-pub(crate) struct Sending<'a>(pub(crate) &'a Cell<bool>);
-
-impl Drop for Sending<'_> {
-    fn drop(&mut self) {
-        self.0.set(false);
     }
 }
 

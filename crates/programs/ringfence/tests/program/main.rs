@@ -32,6 +32,7 @@ mod http_programs;
 mod hung_volume;
 mod imports;
 mod initiators;
+mod interrupted_sends;
 mod jobs;
 mod late_logins;
 mod logins;

@@ -28,7 +28,7 @@ use crate::paths::Path;
 use crate::registry::Entry;
 use crate::registry::challenge::Predecessor;
 use crate::signal::Signal;
-use crate::tasks::{Beside, Budgets, Sending, any};
+use crate::tasks::{Beside, Budgets, any};
 use crate::withheld::Withheld;
 use crate::{Place, PortalInfo, Service, memory};
 
@@ -47,7 +47,7 @@ const OUTGOING_LIMIT_BYTES: usize = 32 * 1024 * 1024;
 const SEND_EARLY_BYTES: usize = 1024 * 1024;
 /// How long one send of at most [`SEND_BYTES`] may take before the initiator counts as dead.
 const SEND_LIMIT: Duration = Duration::from_secs(60);
-/// How long a closing connection tries to send its last words.
+/// How long a closing connection tries to send its last responses. It sends none after a cancelled send.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// Why a connection is over.
@@ -143,7 +143,6 @@ struct Connection<D: BlockDevice> {
     budgets: Budgets,
     /// Since when what is being looked at waits for nobody but this target.
     received: Cell<Instant>,
-    sending: Cell<bool>,
     /// When the send that is under way began.
     send_began: Cell<Instant>,
     /// There is something to send.
@@ -211,7 +210,6 @@ pub(crate) async fn serve<D: BlockDevice>(
         starting: Cell::new(false),
         budgets,
         received: Cell::new(Instant::now()),
-        sending: Cell::new(false),
         send_began: Cell::new(Instant::now()),
         output: Signal::default(),
         room: Signal::default(),
@@ -381,13 +379,13 @@ impl<D: BlockDevice> Connection<D> {
                 return End::Abandoned;
             }
             let is_due = deadline.is_some_and(|deadline| deadline <= now);
-            if is_due && !self.sending.get() {
+            if is_due && !self.stream.is_flushing() {
                 self.machine.borrow_mut().handle_timeout(now);
                 if self.machine.borrow().is_closed() {
                     return self.dispatch().await.unwrap_or(End::PeerDead);
                 }
                 self.output.call();
-            } else if self.sending.get() {
+            } else if self.stream.is_flushing() {
                 // The initiator has bytes to fetch first: its silence does not count while it fetches them.
                 if self.send_began.get().elapsed() > SEND_LIMIT {
                     return End::PeerDead;
@@ -483,28 +481,25 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Sends what is queued. Returns at once when somebody else is sending: that one takes it along.
+    /// Sends what is queued. See [`LeasedStream::flush`].
     async fn flush(&self) -> io::Result<()> {
-        if self.sending.replace(true) {
-            return Ok(());
-        }
-        let _sending = Sending(&self.sending);
-        let mut chunks: VecDeque<Bytes> = VecDeque::new();
-        loop {
-            let moved = self
+        let take = |chunks: &mut Vec<Bytes>| {
+            let mut queue = VecDeque::from(std::mem::take(chunks));
+            if self
                 .machine
                 .borrow_mut()
-                .poll_transmit(&mut chunks, SEND_BYTES);
-            if moved == 0 {
-                return Ok(());
+                .poll_transmit(&mut queue, SEND_BYTES)
+                > 0
+            {
+                self.send_began.set(Instant::now());
             }
-            self.send_began.set(Instant::now());
-            let (sent, emptied) = self.stream.send(Vec::from(chunks)).await;
-            sent?;
-            chunks = VecDeque::from(emptied);
+            *chunks = queue.into();
+        };
+        let on_sent = || {
             self.room.call();
             self.budgets.output_sent();
-        }
+        };
+        self.stream.flush(take, on_sent).await
     }
 
     async fn close(self: Rc<Self>, end: End) {

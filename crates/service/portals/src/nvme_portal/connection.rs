@@ -28,7 +28,7 @@ use crate::leased::{Incoming, LeasedStream};
 use crate::paths::Path;
 use crate::registry::Entry;
 use crate::signal::Signal;
-use crate::tasks::{Beside, Budgets, Sending, Share, any};
+use crate::tasks::{Beside, Budgets, Share, any};
 use crate::{Place, Service};
 
 /// Room for one reception.
@@ -150,8 +150,6 @@ pub(super) struct Connection<D: BlockDevice> {
     pub(super) received: Cell<Instant>,
     /// When a silence ends the connection, and the value of `received` at its beginning.
     silence: Cell<Option<(Instant, Instant)>>,
-    sending: Cell<bool>,
-    chunks: Cell<Vec<Bytes>>,
     /// There is something to send.
     pub(super) output: Signal,
     /// Output has been sent.
@@ -190,8 +188,6 @@ pub(crate) async fn serve<D: BlockDevice>(
         starting: Cell::new(false),
         received: Cell::new(Instant::now()),
         silence: Cell::new(None),
-        sending: Cell::new(false),
-        chunks: Cell::default(),
         output: Signal::default(),
         room: Signal::default(),
         watched: Signal::default(),
@@ -375,27 +371,18 @@ impl<D: BlockDevice> Connection<D> {
         }
     }
 
-    /// Sends what is queued. Returns at once if another task is sending, because that one sends this too.
+    /// Sends what is queued. See [`LeasedStream::flush`].
     async fn flush(&self) -> io::Result<()> {
-        if self.sending.replace(true) {
-            return Ok(());
-        }
-        let _sending = Sending(&self.sending);
-        let mut chunks = self.chunks.take();
-        while self
-            .queue
-            .borrow_mut()
-            .poll_transmit(&mut chunks, nvme::TRANSFER_MAX_BYTES)
-            > 0
-        {
-            let sent;
-            (sent, chunks) = self.stream.send(chunks).await;
-            sent?;
+        let take = |chunks: &mut Vec<Bytes>| {
+            self.queue
+                .borrow_mut()
+                .poll_transmit(chunks, nvme::TRANSFER_MAX_BYTES);
+        };
+        let on_sent = || {
             self.room.call();
             self.budgets.output_sent();
-        }
-        self.chunks.set(chunks);
-        Ok(())
+        };
+        self.stream.flush(take, on_sent).await
     }
 
     /// Watches the clock, and those who want the connection to end.
