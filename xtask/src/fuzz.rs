@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use tools::checkout::{cargo, root, target_folder};
+use tools::checkout::{CARGO_LIMIT, cargo, root, target_folder};
 use tools::process::{command, finish, run, run_within, tail};
 
-const BUILD_LIMIT: Duration = Duration::from_secs(900);
 const COVERAGE: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares --cfg fuzzing";
@@ -125,7 +124,7 @@ impl Fuzz {
             .args(["--features=libfuzzer-sys", "--target", host, "--target-dir"])
             .arg(&build_folder)
             .env("RUSTFLAGS", COVERAGE);
-        run_within(&mut build, BUILD_LIMIT)?;
+        run_within(&mut build, CARGO_LIMIT)?;
         Ok(Self {
             program: build_folder.join(host).join("fuzz/fuzz"),
             folder: folder(),
