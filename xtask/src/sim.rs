@@ -21,7 +21,7 @@ const SHORT: &[&[&str]] = &[
     &["--kept", "--histories=30"],
     &["--thin", "--kept", "--histories=24"],
     &["--checksums", "--histories=8"],
-    &["--sites", "--histories=12"],
+    &["--sites", "--kept", "--histories=12"],
 ];
 const SHORT_RACES: &[&[&str]] = &[
     &["--domains", "--histories=4000"],

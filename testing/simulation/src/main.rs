@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, ValueEnum};
 use simulation::domains::Races;
-use simulation::sites::Sites;
+use simulation::sites::{self, Sites};
 use simulation::thin::checksums::Checksums;
 use simulation::thin::{self, Thin};
 use simulation::volumes::kept::{KEPT, Kept};
@@ -38,7 +38,7 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["domains", "thin", "kept"])]
     checksums: bool,
     /// Two pools that replicate a group, and change their roles
-    #[arg(long, conflicts_with_all = ["domains", "thin", "checksums", "kept"])]
+    #[arg(long, conflicts_with_all = ["domains", "thin", "checksums"])]
     sites: bool,
     /// Go on until so many crashes were made, opened and checked; by default 100,000, or all of --histories
     #[arg(long, conflicts_with = "domains")]
@@ -148,7 +148,7 @@ fn main() -> ExitCode {
                 crash_points,
                 length,
             },
-            Vec::new(),
+            arguments.kept(sites::KEPT),
             arguments.histories,
         )
     } else if arguments.checksums {

@@ -244,7 +244,10 @@ pub async fn role(life: &Life, site: &Site) -> bool {
             || forced_there.is_some_and(|forced| is_half_promoted(&found, offer, &forced))
     };
     let is_right = match &known.forced {
-        _ if offer.as_ref().is_some_and(is_offer) => true,
+        _ if offer.as_ref().is_some_and(is_offer) => {
+            life.model.borrow_mut().sites[1 - site.number].handed_over = Some(found.data.clone());
+            true
+        }
         // A site that serves already only gets a higher epoch. A promotion that has crashed may have closed the keys of an offer.
         Some(forced) => {
             own == Some(&found)
@@ -266,8 +269,14 @@ pub async fn role(life: &Life, site: &Site) -> bool {
     true
 }
 
-/// A site that has become the replica must still have its last data in a snapshot.
+/// A site that has become the replica must still have its last data in a snapshot. After a switch, that snapshot is an ordinary
+/// recovery point, so a later point may have replaced it before this check.
 async fn kept(life: &Life, site: &Site, data: &Data) {
+    let follows_switch = |found: &Data| {
+        let model = life.model.borrow();
+        let mut later = model.states.iter().skip_while(|it| *it != data);
+        model.sites[site.number].handed_over.as_ref() == Some(data) && later.any(|it| it == found)
+    };
     let record = site.volumes()[0].record();
     let is_complete = |group: &Uuid| {
         site.volumes().iter().all(|volume| {
@@ -285,7 +294,8 @@ async fn kept(life: &Life, site: &Site, data: &Data) {
         .filter_map(|it| it.group)
         .filter(is_complete)
     {
-        if read(life, site, Some(group)).await == *data {
+        let found = read(life, site, Some(group)).await;
+        if found == *data || follows_switch(&found) {
             return;
         }
     }

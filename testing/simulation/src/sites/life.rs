@@ -125,6 +125,8 @@ pub struct SiteModel {
     pub has_served: bool,
     /// What it had when it closed for a switch, by the epoch that it offers.
     pub offers: BTreeMap<u64, Cluster>,
+    /// The data of its latest offer that the other site has begun to serve.
+    pub handed_over: Option<Data>,
     pub forced: Option<Forced>,
     /// The first point that it had as a replica.
     pub first_point: Option<Uuid>,

@@ -16,8 +16,15 @@ mod site;
 
 pub use history::run;
 
+use crate::volumes::kept::Kept;
 use crate::volumes::{Summary, Volumes};
 use crate::{Failure, Length, Simulation};
+
+/// The seeds that once broke something. See [`crate::volumes::kept::KEPT`].
+pub const KEPT: &[Kept] = &[Kept {
+    seed: 2378,
+    reason: "the oracle missed the point of a switch, which the next point had replaced already",
+}];
 
 /// A defect that is built into the test, and must be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
