@@ -3,11 +3,12 @@
 //! Configuration files are not read. They apply only to later logins, and multipathd overrides some of their values.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use scsi::cdb::PersistentReserveInAction::{self, ReadFullStatus, ReportCapabilities};
 
+use super::attributes::{entries, name_of, says, text};
 use super::writers::{Writers, writers};
 use crate::paths::{designators, volume_nguid};
 
@@ -357,31 +358,6 @@ fn nvme_keys(data: &[u8]) -> Option<Vec<Registration>> {
         })
     });
     list.collect()
-}
-
-/// The sorted entries of a folder. A missing folder has none.
-pub fn entries(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
-}
-
-pub fn name_of(folder: &Path) -> String {
-    folder.file_name().unwrap_or_default().display().to_string()
-}
-
-/// An attribute, without the end of its line.
-pub fn text(folder: &Path, attribute: &str) -> io::Result<String> {
-    let path = folder.join(attribute);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.trim().to_owned()),
-        Err(error) => Err(io::Error::other(format!("{}: {error}", path.display()))),
-    }
-}
-
-fn says(folder: &Path, attribute: &str, value: &str) -> bool {
-    text(folder, attribute).is_ok_and(|text| text == value)
 }
 
 /// Reads a number. `off` and negative values give [`FOREVER`].

@@ -2,6 +2,7 @@
 //!
 //! [`facts`] reads the settings that are in force, and [`verdict`] judges them without any I/O.
 
+mod attributes;
 mod facts;
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::facts::{entries, name_of, text};
+use super::attributes::{entries, name_of, text};
 
 /// Programs whose names begin like this send commands to each path on purpose.
 const PATH_MANAGERS: [&str; 5] = [
