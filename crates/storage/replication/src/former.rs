@@ -17,8 +17,27 @@ fn last_span(points: &mut [Point]) -> Option<&mut Span> {
 
 impl Group {
     fn spans_from(&self, point: Uuid) -> impl Iterator<Item = &Span> {
-        let later = self.points.iter().skip_while(move |it| it.uuid != point);
+        let first = match self.diverged().is_some_and(|it| it.uuid == point) {
+            true => self.points.last().map(|it| it.uuid),
+            false => Some(point),
+        };
+        let later = self
+            .points
+            .iter()
+            .skip_while(move |it| Some(it.uuid) != first);
         later.filter_map(|it| it.span.as_ref())
+    }
+
+    /// Remembers the snapshots of the data that this site gives up.
+    pub(crate) fn note_diverged(&mut self, kept: &Point) {
+        if let Some(last) = last_span(&mut self.points) {
+            last.diverged = Some(Box::new(kept.clone()));
+        }
+    }
+
+    /// Those snapshots, until the next point arrives. A promotion can serve them like a point.
+    pub(crate) fn diverged(&self) -> Option<&Point> {
+        self.points.last()?.span.as_ref()?.diverged.as_deref()
     }
 
     /// Takes a deleted point off the list. The point before it inherits its entries.

@@ -160,6 +160,9 @@ pub struct Span {
     /// The same for the members that have left the domain.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) members: BTreeMap<String, fencing::Member>,
+    /// The snapshots of the data that this site has given up while this point was the newest. Version 0.2.0 drops it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) diverged: Option<Box<Point>>,
 }
 
 /// The arrival of a point and the present, in the time of the history.
@@ -173,6 +176,7 @@ impl From<i64> for Span {
     fn from(since_ms: i64) -> Self {
         Span {
             since_ms,
+            diverged: None,
             until_ms: None,
             counted: None,
             names: BTreeMap::new(),

@@ -84,7 +84,7 @@ impl Group {
     /// The newest point, if a promotion serves an older one. No other site may have its data.
     pub(crate) fn abandoned_for(&self, served: Option<&Point>) -> Option<Uuid> {
         let newest = self.points.last()?.uuid;
-        (newest != served?.uuid).then_some(newest)
+        (newest != self.point(served?.uuid)?.uuid).then_some(newest)
     }
 
     /// Gives a new group the points that an earlier one has left on its replicas, and that group's time to keep. If that is not

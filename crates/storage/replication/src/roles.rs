@@ -271,6 +271,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let kept = self.new_point(group, &volumes, "diverged", fresh_uuid(), now_ms, None);
         (group.role, group.rival) = (Role::Replica, None);
         group.keep_own_points(now_ms);
+        group.note_diverged(&kept);
         let hold = |record: &mut VolumeRecord| {
             crate::history::hold(record, Some(kept.uuid));
             Ok(())

@@ -21,10 +21,16 @@ use crate::volumes::{Summary, Volumes};
 use crate::{Failure, Length, Simulation};
 
 /// The seeds that once broke something. See [`crate::volumes::kept::KEPT`].
-pub const KEPT: &[Kept] = &[Kept {
-    seed: 2378,
-    reason: "the oracle missed the point of a switch, which the next point had replaced already",
-}];
+pub const KEPT: &[Kept] = &[
+    Kept {
+        seed: 2378,
+        reason: "the oracle missed the point of a switch, which the next point had replaced already",
+    },
+    Kept {
+        seed: 2496,
+        reason: "both sites had lost their points and rejoined, so neither could be promoted",
+    },
+];
 
 /// A defect that is built into the test, and must be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -6,7 +6,7 @@ use replication::{Promotion, ReplicaError, Role};
 use volume_manager::pool::snapshots;
 
 use super::check::{self, MEMBERS};
-use super::life::{Forced, GROUP, Life, YEAR_MS};
+use super::life::{Data, Forced, GROUP, Life, YEAR_MS};
 use super::network::Way;
 use super::site::Site;
 use super::{Plant, guest};
@@ -157,7 +157,30 @@ pub async fn force(life: &Life, site: &Site) -> Result<(), ReplicaError> {
             life.model.borrow().points.get(&it.uuid)?.clone(),
         ))
     });
-    let (name, at) = older.unzip();
+    force_at(life, site, older).await
+}
+
+/// Forces a promotion. If its refusal names the snapshots of a rejoin, these must serve the site's last own data.
+async fn force_as_advised(life: &Life, site: &Site) -> Result<(), ReplicaError> {
+    let Err(refusal) = force(life, site).await else {
+        return Ok(());
+    };
+    let advice = refusal.in_full();
+    let (_, name) = advice.split_once("add --at ").ok_or(refusal)?;
+    let own = life.model.borrow().sites[site.number]
+        .acknowledged
+        .data
+        .clone();
+    force_at(life, site, Some((name.to_owned(), own))).await
+}
+
+/// `point` has a name, and the data that the site must then serve. The caller keeps the guest stopped.
+async fn force_at(
+    life: &Life,
+    site: &Site,
+    point: Option<(String, Data)>,
+) -> Result<(), ReplicaError> {
+    let (name, at) = point.unzip();
     let members = Vec::from_iter(
         MEMBERS
             .iter()
@@ -204,7 +227,7 @@ pub async fn heal(life: &Rc<Life>) {
         let result = match (group.role, other.group().role) {
             _ if group.is_superseded() => rejoin(life, &site).await,
             (Role::Superseded, _) if group.rival.is_none() => cancel(life, &site).await,
-            (Role::Replica, Role::Replica) => force(life, &site).await,
+            (Role::Replica, Role::Replica) => force_as_advised(life, &site).await,
             (Role::Primary, Role::Replica) if is_serving && stepped.is_ok() => {
                 return last_write_arrives(life, &site, &other).await;
             }

@@ -400,6 +400,49 @@ fn a_source_that_went_back_to_an_earlier_epoch_is_not_told_to_rejoin() {
 }
 
 #[test]
+fn a_rejoin_can_be_undone_until_the_next_point_arrives() {
+    with_pair(async |pair| {
+        let (a, b) = (&pair.sites[A], &pair.sites[B]);
+        let write = async |site: &Site, offset_bytes: u64, byte: u8| {
+            site.volumes()[0]
+                .write(offset_bytes, vec![byte; 4096].into())
+                .await
+                .unwrap();
+        };
+        let read = async |site: &Site| {
+            let (result, data) = site.volumes()[0]
+                .read_data(0, block::aligned_buffer(8192))
+                .await;
+            result.map(|()| [data[0], data[4096]]).unwrap()
+        };
+        pair.force(B, None).await;
+        write(a, 0, 1).await;
+        write(b, 4096, 2).await;
+        pair.sync(A, 1).await.unwrap_err();
+        let kept_at_a = Box::pin(a.replicator.rejoin(GROUP)).await.unwrap();
+        let kept_at_b = Box::pin(b.replicator.rejoin(GROUP)).await.unwrap();
+
+        pair.force(A, Some(kept_at_a.snapshot)).await;
+        while a.volumes()[0].is_restoring() {
+            pair.world.clock().sleep(Duration::from_millis(50)).await;
+        }
+        pair.sync(A, 1).await.unwrap();
+        assert_eq!([read(a).await, read(b).await], [[1, 0]; 2]);
+
+        let too_late = Promotion {
+            force: true,
+            at: Some(kept_at_b.snapshot),
+            ..Promotion::default()
+        };
+        let refusal = Box::pin(b.replicator.promote(GROUP, &too_late))
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(refusal.contains("no point diverged-"), "{refusal}");
+    });
+}
+
+#[test]
 fn a_point_has_the_same_name_at_a_receiver_that_has_dropped_the_earlier_ones() {
     with_pair(async |pair| {
         for _ in 0..3 {

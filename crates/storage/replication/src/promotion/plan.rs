@@ -123,6 +123,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 group
                     .points
                     .iter()
+                    .chain(group.diverged())
                     .find(|point| point.name == *at)
                     .ok_or_else(|| no_point(group, &format!("no point {at}")))?,
             ),
@@ -182,6 +183,12 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                     .to_owned();
             if !volumes.is_empty() {
                 advice += ". A promotion with --without-lost serves the other volumes";
+            }
+            if let Some(Point { name, .. }) =
+                group.diverged().filter(|it| Some(*it) != point.as_ref())
+            {
+                advice +=
+                    &format!(". To serve what this site had before it rejoined, add --at {name}");
             }
             return Err(ReplicaError::refused(what, advice));
         }
