@@ -1,5 +1,7 @@
 //! Setting heads up and taking them apart: the witness, local files, devices and heads that leave.
 
+use std::os::unix::fs::FileExt;
+
 use cluster::proof::{Sender, own_features};
 use cluster::talk::{Ask, Reply, Request};
 use cluster::{Notice, talk};
@@ -132,6 +134,26 @@ fn the_new_head_shows_who_was_fenced_before_the_failover() {
     });
 }
 
+/// Damages the notices on these LUNs of `storage`. A second call repairs them.
+fn flip_bit_of_notices(storage: &Daemon, luns: [&str; 2]) {
+    let file = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(storage.path("d1.img"))
+        .unwrap();
+    for lun in luns {
+        let map = storage.json(&["volume", "map", lun]);
+        let mut extents = map["extents"].as_array().unwrap().iter();
+        let data = extents.find(|it| it["region"] == "public").unwrap();
+        let offset_bytes = data["device_offset_bytes"].as_u64().unwrap() + NOTICE_OFFSET_BYTES;
+        let mut sector = [0; 512];
+        file.read_exact_at(&mut sector, offset_bytes).unwrap();
+        assert!(sector.starts_with(b"RINGFNT"));
+        sector[100] ^= 1;
+        file.write_all_at(&sector, offset_bytes).unwrap();
+    }
+}
+
 #[test]
 fn a_switch_asks_first_and_a_removed_head_never_takes_over() {
     let (storage, disks) = storage();
@@ -155,10 +177,17 @@ fn a_switch_asks_first_and_a_removed_head_never_takes_over() {
 
     // A standby would take the pool at once when the serving head stops in order.
     assert_eq!(a.daemon.terminate(), 0);
+    // Only the notice says that b was removed, and any one intact copy must be enough.
+    for damaged in [["disk0", "disk1"], ["disk1", "disk2"], ["disk0", "disk2"]] {
+        flip_bit_of_notices(&storage, damaged);
+        b.restart();
+        wait_until("b knows that it was removed", || {
+            b.state("b")["problems"].to_string().contains("removed")
+        });
+        b.daemon.kill();
+        flip_bit_of_notices(&storage, damaged);
+    }
     b.restart();
-    wait_until("b knows that it was removed", || {
-        b.state("b")["problems"].to_string().contains("removed")
-    });
     a.restart();
     wait_until("a serves", || a.serves());
     assert!(events(&b.daemon, "head-serves").is_empty() && a.state("b").is_null());

@@ -315,20 +315,26 @@ impl Standby {
             let seen = join_all(looks).await;
             let marks = seen.iter().zip(&disks);
             let marks = marks.filter_map(|((.., reading), disk)| match reading {
-                Reading::Mark(Some(mark)) => Some((mark, disk)),
+                Reading::Mark(Some(mark)) => Some(((mark.opening, mark.notice), disk)),
                 _ => None,
             });
-            let newest = marks.max_by_key(|(mark, _)| (mark.opening, mark.notice));
-            let mut notice = None;
-            if let Some((mark, disk)) =
-                newest.filter(|(mark, _)| (mark.opening, mark.notice) != known)
-            {
-                let read = reactor::timeout(PROMPT, standby::notice(&**disk)).await;
-                notice = read.ok().and_then(Result::ok).flatten();
-                notice = notice.filter(|notice| {
-                    (notice.opening, notice.number) == (mark.opening, mark.notice)
-                });
-            }
+            let newest = marks
+                .clone()
+                .map(|(named, _)| named)
+                .max()
+                .filter(|it| *it != known);
+            let copies = Vec::from_iter(marks.filter(|(named, _)| Some(*named) == newest));
+            let first_intact = async {
+                for (named, disk) in copies {
+                    if let Ok(Some(notice)) = standby::notice(&**disk).await
+                        && (notice.opening, notice.number) == named
+                    {
+                        return Some(notice);
+                    }
+                }
+                None
+            };
+            let notice = reactor::timeout(PROMPT, first_intact).await.ok().flatten();
             (seen, notice)
         })?;
         for (member, (begun, ended, reading)) in self.members.iter_mut().zip(seen) {

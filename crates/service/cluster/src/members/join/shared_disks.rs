@@ -97,17 +97,20 @@ impl Members {
     ) -> Result<Vec<Head>, Failure> {
         let look = |disks: Vec<Arc<Disk>>| {
             self.active.run(move || async move {
-                let mut found = Vec::new();
+                let (mut marks, mut notices) = (Vec::new(), Vec::new());
                 for disk in disks {
-                    let (mark, notice) =
-                        (standby::mark(&*disk).await, standby::notice(&*disk).await);
-                    if let (Ok(Some(mark)), Ok(notice)) = (mark, notice) {
-                        found.push((mark, notice));
-                    }
+                    marks.extend(standby::mark(&*disk).await.ok().flatten());
+                    notices.extend(standby::notice(&*disk).await.ok().flatten());
                 }
-                let newest =
-                    |(mark, _): &(volume_manager::mark::Mark, _)| (mark.opening, mark.counter);
-                found.into_iter().max_by_key(newest)
+                let mark = marks
+                    .into_iter()
+                    .max_by_key(|it| (it.opening, it.counter))?;
+                // Any device's copy will do, because one may be damaged.
+                notices.retain(|it| it.pool == mark.pool);
+                Some((
+                    mark,
+                    notices.into_iter().max_by_key(|it| (it.opening, it.number)),
+                ))
             })
         };
         let Some((mark, notice)) = look(disks.clone())?.filter(|(mark, _)| mark.serving) else {
