@@ -127,6 +127,17 @@ impl Ledger {
         is_mark(sector) && self.exposed().any(|wound| wound.cause == Cause::Mark)
     }
 
+    /// Where exposed damage has left this sector in place of such a text: the sector's number in its block, and what that block
+    /// should have.
+    pub fn replaced_marks(&self, sector: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+        self.exposed().flat_map(move |wound| {
+            wound
+                .sectors()
+                .filter(move |(_, bad, good)| *bad == sector && self.is_exposed_mark(good))
+                .map(|(number, ..)| (number, &*wound.good))
+        })
+    }
+
     /// Whether a sector is one that exposed damage has left on a disk.
     pub fn is_exposed_damage(&self, sector: &[u8]) -> bool {
         self.exposed_sectors().any(|(bad, _)| bad == sector)

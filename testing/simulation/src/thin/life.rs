@@ -17,7 +17,7 @@ use volume_manager::{DeviceSource, Pool, Volume};
 use super::plan::{Hardship, Plan};
 use super::shadow::{REFUSED, Shadow, value_of, values_of};
 use super::shared::History;
-use super::silent::{Stage, excuses};
+use super::silent::{Stage, excuses, replaces_mark};
 use crate::volumes::content::{self, Sector};
 use crate::volumes::health::describe;
 use crate::volumes::register::{Moment, Value};
@@ -288,7 +288,9 @@ impl Life {
             let excuse = excuses(&ledger, sector, address)
                 .into_iter()
                 .find(|value| fits(number, *value))
-                .or_else(|| is_exposed().then_some(REFUSED));
+                .or_else(|| {
+                    (is_exposed() || replaces_mark(&ledger, sector, address)).then_some(REFUSED)
+                });
             is_excused |= excuse.is_some();
             excuse.map_or(plain, Ok)
         };

@@ -95,3 +95,17 @@ pub fn excuses(ledger: &Ledger, sector: &[u8], address: u64) -> Vec<Value> {
         .filter_map(|sector| value_of(sector, address).ok())
         .collect()
 }
+
+/// Whether exposed damage has put this sector in place of the text of a lost block at this address. That text names no address,
+/// so a guest's write to another sector of the block must show it.
+pub fn replaces_mark(ledger: &Ledger, sector: &[u8], address: u64) -> bool {
+    ledger.replaced_marks(sector).any(|(number, block)| {
+        let addresses = address
+            .checked_sub(number as u64)
+            .into_iter()
+            .flat_map(|first| first..);
+        addresses
+            .zip(block.chunks(SECTOR_BYTES))
+            .any(|(at, other)| value_of(other, at).is_ok_and(|write| write != 0))
+    })
+}
