@@ -38,8 +38,6 @@ use crate::standby;
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The same in a shared pool, where a [lease](pool_device::lease) must survive three late heartbeats.
 const HEAD_RENEWS_EVERY: Duration = Duration::from_millis(500);
-/// The interval between two reads of a device's notice. It changes rarely, so damage would otherwise stay.
-const CHECK_NOTICE_EVERY: Duration = Duration::from_secs(60);
 /// A mark counts as unchanged after this many prompt reads.
 const PROMPT_READS: u32 = 6;
 const READ_EVERY: Duration = Duration::from_millis(500);
@@ -89,32 +87,8 @@ pub(in crate::pool) struct Life {
     has_started: AtomicBool,
     /// The notice for the standbys, with its number.
     pub(super) notice: parking_lot::Mutex<(u64, Vec<u8>)>,
-    /// For each device, the lock for writing its mark, which holds what is known of its notice.
-    writing: parking_lot::Mutex<BTreeMap<Uuid, Arc<async_lock::Mutex<StoredNotice>>>>,
-}
-
-/// The notice on one device.
-#[derive(Default)]
-struct StoredNotice {
-    /// 0 if the device has none.
-    number: u64,
-    length_bytes: usize,
-    next_check: Duration,
-}
-
-impl StoredNotice {
-    /// Forgets a notice that is damaged or unreadable, so that it is written again.
-    async fn check<D: BlockDevice>(&mut self, disk: &D, now: Duration) {
-        if self.number != 0 && now >= self.next_check {
-            self.next_check = now + CHECK_NOTICE_EVERY;
-            let (read, block) = disk
-                .read_fresh(NOTICE_OFFSET_BYTES, aligned_buffer(self.length_bytes))
-                .await;
-            if read.is_err() || Notice::decode(&block).is_none() {
-                self.number = 0;
-            }
-        }
-    }
+    /// For each device, the lock for writing its mark, which holds the number of the notice on it.
+    writing: parking_lot::Mutex<BTreeMap<Uuid, Arc<async_lock::Mutex<u64>>>>,
 }
 
 impl Life {
@@ -185,7 +159,7 @@ impl Life {
         Ok(())
     }
 
-    fn writing(&self, device: Uuid) -> Arc<async_lock::Mutex<StoredNotice>> {
+    fn writing(&self, device: Uuid) -> Arc<async_lock::Mutex<u64>> {
         self.writing.lock().entry(device).or_default().clone()
     }
 
@@ -197,12 +171,12 @@ impl Life {
         }
     }
 
-    /// Writes the notice to a device that has an older one.
-    async fn write_notice<D: BlockDevice>(&self, pool: Uuid, disk: &D, stored: &mut StoredNotice) {
+    /// Writes the notice to a device that has an older one. Returns the number of the notice that it has afterwards.
+    async fn write_notice<D: BlockDevice>(&self, pool: Uuid, disk: &D, has: u64) -> u64 {
         let (number, text) = {
             let notice = self.notice.lock();
-            if notice.0 == stored.number {
-                return;
+            if notice.0 == has {
+                return has;
             }
             notice.clone()
         };
@@ -213,16 +187,14 @@ impl Life {
             text,
         };
         let Some(block) = notice.encode() else {
-            return;
-        };
-        let written = StoredNotice {
-            number,
-            length_bytes: block.len(),
-            next_check: self.clock.now() + CHECK_NOTICE_EVERY,
+            return has;
         };
         match disk.write_through(NOTICE_OFFSET_BYTES, block).await {
-            Ok(()) => *stored = written,
-            Err(error) => tracing::debug!(%error, "the notice cannot be written"),
+            Ok(()) => number,
+            Err(error) => {
+                tracing::debug!(%error, "the notice cannot be written");
+                has
+            }
         }
     }
 
@@ -257,9 +229,9 @@ impl Life {
         }
         let reading_since = self.clock.now();
         if serving {
-            // All reads run concurrently, because the lease waits for them. A failed read is no reason to stop serving.
-            let checks = zip(device.verify(), boxed(notice.check(&*disk, reading_since)));
-            let (_, is_overtaken) = zip(checks, self.is_overtaken(pool, device, &*disk)).await;
+            // Both reads run concurrently, because the lease waits for them. A failed read is no reason to stop serving.
+            let (_, is_overtaken) =
+                zip(device.verify(), self.is_overtaken(pool, device, &*disk)).await;
             if is_overtaken || !device.is_online() {
                 return;
             }
@@ -269,7 +241,7 @@ impl Life {
             return;
         };
         if serving {
-            self.write_notice(pool, &*disk, &mut notice).await;
+            *notice = self.write_notice(pool, &*disk, *notice).await;
         }
         let begun = self.clock.now();
         let mark = Mark {
@@ -280,7 +252,7 @@ impl Life {
             serving,
             key: self.key.load(Ordering::SeqCst),
             heir: self.heir.load(Ordering::SeqCst),
-            notice: notice.number,
+            notice: *notice,
         };
         let mut block = aligned_buffer(IO_ALIGNMENT_BYTES);
         block[..MARK_BYTES].copy_from_slice(&mark.encode());

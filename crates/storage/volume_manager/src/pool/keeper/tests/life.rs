@@ -54,27 +54,6 @@ fn refuses<T>(result: Result<T, PoolError>) {
 }
 
 #[test]
-fn a_damaged_notice_is_written_again_and_an_intact_one_is_not() {
-    use pool_device::notice::NOTICE_OFFSET_BYTES;
-
-    let world = SimWorld::seeded(299);
-    world.run(async {
-        let (pool, _life) = served(&world, 1).await;
-        servers::tell_heads(&pool, vec![7; 5000]).await.unwrap();
-        let stored = async || crate::standby::notice(&*world.device(0)).await.unwrap();
-        let intact = stored().await.unwrap();
-        world.rot(0, NOTICE_OFFSET_BYTES + 4500, 0);
-        assert_eq!(stored().await, None);
-        let writes = super::rolled_back::landings(&world, 0, NOTICE_OFFSET_BYTES);
-        for _ in 0..3 {
-            world.clock().sleep(Duration::from_secs(63)).await;
-            assert_eq!(stored().await.as_ref(), Some(&intact));
-            assert_eq!(writes.load(Ordering::SeqCst), 1);
-        }
-    });
-}
-
-#[test]
 fn what_a_machine_serves_no_other_one_takes() {
     let world = SimWorld::seeded(300);
     world.run(async {
