@@ -66,8 +66,8 @@ impl LeasedStream {
     /// Sends what `take` puts into the list, until it puts nothing there. Each send waits until the lease is in force, and is
     /// followed by `on_sent`. Returns at once if another task is flushing, because that task sends this output too.
     ///
-    /// **After a flush has failed or was cancelled, each later one returns `Ok` and sends nothing.** The connection must be closed.
-    /// The rest of a response is lost then, and the initiator would accept later bytes as the data of its read.
+    /// **After a flush has failed or was cancelled, each later one returns `Ok` and sends nothing.** The connection must be
+    /// closed. The rest of a response is lost then, and the initiator would accept later bytes as the data of its read.
     pub(crate) async fn flush(
         &self,
         take: impl Fn(&mut Vec<Bytes>),
