@@ -177,17 +177,20 @@ fn a_switch_asks_first_and_a_removed_head_never_takes_over() {
 
     // A standby would take the pool at once when the serving head stops in order.
     assert_eq!(a.daemon.terminate(), 0);
-    // Only the notice says that b was removed, and any one intact copy must be enough.
-    for damaged in [["disk0", "disk1"], ["disk1", "disk2"], ["disk0", "disk2"]] {
-        flip_bit_of_notices(&storage, damaged);
+    let restart_as_removed = |b: &mut Head| {
         b.restart();
         wait_until("b knows that it was removed", || {
             b.state("b")["problems"].to_string().contains("removed")
         });
+    };
+    // Only the notice says that b was removed, and any one intact copy must be enough.
+    for damaged in [["disk0", "disk1"], ["disk1", "disk2"], ["disk0", "disk2"]] {
+        flip_bit_of_notices(&storage, damaged);
+        restart_as_removed(&mut b);
         b.daemon.kill();
         flip_bit_of_notices(&storage, damaged);
     }
-    b.restart();
+    restart_as_removed(&mut b);
     a.restart();
     wait_until("a serves", || a.serves());
     assert!(events(&b.daemon, "head-serves").is_empty() && a.state("b").is_null());
