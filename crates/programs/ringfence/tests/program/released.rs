@@ -2,6 +2,7 @@
 //! said, their data is there, and what they had begun goes on.
 
 mod large;
+mod missed_writes;
 mod namespaces;
 mod servers;
 mod sites;
@@ -21,11 +22,12 @@ use crate::common::{Daemon, text, wait_for};
 const INITIATORS: &str = "iqn.2026-11.dev.ringfence.bar";
 const TARGET: &str = "iqn.2026-11.dev.ringfence:bar";
 /// The samples of a single server with keys, a fence and a job. All but the first have a backup, a token and an alert.
-const POOLS: [&str; 4] = [
+const POOLS: [&str; 5] = [
     "pool-8fa2bb6",
     "pool-181f6d8",
     "pool-00fb285",
     "pool-6677d630",
+    "pool-ac2e18be",
 ];
 /// Volumes with records in their first blocks.
 const WITH_RECORDS: [&str; 3] = ["plain", "mirror", "moving"];
@@ -130,14 +132,23 @@ fn lun_of(volume: &Value) -> Lun {
     Lun::new(volume["lun"].as_u64().unwrap() as u16).unwrap()
 }
 
+/// The first 16 bytes of a block that a sample's guest has written.
+fn record(number: u64) -> Vec<u8> {
+    [b"RFBR", &7_u32.to_be_bytes()[..], &number.to_be_bytes()].concat()
+}
+
 /// The records in the first blocks of a volume are those that were written.
 fn check_records(session: &mut Session, volume: &Value) {
     let lun = lun_of(volume);
     session.clear_unit_attentions(lun).unwrap();
     for number in 0..64_u64 {
         let block = session.read(lun, number * 8, 1, 512).unwrap();
-        let record = [b"RFBR", &7_u32.to_be_bytes()[..], &number.to_be_bytes()].concat();
-        assert_eq!(block[..16], record, "record {number} of {}", volume["name"]);
+        assert_eq!(
+            block[..16],
+            record(number),
+            "record {number} of {}",
+            volume["name"]
+        );
     }
 }
 

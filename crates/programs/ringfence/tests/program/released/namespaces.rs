@@ -7,7 +7,7 @@ use serde_json::Value;
 use tools::daemon::Daemon;
 
 use super::{TARGET, archive, extract};
-use crate::common::{BINARY, text};
+use crate::common::{BINARY, text, wait_for};
 
 /// Runs the body of the calling test in new namespaces, where `/srv` is empty.
 pub(super) fn run_inside(body: fn()) {
@@ -43,4 +43,21 @@ pub(super) fn start(folder: &str, name: &str, link_port: u16, portal_port: u16) 
         .start(serve.env("RINGFENCE_SMARTCTL", "off"))
         .unwrap();
     daemon
+}
+
+/// Waits until all copies are current. Returns the lists of the servers and of the volumes.
+pub(super) fn wait_until_redundant(server: &Daemon) -> (Value, Value) {
+    wait_for("a pool that survives the loss of each server", || {
+        let listed = server.cli_json(&["server", "list"]).ok()?;
+        let volumes = server.cli_json(&["volume", "list"]).ok()?;
+        let is_ready = listed
+            .as_array()?
+            .iter()
+            .all(|it| it["local_disks"]["survives_loss"] == true)
+            && volumes
+                .as_array()?
+                .iter()
+                .all(|it| it["health"] == "good" && it["job"].is_null());
+        is_ready.then_some((listed, volumes))
+    })
 }

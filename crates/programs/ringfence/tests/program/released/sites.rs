@@ -5,7 +5,7 @@ use tools::daemon::Daemon;
 
 use super::snapshots::{hash, hash_of_disk};
 use super::{log_in_at, namespaces, still_said};
-use crate::common::{text, wait_for, wait_until};
+use crate::common::{text, wait_until};
 
 const FOLDER: &str = "/srv/ringfence-released/sites";
 const LINK_PORT: u16 = 13270;
@@ -66,22 +66,7 @@ fn in_namespaces() {
     let mut servers = [("a", 0), ("b", 1), ("c", 2), ("d", 3)].map(|(name, number)| {
         namespaces::start(FOLDER, name, LINK_PORT + number, PORTAL_PORT + number)
     });
-    let wait_until_redundant = || {
-        wait_for("a pool that survives the loss of each server", || {
-            let listed = servers[0].cli_json(&["server", "list"]).ok()?;
-            let volumes = servers[0].cli_json(&["volume", "list"]).ok()?;
-            let is_ready = listed
-                .as_array()?
-                .iter()
-                .all(|it| it["local_disks"]["survives_loss"] == true)
-                && volumes
-                    .as_array()?
-                    .iter()
-                    .all(|it| it["health"] == "good" && it["job"].is_null());
-            is_ready.then_some((listed, volumes))
-        })
-    };
-    let (listed, volumes) = wait_until_redundant();
+    let (listed, volumes) = namespaces::wait_until_redundant(&servers[0]);
     for number in 0..3 {
         let (then, now) = (&said["servers"][number], &listed[number]);
         same_fields(then, now, "name role");
@@ -132,7 +117,7 @@ fn in_namespaces() {
         .cli_ok(&["replica", "sync", "group"])
         .unwrap();
 
-    wait_until_redundant();
+    namespaces::wait_until_redundant(&servers[0]);
     servers[active].kill().unwrap();
     wait_until("the failover", || {
         servers[1 - active]
