@@ -1,8 +1,8 @@
 //! The two ways to build the program that the README names: `cargo demo` and the release build.
 
 use anyhow::{Result, ensure};
-use tools::checkout::{CARGO_LIMIT, cargo};
-use tools::process::run_within;
+use tools::checkout::{CARGO_LIMIT, cargo, target_folder};
+use tools::process::{command, run_within};
 
 /// Runs the demo with both builds. Only the quick build may say that it is unoptimized. What the demo prints is tested in the
 /// crate `ringfence`.
@@ -10,27 +10,22 @@ use tools::process::run_within;
 /// # Errors
 /// When a demo fails, or a build describes itself wrongly.
 pub fn run() -> Result<String> {
-    run_within(&mut cargo(&["demo"]), CARGO_LIMIT)?;
-    let run = |profile: &str, argument: &str| {
-        let arguments = [
-            "run",
-            "-q",
-            "--locked",
-            "--profile",
-            profile,
-            "--",
-            argument,
-        ];
-        run_within(&mut cargo(&arguments), CARGO_LIMIT)
-    };
     let number = env!("CARGO_PKG_VERSION");
-    for (profile, remark) in [("demo", " (unoptimized build)"), ("release", "")] {
-        let version = run(profile, "--version")?;
+    for (demo, folder, remark) in [
+        (&["demo"][..], "debug", " (unoptimized build)"),
+        (
+            &["run", "--locked", "--release", "--", "demo"],
+            "release",
+            "",
+        ),
+    ] {
+        run_within(&mut cargo(demo), CARGO_LIMIT)?;
+        let program = target_folder()?.join(folder).join("ringfence");
+        let version = tools::process::run(&mut command(&program.to_string_lossy(), ["--version"]))?;
         ensure!(
             version == format!("ringfence {number}{remark}\n"),
-            "the profile {profile} prints the version {version}"
+            "the {folder} build prints the version {version}"
         );
     }
-    run("release", "demo")?;
     Ok(String::new())
 }

@@ -3,6 +3,7 @@
 mod budget;
 mod cargo_test;
 mod demo;
+mod features;
 mod fuzz;
 mod package;
 mod results;

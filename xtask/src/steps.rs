@@ -8,7 +8,7 @@ use tools::checkout::{CARGO_LIMIT, cargo, target_folder};
 use tools::process::{command, finish, run_within, tail};
 
 use crate::budget::Load;
-use crate::{cargo_test, demo, fuzz, sim};
+use crate::{cargo_test, demo, features, fuzz, sim};
 
 /// Ends a step of the gate that hangs.
 const LIMIT: Duration = Duration::from_secs(1800);
@@ -72,6 +72,12 @@ pub fn all() -> Result<Vec<Step>> {
             "no lint warns, also in the tests",
             clippy,
         ),
+        step(
+            "features",
+            Phase::First,
+            "the tests of one crate and the demo share the build of the workspace",
+            |_, _| features::check(),
+        ),
         step("unit", Phase::First, "cargo test --workspace", unit),
         Step {
             needs_programs: true,
@@ -80,7 +86,7 @@ pub fn all() -> Result<Vec<Step>> {
                 // These tests fill file systems, which delays the heartbeats of other steps. With this load, only the step
                 // `guests` runs beside them on two processors.
                 Phase::Shared(10),
-                "the tests that need root, io_uring or an outside program",
+                "the tests that need root, io_uring or an outside program, and further simulated histories",
                 ignored,
             )
         },

@@ -57,12 +57,13 @@ const ALLOWED: &[(&str, &str)] = &[
     ("server", "api host tls"),
     ("tls", "api host"),
     // service
-    ("cluster", "api block credentials daemon_process disks event_log fencing host iscsi_name links logical_unit \
+    ("cluster", "api block credentials daemon_process data_path disks event_log fencing host iscsi_name links logical_unit \
         monitoring portals reactor reservation stonith volume_manager"),
     ("credentials", "api host iscsi monitoring"),
     ("daemon", "api block buffers client cluster credentials daemon_process disks event_log fencing host iscsi iscsi_name portals links \
         logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls upkeep volume_manager"),
     ("daemon_process", "api host reactor"),
+    ("data_path", "disks links portals reactor"),
     ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("portals", "api block buffers host iscsi iscsi_name links logical_unit nvme reactor reservation scsi volume_manager"),
     ("links", "api block buffers host reactor"),
@@ -76,7 +77,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("fence_agent", "api client fencing node tls"),
     ("images", "initiator iscsi iscsi_disk scsi"),
     ("node", "fencing scsi"),
-    ("ringfence", "api cli daemon disks fence_agent host initiator iscsi nvme scsi"),
+    ("ringfence", "api cli daemon disks fence_agent host initiator iscsi nvme scsi test_features volume_manager"),
 ];
 
 /// Every crate may depend on these.

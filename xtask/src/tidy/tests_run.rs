@@ -7,8 +7,17 @@ use tools::checkout::{metadata, root};
 
 use super::{assert_none, folder_with, rust_files, shown};
 
-/// This crate is itself a test, which the tests of `reactor` run.
-const WITHOUT_TESTS: &str = "device_contract";
+const WITHOUT_TESTS: [&str; 3] = [
+    // It is itself a test, which the tests of `reactor` run.
+    "device_contract",
+    // It only passes calls on. Every guest in the tests of `ringfence` goes through it.
+    "data_path",
+    // It has no code.
+    "test_features",
+];
+
+/// Marks slow histories of a simulation that has other histories in `cargo test`.
+const FURTHER_HISTORIES: &str = "#[ignore = \"further histories: the gate runs them\"]";
 
 /// A function with `#[test]`.
 struct Test<'a> {
@@ -23,9 +32,9 @@ impl Test<'_> {
         let is_long =
             file.contains("long_run") || self.headers.iter().any(|line| line.contains("long_run"));
         !is_long
-            && self
-                .ignore
-                .is_some_and(|line| !line.starts_with("#[ignore = \"needs "))
+            && self.ignore.is_some_and(|line| {
+                !line.starts_with("#[ignore = \"needs ") && line != FURTHER_HISTORIES
+            })
     }
 }
 
@@ -124,7 +133,7 @@ fn every_crate_is_tested_and_no_manifest_turns_a_test_off() {
                 .iter()
                 .any(|test| test.ignore.is_none())
         });
-        if !is_tested && name != WITHOUT_TESTS {
+        if !is_tested && WITHOUT_TESTS.iter().all(|it| name != it) {
             faults.push(format!("the crate {name} needs a test that is not ignored"));
         }
     }
@@ -142,7 +151,7 @@ fn an_ignored_test_says_what_it_needs_or_is_long() {
         for test in tests_in(&text) {
             if test.is_ignored_without_cause(&name) {
                 faults.push(format!(
-                    "{name}: give a reason that begins with \"needs\", or put long_run in the name: {}",
+                    "{name}: give a reason that begins with \"needs\", use {FURTHER_HISTORIES}, or put long_run in the name: {}",
                     test.headers[0]
                 ));
             }

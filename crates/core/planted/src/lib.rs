@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Whether `cargo test` or a simulation has built this, with debug assertions. It is false in a release and in `cargo demo`.
+/// Whether `cargo test`, `cargo demo` or a simulation has built this, with debug assertions. It is false in a release.
 pub const IS_TEST_BUILD: bool = cfg!(all(feature = "simulation", debug_assertions));
 
 /// The environment variable that names the broken rule of a process.

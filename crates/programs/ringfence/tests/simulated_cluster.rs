@@ -23,7 +23,18 @@ fn passes(seed: u64, script: Script) -> Outcome<Report> {
     outcome
 }
 
+fn failover() -> Script {
+    let case = CASES.iter().find(|it| it.name == "fence-in-a-failover");
+    Script::Case(case.unwrap())
+}
+
 #[test]
+fn a_fence_holds_through_a_failover() {
+    passes(1, failover());
+}
+
+#[test]
+#[ignore = "further histories: the gate runs them"]
 fn every_case_passes() {
     for case in CASES {
         passes(1, Script::Case(case));
@@ -31,10 +42,9 @@ fn every_case_passes() {
 }
 
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn a_seed_replays_exactly() {
-    let failover = CASES.iter().find(|it| it.name == "fence-in-a-failover");
-    let script = Script::Case(failover.unwrap());
-    let [first, again, other] = [2, 2, 3].map(|seed| passes(seed, script));
+    let [first, again, other] = [2, 2, 3].map(|seed| passes(seed, failover()));
     for (line, repeated) in first.log.lines().zip(again.log.lines()) {
         assert_eq!(line, repeated);
     }
@@ -45,6 +55,7 @@ fn a_seed_replays_exactly() {
 
 #[test]
 #[cfg(debug_assertions)]
+#[ignore = "further histories: the gate runs them"]
 fn the_crash_images_of_a_random_history_find_lost_keys_and_lost_writes() {
     for rule in ["stored-keys", "durable-write"] {
         let product = Product {

@@ -148,8 +148,10 @@ impl Listening {
             let _ = bound.send(Ok(address));
             let service = Arc::clone(service.wait().await);
             match protocol {
-                Protocol::Iscsi => service.run_portal(listener, iscsi, reactors).await,
-                Protocol::Nvme => service.run_nvme_portal(listener, nvme, reactors).await,
+                Protocol::Iscsi => data_path::run_portal(service, listener, iscsi, reactors).await,
+                Protocol::Nvme => {
+                    data_path::run_nvme_portal(service, listener, nvme, reactors).await
+                }
             }
         }));
         let result = result.recv().map_err(|_| {

@@ -1,4 +1,4 @@
-//! Small clusters exhaustively. `--ignored` for the large ones, which take minutes.
+//! Small clusters exhaustively. The large ones, named `long_run`, take minutes.
 
 use crate::domains::model::{Budget, Cluster};
 use stateright::{Checker, Model};
@@ -41,6 +41,7 @@ fn check(name: &str, cluster: Cluster, returns: bool, least: usize) {
 }
 
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn two_members_and_a_quorum_device_with_a_crash() {
     let budget = Budget {
         crashes: 1,
@@ -62,6 +63,7 @@ fn two_members_and_a_quorum_device_with_a_failure() {
 }
 
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn two_members_and_requests() {
     let budget = Budget {
         requests: 1,

@@ -19,11 +19,13 @@ fn short_histories_hold() {
 
 /// `--kept` runs all of them.
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn a_kept_history_holds() {
     assert_hold(&histories(Full, None), [KEPT[0].seed]);
 }
 
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn a_seed_gives_the_same_trace_twice() {
     assert_repeats(&histories(Short, None), 1);
 }

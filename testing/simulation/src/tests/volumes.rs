@@ -34,6 +34,7 @@ fn a_flush_that_lies_is_found() {
 
 /// `--kept` runs all of them.
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn the_shortest_kept_histories_hold() {
     let mut seeds = Vec::from_iter(KEPT.iter().map(|kept| kept.seed));
     seeds.sort_by_key(|seed| {

@@ -375,9 +375,7 @@ fn chap_files_that_others_can_read_are_refused() {
 #[test]
 fn an_unoptimized_daemon_says_so_in_its_version_status_and_log() {
     // The program's folder names its profile. The profile `simulation` has debug assertions, but optimizes.
-    let is_unoptimized = ["/debug/ringfence", "/demo/ringfence"]
-        .iter()
-        .any(|end| env!("CARGO_BIN_EXE_ringfence").ends_with(end));
+    let is_unoptimized = env!("CARGO_BIN_EXE_ringfence").ends_with("/debug/ringfence");
     let daemon = Daemon::start();
     let printed = |argument| String::from_utf8(daemon.run(&[argument]).stdout).unwrap();
     let number = env!("CARGO_PKG_VERSION");

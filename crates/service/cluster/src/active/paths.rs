@@ -261,7 +261,8 @@ impl Entrance for ActiveServer {
             }
             _ if self.service.is_stopping() => "the active server is stopping".to_owned(),
             Some(number) => {
-                self.service.serve_forwarded(
+                data_path::serve_forwarded(
+                    &self.service,
                     Opened::accept(channel)?,
                     origin,
                     number,

@@ -344,6 +344,7 @@ fn nothing_is_lost_while_volumes_are_thin_or_being_converted() {
 }
 
 #[test]
+#[ignore = "further histories: the gate runs them"]
 fn a_seed_gives_the_same_trace_twice() {
     block::simulation::trace::assert_repeats(|| run(0, 400, &Rc::default()));
 }
