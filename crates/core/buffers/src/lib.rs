@@ -79,6 +79,7 @@ pub fn zeroed(length_bytes: usize) -> BytesMut {
 }
 
 /// With any length and contents.
+#[inline]
 fn take(capacity_bytes: usize) -> BytesMut {
     let cut = PAGES.with_borrow_mut(|pages| pages.cut(capacity_bytes));
     cut.unwrap_or_else(|| {
@@ -96,6 +97,7 @@ pub fn with_capacity(capacity_bytes: usize) -> BytesMut {
 }
 
 /// A buffer of this length for who fills all of it: it may hold the data of earlier commands.
+#[inline]
 pub fn to_fill(length_bytes: usize) -> BytesMut {
     let mut buffer = take(length_bytes);
     buffer.resize(length_bytes, 0);

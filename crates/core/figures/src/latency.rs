@@ -7,6 +7,7 @@ use std::time::Duration;
 pub const BUCKETS: usize = 54;
 
 /// The bucket of a time.
+#[inline]
 pub(crate) fn bucket(nanoseconds: u64) -> usize {
     let microseconds = nanoseconds / 1000;
     let index = match microseconds.checked_ilog2() {

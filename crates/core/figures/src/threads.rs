@@ -8,6 +8,7 @@ use crate::{Counters, Figures};
 const SETS: usize = 64;
 
 /// The number of the thread among those that count.
+#[inline]
 fn thread_number() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {

@@ -123,6 +123,7 @@ impl Output {
     }
 
     /// Bytes queued.
+    #[inline]
     pub fn pending_bytes(&self) -> usize {
         self.chunk_bytes + self.tail.len()
     }

@@ -78,6 +78,7 @@ impl Column {
     ];
 
     /// The column with this number, 0 to 15: the way back out of a packed gate word.
+    #[inline]
     pub const fn from_code(code: u8) -> Option<Self> {
         if (code as usize) < Self::ALL.len() {
             Some(Self::ALL[code as usize])

@@ -32,6 +32,7 @@ impl Lun {
     /// Reads eight bytes in peripheral device or flat space addressing, both of which name the same logical units. There is
     /// no bus but 0 here, so what would name another one is the plain 16-bit number that libiscsi, and with it QEMU, sends
     /// from 256 on. `None` for anything else: a second level, well-known or extended logical units.
+    #[inline]
     pub fn decode(bytes: [u8; 8]) -> Option<Lun> {
         let [high, low, rest @ ..] = bytes;
         if rest != [0; 6] {

@@ -19,6 +19,7 @@ pub enum TaskAttribute {
 
 impl TaskAttribute {
     /// The attribute of a code, or `None` for a reserved code.
+    #[inline]
     pub fn from_code(code: u8) -> Option<TaskAttribute> {
         Some(match code {
             0 => TaskAttribute::Untagged,

@@ -25,6 +25,7 @@ pub struct Batched<'a> {
 
 impl Batched<'_> {
     /// How much it moves.
+    #[inline]
     pub fn length_bytes(&self) -> usize {
         match &self.data {
             Data::Read(buf) => buf.len(),
@@ -33,6 +34,7 @@ impl Batched<'_> {
     }
 
     /// Whether it is a write.
+    #[inline]
     pub fn writes(&self) -> bool {
         matches!(self.data, Data::Write(_))
     }

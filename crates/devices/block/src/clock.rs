@@ -36,6 +36,7 @@ impl Clock {
     }
 
     /// Time since some fixed moment; it never goes back.
+    #[inline]
     pub fn now(&self) -> Duration {
         self.0.now()
     }

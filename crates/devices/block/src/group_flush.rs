@@ -93,6 +93,7 @@ impl GroupFlush {
     }
 
     /// The number of the next flush that begins. It covers the writes that have ended by now.
+    #[inline]
     pub fn next_number(&self) -> u64 {
         self.0.lock().started + 1
     }

@@ -71,6 +71,7 @@ impl DeviceFd {
     }
 
     /// The descriptor for writes past the page cache, where there is one; else the only one.
+    #[inline]
     pub(crate) fn past_cache(&self) -> BorrowedFd<'_> {
         match &self.past_cache {
             Some(past_cache) => past_cache.as_fd(),

@@ -201,10 +201,12 @@ impl Core {
     }
 
     /// The reactor of this thread.
+    #[inline]
     pub(crate) fn current() -> Option<Rc<Self>> {
         CURRENT.try_with(|current| current.borrow().clone()).ok()?
     }
 
+    #[inline]
     pub(crate) fn expect() -> Rc<Self> {
         match Self::current() {
             Some(core) => core,

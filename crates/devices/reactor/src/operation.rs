@@ -20,6 +20,7 @@ impl Operation {
     ///
     /// # Panics
     /// When `core` has no ring: the caller has looked.
+    #[inline]
     pub(crate) fn start(core: &Rc<Core>, request: Request) -> Self {
         let Some(ring) = core.backend().ring() else {
             panic!("an operation for a ring was started without one");
@@ -35,6 +36,7 @@ impl Operation {
 impl Future for Operation {
     type Output = Completion;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Completion> {
         let (Some(ring), Some(id)) = (self.core.backend().ring(), self.id) else {
             panic!("an operation is polled after its completion");
@@ -48,6 +50,7 @@ impl Future for Operation {
 }
 
 impl Drop for Operation {
+    #[inline]
     fn drop(&mut self) {
         if let (Some(ring), Some(id)) = (self.core.backend().ring(), self.id.take()) {
             ring.abandon(id);

@@ -101,6 +101,7 @@ impl Sleep {
         self.deadline
     }
 
+    #[inline]
     fn disarm(&mut self) {
         if let Some((core, id)) = self.timer.take() {
             let waker = core

@@ -125,10 +125,12 @@ impl Disk {
 }
 
 impl BlockDevice for Disk {
+    #[inline]
     fn size_bytes(&self) -> u64 {
         each!(self, disk => disk.size_bytes())
     }
 
+    #[inline]
     fn alignment_bytes(&self) -> usize {
         each!(self, disk => disk.alignment_bytes())
     }
@@ -177,18 +179,22 @@ impl BlockDevice for Disk {
         self.told(each!(self, disk => disk.write_through(offset_bytes, data).await))
     }
 
+    #[inline]
     fn answers_now(&self) -> bool {
         each!(self, disk => disk.answers_now())
     }
 
+    #[inline]
     fn read_now(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
         each!(self, disk => disk.read_now(offset_bytes, buf))
     }
 
+    #[inline]
     fn write_now(&self, offset_bytes: u64, data: &[u8]) -> bool {
         each!(self, disk => disk.write_now(offset_bytes, data))
     }
 
+    #[inline]
     fn batch_now(&self, batch: &mut [block::Batched<'_>]) {
         each!(self, disk => disk.batch_now(batch));
     }
@@ -249,6 +255,7 @@ impl BlockDevice for Disk {
         each!(self, disk => disk.in_flight())
     }
 
+    #[inline]
     fn abandoned(&self) -> u64 {
         each!(self, disk => disk.abandoned())
     }

@@ -13,6 +13,7 @@ pub(super) struct Signal {
 
 impl Signal {
     /// Wakes the waiter, or the next one.
+    #[inline]
     pub(super) fn call(&self) {
         self.called.set(true);
         let waiter = self.waiter.borrow_mut().take();

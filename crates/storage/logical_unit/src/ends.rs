@@ -24,6 +24,7 @@ impl Drop for Counted<'_> {
 
 impl Ends {
     /// Makes all waiters check their conditions again.
+    #[inline]
     pub(crate) fn notify(&self) {
         if self.waiters.load(SeqCst) > 0 {
             self.event.notify(usize::MAX);

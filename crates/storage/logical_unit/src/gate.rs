@@ -152,6 +152,7 @@ impl Gate {
 
     /// Counts the caller as in flight, and returns the epoch and the word. The caller checks the word. It calls [`Gate::leave`]
     /// at once if it is refused, and otherwise when its last I/O has ended.
+    #[inline]
     pub fn enter(&self) -> (u8, GateWord) {
         let epoch = (self.epoch.load(SeqCst) & 1) as u8;
         self.in_flight[usize::from(epoch)].fetch_add(1, SeqCst);
@@ -159,6 +160,7 @@ impl Gate {
     }
 
     /// Leaves the gate that was entered in `epoch`.
+    #[inline]
     pub fn leave(&self, epoch: u8) {
         if self.in_flight[usize::from(epoch & 1)].fetch_sub(1, SeqCst) == 1 {
             self.drained.notify();
@@ -166,6 +168,7 @@ impl Gate {
     }
 
     /// The current word.
+    #[inline]
     pub fn word(&self) -> GateWord {
         GateWord(self.word.load(SeqCst))
     }

@@ -121,6 +121,7 @@ impl Limiter {
     }
 
     /// Whether it has a limit.
+    #[inline]
     pub fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
     }

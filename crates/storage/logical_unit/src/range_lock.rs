@@ -24,6 +24,7 @@ struct Blocks {
 }
 
 impl Blocks {
+    #[inline]
     fn new(start: u64, length: u64) -> Self {
         Self {
             start,

@@ -30,6 +30,7 @@ impl Response {
     }
 
     /// GOOD without data.
+    #[inline]
     pub fn good() -> Self {
         Self::status(Status::Good)
     }

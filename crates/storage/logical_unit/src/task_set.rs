@@ -149,6 +149,7 @@ impl TaskSet {
         Some(task)
     }
 
+    #[inline]
     fn claim(&self) -> Option<u16> {
         let more = || Some(TASKS_MAX + self.more.get()?.claim()?);
         // Both tables together fit u16.
@@ -156,6 +157,7 @@ impl TaskSet {
     }
 
     /// The table of a slot, and its position there.
+    #[inline]
     fn place(&self, task: &TaskSlot) -> (&Table, usize) {
         let index = usize::from(task.0);
         match index.checked_sub(TASKS_MAX) {
@@ -168,6 +170,7 @@ impl TaskSet {
         self.more.get_or_init(|| Table::new(ASIDE_MAX))
     }
 
+    #[inline]
     fn slot(&self, task: &TaskSlot) -> &Slot {
         let (table, index) = self.place(task);
         &table.slots[index]
@@ -257,6 +260,7 @@ impl TaskSet {
     }
 
     /// Ends a task.
+    #[inline]
     pub fn end(&self, task: &mut TaskSlot) {
         let (table, index) = self.place(task);
         table.slots[index].begun.store(0, Relaxed);
@@ -269,6 +273,7 @@ impl TaskSet {
     }
 
     /// Was the task aborted, and by whom?
+    #[inline]
     pub fn aborted(&self, task: &TaskSlot) -> Option<AbortedBy> {
         let word = self.slot(task).word.load(SeqCst);
         if word & ABORTED != 0 {
@@ -343,6 +348,7 @@ impl TaskSet {
     }
 
     /// True when no task has to wait for another one's end.
+    #[inline]
     pub fn is_free_of_barriers(&self) -> bool {
         self.barriers.load(SeqCst) == 0
     }

@@ -161,6 +161,7 @@ pub fn one_by_one(
 ///
 /// # Errors
 /// [`VolumeError::OutOfBounds`].
+#[inline]
 pub fn bounds(
     offset_bytes: u64,
     length_bytes: u64,

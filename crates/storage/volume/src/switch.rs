@@ -283,6 +283,7 @@ impl Condition for Side {
             || self.note(offset_bytes..offset_bytes.saturating_add(length_bytes))
     }
 
+    #[inline]
     fn check(&self) -> Result<(), VolumeError> {
         match self.is_current() {
             true => Ok(()),

@@ -81,6 +81,7 @@ impl Connection {
     }
 
     /// When the session counts as abandoned if nothing arrives; `None` for other initiators than QEMU.
+    #[inline]
     pub fn abandoned_at(&self) -> Option<Instant> {
         let applies = self.liveness.pings_like_qemu && matches!(self.phase, Phase::FullFeature);
         applies.then(|| self.last_heard.checked_add(SILENCE_LIMIT))?
@@ -88,6 +89,7 @@ impl Connection {
 
     /// Closes the connection if [`Connection::abandoned_at`] has passed, and returns whether it did. Commands that were not yet
     /// delivered are dropped.
+    #[inline]
     pub fn close_if_abandoned(&mut self, now: Instant) -> bool {
         let is_abandoned = self.abandoned_at().is_some_and(|limit| limit <= now);
         if is_abandoned {
@@ -152,6 +154,7 @@ impl Connection {
     }
 
     /// Whether a [challenge](Connection::challenge) is unanswered.
+    #[inline]
     pub fn is_challenged(&self) -> bool {
         self.liveness.challenge.is_some()
     }

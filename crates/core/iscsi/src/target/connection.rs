@@ -139,6 +139,7 @@ impl Connection {
     /// # Errors
     /// The stream cannot go on; [`Event::Closed`] is queued. Send what [`poll_transmit`](Self::poll_transmit) still
     /// gives, then close.
+    #[inline]
     pub fn receive(&mut self, bytes: &[u8], now: Instant) -> Result<(), Fatal> {
         self.receive_more(bytes, !bytes.is_empty(), now)
     }
@@ -165,6 +166,7 @@ impl Connection {
     }
 
     /// The next event, oldest first.
+    #[inline]
     pub fn poll_event(&mut self) -> Option<Event> {
         if self.is_challenged() {
             return self.poll_challenged();
@@ -179,12 +181,14 @@ impl Connection {
 
     /// Moves queued output to the end of `chunks`, whole chunks until `limit_bytes` is reached or passed, and
     /// returns the number of bytes moved (0: nothing to send). Chunks are to be sent in order (by writev).
+    #[inline]
     pub fn poll_transmit(&mut self, chunks: &mut VecDeque<Bytes>, limit_bytes: usize) -> usize {
         self.out.poll(chunks, limit_bytes)
     }
 
     /// Bytes waiting in the transmit queue. A driver stops receiving while this is large (an initiator that
     /// sends commands and reads no answers).
+    #[inline]
     pub fn transmit_pending_bytes(&self) -> usize {
         self.out.pending_bytes()
     }
@@ -239,6 +243,7 @@ impl Connection {
     }
 
     /// True once the connection is over.
+    #[inline]
     pub fn is_closed(&self) -> bool {
         matches!(self.phase, Phase::Closed)
     }

@@ -21,6 +21,7 @@ pub(super) struct Request {
 }
 
 impl Request {
+    #[inline]
     pub fn opcode(&self) -> u8 {
         self.header[0] & 0x3f
     }

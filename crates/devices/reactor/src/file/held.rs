@@ -147,6 +147,7 @@ struct Watched<'a> {
 }
 
 impl Drop for Watched<'_> {
+    #[inline]
     fn drop(&mut self) {
         if !self.ended {
             self.file.abandon();

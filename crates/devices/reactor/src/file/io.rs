@@ -25,6 +25,7 @@ const WRITE_BACK_TIME: Duration = Duration::from_secs(1);
 const WRITE_BACK_BYTES: u64 = 64 << 20;
 
 /// The reactor that polls.
+#[inline]
 pub(super) fn core() -> io::Result<Rc<Core>> {
     Core::current().ok_or_else(|| {
         io::Error::new(

@@ -182,6 +182,7 @@ impl FileDevice {
 
     /// Whether an operation is done by a thread of the device. A ring has few threads, which all files share: what may
     /// hang in one of them is kept out of it.
+    #[inline]
     fn takes_thread(&self, core: &Core, work: Work) -> bool {
         core.backend().ring().is_none()
             || self.blocks
@@ -211,6 +212,7 @@ impl FileDevice {
 
     /// Whether a write into the page cache goes to the device's own thread for them: no reactor may wait for it, and the
     /// file system cannot say in advance whether it would.
+    #[inline]
     fn takes_writer_thread(&self) -> bool {
         self.caching == Caching::PageCache
             && self.never_block.load(Ordering::Relaxed)
@@ -263,6 +265,7 @@ impl BlockDevice for FileDevice {
         self.alignment_bytes
     }
 
+    #[inline]
     fn read(
         &self,
         offset_bytes: u64,
@@ -271,6 +274,7 @@ impl BlockDevice for FileDevice {
         self.file.watch(io::read(self, offset_bytes, buf))
     }
 
+    #[inline]
     fn write(&self, offset_bytes: u64, data: Bytes) -> impl Future<Output = std::io::Result<()>> {
         self.file.watch(io::write(self, offset_bytes, data))
     }
@@ -321,6 +325,7 @@ impl BlockDevice for FileDevice {
         io::write_now(self, offset_bytes, data)
     }
 
+    #[inline]
     fn batch_now(&self, batch: &mut [Batched<'_>]) {
         batch::batch_now(self, batch);
     }

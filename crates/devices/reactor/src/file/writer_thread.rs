@@ -156,6 +156,7 @@ impl Drop for WriterThread {
 }
 
 impl Shared {
+    #[inline]
     fn lock(&self) -> MutexGuard<'_, State> {
         // Jobs run outside the lock, so that a poisoned one is still consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)

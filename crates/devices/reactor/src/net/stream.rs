@@ -373,6 +373,7 @@ impl io::Write for WithoutWaiting<'_> {
 struct Only<'a>(&'a Cell<bool>);
 
 impl<'a> Only<'a> {
+    #[inline]
     fn enter(flag: &'a Cell<bool>) -> Option<Self> {
         (!flag.replace(true)).then_some(Self(flag))
     }
@@ -393,6 +394,7 @@ struct Keep<'a> {
 impl Future for Keep<'_> {
     type Output = <Operation as Future>::Output;
 
+    #[inline]
     fn poll(
         mut self: Pin<&mut Self>,
         context: &mut std::task::Context<'_>,
@@ -409,6 +411,7 @@ impl Future for Keep<'_> {
 }
 
 impl Drop for Keep<'_> {
+    #[inline]
     fn drop(&mut self) {
         if let Some(operation) = self.operation.take() {
             self.stream.orphan.replace(Some(operation));

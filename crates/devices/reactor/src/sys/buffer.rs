@@ -7,6 +7,7 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
 /// Receives what is there without waiting, at most so many bytes, into the spare capacity of `buf`; 0 is the end of the stream.
+#[inline]
 pub(crate) fn recv_now(
     fd: BorrowedFd<'_>,
     buf: &mut BytesMut,

@@ -179,6 +179,7 @@ impl Budgets {
     }
 
     /// The connection has sent output.
+    #[inline]
     pub(crate) fn output_sent(&self) {
         self.transfers.total.wake();
         self.released.total.wake();

@@ -79,6 +79,7 @@ impl NexusUnit {
     }
 
     /// How often its session has lost the right to write, on any logical unit.
+    #[inline]
     pub(crate) fn write_losses(&self) -> u64 {
         self.tasks.write_losses.load(SeqCst)
     }

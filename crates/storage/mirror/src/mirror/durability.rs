@@ -26,6 +26,7 @@ impl Durability {
     }
 
     /// Whether writes must be durable.
+    #[inline]
     pub(super) fn is_wanted(&self) -> bool {
         (self.by_record.load(SeqCst) || self.by_initiators.load(SeqCst))
             && planted::keeps(planted::Rule::DurableWrite)

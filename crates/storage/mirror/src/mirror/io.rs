@@ -292,6 +292,7 @@ impl<D: BlockDevice> Layout<D> {
 
 /// The 4 KiB blocks of a volume that a range touches. Extents are multiples of them, so that they are blocks of the
 /// device too.
+#[inline]
 pub(super) fn whole_blocks(offset_bytes: u64, length_bytes: u64) -> std::ops::Range<u64> {
     const BLOCK: u64 = IO_ALIGNMENT_BYTES as u64;
     let start = offset_bytes / BLOCK * BLOCK;
@@ -303,6 +304,7 @@ pub(super) fn whole_blocks(offset_bytes: u64, length_bytes: u64) -> std::ops::Ra
 }
 
 /// Whether the device accepts this offset and buffer as they are.
+#[inline]
 fn is_aligned(alignment: usize, offset_bytes: u64, data: &[u8]) -> bool {
     let mask = alignment - 1;
     (offset_bytes as usize | data.len() | data.as_ptr() as usize) & mask == 0

@@ -130,6 +130,7 @@ pub(super) struct PlexFanOut<'a, D> {
 
 impl Part<'_> {
     /// Polls the part if it is running. Returns false if it is still running.
+    #[inline]
     fn poll(&mut self, context: &mut Context<'_>) -> bool {
         if let State::Running(operation) = &mut self.state {
             match operation.poll(context) {

@@ -579,6 +579,7 @@ pub(super) enum Change {
 }
 
 impl Change {
+    #[inline]
     pub(super) fn of(data: Bytes, wanted: Written) -> Change {
         match wanted {
             Written::Cached => Change::Data(data),

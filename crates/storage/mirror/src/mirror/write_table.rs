@@ -55,6 +55,7 @@ pub(crate) struct RangeGuard<'a> {
 }
 
 impl Entries {
+    #[inline]
     fn insert(&mut self, entry: Entry) -> usize {
         let range = entry.range.clone();
         let key = self.list.insert(entry);
@@ -65,6 +66,7 @@ impl Entries {
         key
     }
 
+    #[inline]
     fn remove(&mut self, key: usize) -> Entry {
         self.ranges[key] = 0..0;
         self.list.remove(key)

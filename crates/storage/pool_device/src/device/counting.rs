@@ -57,6 +57,7 @@ struct Unflushed {
 
 impl Activity {
     /// Notes that a write has ended. This is on the data path, so it usually only reads the flag.
+    #[inline]
     pub(super) fn note_write(&self) {
         if !self.written.load(Ordering::Relaxed) {
             self.written.store(true, Ordering::Relaxed);

@@ -37,6 +37,7 @@ pub(super) struct InUse {
 
 impl InUse {
     /// Notes a use by a client.
+    #[inline]
     pub(super) fn note(&self) {
         // Relaxed ordering is enough, and briefly missing a use does no harm.
         if !self.used.load(Ordering::Relaxed) && !IN_BACKGROUND.get() {

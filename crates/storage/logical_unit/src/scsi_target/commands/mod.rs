@@ -41,6 +41,7 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// GOOD without data.
+    #[inline]
     pub(crate) fn good() -> Self {
         Self::data(Bytes::new())
     }
@@ -54,6 +55,7 @@ impl Reply {
         }
     }
 
+    #[inline]
     pub(crate) fn into_response(self) -> Response {
         Response {
             transfer_length_bytes: self.transfer_length_bytes,

@@ -34,6 +34,7 @@ impl Asked {
     }
 
     /// Sends what was read: whole blocks, at most MAXIMUM TRANSFER LENGTH.
+    #[inline]
     pub(crate) fn reply(&self, mut data: BytesMut) -> Reply {
         data.truncate(self.sent_bytes as usize);
         Reply {

@@ -39,6 +39,7 @@ impl Changes {
     }
 
     /// Whether all these entries have changed.
+    #[inline]
     pub(super) fn covers(&self, entries: &Range<usize>) -> bool {
         self.all.is_some() || self.places(entries).len() == entries.len()
     }

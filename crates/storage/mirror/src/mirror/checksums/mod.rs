@@ -65,6 +65,7 @@ pub struct ChecksumStatus {
     pub damaged: Vec<Range<u64>>,
 }
 
+#[inline]
 fn blocks(data: &[u8]) -> impl Iterator<Item = &[u8]> {
     data.chunks_exact(BLOCK_BYTES as usize)
 }

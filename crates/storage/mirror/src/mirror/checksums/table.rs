@@ -121,10 +121,12 @@ impl Table {
     }
 
     /// Whether every write updates it. A reader checks this again before it calls a block damaged.
+    #[inline]
     pub(in crate::mirror) fn is_active(&self) -> bool {
         self.is_started.load(SeqCst) && !self.is_retired()
     }
 
+    #[inline]
     pub(super) fn is_retired(&self) -> bool {
         self.is_retired.load(SeqCst)
     }
@@ -137,6 +139,7 @@ impl Table {
         self.is_retired.store(true, SeqCst);
     }
 
+    #[inline]
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }

@@ -36,6 +36,7 @@ impl Change {
 impl Table {
     /// Notes the end of a write, with its [`Change::sums`]. Its blocks have no checksums after a failure, or if it has changed
     /// only a part of a block.
+    #[inline]
     pub(in crate::mirror) fn note_write(
         &self,
         range: &Range<u64>,
@@ -53,6 +54,7 @@ impl Table {
     }
 
     /// Whether writes have to call [`Mirror::slow_down`].
+    #[inline]
     pub(in crate::mirror) fn is_crowded(&self) -> bool {
         self.pressure() >= Pressure::Delay
     }

@@ -180,6 +180,7 @@ impl AtomicRegions {
         }
     }
 
+    #[inline]
     pub fn get(&self, region: u32) -> bool {
         self.words
             .get(region as usize / 64)

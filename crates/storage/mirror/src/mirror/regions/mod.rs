@@ -113,6 +113,7 @@ impl Slot {
     }
 
     /// Whether writes to the region must go to it. The order of the loads matters: see the text of the module.
+    #[inline]
     pub(super) fn takes_writes(&self, region: u32) -> bool {
         self.is_leaving()
             || self.copying.get(region)

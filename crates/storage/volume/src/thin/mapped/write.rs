@@ -54,6 +54,7 @@ pub(super) struct Change {
 }
 
 impl Change {
+    #[inline]
     fn data_of(&self, data: &Bytes, part: &Range<u64>) -> Bytes {
         data.slice((part.start - self.bytes.start) as usize..(part.end - self.bytes.start) as usize)
     }
