@@ -25,7 +25,7 @@ fn passes(seed: u64, script: Script) -> Outcome<Report> {
 
 fn failover() -> Script {
     let case = CASES.iter().find(|it| it.name == "fence-in-a-failover");
-    Script::Case(case.unwrap())
+    Script::Case(case.expect("a case of this name"))
 }
 
 #[test]
