@@ -6,6 +6,9 @@ use anyhow::{Context as _, Result};
 use tools::checkout;
 use tools::process::{command, run, run_within};
 
+/// The commit of the last release.
+pub const LAST: &str = "ac2e18be";
+
 /// The program of a commit. It is built from the repository's history once, and kept in cargo's target folder.
 ///
 /// # Errors

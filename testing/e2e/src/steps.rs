@@ -98,6 +98,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("platforms", servers::platforms::run),
     ("servers-many", servers::run_many),
     ("servers-upgrade", servers::run_upgrade),
+    ("servers-downgrade", servers::run_downgrade),
     ("servers-linux", servers::run_linux),
     ("servers-paths", servers::run_paths),
     ("servers-multipath", servers::run_multipath),

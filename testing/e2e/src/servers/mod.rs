@@ -42,7 +42,7 @@ pub use self::linux::run as run_linux;
 pub(crate) use self::paths::Client;
 pub use self::paths::{run as run_paths, run_linux as run_multipath};
 use self::round::{Measured, Trial};
-pub use self::upgrade::run as run_upgrade;
+pub use self::upgrade::{round_trip::run as run_downgrade, run as run_upgrade};
 pub use self::way_back::run as run_ways_back;
 use crate::context::Context;
 use crate::heads::guest::TARGET;

@@ -45,17 +45,17 @@ impl Lab {
     /// On the server `on`, adds a new file of another server as its first device.
     pub fn add_device_of(&self, on: usize, server: usize) -> Result<()> {
         let name = format!("{}1", NAMES[server]);
-        self.add_disk(on, server, &name)
+        self.add_disk(on, server, &name, DEVICE_MIB)
     }
 
     /// On the server `on`, adds a new disk of `server`.
-    fn add_disk(&self, on: usize, server: usize, name: &str) -> Result<()> {
-        let (mut add, size) = (vec!["device", "add", name], format!("{DEVICE_MIB}M"));
+    pub fn add_disk(&self, on: usize, server: usize, name: &str, size_mib: u64) -> Result<()> {
+        let (mut add, size) = (vec!["device", "add", name], format!("{size_mib}M"));
         let file = self.machines[server].path(&format!("{name}.img"));
         let path = match (&self.disks, &self.loops) {
-            (Some(disks), _) => disks.plug(server, DEVICE_MIB)?,
+            (Some(disks), _) => disks.plug(server, size_mib)?,
             (None, Some(loops)) => {
-                let disk = LoopDevice::create(&file, DEVICE_MIB)?;
+                let disk = LoopDevice::create(&file, size_mib)?;
                 let path = disk.path().to_owned();
                 loops
                     .lock()
@@ -80,7 +80,7 @@ impl Lab {
     pub fn add_first_devices(&self) -> Result<()> {
         ["a1", "a2", "a3"]
             .iter()
-            .try_for_each(|name| self.add_disk(A, A, name))
+            .try_for_each(|name| self.add_disk(A, A, name, DEVICE_MIB))
     }
 
     /// The second server with its device, the witness, and the pool's address.

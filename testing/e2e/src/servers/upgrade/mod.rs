@@ -1,5 +1,10 @@
 //! A pool of two servers and a witness is upgraded from a released version, one machine at a time, while a guest writes.
 
+mod contents;
+pub mod round_trip;
+
+use std::path::Path;
+
 use anyhow::{Context as _, Result, ensure};
 use tools::daemon::Daemon;
 
@@ -10,8 +15,8 @@ use super::with_qemu;
 use crate::context::Context;
 use crate::heads::network::POOL_ADDRESS;
 
-/// Version 0.2.0, and the first version with pools of local disks. `RINGFENCE_FAULTS` selects among them.
-const RELEASED: [&str; 2] = ["6677d630", "00fb285"];
+/// The versions with pools of local disks. `RINGFENCE_FAULTS` selects among them.
+const RELEASED: [&str; 3] = ["ac2e18be", "6677d630", "00fb285"];
 
 /// The upgrade in two orders. In each, the servers have different versions while they switch and fail.
 ///
@@ -25,22 +30,47 @@ pub fn run(context: &Context) -> Result<String> {
     }
     Ok(format!(
         "upgraded from {} in two orders",
-        commits.join(" and ")
+        commits.join(", ")
     ))
 }
 
 fn run_from(context: &Context, commit: &str) -> Result<()> {
-    let released = Context::new(Some(context.seed), context.target_kind)?;
-    released.use_binary(&crate::released::binary(commit)?)?;
+    let program = crate::released::binary(commit)?;
     for (name, order) in [("witness-first", [2, 1, 0]), ("witness-last", [0, 1, 2])] {
-        let lab = Lab::start(&released, name)?;
-        lab.set_up().with_context(|| lab.logs())?;
-        with_qemu(&lab, "write", POOL_ADDRESS)?;
-        let mut trial = Trial::begin(lab, context.seed)?;
-        let upgraded = upgrade(context, &mut trial, order);
-        upgraded.with_context(|| format!("{name}\n{}", trial.lab.logs()))?;
-        trial.guest.end()?;
+        with_released_pool(context, &program, name, |trial| {
+            upgrade(context, trial, order)
+        })?;
     }
+    Ok(())
+}
+
+/// Sets a pool up with a released program, and runs `test` while a guest writes.
+fn with_released_pool(
+    context: &Context,
+    program: &Path,
+    name: &str,
+    test: impl FnOnce(&mut Trial) -> Result<()>,
+) -> Result<()> {
+    let released = Context::new(Some(context.seed), context.target_kind)?;
+    released.use_binary(program)?;
+    let lab = Lab::start(&released, name)?;
+    lab.set_up().with_context(|| lab.logs())?;
+    with_qemu(&lab, "write", POOL_ADDRESS)?;
+    let mut trial = Trial::begin(lab, context.seed)?;
+    test(&mut trial).with_context(|| format!("{name}\n{}", trial.lab.logs()))?;
+    trial.guest.end().map(drop)
+}
+
+/// The daemon of a machine runs this program.
+fn check_program(lab: &Lab, machine: usize, program: &Path) -> Result<()> {
+    let pid = lab.machines[machine].pid().context("a running daemon")?;
+    let runs = std::fs::read_link(format!("/proc/{pid}/exe"))?;
+    ensure!(
+        runs == program.canonicalize()?,
+        "{} runs {}",
+        NAMES[machine],
+        runs.display()
+    );
     Ok(())
 }
 
@@ -79,16 +109,7 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             }
         }
         trial.lab.has_mixed_versions = upgraded_servers == 1;
-        let pid = trial.lab.machines[machine]
-            .pid()
-            .context("a running daemon")?;
-        let runs = std::fs::read_link(format!("/proc/{pid}/exe"))?;
-        ensure!(
-            runs == binary.canonicalize()?,
-            "{} runs {}",
-            NAMES[machine],
-            runs.display()
-        );
+        check_program(&trial.lab, machine, binary)?;
     }
     ensure!(
         has_transferred,
@@ -101,38 +122,40 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
 fn transfer_through_standby(lab: &Lab, roles: Roles) -> Result<()> {
     let (active, standby) = (&lab.machines[roles.head], &lab.machines[roles.standby]);
     let image = standby.path("sent.qcow2").to_string_lossy().into_owned();
-    let raw = |on: &Daemon, snapshot: &str| -> Result<Vec<u8>> {
-        let file = on.path("sent.raw");
-        on.cli_ok(&[
-            "snapshot",
-            "send",
-            snapshot,
-            "--format",
-            "raw",
-            &file.to_string_lossy(),
-        ])?;
-        let data = std::fs::read(&file)?;
-        std::fs::remove_file(file)?;
-        Ok(data)
-    };
     standby.cli_ok(&["snapshot", "create", "fenced@sent"])?;
     standby.cli_ok(&["snapshot", "send", "fenced@sent", &image])?;
     standby.cli_ok(&["snapshot", "receive", "received", &image])?;
-    let original = raw(active, "fenced@sent")?;
+    let original = raw_image(active, "fenced@sent")?;
     ensure!(
         original.contains(&0x5a),
         "the snapshot lacks the data of the guest"
     );
     ensure!(
-        raw(standby, "fenced@sent")? == original,
+        raw_image(standby, "fenced@sent")? == original,
         "the standby sends other data"
     );
     ensure!(
-        raw(active, "received@sent")? == original,
+        raw_image(active, "received@sent")? == original,
         "the received volume has other data"
     );
     standby.cli_ok(&["snapshot", "delete", "fenced,received@sent"])?;
     standby
         .cli_ok(&["volume", "delete", "received", "--yes"])
         .map(drop)
+}
+
+/// The data of a snapshot.
+fn raw_image(on: &Daemon, snapshot: &str) -> Result<Vec<u8>> {
+    let file = on.path("sent.raw");
+    on.cli_ok(&[
+        "snapshot",
+        "send",
+        snapshot,
+        "--format",
+        "raw",
+        &file.to_string_lossy(),
+    ])?;
+    let data = std::fs::read(&file)?;
+    std::fs::remove_file(file)?;
+    Ok(data)
 }
