@@ -145,9 +145,7 @@ fn with_headlines(mut readme: String, page: &str) -> Result<String> {
         .map(|(count, own)| "†".repeat(count) + " " + own + "\n")
         .collect();
     let table = markdown::table(&COLUMNS, rows);
-    let text = format!(
-        "{table}\nHigher is better. Each row shows the fastest peer that was measured.\n{hardware}\n{note}"
-    );
+    let text = format!("{table}\nHigher is better.\n{hardware}\n{note}");
     markdown::replace(&mut readme, HEADLINE, &text).context(README)?;
     Ok(readme)
 }

@@ -5,6 +5,8 @@ use clap::ValueEnum;
 /// In the order in which they run: those that the README shows come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
+    /// Two servers on files in memory, compared with SPDK's RAID-1 over NVMe/TCP (--spdk)
+    Raid,
     /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
     Floor,
     /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
@@ -25,8 +27,6 @@ pub enum Part {
     Memory,
     /// Two servers and a witness, compared with a single server. Requires root
     Servers,
-    /// Two servers on files in memory, compared with SPDK's RAID-1 over NVMe/TCP (--spdk)
-    Raid,
     /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
     Snapshots,
     /// Thin volumes, compared with thick ones, with SPDK (--spdk) and with qcow2
@@ -57,7 +57,7 @@ pub enum Part {
     Failover,
     /// A new volume of 1 TiB on a slow disk, and a clone of 4 TiB with little data. Requires root
     Large,
-    /// Volumes without snapshots, compared with the last release. It builds that one, and runs only when it is named
+    /// I/O, a fence, a resync and a failover, compared with the last release, which it builds. Runs only when it is named
     Release,
     /// The web UI in Chromium, with 10,000 volumes. Runs only when it is named
     Web,
@@ -133,46 +133,36 @@ pub struct Headline {
     pub name: &'static str,
 }
 
-pub const HEADLINES: [Headline; 9] = [
+pub const HEADLINES: [Headline; 7] = [
     Headline {
-        part: Part::Floor,
-        row: "files, 4 KiB writes, depth 1, IOPS",
-        name: "default volume on two servers, 4 KiB writes, depth 1, IOPS",
+        part: Part::Raid,
+        row: "two servers in memory, 4 KiB writes, depth 32, IOPS",
+        name: "two servers in memory, 4 KiB writes, depth 32, IOPS",
+    },
+    Headline {
+        part: Part::Raid,
+        row: "two servers in memory, 256 KiB writes, depth 8, IOPS",
+        name: "two servers in memory, 256 KiB writes, depth 8, IOPS",
     },
     Headline {
         part: Part::Floor,
         row: "files, 4 KiB writes, depth 32, IOPS",
-        name: "default volume on two servers, 4 KiB writes, depth 32, IOPS",
-    },
-    Headline {
-        part: Part::Floor,
-        row: "files, 256 KiB writes, depth 8, IOPS",
-        name: "default volume on two servers, 256 KiB writes, depth 8, IOPS",
+        name: "two servers on a disk, 4 KiB writes, depth 32, IOPS",
     },
     Headline {
         part: Part::Cached,
         row: "random 4 KiB reads, depth 32, IOPS",
-        name: "cached 4 KiB reads, depth 32, IOPS",
-    },
-    Headline {
-        part: Part::Cached,
-        row: "random 4 KiB writes, depth 32, IOPS",
-        name: "cached 4 KiB writes, depth 32, IOPS",
+        name: "one copy in memory, 4 KiB reads, depth 32, IOPS",
     },
     Headline {
         part: Part::Direct,
         row: "random 4 KiB reads, depth 1, IOPS",
-        name: "4 KiB reads from a disk, depth 1, IOPS",
+        name: "one copy on a disk, 4 KiB reads, depth 1, IOPS",
     },
     Headline {
         part: Part::Durable,
         row: "4 KiB writes, depth 32, IOPS",
-        name: "durable 4 KiB writes, depth 32, IOPS",
-    },
-    Headline {
-        part: Part::Floor,
-        row: "PREEMPT on one server, per second",
-        name: "durable PREEMPTs per second",
+        name: "one copy on a disk, durable 4 KiB writes, depth 32, IOPS",
     },
     Headline {
         part: Part::Fence,
