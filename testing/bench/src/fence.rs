@@ -131,10 +131,7 @@ fn rates(
     let program = std::env::current_exe()?;
     plan.in_turn(3 + usize::from(spdk.is_some()), |side| {
         match (side, &spdk) {
-            (0, _) => {
-                let rate = rate(&mut ours, |_| fence_victim(&daemon))?;
-                daemon.cli_ok(&["unfence", "d", "victim"]).map(|_| rate)
-            }
+            (0, _) => rate_of_ringfence(&daemon, &mut ours),
             (1, _) => rate(&mut on_tgt, |pair| {
                 pair.luns.iter().try_for_each(|lun| {
                     let mut once = std::process::Command::new(&program);
@@ -146,6 +143,44 @@ fn rates(
             _ => rate(&mut on_tgt, Pair::preempt),
         }
     })
+}
+
+/// The time of a fence on 1,000 volumes, compared with the release `commit`.
+///
+/// # Errors
+/// When a daemon refuses.
+pub fn beside_release(
+    folder: &Path,
+    binaries: [&Path; 2],
+    commit: &str,
+    plan: &Plan,
+) -> Result<Option<Row>> {
+    let number = u16::try_from(plan.scaled(1000))?;
+    let measure = format!("a fence on {} volumes, ms", grouped(number.into()));
+    if !plan.wants(&measure) {
+        return Ok(None);
+    }
+    eprintln!("{measure}");
+    let mut sides = Vec::new();
+    for (binary, name) in binaries.into_iter().zip(["fence", "released-fence"]) {
+        let (daemon, luns) = ringfence(&folder.join(name), binary, number)?;
+        sides.push((
+            [Pair::new(daemon.portals()[0], daemon.name(), luns, 1)?],
+            daemon,
+        ));
+    }
+    let times = plan.in_turn(2, |side| {
+        let (pairs, daemon) = &mut sides[side];
+        Ok(1000.0 * f64::from(number) / rate_of_ringfence(daemon, pairs)?)
+    })?;
+    Ok(Some(
+        Row::beside(&measure, &times[0], commit, &times[1]).with_bar(Bar::RatioAtMost(1.2)),
+    ))
+}
+
+fn rate_of_ringfence(daemon: &Ringfence, pairs: &mut [Pair]) -> Result<f64> {
+    let rate = rate(pairs, |_| fence_victim(daemon))?;
+    daemon.cli_ok(&["unfence", "d", "victim"]).map(|_| rate)
 }
 
 pub fn lun(number: u64) -> Result<Lun> {

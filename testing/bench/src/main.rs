@@ -154,7 +154,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     packages::ensure_installed()?;
     let binary = match &arguments.binary {
         Some(binary) => std::path::absolute(binary)?,
-        None => checkout::build_shipped()?,
+        None => checkout::build_release()?,
     };
     // Not the temporary folder, which may be in memory.
     let disk = checkout::target_folder()?;
@@ -348,7 +348,7 @@ fn measure(arguments: &Arguments, part: Part, disk: &Path, binary: &Path) -> Res
         Part::Release => {
             let released = match &arguments.released {
                 Some(program) => std::path::absolute(program)?,
-                None => e2e::released::optimized_binary(release::COMMIT)?,
+                None => e2e::released::optimized_binary(e2e::released::LAST)?,
             };
             release::measure(memory, disk, binary, &released, plan)
         }

@@ -4,20 +4,19 @@
 use std::path::Path;
 
 use anyhow::Result;
+use e2e::released::LAST;
 use e2e::targets::ringfence::Ringfence;
 use e2e::targets::{Target, loopback_portals};
 
 use crate::data_path::WORKLOADS;
+use crate::fence;
 use crate::load::{self, Subject};
 use crate::pinned::{self, Client, OVERHEAD_MIB, SPAN_MIB};
 use crate::plan::Plan;
-use crate::servers::{in_memory, scattered};
+use crate::servers::{in_memory, recovery, scattered};
 use crate::session::Pattern;
 use crate::table::{Bar, Row};
 use crate::volumes::{add_direct_device, create_volume};
-
-/// The last release.
-pub const COMMIT: &str = "6677d630";
 
 /// Measures in alternating runs: a cached volume in memory, and a durable one with two copies on the disk.
 ///
@@ -75,20 +74,27 @@ pub fn measure(
                 Ok(sample.per_second)
             })?;
             rows.push(
-                Row::beside(&measure, &rates[0], COMMIT, &rates[1]).with_bar(Bar::NotClearlyWorse),
+                Row::beside(&measure, &rates[0], LAST, &rates[1]).with_bar(Bar::NotClearlyWorse),
             );
         }
     }
     rows.extend(in_memory::beside_release(
         memory,
         [binary, released],
-        COMMIT,
+        LAST,
         plan,
     )?);
     rows.extend(scattered::beside_release(
         disk,
         [binary, released],
-        COMMIT,
+        LAST,
+        plan,
+    )?);
+    rows.extend(fence::beside_release(disk, [binary, released], LAST, plan)?);
+    rows.extend(recovery::beside_release(
+        disk,
+        [binary, released],
+        LAST,
         plan,
     )?);
     Ok(rows)

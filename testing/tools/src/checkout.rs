@@ -114,11 +114,11 @@ pub fn build_simulation() -> Result<PathBuf> {
     Ok(build_programs("simulation", None, &["simulation"], &[])?.join("simulation"))
 }
 
-/// Builds ringfence as it is shipped; gives its path.
+/// Builds ringfence as `cargo install` does; gives its path.
 ///
 /// # Errors
 /// When it does not compile.
-pub fn build_shipped() -> Result<PathBuf> {
+pub fn build_release() -> Result<PathBuf> {
     let build = ["build", "-q", "--locked", "--release", "--bin=ringfence"];
     run_within(&mut cargo(&build), CARGO_LIMIT)?;
     let path = target_folder()?.join("release/ringfence");
@@ -126,7 +126,7 @@ pub fn build_shipped() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Builds ringfence as it is shipped, but with nothing counted; gives its path in `folder`.
+/// Builds ringfence as `cargo install` does, but with nothing counted; gives its path in `folder`.
 ///
 /// # Errors
 /// When it does not compile.
@@ -140,7 +140,7 @@ pub fn build_uncounted(folder: &Path) -> Result<PathBuf> {
     run_within(&mut build, CARGO_LIMIT)?;
     let path = folder.join("ringfence-uncounted");
     std::fs::copy(target_folder()?.join("release/ringfence"), &path)?;
-    // Its place is that of what is shipped.
-    build_shipped()?;
+    // That build has replaced the usual program.
+    build_release()?;
     Ok(path)
 }

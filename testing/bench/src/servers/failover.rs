@@ -122,17 +122,12 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
     fill_table(&pools[0], luns[0], size_mib)?;
     let mut chunks = 0..;
     let times = plan.in_turn(2, |side| {
-        let (pool, lun) = (&mut pools[side], luns[side]);
-        pool.wait_until_well()?;
         // No guest has written this chunk since the last snapshot, so its old data must be saved.
-        let chunk = chunks.next().unwrap_or_default();
-        let begun = Instant::now();
-        pool.kill_head()?;
-        write_until_served(pool, lun, chunk)?;
-        let taken = begun.elapsed();
-        pool.start_standby()?;
-        pool.wait_until_well()?;
-        Ok(milliseconds(taken))
+        failover_ms(
+            &mut pools[side],
+            luns[side],
+            chunks.next().unwrap_or_default(),
+        )
     })?;
     // A pool that gives its snapshots up has nothing to wait for.
     let snapshots = pools[0].head().cli_json(&["snapshot", "list"])?;
@@ -160,6 +155,18 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
         Row::alone(&format!("time that {saved} add to it, ms"), &added)
             .with_bar(Bar::AtMost(1000.0)),
     ])
+}
+
+/// Kills the active server. Returns the time until the other one has acknowledged a write to this chunk.
+pub(super) fn failover_ms(pool: &mut Pool, lun: Lun, chunk: u64) -> Result<f64> {
+    pool.wait_until_well()?;
+    let begun = Instant::now();
+    pool.kill_head()?;
+    write_until_served(pool, lun, chunk)?;
+    let taken = begun.elapsed();
+    pool.start_standby()?;
+    pool.wait_until_well()?;
+    Ok(milliseconds(taken))
 }
 
 /// Overwrites the whole volume with zeroes after each snapshot. A saved chunk of zeroes has an entry in the table like any

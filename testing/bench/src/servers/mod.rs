@@ -7,6 +7,7 @@ pub mod floor;
 pub mod in_memory;
 mod lease;
 mod pool;
+pub mod recovery;
 pub mod scattered;
 pub mod tables;
 

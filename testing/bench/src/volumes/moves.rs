@@ -58,6 +58,33 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Fails a device while `write` runs. Returns the time from its return until its copy of `volume` is current.
+///
+/// # Errors
+/// When the daemon refuses a command, or the resync does not end.
+pub fn time_resync(
+    daemon: &Ringfence,
+    volume: &str,
+    device: &str,
+    write: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
+    daemon.cli_ok(&["device", "fail", device])?;
+    write()?;
+    let begun = Instant::now();
+    daemon.cli_ok(&["device", "online", device])?;
+    // `wait_for` asks ever more rarely, which would add up to a tenth to the time.
+    let mut control = Control::connect(daemon)?;
+    while control.ask(&json!({"op": "volume-show", "name": volume}))?["volume"]["health"] != "good"
+    {
+        ensure!(
+            begun.elapsed() < LIMIT,
+            "the resynchronization does not end"
+        );
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(begun.elapsed())
+}
+
 /// The first three rows of [`measure`], for a daemon that has the devices `a` and `b`.
 ///
 /// # Errors
@@ -161,22 +188,7 @@ impl<'a> World<'a> {
         let add = ["volume", "add-mirror", "moves", "--on", on];
         run_within(&mut self.daemon.cli(&add), LIMIT)?;
         let added = begun.elapsed();
-        self.daemon.cli_ok(&["device", "fail", on])?;
-        self.fill()?;
-        let begun = Instant::now();
-        self.daemon.cli_ok(&["device", "online", on])?;
-        // `wait_for` asks ever more rarely, which would add up to a tenth to the time.
-        let mut control = Control::connect(self.daemon)?;
-        while control.ask(&json!({"op": "volume-show", "name": "moves"}))?["volume"]["health"]
-            != "good"
-        {
-            ensure!(
-                begun.elapsed() < LIMIT,
-                "the resynchronization does not end"
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        let resynchronized = begun.elapsed();
+        let resynchronized = time_resync(self.daemon, "moves", on, || self.fill())?;
         let remove = ["volume", "remove-mirror", "moves", "--on", on];
         self.daemon.cli_ok(&remove)?;
         self.wait_for_room()?;
