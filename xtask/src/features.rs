@@ -9,7 +9,8 @@ use tools::process::run;
 /// Each crate that cargo builds with these options, as `NAME VERSION: FEATURES`.
 fn built(options: &[&str]) -> Result<BTreeSet<String>> {
     let mut tree = cargo(&["tree", "--locked", "--prefix=none", "--format={p}: {f}"]);
-    let tree = run(tree.args(options))?;
+    // Without a target, the tree merges a crate of the macros with that of the programs, and hides the dependencies of one.
+    let tree = run(tree.arg("--target=host-tuple").args(options))?;
     let lines = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(lines.map(str::to_owned).collect())
 }
