@@ -4,7 +4,7 @@ use serde_json::Value;
 use tools::daemon::Daemon;
 
 use super::{log_in_at, lun_of, namespaces, record, still_said};
-use crate::common::{text, wait_until};
+use crate::common::text;
 
 const FOLDER: &str = "/srv/ringfence-released/large";
 const LINK_PORT: u16 = 13300;
@@ -34,11 +34,7 @@ fn in_namespaces() {
 
 /// Compares the pool with `snap.json`, as soon as this server serves it. Returns the written blocks and the snapshot.
 fn check(server: &Daemon, port: u16, said: &Value) -> Vec<Vec<u8>> {
-    wait_until("the server is active", || {
-        server
-            .cli_json(&["status"])
-            .is_ok_and(|it| it["reactors"] == 1)
-    });
+    super::namespaces::await_active(server);
     let json = |line: &[&str]| server.cli_json(line).unwrap();
     let same = |then: &Value, now: &Value, fields: &str| {
         for field in fields.split(' ') {

@@ -61,3 +61,12 @@ pub(super) fn wait_until_redundant(server: &Daemon) -> (Value, Value) {
         is_ready.then_some((listed, volumes))
     })
 }
+
+/// Waits until a server is the active one. A standby has no reactors.
+pub(super) fn await_active(server: &Daemon) {
+    crate::common::wait_until("the server is active", || {
+        server
+            .cli_json(&["status"])
+            .is_ok_and(|it| it["reactors"] == 1)
+    });
+}

@@ -4,7 +4,7 @@ use serde_json::Value;
 use tools::daemon::Daemon;
 
 use super::{check_records, log_in_at, namespaces, still_said};
-use crate::common::{wait_for, wait_until};
+use crate::common::wait_for;
 
 /// The sample names its disks by paths below this folder, and its machines by fixed ports.
 const FOLDER: &str = "/srv/ringfence-released/servers";
@@ -66,11 +66,7 @@ fn in_namespaces() {
 
     machines[serving].kill().unwrap();
     let other = &machines[1 - serving];
-    wait_until("the failover", || {
-        other
-            .cli_json(&["status"])
-            .is_ok_and(|status| status["reactors"] == 1)
-    });
+    super::namespaces::await_active(other);
     check(other, 1 - serving);
     assert_eq!(
         other.cli_json(&["snapshot", "list"]).unwrap()[0]["state"],

@@ -119,11 +119,7 @@ fn in_namespaces() {
 
     namespaces::wait_until_redundant(&servers[0]);
     servers[active].kill().unwrap();
-    wait_until("the failover", || {
-        servers[1 - active]
-            .cli_json(&["status"])
-            .is_ok_and(|it| it["reactors"] == 1)
-    });
+    super::namespaces::await_active(&servers[1 - active]);
     check(&servers, 1 - active);
 
     // The second site has the old version's recovery point, and this version's increment on top of it.
