@@ -375,7 +375,7 @@ struct Only<'a>(&'a Cell<bool>);
 impl<'a> Only<'a> {
     #[inline]
     fn enter(flag: &'a Cell<bool>) -> Option<Self> {
-        (!flag.replace(true)).then_some(Self(flag))
+        (!flag.replace(true)).then(|| Self(flag))
     }
 }
 
@@ -416,5 +416,19 @@ impl Drop for Keep<'_> {
         if let Some(operation) = self.operation.take() {
             self.stream.orphan.replace(Some(operation));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_call_leaves_the_flag_of_the_running_one() {
+        let flag = Cell::new(false);
+        let first = Only::enter(&flag);
+        assert!(first.is_some() && Only::enter(&flag).is_none() && flag.get());
+        drop(first);
+        assert!(!flag.get());
     }
 }
