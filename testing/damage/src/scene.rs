@@ -63,8 +63,8 @@ pub trait Scene {
     fn is_guest_data(&self, record: &VolumeRecord, offset_bytes: u64, block: &[u8]) -> bool;
     /// Whether the pool may have failed to read a disk lately.
     fn may_be_unreadable(&self, disk: usize) -> bool;
-    /// Whether the active server lends this disk, and remembers the block at this offset of it as unchanged.
-    fn is_unchanged(&self, _disk: usize, _offset_bytes: u64) -> bool {
+    /// Whether the active server lends this disk, and remembers the block at this offset of it.
+    fn is_remembered(&self, _disk: usize, _offset_bytes: u64) -> bool {
         false
     }
     /// Whether faults may strike now.

@@ -246,9 +246,9 @@ pub enum PoolEvent {
     MetadataRepaired {
         /// The device it is on.
         device: String,
-        /// `label`, `configuration`, `keys` or `quorum region`.
+        /// `label`, `configuration`, `keys`, `region log` or `quorum region`.
         what: String,
-        /// The volume of the keys.
+        /// The volume of the keys or the log.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         volume: Option<String>,
         /// The first problem that was found.
@@ -390,7 +390,7 @@ pub enum PoolEvent {
     },
     /// The data that was being written before a crash or a failover is settled. Those writes explain the blocks that are listed,
     /// but damage to them cannot be ruled out.
-    #[display("{volume}: settled after interrupted writes; {} got new checksums, and the copies differed in {}: {}", HumanSize(*accepted_bytes), HumanSize(*differing_bytes), DamagedRange::list(ranges))]
+    #[display("{volume}: settled after interrupted writes; {} got new checksums, and the copies differed in {}: {}{}", HumanSize(*accepted_bytes), HumanSize(*differing_bytes), DamagedRange::list(ranges), saved.iter().flat_map(|file| ["; a replaced block was saved in ", file]).collect::<String>())]
     BlocksSettled {
         /// The volume, snapshot store or slab that has the blocks.
         volume: String,
@@ -400,6 +400,9 @@ pub enum PoolEvent {
         differing_bytes: u64,
         /// The first ranges, in the addresses of the volumes and snapshots that read them.
         ranges: Vec<DamagedRange>,
+        /// The files on the active server with the blocks that a returning copy has replaced.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        saved: Vec<String>,
     },
     /// No copy has the checksums of some data any more. The data stays readable, and a job computes its checksums again.
     #[display("{volume}: {} are UNPROTECTED, because their checksums are lost", HumanSize(*size_bytes))]

@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::machine::Machine;
-use crate::unchanged::Moment;
+use crate::write_memory::{Moment, Recalled};
 use crate::{Batched, ContentCheck};
 
 /// The unit in which a device may tear a write, in bytes.
@@ -224,7 +224,7 @@ pub trait BlockDevice: Send + Sync + 'static {
     ) -> impl Future<Output = io::Result<Allocation>>;
 
     /// Tells the other server that lends this disk which ranges had their checksums stored at a moment, and returns the present
-    /// moment. There are at most [`VOUCHED_RANGES_MAX`](crate::VOUCHED_RANGES_MAX) ranges. See [`Unchanged`](crate::Unchanged).
+    /// moment. There are at most [`VOUCHED_RANGES_MAX`](crate::VOUCHED_RANGES_MAX) ranges. See [`crate::WriteMemory`].
     ///
     /// # Errors
     /// `Unsupported`: no other server remembers the writes to this disk.
@@ -236,10 +236,8 @@ pub trait BlockDevice: Send + Sync + 'static {
         std::future::ready(Err(io::ErrorKind::Unsupported.into()))
     }
 
-    /// Whether this server lends the disk, and has seen no write to a range since another one [vouched](Self::vouch) for it.
-    fn is_unchanged(&self, _offset_bytes: u64, _length_bytes: u64) -> bool {
-        false
-    }
+    /// If this server lends the disk, it fills in what it remembers of the blocks of 4 KiB from `offset_bytes` on.
+    fn recall(&self, _offset_bytes: u64, _blocks: &mut [Recalled]) {}
 
     /// Operations that were given to the device and have not ended, those whose futures were dropped included: as long
     /// as there are any, what they were to write may still land. Never too small.

@@ -9,6 +9,7 @@
 pub mod answer;
 mod batch;
 mod bytes;
+mod checksum;
 mod clock;
 mod device;
 mod group_flush;
@@ -19,11 +20,12 @@ mod ranges;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod taken;
-mod unchanged;
+mod write_memory;
 
 pub use batch::{BATCH_MAX, Batched, Data};
 pub use buffers::zeroed as aligned_buffer;
 pub use bytes::{first_difference, is_zero};
+pub use checksum::checksum;
 pub use clock::{Clock, TimeSource, Wait};
 pub use device::{
     Allocation, Below, BlockDevice, Condition, IO_ALIGNMENT_BYTES, Place, Room, SECTOR_BYTES,
@@ -34,4 +36,4 @@ pub use identity::{Changed, ContentCheck};
 pub use machine::{Disconnected, Machine};
 pub use ranges::Ranges;
 pub use taken::Taken;
-pub use unchanged::{Moment, Unchanged, VOUCHED_RANGES_MAX};
+pub use write_memory::{Changing, Left, Moment, Recalled, VOUCHED_RANGES_MAX, WriteMemory};

@@ -7,6 +7,7 @@ mod assemble;
 mod audit;
 mod certificates;
 mod credentials;
+mod displaced;
 mod domains;
 mod identity;
 mod listeners;

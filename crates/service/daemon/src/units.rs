@@ -66,6 +66,10 @@ impl Units {
             Arc::clone(&audit),
         );
         serving.serve_all()?;
+        let reports = pool.keeper().reports();
+        reports
+            .save_block
+            .get_or_init(|| crate::displaced::saver(this_server.state));
         this_server.threads.start_keeper(pool);
         Ok(Self {
             audit,

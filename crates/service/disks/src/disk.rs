@@ -12,7 +12,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use block::{Allocation, BlockDevice, Condition, ContentCheck, Machine, Moment, Taken, Written};
+use block::{
+    Allocation, BlockDevice, Condition, ContentCheck, Machine, Moment, Recalled, Taken, Written,
+};
 use bytes::{Bytes, BytesMut};
 use iscsi_disk::IscsiDisk;
 use links::LentDisk;
@@ -28,10 +30,6 @@ const CONFLICT: i32 = Errno::BADE.raw_os_error();
 
 /// What it is.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "there are few disks, and most are files"
-)]
 enum Medium {
     /// A file or block device.
     File(FileDevice),
@@ -143,8 +141,8 @@ impl BlockDevice for Disk {
         each!(self, disk => disk.vouch(since, ranges).await)
     }
 
-    fn is_unchanged(&self, offset_bytes: u64, length_bytes: u64) -> bool {
-        each!(self, disk => disk.is_unchanged(offset_bytes, length_bytes))
+    fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
+        each!(self, disk => disk.recall(offset_bytes, blocks));
     }
 
     async fn read(&self, offset_bytes: u64, buf: BytesMut) -> (io::Result<()>, BytesMut) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use block::{Allocation, BlockDevice, Condition, Disconnected, Machine, Moment, Written};
+use block::{Allocation, BlockDevice, Condition, Disconnected, Machine, Moment, Recalled, Written};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
@@ -406,12 +406,11 @@ impl BlockDevice for LentDisk {
         }
     }
 
-    fn is_unchanged(&self, offset_bytes: u64, length_bytes: u64) -> bool {
-        match &self.way {
-            Way::Local(local) => local
-                .open()
-                .is_ok_and(|disk| disk.unchanged.contains(offset_bytes, length_bytes)),
-            Way::Remote(_) => false,
+    fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
+        if let Way::Local(local) = &self.way
+            && let Ok(disk) = local.open()
+        {
+            disk.memory.recall(offset_bytes, blocks);
         }
     }
 

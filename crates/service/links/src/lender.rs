@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
-use block::{BlockDevice, Moment, Taken, Unchanged};
+use block::{BlockDevice, Changing, Left, Moment, Taken, WriteMemory};
 use parking_lot::Mutex;
 use reactor::FileDevice;
 use uuid::Uuid;
@@ -42,7 +42,7 @@ pub(crate) struct Disk {
     pub(crate) file: FileDevice,
     pub(crate) opening: Uuid,
     /// It sees each change of the content, through [`Admitted::changing`].
-    pub(crate) unchanged: Unchanged,
+    pub(crate) memory: WriteMemory,
     /// What was opened. A disk may appear or be swapped between a look at its path and the opening.
     /// It is dropped after the file, and so shows when that is closed.
     node: Arc<[u64; 3]>,
@@ -66,19 +66,29 @@ pub(crate) struct Writer {
 }
 
 /// A write that was admitted. A take waits until it is dropped.
-pub(crate) struct Admitted<'a>(&'a Disk);
+pub(crate) struct Admitted<'a> {
+    disk: &'a Disk,
+    change: Option<Changing<'a>>,
+}
 
 impl Admitted<'_> {
     /// Notes which bytes the write changes. It must be called before the I/O begins.
-    pub(crate) fn changing(self, offset_bytes: u64, length_bytes: u64) -> Self {
-        self.0.unchanged.note_write(offset_bytes, length_bytes);
+    pub(crate) fn changing(mut self, offset_bytes: u64, length_bytes: u64) -> Self {
+        self.change = Some(self.disk.memory.begin_change(offset_bytes, length_bytes));
         self
+    }
+
+    /// Ends a write that has succeeded, and remembers its content for a takeover.
+    pub(crate) fn remember(mut self, left: Left<'_>) {
+        if let Some(change) = self.change.take() {
+            change.remember(left);
+        }
     }
 }
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        self.0.writing.fetch_sub(1, SeqCst);
+        self.disk.writing.fetch_sub(1, SeqCst);
     }
 }
 
@@ -278,7 +288,7 @@ impl Lender {
         let disk = Arc::new(Disk {
             file,
             opening,
-            unchanged: Unchanged::new(Moment(opening.as_u64_pair().1)),
+            memory: WriteMemory::new(Moment(opening.as_u64_pair().1)),
             node: Arc::new(node),
             is_suspect: AtomicBool::new(false),
             is_replaced: AtomicBool::new(false),
@@ -371,7 +381,7 @@ impl Lender {
     /// the take waits for the write, or the write is refused.
     pub(crate) fn admit<'a>(&self, disk: &'a Disk, writer: Writer) -> io::Result<Admitted<'a>> {
         disk.writing.fetch_add(1, SeqCst);
-        let admitted = Admitted(disk);
+        let admitted = Admitted { disk, change: None };
         if disk.is_writer(writer) || !planted::keeps(planted::Rule::HighestBallot) {
             return Ok(admitted);
         }

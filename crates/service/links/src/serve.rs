@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use block::{BlockDevice, Moment};
+use block::{BlockDevice, Left, Moment};
 use event_listener::Event;
 use futures_lite::future::or;
 
@@ -229,7 +229,7 @@ impl Connection {
             Kind::Vouch => {
                 let _admitted = self.admit(&request)?;
                 let ranges = wire::decode_ranges(&request.data)?;
-                Ok(done(disk.unchanged.vouch(Moment(*a), &ranges).0, 0))
+                Ok(done(disk.memory.vouch(Moment(*a), &ranges).0, 0))
             }
             Kind::Unknown => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -252,20 +252,25 @@ impl Connection {
     }
 
     async fn write_durably(&self, request: Frame) -> io::Result<Frame> {
-        let (_admitted, disk) = (self.admit(&request)?, &self.disk);
-        let written = disk.noted(disk.file.write_durably(request.a, request.data).await)?;
+        let (admitted, disk) = (self.admit(&request)?, &self.disk);
+        let written = disk.noted(
+            disk.file
+                .write_durably(request.a, request.data.clone())
+                .await,
+        )?;
+        admitted.remember(Left::Data(&request.data));
         Ok(Frame::new(Kind::Done, written.is_durable().into(), 0))
     }
 
     /// Carries out any other request that changes the disk.
     async fn change(&self, request: Frame) -> io::Result<()> {
-        let (_admitted, file) = (self.admit(&request)?, &self.disk.file);
+        let (admitted, file) = (self.admit(&request)?, &self.disk.file);
         let Frame {
             kind, a, b, data, ..
         } = request;
         let changed = match kind {
-            Kind::Write => file.write(a, data).await,
-            Kind::WriteThrough => file.write_through(a, data).await,
+            Kind::Write => file.write(a, data.clone()).await,
+            Kind::WriteThrough => file.write_through(a, data.clone()).await,
             Kind::Zero | Kind::Deallocate => {
                 file.write_zeroes(a, b, kind == Kind::Deallocate).await
             }
@@ -273,6 +278,12 @@ impl Connection {
             Kind::Allocate => file.allocate(a, b).await,
             _ => return Err(io::Error::other("that is no request")),
         };
-        self.disk.noted(changed)
+        self.disk.noted(changed)?;
+        match kind {
+            Kind::Write | Kind::WriteThrough => admitted.remember(Left::Data(&data)),
+            Kind::Zero | Kind::Deallocate => admitted.remember(Left::Zeroes),
+            _ => {}
+        }
+        Ok(())
     }
 }

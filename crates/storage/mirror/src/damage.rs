@@ -38,6 +38,11 @@ pub(crate) fn fill_with_marks(blocks: &mut [u8]) {
     blocks.as_chunks_mut().0.fill(*MARK);
 }
 
+/// The checksum of the content of a marked block.
+pub(crate) fn checksum_of_mark() -> u32 {
+    block::checksum(&MARK.repeat(BLOCK_BYTES as usize / MARK.len()))
+}
+
 /// Whether a block has the content of a marked block.
 pub(crate) fn is_mark(block: &[u8]) -> bool {
     block.as_chunks().0.iter().all(|it| it == MARK)

@@ -30,6 +30,7 @@ pub(super) fn record_repairs<D: BlockDevice>(pool: &Pool<D>, view: &DeviceView<D
                 Metadata::Label => ("label", None),
                 Metadata::Configuration => ("configuration", None),
                 Metadata::QuorumRegion => ("quorum region", None),
+                Metadata::RegionLog(volume) => ("region log", pool.volume_with(volume)),
                 Metadata::Keys(volume) => ("keys", pool.volume_with(volume)),
             };
             pool.keeper().record_event(PoolEvent::MetadataRepaired {

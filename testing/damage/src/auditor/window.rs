@@ -37,11 +37,11 @@ impl Auditor {
     ) -> bool {
         window.is_everything
             || window.in_doubt.iter().any(|it| it.contains(&at))
-                && !self.is_unchanged(volume, record, at)
+                && !self.is_remembered(volume, record, at)
     }
 
-    /// Whether the active server has a current copy of a block, and knows from its time as a standby that nobody wrote it.
-    fn is_unchanged(&self, volume: &dyn Served, record: &VolumeRecord, at: u64) -> bool {
+    /// Whether the active server has a current copy of a block, and knows its checksum from its time as a standby.
+    fn is_remembered(&self, volume: &dyn Served, record: &VolumeRecord, at: u64) -> bool {
         let region = (at / record.region_bytes) as u32;
         let current = record
             .plexes
@@ -49,7 +49,7 @@ impl Auditor {
             .filter(|it| it.is_attached() && volume.is_current(it.uuid, region));
         current
             .filter_map(|plex| self.data_spot(plex, at))
-            .any(|(disk, at)| !self.world.is_dead(disk) && self.scene.is_unchanged(disk, at))
+            .any(|(disk, at)| !self.world.is_dead(disk) && self.scene.is_remembered(disk, at))
     }
 
     /// Notes that a pool was just opened. The opening itself may have settled some of the dirty regions.
@@ -58,7 +58,7 @@ impl Auditor {
             let (record, active) = (volume.record(), volume.active());
             self.expose(&record, |at| {
                 active.iter().any(|it| it.contains(&at))
-                    && !self.is_unchanged(&*volume, &record, at)
+                    && !self.is_remembered(&*volume, &record, at)
             });
         }
         self.windows.borrow_mut().clear();

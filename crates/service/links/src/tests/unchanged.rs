@@ -1,6 +1,7 @@
 //! What a lender remembers of the writes to its disk.
 
-use block::Moment;
+use block::Recalled::{Nothing, Unchanged, Written, Zeroed};
+use block::{Moment, checksum};
 
 use super::*;
 
@@ -19,7 +20,12 @@ fn each_change_by_either_server_ends_what_was_vouched_for_its_bytes() {
                 .map(drop)
         })
     };
-    let check = |disk: &Disk, first: u64| {
+    let recall = |first: u64| {
+        let mut blocks = [Nothing; 8];
+        local.0.recall(first * LENGTH, &mut blocks);
+        blocks
+    };
+    let change = |disk: &Disk, first: u64| {
         let at = move |number| (first + number) * LENGTH;
         disk.run(async move |disk| {
             let data = || aligned_buffer(BLOCK).freeze();
@@ -31,16 +37,29 @@ fn each_change_by_either_server_ends_what_was_vouched_for_its_bytes() {
             disk.write_zeroes(at(5), LENGTH, true).await.unwrap();
             disk.discard(at(6), LENGTH).await.unwrap();
         });
-        let unchanged = (0..8).filter(|number| local.0.is_unchanged(at(*number + 1) - 1, 1));
-        assert_eq!(Vec::from_iter(unchanged), [0, 7]);
+        recall(first)
     };
     a.links.begin_term(1).unwrap();
     remote.take().unwrap();
-    assert!(!local.0.is_unchanged(0, LENGTH));
+    assert_eq!(recall(0), [Nothing; 8]);
     vouch().unwrap();
-    check(&remote, 0);
+    let data = Written(checksum(&[0; BLOCK]));
+    assert_eq!(
+        change(&remote, 0),
+        [
+            Unchanged, data, data, data, Zeroed, Zeroed, Nothing, Unchanged
+        ]
+    );
     b.links.begin_term(2).unwrap();
     local.take().unwrap();
-    check(&local, 8);
+    // The active server has the checksums of its own writes in its table.
+    for first in [0, 8] {
+        assert_eq!(
+            change(&local, first),
+            [
+                Unchanged, Nothing, Nothing, Nothing, Nothing, Nothing, Nothing, Unchanged
+            ]
+        );
+    }
     assert!(is_taken(vouch()));
 }

@@ -9,7 +9,6 @@ use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
 
 use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS, Intent};
-use super::layout::PlexView;
 use super::map_sectors::is_bad_block;
 use super::plex_fan_out::{Failure, OperationKind};
 use super::refusal::PendingIntent;
@@ -103,7 +102,7 @@ impl<D: BlockDevice> Mirror<D> {
                 if written.is_durable() {
                     return Ok(());
                 }
-                self.flushes(&layout, &tracker, u8::MAX, 0..0)
+                self.flushes(&layout, &tracker, layout.all(), 0..0)
                     .for_client()
                     .await
             }
@@ -128,7 +127,7 @@ impl<D: BlockDevice> Mirror<D> {
             let area = Area::Log {
                 plex: plex.position,
             };
-            fan_out.valid |= 1 << index;
+            fan_out.valid.insert(index);
             let device = layout.log_device(plex.position);
             let bytes = bytes.clone();
             fan_out.push(index, device, async move {
@@ -167,7 +166,7 @@ impl<D: BlockDevice> Mirror<D> {
                 if tracker.is_logged(plex.uuid)
                     && let Err(error) = layout.on_log(plex.position, HANG_LIMIT, erasing).await
                 {
-                    tracker.fail_at_open(plex.uuid, error.to_string());
+                    tracker.change(|it| it.fail_at_open(plex.uuid, error.to_string()));
                 }
             }
         }
@@ -197,35 +196,32 @@ impl<D: BlockDevice> Mirror<D> {
         // misses the replay.
         let regions = tracker.regions_of(&range);
         let writing = tracker.begin_write(&range);
-        let sequence = writing.needed.unwrap_or(0);
+        let sequence = writing.needed().unwrap_or(0);
         for plex in &layout.plexes {
             if tracker.is_logged(plex.uuid)
                 && let Err(error) = tracker.persist_in_time(plex.uuid, sequence).await
             {
-                tracker.fail_at_open(plex.uuid, format!("its region log: {error}"));
+                tracker.change(|it| it.fail_at_open(plex.uuid, format!("its region log: {error}")));
             }
         }
         writing.show();
         if let Some(table) = &layout.checksums {
             tracker.mark_unsettled(&range, true);
+            table.doubt.note_replay(&range);
             if table.remove_pinned_sums(&range)
                 && let Err(error) = boxed(self.write_back(table)).await
             {
                 tracing::warn!(%error, "the checksums of a replayed write are stored later");
             }
         }
-        let logged = || {
-            let logged =
-                |(index, plex): (usize, &PlexView)| u8::from(tracker.is_logged(plex.uuid)) << index;
-            layout.plexes.iter().enumerate().map(logged).sum::<u8>()
-        };
+        let logged = || layout.select(|plex| tracker.is_logged(plex.uuid));
         // Write to all plexes at once, so that a hang on a shared extent detaches both plexes that share it.
         let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
         // Writing to stale regions does no harm, because their data is not trusted.
         push_writes(&mut fan_out, layout, logged(), &range, &change)?;
         let fail = |failed: Vec<Failure>| {
             for (plex, why) in failed {
-                tracker.fail_at_open(plex, why);
+                tracker.change(|it| it.fail_at_open(plex, why));
             }
         };
         fan_out.for_keeper().await.unwrap_or_else(fail);
@@ -292,7 +288,7 @@ impl<D: BlockDevice> Layout<D> {
             match self.on_log(plex.position, READ_PATIENCE, reading).await {
                 Ok(Some(intent)) if !intents.contains(&intent) => intents.push(intent),
                 Ok(_) => {}
-                Err(error) => tracker.fail_at_open(plex.uuid, error.to_string()),
+                Err(error) => tracker.change(|it| it.fail_at_open(plex.uuid, error.to_string())),
             }
         }
         intents

@@ -117,7 +117,7 @@ impl<D: BlockDevice> Mirror<D> {
                 self.is_present(tracker),
                 "the layout has an outdated region log"
             );
-            tracker.before_publish(&attached);
+            tracker.change(|it| it.before_publish(&attached));
         }
         self.map.store(layout.map.clone());
 
@@ -125,7 +125,7 @@ impl<D: BlockDevice> Mirror<D> {
         let old = self.layout.swap(Some(Arc::new(layout)));
         self.note_published();
         if let Some(tracker) = &tracker {
-            tracker.after_publish(number, &attached, &recorded);
+            tracker.change(|it| it.after_publish(number, &attached, &recorded));
         }
         if let Some(earlier) = old.as_ref().and_then(|old| old.tracker.as_ref())
             && !tracker.as_ref().is_some_and(|it| Arc::ptr_eq(it, earlier))
@@ -151,7 +151,7 @@ impl<D: BlockDevice> Mirror<D> {
     pub async fn drained(&self) {
         let number = self.generations.drained().await;
         if let Some(tracker) = self.tracker.load_full() {
-            tracker.drained(number);
+            tracker.change(|it| it.drained(number));
         }
     }
 
@@ -197,6 +197,18 @@ impl<D: BlockDevice> Mirror<D> {
     /// Number of regions in which a plex has no valid data.
     pub fn stale_count(&self, plex: Uuid) -> u32 {
         self.stale_of(plex).map_or(0, |stale| stale.count_ones())
+    }
+
+    /// How many copies take part. Each may be the good one for some block.
+    pub fn attached_copies(&self) -> usize {
+        self.layout().map_or(0, |it| it.plexes.len())
+    }
+
+    /// How many copies take part, and have all the data.
+    pub fn complete_copies(&self) -> usize {
+        let is_complete = |plex| !self.is_leaving(plex) && self.stale_count(plex) == 0;
+        self.layout()
+            .map_or(0, |it| it.select(|plex| is_complete(plex.uuid)).len())
     }
 
     /// The regions in which the log says that writes may be in flight.
@@ -297,7 +309,7 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         };
         let (layout, tracker) = (tracked.layout(), tracked.tracker());
-        let sequence = tracker.begin_leaving(plexes)?;
+        let sequence = tracker.change(|it| it.begin_leaving(plexes))?;
         self.logs(layout, tracker, 0..0, sequence)
             .for_keeper()
             .await
@@ -352,7 +364,7 @@ impl<D: BlockDevice> Mirror<D> {
             .map(|plex| plex.uuid)
             .filter(|plex| !plexes.contains(plex))
             .collect();
-        tracked.tracker().before_publish(&staying);
+        tracked.tracker().change(|it| it.before_publish(&staying));
         true
     }
 
@@ -367,16 +379,16 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         };
         let (layout, tracker) = (tracked.layout(), tracked.tracker());
-        let sequence = tracker.mark_stale(plex, regions)?;
+        let sequence = tracker.change(|it| it.mark_stale(plex, regions))?;
         let logged = self
             .logs(layout, tracker, 0..0, sequence)
             .for_keeper()
             .await;
         if let Err(failed) = logged {
-            tracker.unmark_stale(plex, regions);
+            tracker.change(|it| it.unmark_stale(plex, regions));
             return Err(DetachError::Logs(failed));
         }
-        tracker.show_stale(plex, regions);
+        tracker.change(|it| it.show_stale(plex, regions));
         Ok(())
     }
 
@@ -468,7 +480,7 @@ impl<D: BlockDevice> Mirror<D> {
         let record = self.record();
         let recorded: Vec<Uuid> = record.plexes.iter().map(|plex| plex.uuid).collect();
         if let Some(tracker) = self.tracker.load_full() {
-            tracker.abort_join(plexes, &recorded);
+            tracker.change(|it| it.abort_join(plexes, &recorded));
         }
         let tracked = self
             .layout

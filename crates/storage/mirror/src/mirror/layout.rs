@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::Mirror;
 use super::checksums::Table;
 use super::regions::{RegionTracker, Regions, Slot};
+use super::{Mirror, Plexes};
 use crate::translate::{Area, DeviceRange, Map};
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use pool_config::VolumeRecord;
@@ -43,8 +43,8 @@ pub struct Layout<D> {
     pub(super) checksums: Option<Arc<Table>>,
     /// It has other plexes or another size than the previous layout with these checksums.
     pub(super) is_reshaped: bool,
-    /// The plexes that are on another server, as a bit mask.
-    pub(super) remote: u8,
+    /// The plexes that are on another server.
+    pub(super) remote: Plexes,
     /// Some plex shares extents with another one.
     pub(super) shares: bool,
     /// Set when the layout is published.
@@ -68,6 +68,29 @@ pub(super) struct PlexView {
     pub(super) attachment: u64,
     /// What the tracker knows of it; `None` without a tracker.
     pub(super) slot: Option<Arc<Slot>>,
+}
+
+impl<D> Layout<D> {
+    /// The plexes that `is_wanted` selects.
+    pub(super) fn select(&self, is_wanted: impl Fn(&PlexView) -> bool) -> Plexes {
+        let mut plexes = Plexes::NONE;
+        for (index, plex) in self.plexes.iter().enumerate() {
+            if is_wanted(plex) {
+                plexes.insert(index);
+            }
+        }
+        plexes
+    }
+
+    /// The plexes whose slots `is_wanted` selects.
+    pub(super) fn select_slots(&self, is_wanted: impl Fn(&Slot) -> bool) -> Plexes {
+        self.select(|plex| plex.slot.as_deref().is_some_and(&is_wanted))
+    }
+
+    /// All plexes that take part.
+    pub(super) fn all(&self) -> Plexes {
+        self.select(|_| true)
+    }
 }
 
 impl<D: BlockDevice> Layout<D> {
@@ -152,11 +175,9 @@ impl<D: BlockDevice> Layout<D> {
                 .and_then(|it| it.machine())
                 .is_some_and(|it| !it.is_local)
         };
-        let remote = plexes
-            .iter()
-            .enumerate()
-            .map(|(index, plex)| u8::from(is_remote(plex)) << index)
-            .sum();
+        let remote = (0..plexes.len())
+            .filter(|index| is_remote(&plexes[*index]))
+            .collect();
         let block_bytes = record.block_size.bytes() as usize;
         Ok(Layout {
             read_modify_write: members

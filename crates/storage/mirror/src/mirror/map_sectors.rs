@@ -302,23 +302,21 @@ impl<D: BlockDevice> Mirror<D> {
     ) -> Result<Vec<(usize, Reading)>, VolumeError> {
         let layout = self.layout()?.counted();
         let range = self.bounds(&layout, offset_bytes, length_bytes as u64)?;
-        let valid = layout.tracker.as_ref().map_or(1, |tracker| {
+        layout.note_seen(&range);
+        let valid = layout.tracker.as_ref().map_or(layout.all(), |tracker| {
             tracker
                 .regions_of(&range)
-                .fold(u8::MAX, |valid, region| valid & layout.readable(region))
+                .fold(layout.all(), |valid, region| {
+                    valid & layout.readable(region)
+                })
         });
         let mut found = Vec::new();
-        for (_, plex) in layout
-            .plexes
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| valid >> index & 1 == 1)
-        {
+        for plex in valid.iter().map(|index| &layout.plexes[index]) {
             let area = Area::Public {
                 plex: plex.position,
             };
             let reading = layout.read(area, offset_bytes, aligned_buffer(length_bytes));
-            let answer = match valid.count_ones() {
+            let answer = match valid.len() {
                 // The last plex has no time limit.
                 1 => Some(reading.await),
                 _ => self.ask_plex(&layout, plex.position, reading).await,

@@ -46,9 +46,9 @@ use futures_util::TryFutureExt;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::Mirror;
 use super::regions::RegionTracker;
 use super::reports::{Report, Trouble};
+use super::{Mirror, Plexes};
 use block::{BlockDevice, Written};
 use pool_device::error::VolumeError;
 
@@ -92,8 +92,8 @@ impl Running<'_> {
 
 /// One device operation of a fan-out.
 pub(super) struct Part<'a> {
-    /// The plexes that it is for, as a bit mask of positions in [`PlexFanOut::names`].
-    plexes: u8,
+    /// The plexes that it is for, by their positions in [`PlexFanOut::names`].
+    plexes: Plexes,
     device: Uuid,
     state: State<'a>,
 }
@@ -118,9 +118,9 @@ pub(super) struct PlexFanOut<'a, D> {
     pub(super) names: SmallVec<[Uuid; 2]>,
     /// The affected regions; empty if the operation has none.
     pub(super) regions: Range<u32>,
-    /// The plexes that count, as a bit mask. These had valid data before, or have completed the write and become trusted since.
+    /// The plexes that count. These had valid data before, or have completed the write and become trusted since.
     /// The operation fails if all of them fail.
-    pub(super) valid: u8,
+    pub(super) valid: Plexes,
     pub(super) parts: SmallVec<[Part<'a>; 2]>,
     /// The time limit begins a second or two late, which saves a timer: see [`PlexFanOut::run_untimed`].
     pub(super) starts_untimed: bool,
@@ -185,7 +185,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
 
     fn add(&mut self, plex: usize, device: Uuid, operation: Running<'a>) {
         self.parts.push(Part {
-            plexes: 1 << plex,
+            plexes: Plexes::only(plex),
             device,
             state: State::Running(operation),
         });
@@ -193,7 +193,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
 
     /// Makes the part with this number count for `plex` too.
     pub(super) fn share(&mut self, part: usize, plex: usize) {
-        self.parts[part].plexes |= 1 << plex;
+        self.parts[part].plexes.insert(plex);
     }
 
     /// Polls the running parts. Returns true when all have ended.
@@ -211,7 +211,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
     fn progress(&self, plex: usize) -> PlexProgress {
         let mut progress = PlexProgress::Done;
         for part in &self.parts {
-            if part.plexes >> plex & 1 == 0 {
+            if !part.plexes.has(plex) {
                 continue;
             }
             match part.state {
@@ -236,9 +236,20 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             .all(|part| matches!(part.state, State::Done(_)))
     }
 
+    fn involved(&self) -> Plexes {
+        self.parts
+            .iter()
+            .fold(Plexes::NONE, |all, part| all | part.plexes)
+    }
+
     fn plexes(&self) -> impl Iterator<Item = usize> + use<D> {
-        let mask = self.parts.iter().fold(0u8, |mask, part| mask | part.plexes);
-        (0..8).filter(move |plex| mask >> plex & 1 == 1)
+        self.involved().iter()
+    }
+
+    fn running(&self) -> Plexes {
+        self.plexes()
+            .filter(|plex| self.progress(*plex) == PlexProgress::Running)
+            .collect()
     }
 
     fn any_ended(&self) -> bool {
@@ -332,8 +343,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             .parts
             .iter()
             .find(|part| {
-                part.plexes >> plex & 1 == 1
-                    && matches!(part.state, State::Failed(_) | State::Running(_))
+                part.plexes.has(plex) && matches!(part.state, State::Failed(_) | State::Running(_))
             })
             .map(|part| part.device);
         self.volume.report(Report {
@@ -347,14 +357,14 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
 
     fn error_of(&self, plex: usize) -> Option<String> {
         self.parts.iter().find_map(|part| match &part.state {
-            State::Failed(error) if part.plexes >> plex & 1 == 1 => Some(error.to_string()),
+            State::Failed(error) if part.plexes.has(plex) => Some(error.to_string()),
             _ => None,
         })
     }
 
-    fn take_error(&mut self, plexes: u8) -> VolumeError {
+    fn take_error(&mut self, plexes: Plexes) -> VolumeError {
         for part in &mut self.parts {
-            if part.plexes & plexes != 0
+            if part.plexes.overlaps(plexes)
                 && let State::Failed(_) = &part.state
                 && let State::Failed(error) = std::mem::replace(&mut part.state, State::Gone)
             {
@@ -391,55 +401,52 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         let tracker = self.tracker;
         loop {
             let listener = tracker.changed().listen();
-            let mut done = 0u8;
-            let mut bad = 0u8;
+            let mut done = Plexes::NONE;
+            let mut bad = Plexes::NONE;
             for plex in self.plexes() {
                 match self.progress(plex) {
-                    PlexProgress::Done => done |= 1 << plex,
+                    PlexProgress::Done => done.insert(plex),
                     PlexProgress::Gone => {}
                     PlexProgress::Running | PlexProgress::Failed => {
                         if self.is_gone(plex) || !planted::keeps(planted::Rule::DetachBeforeAnswer)
                         {
                             self.forget(plex);
                         } else {
-                            bad |= 1 << plex;
+                            bad.insert(plex);
                         }
                     }
                 }
             }
             self.count_filled(done);
-            if bad == 0 {
+            if bad.is_empty() {
                 if self.volume.is_closed() {
                     // A plex may have been dropped only because the volume is closed. The next opening may trust that plex.
                     return Err(self.volume.not_served());
                 }
-                return if done & self.valid != 0 || self.valid == 0 {
+                return if done.overlaps(self.valid) || self.valid.is_empty() {
                     Ok(())
                 } else {
-                    Err(self.take_error(u8::MAX))
+                    Err(self.take_error(self.involved()))
                 };
             }
-            let running = self
-                .plexes()
-                .filter(|plex| self.progress(*plex) == PlexProgress::Running)
-                .fold(0u8, |mask, plex| mask | 1 << plex);
-            if done & self.valid == 0 && running == 0 {
+            let running = self.running();
+            if !done.overlaps(self.valid) && running.is_empty() {
                 // Every plex that counts has failed. This waits even for a plex that is just becoming valid, where the write
                 // could also land after a later one.
                 return Err(self.take_error(self.valid));
             }
-            if done & self.valid == 0 && awaited.is_none() {
+            if !done.overlaps(self.valid) && awaited.is_none() {
                 let failed = self.plexes().find_map(|plex| self.error_of(plex));
-                let hangs = self.plexes().find(|plex| running >> plex & 1 == 1);
+                let hangs = running.first();
                 if let (Some(error), Some(plex)) = (failed, hangs) {
                     awaited = Some(volume.awaited.begin(self.names[plex], error.clone()));
                     self.report(plex, Trouble::Awaited(error));
                 }
             }
-            let mut refused = 0u8;
-            if done & self.valid != 0 {
+            let mut refused = Plexes::NONE;
+            if done.overlaps(self.valid) {
                 for (plex, reported) in reported.iter_mut().enumerate() {
-                    if bad >> plex & 1 == 0 {
+                    if !bad.has(plex) {
                         continue;
                     }
                     let slot = tracker.slot(self.names[plex]);
@@ -458,14 +465,14 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                         // The keeper does not answer reports for a retired tracker.
                         Some(before) if refusals > before || tracker.is_retired() => {
                             if self.progress(plex) == PlexProgress::Failed {
-                                refused |= 1 << plex;
+                                refused.insert(plex);
                             }
                         }
                         Some(_) => {}
                     }
                 }
             }
-            if refused != 0 && running & bad == 0 {
+            if !refused.is_empty() && !running.overlaps(bad) {
                 // Not while the write is running on a trusted plex, where it could land after a later write.
                 return Err(self.take_error(refused));
             }
@@ -473,14 +480,11 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             let mut listener = listener;
             poll_fn(|context| {
                 self.poll(context);
-                let running = self
-                    .plexes()
-                    .filter(|plex| self.progress(*plex) == PlexProgress::Running)
-                    .fold(0u8, |mask, plex| mask | 1 << plex);
+                let running = self.running();
                 if running != was_running {
                     // A hang that became a failure is reported again.
                     for (plex, reported) in reported.iter_mut().enumerate() {
-                        if (was_running & !running) >> plex & 1 == 1 {
+                        if (was_running - running).has(plex) {
                             *reported = None;
                         }
                     }
@@ -493,16 +497,16 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
     }
 
     /// Counts plexes that have become valid since the write began. One of them may be the only plex left.
-    fn count_filled(&mut self, done: u8) {
-        if self.what != OperationKind::Write || done & self.valid != 0 {
+    fn count_filled(&mut self, done: Plexes) {
+        if self.what != OperationKind::Write || done.overlaps(self.valid) {
             return;
         }
         let is_trusted = |plex: &usize| {
             let regions = self.regions.clone();
-            done >> plex & 1 == 1 && self.tracker.is_trusted(self.names[*plex], regions)
+            done.has(*plex) && self.tracker.is_trusted(self.names[*plex], regions)
         };
         let filled = self.plexes().filter(is_trusted);
-        self.valid |= filled.fold(0, |mask, plex| mask | 1 << plex);
+        self.valid = self.valid | filled.collect();
     }
 
     /// Runs the operation for the keeper, which must never be blocked.
@@ -572,8 +576,8 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
     /// Drops a plex from the operation, and abandons the parts that only it needs.
     fn forget(&mut self, plex: usize) {
         for part in &mut self.parts {
-            part.plexes &= !(1 << plex);
-            if part.plexes == 0 && !matches!(part.state, State::Done(_)) {
+            part.plexes.remove(plex);
+            if part.plexes.is_empty() && !matches!(part.state, State::Done(_)) {
                 part.state = State::Gone;
             }
         }

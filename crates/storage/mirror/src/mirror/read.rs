@@ -20,7 +20,7 @@ use super::plex_fan_out::{HANG_LIMIT, OperationKind};
 use super::regions::{RegionTracker, Slot};
 use super::write::{Change, push_copies};
 use super::write_table::Use;
-use super::{Layout, LayoutGuard, Mirror};
+use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::translate::Area;
 use block::join::boxed;
 use block::{Allocation, BlockDevice, aligned_buffer};
@@ -47,19 +47,17 @@ impl Drop for Reading<'_> {
 }
 
 impl<D: BlockDevice> Layout<D> {
-    /// Chooses the plex to read `range` from, among the bit mask `plexes`. `None` when there is none.
-    fn choose(&self, plexes: u8, range: &Range<u64>) -> Option<usize> {
-        let local = plexes & !self.remote;
-        let plexes = if local == 0 { plexes } else { local };
+    /// Chooses the plex to read `range` from, among `plexes`. `None` when there is none.
+    fn choose(&self, plexes: Plexes, range: &Range<u64>) -> Option<usize> {
+        let local = plexes - self.remote;
+        let plexes = if local.is_empty() { plexes } else { local };
         let candidates = || {
-            self.plexes
+            plexes
                 .iter()
-                .enumerate()
-                .filter(move |(index, _)| plexes >> index & 1 == 1)
-                .filter_map(|(index, plex)| Some((index, plex.slot.as_ref()?)))
+                .filter_map(|index| Some((index, self.plexes[index].slot.as_ref()?)))
         };
         let load = |slot: &Slot| slot.reads.load(Ordering::Relaxed);
-        let count = u64::from(plexes.count_ones()).max(1);
+        let count = plexes.len().max(1) as u64;
         let (least, _) = candidates()
             .map(|(index, slot)| {
                 // Among equally busy plexes, the choice rotates with the offset.
@@ -86,30 +84,19 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
-    /// The plexes that have valid data in the region, as a bit mask.
-    pub(super) fn valid(&self, region: u32) -> u8 {
-        let mut valid = 0u8;
-        for (index, plex) in self.plexes.iter().enumerate() {
-            let slot = plex.slot.as_ref();
-            valid |= u8::from(slot.is_some_and(|slot| slot.is_valid(region))) << index;
-        }
-        valid
+    /// The plexes that have valid data in the region.
+    pub(super) fn valid(&self, region: u32) -> Plexes {
+        self.select_slots(|slot| slot.is_valid(region))
     }
 
-    /// The plexes that may serve a read of the region, as a bit mask. Leaving plexes are included only if there is no other.
-    pub(super) fn readable(&self, region: u32) -> u8 {
-        let (mut staying, mut leaving) = (0u8, 0u8);
-        for (index, plex) in self.plexes.iter().enumerate() {
-            let Some(slot) = &plex.slot else { continue };
-            if slot.is_valid(region) {
-                if slot.is_leaving() {
-                    leaving |= 1 << index;
-                } else {
-                    staying |= 1 << index;
-                }
-            }
+    /// The plexes that may serve a read of the region. Leaving plexes are included only if there is no other.
+    pub(super) fn readable(&self, region: u32) -> Plexes {
+        let staying = self.select_slots(|slot| slot.is_valid(region) && !slot.is_leaving());
+        if staying.is_empty() {
+            self.valid(region)
+        } else {
+            staying
         }
-        if staying != 0 { staying } else { leaving }
     }
 }
 
@@ -150,6 +137,7 @@ impl<D: BlockDevice> Mirror<D> {
         if done {
             layout.note_client();
             layout.note_read(index, &range);
+            layout.note_seen(&range);
         }
         done
     }
@@ -184,7 +172,7 @@ impl<D: BlockDevice> Mirror<D> {
             let regions = tracker.regions_of(&range);
             // One copy cannot differ from another. Its checksums can wait for the keeper.
             let may_differ =
-                |region| layout.checksums.is_none() || layout.readable(region).count_ones() > 1;
+                |region| layout.checksums.is_none() || layout.readable(region).len() > 1;
             if tracker.unsettled.any(regions.clone())
                 && regions.into_iter().any(may_differ)
                 && !tracker.is_settled(&range)
@@ -204,6 +192,9 @@ impl<D: BlockDevice> Mirror<D> {
                 }
                 _ => self.read_runs(&layout, tracker, &range, buf).await,
             };
+            if result.is_ok() {
+                layout.note_seen(&range);
+            }
             drop((locked, load));
             for (plex, part, detail) in served.failed {
                 self.repair(&layout, tracker, plex, part, detail).await;
@@ -221,7 +212,7 @@ impl<D: BlockDevice> Mirror<D> {
         mut buf: BytesMut,
     ) -> (Result<(), VolumeError>, BytesMut, Served) {
         let mut served = Served::default();
-        let mut runs = SmallVec::<[(Range<u64>, u8); 2]>::new();
+        let mut runs = SmallVec::<[(Range<u64>, Plexes); 2]>::new();
         for region in tracker.regions_of(range) {
             let bytes = tracker.bytes_of(region, layout.map.size_bytes());
             let part = bytes.start.max(range.start)..bytes.end.min(range.end);
@@ -256,13 +247,13 @@ impl<D: BlockDevice> Mirror<D> {
         &self,
         layout: &Layout<D>,
         run: Range<u64>,
-        mut plexes: u8,
+        mut plexes: Plexes,
         mut buf: BytesMut,
         served: &mut Served,
     ) -> (Result<(), VolumeError>, BytesMut) {
         let mut last_error = None;
         while let Some(index) = layout.choose(plexes, &run) {
-            plexes &= !(1 << index);
+            plexes.remove(index);
             layout.note_read(index, &run);
             served.sources.push((run.clone(), index));
             let plex = &layout.plexes[index];
@@ -274,7 +265,7 @@ impl<D: BlockDevice> Mirror<D> {
                 let _reading = plex.slot.as_deref().map(Reading::new);
                 layout.read(area, run.start, buf).await
             };
-            if plexes == 0 {
+            if plexes.is_empty() {
                 // The last plex has no time limit.
                 return read.await;
             }
@@ -340,8 +331,9 @@ impl<D: BlockDevice> Mirror<D> {
             }
             let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions.clone());
             let change = Change::Data(buf.freeze());
-            fan_out.valid = 1 << bad | 1 << index;
-            if push_copies(&mut fan_out, layout, 1 << index, 1 << bad, &range, &change).is_ok() {
+            let (having, lacking) = (Plexes::only(index), Plexes::only(bad));
+            fan_out.valid = having | lacking;
+            if push_copies(&mut fan_out, layout, having, lacking, &range, &change).is_ok() {
                 let written = fan_out.for_client().await;
                 tracing::warn!(
                     volume = %self.uuid, copy = %plex, detail, offset_bytes = range.start,
@@ -391,17 +383,16 @@ impl<D: BlockDevice> Mirror<D> {
             .min(range.end);
         let _locked = self.table.take(range.start..end, Use::Read).await;
         let length_bytes = end - range.start;
-        let plexes = layout.readable(first);
-        let index = plexes.trailing_zeros() as usize;
+        let source = layout.readable(first).first();
         // This answer is always safe.
         let allocated = Allocation {
             allocated: true,
             length_bytes,
         };
-        if tracker.unsettled.get(first) || index >= layout.plexes.len() {
+        let Some(index) = source.filter(|_| !tracker.unsettled.get(first)) else {
             // The plexes may differ.
             return Ok(allocated);
-        }
+        };
         let area = Area::Public {
             plex: layout.plexes[index].position,
         };
@@ -410,7 +401,10 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(allocated);
         };
         match layout.active_checksums().filter(|_| !answer.allocated) {
-            Some(table) => boxed(self.verify_hole(table, range.start, answer.length_bytes)).await,
+            Some(table) => {
+                layout.note_seen(&(range.start..range.start + answer.length_bytes));
+                boxed(self.verify_hole(table, range.start, answer.length_bytes)).await
+            }
             None => Ok(answer),
         }
     }

@@ -234,7 +234,7 @@ impl<D: BlockDevice> Mirror<D> {
                     Err(VolumeError::Damaged { .. }) => {}
                     written => _ = written?,
                 }
-                self.flushes(&layout, &tracker, u8::MAX, 0..0)
+                self.flushes(&layout, &tracker, layout.all(), 0..0)
                     .for_client()
                     .await?;
             }

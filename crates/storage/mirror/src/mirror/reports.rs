@@ -1,8 +1,10 @@
 //! Reports about failing plexes and damaged data, from the data path to the keeper.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use event_listener::{Event, EventListener};
 use parking_lot::Mutex;
@@ -10,6 +12,8 @@ use uuid::Uuid;
 
 use super::checksums::ChecksumMemory;
 use super::regions::Ranges;
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use pool_config::change_marks::ChangeMarks;
 
 /// The most findings that wait for the keeper. Further ones are only counted.
@@ -99,12 +103,21 @@ pub struct Unverified {
     pub differing_bytes: u64,
     /// The first ranges of both.
     pub ranges: Ranges,
+    /// The files that have the blocks which a returned plex has replaced.
+    pub saved: Vec<String>,
 }
 
 impl Unverified {
     /// The most ranges that are kept.
     const RANGES: usize = 64;
 }
+
+/// Returned plexes win in at most so many readable blocks after an opening of the pool.
+pub(crate) const FEW_BLOCKS: usize = 16;
+
+/// Stores a block outside the pool, durably. It gets the volume, the offset and the data, and returns the path of the file.
+pub type SaveBlock =
+    Box<dyn Fn(Uuid, u64, Bytes) -> LocalBoxFuture<'static, io::Result<String>> + Send + Sync>;
 
 /// The queue of reports for the keeper. All volumes of a pool share one.
 ///
@@ -119,6 +132,10 @@ pub struct Reports {
     /// By volume.
     unverified: Mutex<BTreeMap<Uuid, Unverified>>,
     pushed: Event,
+    /// The blocks in which returned plexes have looked better.
+    better_blocks: AtomicUsize,
+    /// The daemon sets it before the keeper starts. A simulation has no files, and saves nothing.
+    pub save_block: OnceLock<SaveBlock>,
     /// The memory for the checksums of all volumes.
     pub checksum_memory: Arc<ChecksumMemory>,
     /// The limit for the active extents of all volumes.
@@ -168,6 +185,7 @@ impl Reports {
         volume: Uuid,
         accepted: &[Range<u64>],
         differing: &[Range<u64>],
+        saved: Vec<String>,
     ) {
         if accepted.is_empty() && differing.is_empty() {
             return;
@@ -176,12 +194,30 @@ impl Reports {
             |ranges: &[Range<u64>]| ranges.iter().map(|it| it.end - it.start).sum::<u64>();
         let mut all = self.unverified.lock();
         let known = all.entry(volume).or_default();
+        known.saved.extend(saved);
         known.accepted_bytes += length_of(accepted);
         known.differing_bytes += length_of(differing);
         let room = Unverified::RANGES.saturating_sub(known.ranges.len());
         known
             .ranges
             .extend(differing.iter().chain(accepted).take(room).cloned());
+    }
+
+    /// Counts more blocks in which a returned plex looks better, and returns whether all of them together are few.
+    pub(super) fn are_still_few(&self, blocks: usize) -> bool {
+        self.better_blocks.fetch_add(blocks, Ordering::Relaxed) + blocks <= FEW_BLOCKS
+    }
+
+    pub(super) async fn save_displaced(
+        &self,
+        volume: Uuid,
+        at: u64,
+        data: Bytes,
+    ) -> io::Result<Option<String>> {
+        match self.save_block.get() {
+            Some(save) => save(volume, at, data).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// The volumes for which [`Reports::take_unverified`] has something.

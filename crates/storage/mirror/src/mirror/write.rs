@@ -18,7 +18,7 @@ use super::plex_fan_out::{HANG_LIMIT, OperationKind, PlexFanOut};
 use super::regions::{RegionTracker, Writing};
 use super::reports::{Report, Trouble};
 use super::write_table::Use;
-use super::{Layout, LayoutGuard, Mirror};
+use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::layer::{Admission, bounds};
 use crate::translate::{Area, DeviceRange};
 use block::join::boxed;
@@ -32,10 +32,10 @@ const ZERO_BYTES: u64 = 32 << 20;
 /// A run of a volume whose regions are all on the same plexes.
 pub(super) struct Run {
     pub(super) range: Range<u64>,
-    /// The plexes that receive writes or may serve reads, as a bit mask of positions in [`Layout::plexes`].
-    pub(super) plexes: u8,
+    /// The plexes that receive writes or may serve reads.
+    pub(super) plexes: Plexes,
     /// Those that have valid data.
-    pub(super) valid: u8,
+    pub(super) valid: Plexes,
 }
 
 /// Where a run lies on a plex that has it in one piece.
@@ -64,14 +64,10 @@ impl<D: BlockDevice> Layout<D> {
         for region in tracker.regions_of(range) {
             let bytes = tracker.bytes_of(region, self.map.size_bytes());
             let part = bytes.start.max(range.start)..bytes.end.min(range.end);
-            let (mut plexes, mut valid) = (0u8, 0u8);
-            for (index, plex) in self.plexes.iter().enumerate() {
-                let Some(slot) = &plex.slot else { continue };
-                plexes |= u8::from(slot.takes_writes(region)) << index;
-                valid |= u8::from(slot.is_valid(region)) << index;
-            }
+            let takers = self.select_slots(|slot| slot.takes_writes(region));
+            let valid = self.valid(region);
             // A plex may have become valid between the two checks.
-            plexes |= valid;
+            let plexes = takers | valid;
             match runs.last_mut() {
                 Some(last) if (last.plexes, last.valid) == (plexes, valid) => {
                     last.range.end = part.end;
@@ -89,15 +85,13 @@ impl<D: BlockDevice> Layout<D> {
     /// The two places of a run, if exactly two plexes have it, each in one piece, and no extents are shared. A plex on another
     /// server comes first, so that its write travels while the local one runs.
     fn two_places(&self, run: &Run) -> Option<[Place<'_, D>; 2]> {
-        if self.shares || run.plexes.count_ones() != 2 {
+        if self.shares || run.plexes.len() != 2 {
             return None;
         }
-        let first = run.plexes.trailing_zeros() as usize;
-        let second = run.plexes.ilog2() as usize;
-        let (first, second) = match self.remote >> second & 1 {
-            0 => (first, second),
-            _ => (second, first),
-        };
+        let mut order = (run.plexes & self.remote)
+            .iter()
+            .chain((run.plexes - self.remote).iter());
+        let (first, second) = (order.next()?, order.next()?);
         Some([self.place(first, run)?, self.place(second, run)?])
     }
 
@@ -246,7 +240,7 @@ impl<D: BlockDevice> Mirror<D> {
         change: Change,
     ) -> Result<Written, VolumeError> {
         let writing = tracker.begin_write(&range);
-        if let Some(sequence) = writing.needed {
+        if let Some(sequence) = writing.needed() {
             self.make_dirty(
                 layout,
                 tracker,
@@ -270,9 +264,12 @@ impl<D: BlockDevice> Mirror<D> {
             let mut written = self.write_run(layout, tracker, run, part).await;
             if pinned.is_some() && written.is_ok() {
                 // A pinned checksum must not become durable before its data.
-                written = boxed(self.flushes(layout, tracker, u8::MAX, 0..0).for_client())
-                    .await
-                    .and(written);
+                written = boxed(
+                    self.flushes(layout, tracker, layout.all(), 0..0)
+                        .for_client(),
+                )
+                .await
+                .and(written);
             }
             if let Some((table, range, sums)) = summed {
                 table.note_write(&range, sums, written.is_err());
@@ -295,7 +292,7 @@ impl<D: BlockDevice> Mirror<D> {
         regions: Range<u32>,
         sequence: u64,
     ) -> Result<(), VolumeError> {
-        if writing.wants_room {
+        if writing.wants_room() {
             self.ask_for_room(tracker);
         }
         let rule = match layout.checksums {
@@ -328,7 +325,7 @@ impl<D: BlockDevice> Mirror<D> {
             let uuid = fan_out.names[index];
             let device = tracker.log_device(uuid).unwrap_or_default();
             fan_out.push(index, device, tracker.persist(uuid, sequence));
-            fan_out.valid |= 1 << index;
+            fan_out.valid.insert(index);
         }
         fan_out
     }
@@ -346,7 +343,7 @@ impl<D: BlockDevice> Mirror<D> {
             what,
             names: layout.plexes.iter().map(|plex| plex.uuid).collect(),
             regions,
-            valid: 0,
+            valid: Plexes::NONE,
             parts: SmallVec::new(),
             starts_untimed: false,
             is_patient: false,
@@ -361,7 +358,7 @@ impl<D: BlockDevice> Mirror<D> {
         run: Run,
         change: Change,
     ) -> Result<Written, VolumeError> {
-        if run.valid == 0 {
+        if run.valid.is_empty() {
             return Err(self.no_copy_of(&run.range));
         }
         let regions = tracker.regions_of(&run.range);
@@ -396,13 +393,13 @@ impl<D: BlockDevice> Mirror<D> {
         if result.is_err() {
             // Each plex may have a part of the write. Mark the regions before the range is unlocked, so that no read sees the
             // difference. A plex that is being filled must copy them again, unless it is about to become valid.
-            let mut trusted = run.valid.count_ones();
+            let mut trusted = run.valid.len();
             for (index, plex) in layout.plexes.iter().enumerate() {
-                if (run.plexes & !run.valid) >> index & 1 == 1 {
+                if (run.plexes - run.valid).has(index) {
                     let given_up = regions
                         .clone()
                         .all(|region| tracker.give_up_if_stale(plex.uuid, region..region + 1));
-                    trusted += u32::from(!given_up);
+                    trusted += usize::from(!given_up);
                 }
             }
             // Settling also gives the range checksums again.
@@ -418,26 +415,26 @@ impl<D: BlockDevice> Mirror<D> {
         let Some(tracker) = &layout.tracker else {
             return layout.flush(layout.only()).await;
         };
-        self.flushes(&layout, tracker, u8::MAX, 0..0)
+        self.flushes(&layout, tracker, layout.all(), 0..0)
             .for_client()
             .await
     }
 
-    /// The fan-out that flushes the devices of the plexes in a bit mask.
+    /// The fan-out that flushes the devices of some plexes.
     pub(super) fn flushes<'a>(
         &'a self,
         layout: &'a Layout<D>,
         tracker: &'a RegionTracker<D>,
-        plexes: u8,
+        plexes: Plexes,
         regions: Range<u32>,
     ) -> PlexFanOut<'a, D> {
         let mut fan_out = self.fan_out(layout, tracker, OperationKind::Flush, regions);
         let mut devices = SmallVec::<[usize; 4]>::new();
         for (index, plex) in layout.plexes.iter().enumerate() {
-            if plexes >> index & 1 == 0 {
+            if !plexes.has(index) {
                 continue;
             }
-            fan_out.valid |= 1 << index;
+            fan_out.valid.insert(index);
             for device in layout.map.plex_devices(plex.position) {
                 match devices.iter().position(|seen| seen == device) {
                     Some(part) => fan_out.share(part, index),
@@ -496,29 +493,34 @@ impl<D: BlockDevice> Mirror<D> {
 pub(super) fn push_writes<'a, D: BlockDevice>(
     fan_out: &mut PlexFanOut<'a, D>,
     layout: &'a Layout<D>,
-    plexes: u8,
+    plexes: Plexes,
     range: &Range<u64>,
     change: &Change,
 ) -> Result<(), VolumeError> {
-    push_copies(fan_out, layout, 0, plexes, range, change)
+    push_copies(fan_out, layout, Plexes::NONE, plexes, range, change)
 }
 
-/// As [`push_writes`], for data that the plexes in the bit mask `having` already have. None of their extents is written.
+/// As [`push_writes`], for data that the plexes `having` already have. None of their extents is written.
 pub(super) fn push_copies<'a, D: BlockDevice>(
     fan_out: &mut PlexFanOut<'a, D>,
     layout: &'a Layout<D>,
-    having: u8,
-    plexes: u8,
+    having: Plexes,
+    plexes: Plexes,
     range: &Range<u64>,
     change: &Change,
 ) -> Result<(), VolumeError> {
     let length_bytes = range.end - range.start;
     let mut places = SmallVec::<[DeviceRange; 4]>::new();
     let first = fan_out.parts.len();
-    let of = |mask: u8| (0..layout.plexes.len()).filter(move |index| mask >> index & 1 == 1);
-    let written = plexes & !having;
-    let others = if layout.shares { !plexes & !having } else { 0 };
-    for index in of(having).chain(of(written)).chain(of(others)) {
+    let others = if layout.shares {
+        layout.all() - plexes - having
+    } else {
+        Plexes::NONE
+    };
+    for index in [having, plexes - having, others]
+        .into_iter()
+        .flat_map(Plexes::iter)
+    {
         let plex = &layout.plexes[index];
         let area = Area::Public {
             plex: plex.position,
@@ -532,11 +534,11 @@ pub(super) fn push_copies<'a, D: BlockDevice>(
                 fan_out.share(first + part, index);
                 continue;
             }
-            if others >> index & 1 == 1 {
+            if others.has(index) {
                 continue;
             }
             places.push(place);
-            if having >> index & 1 == 1 {
+            if having.has(index) {
                 fan_out.push(index, place.device, async { Ok(()) });
                 continue;
             }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use block::{BlockDevice, Machine, Moment};
+use block::{BlockDevice, Machine, Moment, Recalled};
 
 use super::{Device, FailureCause, Opened};
 use crate::lease::Lease;
@@ -28,12 +28,9 @@ impl<D: BlockDevice> Device<D> {
         self.opened.load_full().inner.vouch(since, ranges).await
     }
 
-    /// See [`BlockDevice::is_unchanged`].
-    pub fn is_unchanged(&self, offset_bytes: u64, length_bytes: u64) -> bool {
-        self.opened
-            .load()
-            .inner
-            .is_unchanged(offset_bytes, length_bytes)
+    /// See [`BlockDevice::recall`].
+    pub fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
+        self.opened.load().inner.recall(offset_bytes, blocks);
     }
 
     /// Whether it is out of use only because its server stopped answering. That is not recorded as a failure.

@@ -20,6 +20,8 @@ pub enum Metadata {
     Keys(Uuid),
     /// The quorum region of a fence domain.
     QuorumRegion,
+    /// The region log of this volume.
+    RegionLog(Uuid),
 }
 
 impl<D: BlockDevice> Device<D> {

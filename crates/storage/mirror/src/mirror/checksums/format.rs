@@ -6,7 +6,6 @@
 use std::ops::Range;
 
 use block::SECTOR_BYTES;
-use twox_hash::XxHash3_64;
 use uuid::Uuid;
 
 use super::probes::{Rule, keeps};
@@ -42,7 +41,7 @@ impl Sum {
 
     /// The checksum of a block. Its place in the table binds it to the block's address.
     pub(in crate::mirror) fn of(block: &[u8]) -> Sum {
-        Sum((XxHash3_64::oneshot(block) as u32).max(3))
+        Sum(block::checksum(block))
     }
 
     pub(in crate::mirror) fn is_checksum(self) -> bool {
@@ -52,6 +51,11 @@ impl Sum {
     /// Whether the block may read as zeroes.
     pub(in crate::mirror) fn allows_hole(self) -> bool {
         !self.is_checksum() || self == Sum::ZEROES
+    }
+
+    /// Whether it is the checksum of `block`.
+    pub(in crate::mirror) fn passes(self, block: &[u8]) -> bool {
+        self.is_checksum() && Sum::of(block) == self
     }
 
     /// Whether it is a checksum, and `block` has another one.

@@ -165,17 +165,17 @@ impl<D: BlockDevice> Mirror<D> {
             it.regions_of(&format::bytes_of(leaf, layout.map.size_bytes()))
                 .start
         });
-        let valid = region.map_or(u8::MAX, |region| layout.valid(region));
+        let valid = region.map_or(layout.all(), |region| layout.valid(region));
         order.sort_by_key(|index| {
             (
-                valid >> index & 1 == 0,
-                layout.remote >> index & 1,
+                !valid.has(*index),
+                layout.remote.has(*index),
                 (leaf + *index as u64) % 2,
             )
         });
         let (mut page, mut lost) = (Page::filled(Sum::MISSING.0), Vec::from_iter(0..SECTORS));
         // Like a read of data, it waits without a limit for the last plex that is valid.
-        let last_valid = order.iter().copied().rfind(|index| valid >> index & 1 == 1);
+        let last_valid = order.iter().copied().rfind(|index| valid.has(*index));
         let (mut unreachable, mut is_current) = (order.is_empty().then(|| self.no_copy()), true);
         for index in order {
             let is_patient = last_valid == Some(index);

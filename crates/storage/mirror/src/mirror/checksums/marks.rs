@@ -7,15 +7,18 @@ use block::{BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
 use uuid::Uuid;
 
+use super::FindingKind;
 use super::format::{BLOCK_BYTES, Sum, leaves_in};
 use super::table::{Store, Table};
 use crate::chunks::push_range;
 use crate::damage::{MarksDamage, damage_error, fill_with_marks};
 use crate::layer::{Layer, Writer};
 use crate::mirror::Mirror;
+use crate::mirror::examine::offsets;
 use crate::mirror::regions::copy::SyncError;
 use crate::mirror::write::Change;
 use crate::mirror::write_table::Use;
+use crate::translate::Area;
 
 /// How long marks wait for the keeper to detach a failed copy. It refuses if no other copy has all the data.
 const DETACH_LIMIT: Duration = Duration::from_secs(10);
@@ -46,6 +49,58 @@ impl<D: BlockDevice> Mirror<D> {
             }
         }
         Ok(marks)
+    }
+
+    /// Repairs the known damaged blocks whose stored checksums `block` passes, at the offsets that `is_here` allows. Returns
+    /// whether there were any.
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn heal(
+        &self,
+        block: &[u8],
+        is_here: &dyn Fn(u64) -> bool,
+    ) -> Result<bool, VolumeError> {
+        let (damaged, mut has_healed) = (self.checksum_status().map(|it| it.damaged), false);
+        let sum = Sum::of(block);
+        for at in damaged.iter().flatten().flat_map(offsets) {
+            let (layout, bytes) = (self.writable()?.counted(), at..at + BLOCK_BYTES);
+            let _locked = self.table.take(bytes.clone(), Use::Write).await;
+            let tracker = layout.tracker.as_ref().filter(|it| !it.is_retired());
+            if let Some((tracker, table)) = tracker.zip(layout.active_checksums())
+                && layout.evidence(tracker, Some(table), at, &self.sums(table, &bytes).await?)[0]
+                    .known()
+                    == Some(sum)
+                && is_here(at)
+            {
+                let mut data = aligned_buffer(block.len());
+                data.copy_from_slice(block);
+                self.write_locked(&layout, tracker, bytes.clone(), Change::Data(data.freeze()))
+                    .await?;
+                self.flushes(&layout, tracker, layout.all(), 0..0)
+                    .for_client()
+                    .await?;
+                for plex in &layout.plexes {
+                    let device = layout.map.translate(
+                        Area::Public {
+                            plex: plex.position,
+                        },
+                        at,
+                        1,
+                    )?[0]
+                        .device;
+                    self.report_finding(
+                        bytes.clone(),
+                        FindingKind::Repaired {
+                            plex: plex.uuid,
+                            device,
+                        },
+                    );
+                }
+                has_healed = true;
+            }
+        }
+        Ok(has_healed)
     }
 
     /// Stores some leaves now. Like a write, it goes on without a copy that fails, once that copy is detached.

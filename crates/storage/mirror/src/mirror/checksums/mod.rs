@@ -7,19 +7,23 @@
 //! 2. A checksum becomes another one only while its region is dirty in the log of every plex that gets the write.
 //! 3. A region becomes clean only after its data and its checksums are durable on all plexes.
 //! 4. The ranges that are dirty when the volume is opened are *in doubt*. Settling computes their checksums again.
-//!    The exceptions are known damage, which is [`pinned`], and blocks that a standby [knows to be unchanged](vouch).
+//!    The exceptions are known damage, which is [`pinned`], blocks that a standby [remembers](vouch), and
+//!    [blocks written since](doubt).
 //! 5. A leaf counts only in the version that its directory names. A directory counts only for one attachment of its plex.
 //! 6. One read never gives a block its checksum, and never proves that it is damaged. It may have been damaged on its way.
 //! 7. A copy that does not answer has not failed. While it is attached, nothing is called damaged or lost without it.
 
 mod changes;
+mod doubt;
 pub(crate) mod format;
 mod load;
 mod marks;
 mod memory;
 mod pinned;
 pub mod probes;
+mod review;
 mod table;
+mod unreadable;
 mod upkeep;
 mod verify;
 mod vouch;
@@ -39,7 +43,7 @@ pub use memory::{
 };
 pub(in crate::mirror) use table::Table;
 pub use upkeep::format_checksums;
-pub(in crate::mirror) use verify::is_rejected;
+pub(in crate::mirror) use verify::{Damage, is_rejected};
 
 pub use super::reports::{Finding, FindingKind};
 use super::{Layout, Mirror};

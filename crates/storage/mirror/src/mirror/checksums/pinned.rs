@@ -92,6 +92,10 @@ impl<D: BlockDevice> Mirror<D> {
             // A closed volume has no table either, but its checksums will count again.
             return self.layout().map(drop);
         };
+        for range in ranges {
+            // A pin makes the stored checksum binding. Until settling, only a standby's memory may have the right one.
+            self.settle_in_doubt(range).await?;
+        }
         table.pins.change(|pinned| pinned.extend_from_slice(ranges));
         for range in ranges {
             // This waits for the writes that have not seen the pin.

@@ -81,14 +81,12 @@ mod active {
         };
         let mut readable = Vec::new();
         if let Ok(tracked) = mirror.tracked() {
-            let mask = tracked
-                .layout()
-                .readable(tracked.tracker().regions_of(range).start);
-            let plexes = tracked.layout().plexes.iter().enumerate();
+            let (layout, region) = (tracked.layout(), tracked.tracker().regions_of(range).start);
             readable.extend(
-                plexes
-                    .filter(|(index, _)| mask >> index & 1 == 1)
-                    .map(|(_, plex)| plex.uuid),
+                layout
+                    .readable(region)
+                    .iter()
+                    .map(|index| layout.plexes[index].uuid),
             );
         }
         watcher(&Observation {

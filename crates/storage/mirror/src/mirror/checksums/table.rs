@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pool_device::fresh_uuid::fresh_uuid;
 
 use super::changes::Changes;
+use super::doubt::Doubt;
 use super::format::{self, BLOCK_BYTES, ENTRIES, Link, Page, Sum, directory_of};
 use super::memory::{ChecksumMemory, Key, Pressure};
 use super::pinned::Pins;
@@ -97,6 +98,7 @@ pub(in crate::mirror) struct Table {
     pub(super) is_failing: AtomicBool,
     state: Mutex<State>,
     pub(in crate::mirror) pins: Pins,
+    pub(in crate::mirror) doubt: Doubt,
     /// Held during a write-back.
     pub(super) turn: async_lock::Mutex<()>,
 }
@@ -116,6 +118,7 @@ impl Table {
                 ..State::default()
             }),
             pins: Pins::default(),
+            doubt: Doubt::default(),
             turn: async_lock::Mutex::new(()),
         })
     }
@@ -211,7 +214,9 @@ impl Table {
     pub(in crate::mirror) fn set(&self, start: u64, sums: &[Sum], store: Store) {
         let mut state = self.lock();
         self.put(&mut state, start, sums, store);
-        state.forget_damage(&(start..start + sums.len() as u64 * BLOCK_BYTES));
+        let bytes = start..start + sums.len() as u64 * BLOCK_BYTES;
+        state.forget_damage(&bytes);
+        self.doubt.note_write(&bytes);
     }
 
     /// [`Table::set`] for blocks that were in doubt, and had the checksums `old`. Damage stays known where those stay.
@@ -250,6 +255,7 @@ impl Table {
             });
         }
         state.forget_damage(bytes);
+        self.doubt.note_write(bytes);
     }
 
     /// Forgets the damage in a range that was just verified, except for what is still `damaged`.

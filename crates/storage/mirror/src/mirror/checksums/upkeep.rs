@@ -8,7 +8,7 @@ use std::time::Duration;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use futures_util::{StreamExt, stream};
-use pool_config::VolumeRecord;
+use pool_config::{VolumeRecord, Writes};
 use pool_device::error::VolumeError;
 
 use super::format::{
@@ -140,6 +140,17 @@ impl<D: BlockDevice> Mirror<D> {
         if has_area && layout.checksums.is_none() {
             let table = Table::new(&self.reports.checksum_memory, old.is_none());
             table.adopt_damage(&self.record());
+            if let Some(tracker) = layout.tracker.as_ref().filter(|_| old.is_none()) {
+                table
+                    .doubt
+                    .begin(tracker.ranges_in_doubt(), &tracker.valid_at_opening);
+                // A store does not know whether its owner is cached. No volume on lent disks is.
+                let record = self.record();
+                if !layout.is_lent() && (record.writes != Writes::Durable || record.store.is_some())
+                {
+                    table.doubt.note_seen(&(0..u64::MAX));
+                }
+            }
             layout.checksums = Some(table);
         }
         if let Some(tracker) = &layout.tracker {
@@ -175,7 +186,7 @@ impl<D: BlockDevice> Mirror<D> {
 
     /// Whether [`Mirror::sweep`] has work for the checksums, even if no region is dirty.
     pub fn has_checksum_work(&self) -> bool {
-        let has_remote = self.layout().is_ok_and(|layout| layout.remote != 0);
+        let has_remote = self.layout().is_ok_and(|layout| !layout.remote.is_empty());
         self.checksum_table().is_some_and(|table| {
             let state = table.lock();
             let is_stored =
@@ -198,6 +209,7 @@ impl<D: BlockDevice> Mirror<D> {
         if !table.is_active() && !self.generations.is_drained() {
             return Ok(());
         }
+        self.end_doubt(&table);
         self.start(&table).await?;
         self.survey(&table).await?;
         for bytes in idle.iter().filter(|_| keeps(Rule::StoredBeforeClean)) {
@@ -500,11 +512,7 @@ impl<D: BlockDevice> Mirror<D> {
         for run in sums.chunk_by(|one, next| (*one == Sum::MISSING) == (*next == Sum::MISSING)) {
             if run[0] == Sum::MISSING {
                 let run: Vec<Sum> = (first..first + run.len()).map(&new).collect();
-                table.set(
-                    start + first as u64 * format::BLOCK_BYTES,
-                    &run,
-                    Store::Soon,
-                );
+                table.replace(start + first as u64 * format::BLOCK_BYTES, &run);
                 self.mark_changed();
             }
             first += run.len();

@@ -17,25 +17,50 @@ use super::table::{Leaf, Table};
 use super::{FindingKind, Sums, blocks};
 use crate::chunks::push_range;
 use crate::damage::{absent_copies, damage_error};
+use crate::mirror::examine::offsets;
 use crate::mirror::io::whole_blocks;
+use crate::mirror::judge::{self, Standing, Version};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::read::Served;
 use crate::mirror::regions::RegionTracker;
 use crate::mirror::regions::copy::CHUNK_BYTES;
 use crate::mirror::regions::found::Found;
 use crate::mirror::write::{Change, push_copies};
-use crate::mirror::{Layout, Mirror};
+use crate::mirror::{Layout, Mirror, Plexes};
 use crate::translate::Area;
 
-/// What the copies have of some blocks that failed their checksums.
-pub(in crate::mirror) struct Corrected {
-    start: u64,
-    /// All the data, with each block from a copy that passes, if one does.
-    data: Bytes,
-    /// The plexes that returned damaged blocks, and whether they did so again.
+/// The damage that was found in some blocks.
+#[derive(Default)]
+pub(in crate::mirror) struct Damage {
+    /// The plexes that returned damaged blocks.
     bad: Vec<Bad>,
     /// The blocks that no copy has intact.
     damaged: Vec<Range<u64>>,
+}
+
+impl Damage {
+    /// Adds the verdict about some blocks of one chunk. They follow those that were added before.
+    pub(in crate::mirror) fn add(&mut self, range: Range<u64>, verdict: judge::Verdict) {
+        let good = verdict.winner.map(|(plex, _)| plex);
+        for plex in verdict.at_fault.iter() {
+            match self.bad.iter_mut().rfind(|it| it.plex == plex) {
+                Some(last)
+                    if (last.range.end, last.good) == (range.start, good)
+                        && !range.start.is_multiple_of(CHUNK_BYTES) =>
+                {
+                    last.range.end = range.end
+                }
+                _ => self.bad.push(Bad {
+                    plex,
+                    range: range.clone(),
+                    good,
+                }),
+            }
+        }
+        if verdict.is_damaged {
+            push_range(&mut self.damaged, range);
+        }
+    }
 }
 
 struct Bad {
@@ -98,7 +123,9 @@ impl<D: BlockDevice> Mirror<D> {
             false => zip(reading, boxed(self.sums(table, range))).await,
         };
         let result = match result.and(sums) {
-            Ok(sums) if is_rejected(&sums, &buf) => {
+            Ok(sums)
+                if tracker.in_doubt.any(tracker.regions_of(range)) || is_rejected(&sums, &buf) =>
+            {
                 boxed(self.correct_read(
                     layout,
                     tracker,
@@ -126,21 +153,26 @@ impl<D: BlockDevice> Mirror<D> {
         buf: &mut [u8],
         served: &Served,
     ) -> Result<(), VolumeError> {
-        let corrected = self
-            .correct(layout, tracker, table, start, sums, buf, &|at| {
+        let mut found = Found {
+            range: start..start + buf.len() as u64,
+            data: Bytes::copy_from_slice(buf),
+            source: None,
+            unreadable: Vec::new(),
+            is_unanswered: false,
+        };
+        let damage = self
+            .correct(layout, tracker, table, sums, &mut found, &|at| {
                 served.source_at(at)
             })
+            .await?;
+        buf.copy_from_slice(&found.data);
+        self.repair_damage(layout, tracker, table, &damage, &found)
             .await;
-        if !table.is_active() {
-            // The checksums were turned off, so the data may be newer than they are.
-            return Ok(());
-        }
-        let corrected = corrected?;
-        buf.copy_from_slice(&corrected.data);
-        self.repair_damage(layout, tracker, table, &corrected).await;
-        match corrected.damaged.first() {
+        match damage.damaged.first() {
             None => Ok(()),
             Some(range) => {
+                // The reader gets the blocks before it.
+                layout.note_seen(&(start..range.start));
                 let number = |at: u64| ((at - start) / BLOCK_BYTES) as usize;
                 let may_return =
                     self.may_return(layout, &sums[number(range.start)..number(range.end)]);
@@ -166,141 +198,75 @@ impl<D: BlockDevice> Mirror<D> {
         has_other && sums.iter().any(|sum| *sum != Sum::DAMAGED)
     }
 
-    /// Looks on all copies for the blocks of `data` that fail their checksums. `source_at` gives the plex that a block came from.
-    ///
-    /// A block that passes is right wherever it is, so stale plexes are tried too. That does not hold where a crash has left the
-    /// checksums in doubt. There a block that passes is only preferred, and only marks, pinned blocks and unchanged blocks are
-    /// called damaged. For an unchanged block, only the plexes that are known to be unchanged are blamed. Another one may have a
-    /// write that was never acknowledged.
+    /// Has the blocks of `found` judged that are unreadable or may be wrong, and puts the winners in their places. `source_at`
+    /// gives the plex that a block came from.
     ///
     /// # Errors
     /// An outage, if no copy passes and one has not answered.
-    #[expect(clippy::too_many_arguments, reason = "the parts of one read")]
     async fn correct(
         &self,
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
         table: &Table,
-        start: u64,
         sums: &[Sum],
-        data: &[u8],
+        found: &mut Found,
         source_at: &dyn Fn(u64) -> Option<usize>,
-    ) -> Result<Corrected, VolumeError> {
-        let mut right = aligned_buffer(data.len());
-        right.copy_from_slice(data);
-        let (mut bad, mut damaged) = (Vec::<Bad>::new(), Vec::new());
-        let offset = |number: usize| start + number as u64 * BLOCK_BYTES;
-        let failing = sums
-            .iter()
-            .zip(blocks(data))
-            .enumerate()
-            .filter(|(_, (sum, block))| sum.rejects(block));
-        let failing: Vec<usize> = failing.map(|(number, _)| number).collect();
-        // The plexes that are damaged if they fail the checksum of a block.
-        let bound_of = |number: usize| {
-            let block = offset(number)..offset(number + 1);
-            match tracker.is_in_doubt(&block) && !table.pins.prove(block.start, sums[number]) {
-                true => layout.unchanged(
-                    layout.readable(tracker.regions_of(&block).start),
-                    block.start,
-                ),
-                false => u8::MAX,
-            }
+    ) -> Result<Damage, VolumeError> {
+        let (start, mut damage) = (found.range.start, Damage::default());
+        let evidence = layout.evidence(tracker, Some(table), start, sums);
+        let number = |at: u64| ((at - start) / BLOCK_BYTES) as usize;
+        let readable = |at: u64| layout.readable(tracker.regions_of(&(at..at + 1)).start);
+        let is_suspect = |at: &u64| {
+            !found
+                .block(*at)
+                .is_some_and(|it| evidence[number(*at)].accepts(it, readable(*at).len()))
         };
-        let group_of = |number: &usize| (offset(*number) / CHUNK_BYTES, bound_of(*number));
-        for numbers in failing.chunk_by(|one, next| group_of(one) == group_of(next)) {
-            let span = offset(numbers[0])..offset(numbers[numbers.len() - 1] + 1);
-            let region = tracker.regions_of(&span).start;
-            let bound = numbers
-                .iter()
-                .fold(u8::MAX, |all, number| all & bound_of(*number));
-            let is_in_doubt = bound == 0;
-            let source = source_at(span.start);
-            let valid = if is_in_doubt {
-                layout.readable(region)
-            } else {
-                layout.valid(region)
-            };
-            let mut order: Vec<usize> = (0..layout.plexes.len()).collect();
-            order.sort_by_key(|index| valid >> index & 1 == 0);
-            // For each block: the valid plexes that fail, and a plex that passes.
-            let mut verdicts = vec![(0u8, None); numbers.len()];
-            let mut is_unanswered = false;
-            for index in order {
-                let is_valid = valid >> index & 1 == 1;
-                let is_decided = verdicts.iter().all(|(_, good)| good.is_some());
-                if is_in_doubt && (!is_valid || source == Some(index))
-                    || is_decided && (is_in_doubt || !is_valid)
-                {
-                    continue;
-                }
-                let found = self.read_any(layout, 1 << index, &span).await;
-                is_unanswered |= found.is_unanswered;
-                for (number, (fails, good)) in numbers.iter().zip(&mut verdicts) {
-                    let Some(block) = found.block(offset(*number)) else {
-                        continue;
+        let suspects = Vec::from_iter(offsets(&found.range).filter(is_suspect));
+        for suspects in suspects.chunk_by(|one, next| one / CHUNK_BYTES == next / CHUNK_BYTES) {
+            let span = suspects[0]..suspects[suspects.len() - 1] + BLOCK_BYTES;
+            let examined = self
+                .examine(
+                    layout,
+                    readable(span.start),
+                    &span,
+                    &evidence[number(span.start)..],
+                )
+                .await;
+            if !table.is_active() {
+                // The checksums were turned off, so the data may be newer than they are.
+                return Ok(Damage::default());
+            }
+            found.is_unanswered |= examined.is_unanswered();
+            for &at in suspects {
+                let (mut verdict, evidence) = (examined.verdict(at), &evidence[number(at)]);
+                if let Some(data) = found.block(at).filter(|_| verdict.at_fault.is_empty()) {
+                    // The first read counts too. It was damaged on its way, or its plex cannot be read any more.
+                    let source = source_at(at);
+                    let version = Version {
+                        plex: source.or(evidence.bound().first()).unwrap_or(0),
+                        standing: Standing::Valid,
+                        data,
                     };
-                    if sums[*number].rejects(block) {
-                        *fails |= u8::from(is_valid) << index;
-                    } else if good.is_none() || source == Some(index) {
-                        right[number * BLOCK_BYTES as usize..][..block.len()]
-                            .copy_from_slice(block);
-                        *good = Some(index);
+                    let first = judge::judge(&[version], evidence, None);
+                    verdict.is_damaged |= verdict.winner.is_none() && first.is_damaged;
+                    verdict.at_fault = first.at_fault & source.into_iter().collect();
+                    if let Some((plex, _)) = &mut verdict.winner {
+                        *plex = (verdict.at_fault & verdict.agree).first().unwrap_or(*plex);
                     }
                 }
-            }
-            for (number, (fails, good)) in numbers.iter().zip(verdicts) {
-                let (at, block) = (
-                    offset(*number),
-                    &data[number * BLOCK_BYTES as usize..][..BLOCK_BYTES as usize],
-                );
-                if sums[*number] == Sum::DAMAGED && (!is_in_doubt || crate::damage::is_mark(block))
+                if verdict.is_damaged && evidence.stored != Sum::DAMAGED && examined.is_unanswered()
                 {
-                    push_range(&mut damaged, at..at + BLOCK_BYTES);
-                    continue;
+                    return Err(self.unanswered());
                 }
-                match good {
-                    _ if is_in_doubt => continue,
-                    None if is_unanswered => return Err(self.unanswered()),
-                    // No unchanged plex could be read.
-                    None if bound != u8::MAX
-                        && (fails | source.map_or(0, |plex| 1 << plex)) & bound == 0 =>
-                    {
-                        continue;
-                    }
-                    None => push_range(&mut damaged, at..at + BLOCK_BYTES),
-                    Some(_) => {}
-                }
-                let fails = if fails == 0 {
-                    source.map_or(0, |plex| 1 << plex)
-                } else {
-                    fails
-                };
-                for plex in
-                    (0..layout.plexes.len()).filter(|index| (fails & bound) >> index & 1 == 1)
-                {
-                    match bad.iter_mut().rfind(|it| it.plex == plex) {
-                        Some(last)
-                            if (last.range.end, last.good) == (at, good)
-                                && !at.is_multiple_of(CHUNK_BYTES) =>
-                        {
-                            last.range.end += BLOCK_BYTES;
-                        }
-                        _ => bad.push(Bad {
-                            plex,
-                            range: at..at + BLOCK_BYTES,
-                            good,
-                        }),
-                    }
-                }
+                damage.add(at..at + BLOCK_BYTES, verdict);
             }
+            found.replace(
+                suspects
+                    .iter()
+                    .filter_map(|at| Some((*at, examined.winner(*at)?))),
+            );
         }
-        Ok(Corrected {
-            start,
-            data: right.freeze(),
-            bad,
-            damaged,
-        })
+        Ok(damage)
     }
 
     /// Rewrites the damaged blocks for which a good copy was found, and reports all. It waits like a client's write.
@@ -309,10 +275,11 @@ impl<D: BlockDevice> Mirror<D> {
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
         table: &Table,
-        corrected: &Corrected,
+        damage: &Damage,
+        found: &Found,
     ) {
         let mut repaired = Vec::new();
-        for bad in &corrected.bad {
+        for bad in &damage.bad {
             let plex = &layout.plexes[bad.plex];
             let stays = self.takes_part(plex.uuid)
                 && plex.slot.as_ref().is_some_and(|slot| !slot.is_leaving());
@@ -321,52 +288,50 @@ impl<D: BlockDevice> Mirror<D> {
                 continue;
             };
             let regions = tracker.regions_of(&bad.range);
-            let within = |at: u64| (at - corrected.start) as usize;
+            let within = |at: u64| (at - found.range.start) as usize;
             let change = Change::Data(
-                corrected
+                found
                     .data
                     .slice(within(bad.range.start)..within(bad.range.end)),
             );
             // A write that fails detaches the damaged plex only if a valid one has the data.
-            let having = layout.valid(regions.start) & 1 << good;
+            let having = layout.valid(regions.start) & Plexes::only(good);
             let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions);
-            fan_out.valid = 1 << bad.plex | having;
+            fan_out.valid = Plexes::only(bad.plex) | having;
             let is_pushed = push_copies(
                 &mut fan_out,
                 layout,
                 having,
-                1 << bad.plex,
+                Plexes::only(bad.plex),
                 &bad.range,
                 &change,
             )
             .is_ok();
-            repaired.push(
-                is_pushed && fan_out.for_client().await.is_ok() && self.takes_part(plex.uuid),
-            );
+            repaired.push(is_pushed && fan_out.for_client().await.is_ok());
         }
         if repaired.contains(&true)
             && self
-                .flushes(layout, tracker, u8::MAX, 0..0)
+                .flushes(layout, tracker, layout.all(), 0..0)
                 .for_client()
                 .await
                 .is_err()
         {
             repaired.fill(false);
         }
-        self.report_damage(layout, table, corrected, &repaired);
+        self.report_damage(layout, table, damage, |number| repaired[number]);
     }
 
     /// Counts and reports damage. A block that no copy has intact is reported once, however often it is read.
-    fn report_damage(
+    pub(in crate::mirror) fn report_damage(
         &self,
         layout: &Layout<D>,
         table: &Table,
-        corrected: &Corrected,
-        repaired: &[bool],
+        damage: &Damage,
+        is_repaired: impl Fn(usize) -> bool,
     ) {
-        let news = self.note_damaged(table, &corrected.damaged);
+        let news = self.note_damaged(table, &damage.damaged);
         let mut counted = Vec::new();
-        for (number, bad) in corrected.bad.iter().enumerate() {
+        for (number, bad) in damage.bad.iter().enumerate() {
             let Some(good) = bad.good else {
                 let parts = news
                     .iter()
@@ -383,10 +348,10 @@ impl<D: BlockDevice> Mirror<D> {
             else {
                 continue;
             };
-            let kind = match repaired.get(number) {
+            let kind = match is_repaired(number) && self.takes_part(plex) {
                 _ if good == bad.plex => FindingKind::Transient { plex, device },
-                Some(true) => FindingKind::Repaired { plex, device },
-                _ => FindingKind::NotRepaired { plex, device },
+                true => FindingKind::Repaired { plex, device },
+                false => FindingKind::NotRepaired { plex, device },
             };
             self.report_finding(bad.range.clone(), kind);
         }
@@ -427,59 +392,24 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     /// Corrects what was read in order to copy it, and reports damage without repairing it. A block that no copy has intact
-    /// stays as it is, and keeps failing its checksum wherever it is copied to. Returns those blocks.
+    /// stays as it is, and keeps failing its checksum wherever it is copied to.
     pub(in crate::mirror) async fn correct_found(
         &self,
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
         table: &Table,
-        sums: &[Sum],
         found: &mut Found,
-    ) -> Result<Vec<Range<u64>>, VolumeError> {
-        let start = found.range.start;
-        let readable = |(number, sum): (usize, &Sum)| {
-            found
-                .block(start + number as u64 * BLOCK_BYTES)
-                .map_or(Sum::MISSING, |_| *sum)
-        };
-        let sums: Vec<Sum> = sums.iter().enumerate().map(readable).collect();
-        if !is_rejected(&sums, &found.data) {
-            return Ok(Default::default());
+    ) -> Result<(), VolumeError> {
+        let (sums, source) = (self.sums(table, &found.range).await?, found.source);
+        if !found.unreadable.is_empty()
+            || tracker.is_in_doubt(&found.range)
+            || is_rejected(&sums, &found.data)
+        {
+            let damage =
+                boxed(self.correct(layout, tracker, table, &sums, found, &|_| source)).await?;
+            self.report_damage(layout, table, &damage, |_| false);
         }
-        let source = found.source.filter(|_| found.bad.is_empty());
-        let corrected = self
-            .correct(layout, tracker, table, start, &sums, &found.data, &|_| {
-                source
-            })
-            .await;
-        if !table.is_active() {
-            return Ok(Default::default());
-        }
-        let corrected = corrected?;
-        self.report_damage(layout, table, &corrected, &[]);
-        found.data = corrected.data;
-        Ok(corrected.damaged)
-    }
-
-    /// Reads a range again from the plex that it came from, until two reads agree. After three, the last one counts.
-    pub(in crate::mirror) async fn read_again(&self, layout: &Layout<D>, found: &mut Found) {
-        let is_whole = found.bad.is_empty() && found.unreadable.is_empty();
-        let Some(source) = found.source.filter(|_| is_whole && keeps(Rule::SecondRead)) else {
-            return;
-        };
-        let mut earlier = vec![found.data.clone()];
-        while earlier.len() < 3 {
-            let again = self.read_any(layout, 1 << source, &found.range).await;
-            if !again.unreadable.is_empty() {
-                found.is_unanswered |= again.is_unanswered;
-                return;
-            }
-            found.data = again.data;
-            if earlier.contains(&found.data) {
-                return;
-            }
-            earlier.push(found.data.clone());
-        }
+        Ok(())
     }
 
     /// Shortens a hole to the blocks whose checksums allow one. A disk that has lost a write must not hide it from a backup.

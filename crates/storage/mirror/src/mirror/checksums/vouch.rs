@@ -1,4 +1,4 @@
-//! Tells the other servers which checksums are stored, and uses that knowledge after a failover. See [`block::Unchanged`].
+//! Tells the other servers which checksums are stored, and uses that knowledge after a failover. See [`block::WriteMemory`].
 //!
 //! A block is vouched for as of a moment only if each write before that moment has its checksum stored on the block's plex.
 //! Storing a checksum flushes the plex, so the data is durable too. Any later checksum of the block is for the same data, unless
@@ -8,15 +8,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use block::{BlockDevice, Moment, VOUCHED_RANGES_MAX};
+use block::{BlockDevice, Moment, Recalled, VOUCHED_RANGES_MAX};
 
-use super::format::{self, BLOCK_BYTES, DIRECTORY_COVERS_BYTES};
+use super::format::{self, BLOCK_BYTES, DIRECTORY_COVERS_BYTES, Sum};
 use super::table::{State, Table};
 use crate::chunks::without;
+use crate::damage::checksum_of_mark;
+use crate::mirror::examine::offsets;
 use crate::mirror::io::whole_blocks;
+use crate::mirror::judge::Evidence;
 use crate::mirror::layout::PlexView;
+use crate::mirror::regions::copy::CHUNK_BYTES;
 use crate::mirror::regions::{Ranges, RegionTracker};
-use crate::mirror::{Layout, Mirror};
+use crate::mirror::{Layout, Mirror, Plexes};
 use crate::translate::Area;
 
 /// So many changed blocks are listed exactly. Further changes count for their whole leaf, because guests wait for this look.
@@ -48,23 +52,83 @@ impl State {
 }
 
 impl<D: BlockDevice> Layout<D> {
-    /// Those of `plexes` on which this server has seen no write to a block since its checksum was stored.
-    pub(in crate::mirror) fn unchanged(&self, plexes: u8, at: u64) -> u8 {
-        let is_unchanged = |index: &usize| {
-            let area = Area::Public {
-                plex: self.plexes[*index].position,
-            };
-            match self.map.translate(area, at, BLOCK_BYTES).as_deref() {
-                Ok([place]) => self
-                    .device(place)
-                    .is_ok_and(|it| it.is_unchanged(place.device_offset_bytes, BLOCK_BYTES)),
-                _ => false,
-            }
+    /// What is known about the locked blocks from `start` on, which have these `stored` checksums.
+    pub(in crate::mirror) fn evidence(
+        &self,
+        tracker: &RegionTracker<D>,
+        table: Option<&Table>,
+        start: u64,
+        stored: &[Sum],
+    ) -> Vec<Evidence> {
+        let all = self.all();
+        let mut evidence = Vec::from_iter(stored.iter().map(|sum| Evidence::certain(*sum, all)));
+        let Some(table) = table else {
+            return evidence;
         };
-        let indexes = (0..self.plexes.len()).filter(|index| plexes >> index & 1 == 1);
-        indexes
-            .filter(is_unchanged)
-            .fold(0, |mask, index| mask | 1 << index)
+        let (end, number) = (start + stored.len() as u64 * BLOCK_BYTES, |at: u64| {
+            ((at - start) / BLOCK_BYTES) as usize
+        });
+        for chunk in start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES) {
+            let part = start.max(chunk * CHUNK_BYTES)..end.min((chunk + 1) * CHUNK_BYTES);
+            if !tracker.is_in_doubt(&part) {
+                continue;
+            }
+            let local = self.readable(tracker.regions_of(&part).start) - self.remote;
+            for run in table.doubt.without_rewritten(&part) {
+                let recalled =
+                    Vec::from_iter(local.iter().map(|plex| (plex, self.recall(plex, &run))));
+                for (index, at) in offsets(&run).enumerate() {
+                    let it = &mut evidence[number(at)];
+                    // A resync copies a damaged block as it is, so its lender remembers the damage as a write.
+                    if !table.pins.prove(at, it.stored) {
+                        let known = recalled.iter().filter_map(|(plex, all)| {
+                            Some((binding_sum(all[index], it.stored)?, Plexes::only(*plex)))
+                        });
+                        it.binding = known.collect();
+                    }
+                }
+            }
+        }
+        evidence
+    }
+
+    /// What this server remembers of the blocks of a plex, from its time as a standby.
+    fn recall(&self, plex: usize, range: &Range<u64>) -> Vec<Recalled> {
+        let length_bytes = range.end - range.start;
+        let mut all = vec![Recalled::Nothing; (length_bytes / BLOCK_BYTES) as usize];
+        let area = Area::Public {
+            plex: self.plexes[plex].position,
+        };
+        for place in self
+            .map
+            .translate(area, range.start, length_bytes)
+            .unwrap_or_default()
+        {
+            if let Ok(device) = self.device(&place)
+                && (place.area_offset_bytes | place.device_offset_bytes).is_multiple_of(BLOCK_BYTES)
+            {
+                let blocks =
+                    &mut all[((place.area_offset_bytes - range.start) / BLOCK_BYTES) as usize..];
+                device.recall(
+                    place.device_offset_bytes,
+                    &mut blocks[..(place.length_bytes / BLOCK_BYTES) as usize],
+                );
+            }
+        }
+        all
+    }
+}
+
+/// The checksum that a block must have, by what its lender remembers.
+fn binding_sum(recalled: Recalled, stored: Sum) -> Option<Sum> {
+    match recalled {
+        Recalled::Nothing => None,
+        Recalled::Unchanged => Some(stored).filter(|it| *it != Sum::MISSING),
+        Recalled::Zeroed => Some(Sum::ZEROES),
+        Recalled::Written(sum) if stored == Sum::DAMAGED && sum == checksum_of_mark() => {
+            Some(stored)
+        }
+        Recalled::Written(sum) => Some(Sum(sum)),
     }
 }
 
@@ -83,11 +147,7 @@ impl<D: BlockDevice> Mirror<D> {
             return;
         };
         for (index, plex) in layout.plexes.iter().enumerate() {
-            if let Some(tracker) = layout
-                .tracker
-                .as_ref()
-                .filter(|_| layout.remote >> index & 1 == 1)
-            {
+            if let Some(tracker) = layout.tracker.as_ref().filter(|_| layout.remote.has(index)) {
                 let vouching = self.vouch_for(&layout, tracker, table, plex);
                 if let Some(Err(error)) = self.ask_plex(&layout, plex.position, vouching).await {
                     tracing::debug!(volume = self.record().name, %error, "a server was not told which checksums are stored");

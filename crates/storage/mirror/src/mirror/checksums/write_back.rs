@@ -347,8 +347,7 @@ impl<D: BlockDevice> Mirror<D> {
             }
             self.patiently(fan_out).await?;
         }
-        let mask = plexes.iter().fold(0, |mask, index| mask | 1 << index);
-        self.patiently(self.flushes(layout, tracker, mask, 0..0))
+        self.patiently(self.flushes(layout, tracker, plexes.into_iter().collect(), 0..0))
             .await
     }
 

@@ -131,20 +131,20 @@ impl Drop for Share {
 impl<D> RegionTracker<D> {
     /// Whether a write has to call [`Mirror::wait_for_room`]. If so, the next sweep makes room for it.
     pub(crate) fn lacks_room(&self, range: &Range<u64>) -> bool {
-        self.image.lock().active.lacks_room(range)
+        self.image.lock().lacks_room(range)
     }
 
     /// Gives its share back to the pool, because no sweep will.
     pub(crate) fn leave_budget(&self) {
-        self.image.lock().active.share.move_to(&Arc::default());
+        self.image.lock().leave_budget();
     }
 }
 
 impl<D: BlockDevice> Mirror<D> {
-    /// See [`RegionTracker::follow`].
+    /// See `Image::follow`.
     pub(crate) fn let_log_follow(&self, record: &VolumeRecord) {
         if let Some(tracker) = self.tracker.load_full().filter(|_| !self.is_closed()) {
-            tracker.follow(record, &self.reports.active_budget);
+            tracker.change(|it| it.follow(record, &self.reports.active_budget));
         }
     }
 

@@ -12,7 +12,7 @@ use super::copy::{CHUNK_BYTES, Pace, SyncError};
 use crate::chunks::push_range;
 use crate::mirror::checksums::{Sum, Table};
 use crate::mirror::write_table::Use;
-use crate::mirror::{Layout, Mirror};
+use crate::mirror::{Layout, Mirror, Plexes};
 use crate::translate::Area;
 use block::BlockDevice;
 
@@ -92,14 +92,9 @@ async fn common_holes<D: BlockDevice>(
 ) -> Vec<Range<u64>> {
     let readable = layout.readable(region);
     let (mut holes, mut at) = (Vec::<Range<u64>>::new(), bytes.start);
-    'runs: while at < bytes.end && readable != 0 {
+    'runs: while at < bytes.end && !readable.is_empty() {
         let mut end = bytes.end;
-        for (_, plex) in layout
-            .plexes
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| readable >> index & 1 == 1)
-        {
+        for plex in readable.iter().map(|index| &layout.plexes[index]) {
             let asked = layout.allocation(
                 Area::Public {
                     plex: plex.position,
@@ -231,8 +226,9 @@ impl<D: BlockDevice> Mirror<D> {
         let layout = tracked.layout();
         let readable = layout.readable(tracked.tracker().regions_of(&range).start);
         let mut copies = Vec::new();
-        for index in (0..layout.plexes.len()).filter(|index| readable >> index & 1 == 1) {
-            let found = self.read_any(layout, 1 << index, &range).await;
+        layout.note_seen(&range);
+        for index in readable.iter() {
+            let found = self.read_any(layout, Plexes::only(index), &range).await;
             copies.extend(found.unreadable.is_empty().then_some(found.data));
         }
         copies

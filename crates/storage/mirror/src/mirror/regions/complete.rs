@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use super::log::{Image, Member, State};
-use super::open::{Devices, geometry_of, read_image};
+use super::open::{Devices, geometry_of, is_there, read_image};
 use super::{RegionTracker, Regions};
+use crate::Mirror;
 use crate::translate::Map;
 use block::BlockDevice;
 use pool_config::{Plex, VolumeRecord};
@@ -46,24 +46,17 @@ impl<D: BlockDevice> RegionTracker<D> {
         }
         let geometry = geometry_of(record)?;
         let (image, _) = read_image(record, map, devices, geometry).await;
-        let is_here = |member: &Member<D>| member.state == State::Attached;
-        let attached = || record.plexes.iter().filter(|plex| plex.is_attached());
-        let here: Vec<Uuid> = image
-            .members
-            .iter()
-            .filter(|member| is_here(member))
-            .map(|member| member.slot.uuid)
-            .collect();
-        if here.is_empty() {
-            return Ok(Complete::Away(uuids(&mut attached())));
-        }
-        let is_away = |member: &Member<D>| member.state == State::Leaving;
-        Ok(if lacking(&image, is_here).is_empty() {
+        let here = image.logged().into_vec();
+        let away: Vec<Uuid> = uuids(
+            &mut record
+                .plexes
+                .iter()
+                .filter(|it| it.is_attached() && !here.contains(&it.uuid)),
+        );
+        Ok(if !here.is_empty() && image.is_complete_in(&here) {
             Complete::Here(here)
-        } else if lacking(&image, is_away).is_empty() {
-            Complete::Away(uuids(
-                &mut attached().filter(|plex| !here.contains(&plex.uuid)),
-            ))
+        } else if here.is_empty() || image.is_complete_in(&away) {
+            Complete::Away(away)
         } else {
             Complete::Scattered
         })
@@ -83,18 +76,29 @@ impl<D: BlockDevice> RegionTracker<D> {
             return Ok(BTreeMap::new());
         }
         let (image, _) = read_image(record, map, devices, geometry_of(record)?).await;
-        let members = image.members.into_iter();
-        Ok(members.map(|it| (it.slot.uuid, it.stale.set)).collect())
+        let plexes = record.plexes.iter();
+        Ok(plexes
+            .filter_map(|it| Some((it.uuid, image.stale(it.uuid)?)))
+            .collect())
     }
 }
 
-/// The regions that are valid in none of the plexes that `of` selects.
-fn lacking<D>(image: &Image<D>, of: impl Fn(&Member<D>) -> bool) -> Regions {
-    let mut nowhere = Regions::new(image.dirty.set.count(), true);
-    for member in image.members.iter().filter(|member| of(member)) {
-        let mut valid = nowhere.clone();
-        valid.subtract(&member.stale.set);
-        nowhere.subtract(&valid);
+impl<D: BlockDevice> Mirror<D> {
+    /// Whether an opening with only these devices would lack data that is served now.
+    pub fn lacks_data_with(&self, devices: &Devices<D>) -> bool {
+        let Some(layout) = self.layout.load_full() else {
+            return false;
+        };
+        let there = layout
+            .plexes
+            .iter()
+            .filter(|it| is_there(&layout.map, it.position, devices));
+        let there = Vec::from_iter(there.map(|it| it.uuid));
+        let attached = Vec::from_iter(layout.plexes.iter().map(|it| it.uuid));
+        there.is_empty()
+            || layout
+                .tracker
+                .as_ref()
+                .is_some_and(|it| it.image().lacks_data_with(&there, &attached))
     }
-    nowhere
 }

@@ -24,7 +24,7 @@ use job_engine::{InFlight, run_pieces};
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::members::DetachError;
+use super::DetachError;
 use super::{Ranges, RegionTracker, Regions, Slot};
 use crate::mirror::checksums::probes::{Rule, keeps};
 use crate::mirror::plex_fan_out::{Failure, OperationKind};
@@ -93,12 +93,30 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(Tracked(layout))
     }
 
+    /// The bytes that are copied to fill these stale regions.
+    pub fn missed_bytes(&self, regions: &Regions) -> u64 {
+        let (Some(tracker), size_bytes) = (self.tracker.load_full(), self.size_bytes()) else {
+            return 0;
+        };
+        let missed = regions.iter().flat_map(|region| tracker.missed_in(region));
+        missed
+            .map(|it| it.end.min(size_bytes).saturating_sub(it.start))
+            .sum()
+    }
+
     /// Fills a region in all attached plexes that are stale there. It stays stale until [`Mirror::finish`].
     ///
     /// # Errors
     /// [`SyncError`]. The region stays stale.
     pub async fn sync_region<P: Pace>(&self, region: u32, pace: &P) -> Result<Synced, SyncError> {
-        self.settle_region(region, pace).await?;
+        if self.settle_region(region, pace).await?.stopped
+            || !boxed(self.review(region, pace)).await?
+        {
+            return Ok(Synced {
+                stopped: true,
+                ..Synced::default()
+            });
+        }
         boxed(self.confirm_stale(region)).await?;
         let mut synced = Synced::default();
         let (tracker, targets) = self.begin_copying(region)?;
@@ -256,16 +274,12 @@ impl<D: BlockDevice> Mirror<D> {
         let tracked = self.tracked()?;
         let layout = tracked.layout();
         let _locked = self.table.take(chunk.clone(), Use::Write).await;
-        let mut targets = 0u8;
-        for (index, plex) in layout.plexes.iter().enumerate() {
-            // A write that failed on a target has taken it out of copying.
-            let is_target = |slot: &Arc<Slot>| {
-                filling.targets.iter().any(|it| Arc::ptr_eq(it, slot)) && slot.copying.get(region)
-            };
-            targets |= u8::from(plex.slot.as_ref().is_some_and(is_target)) << index;
-        }
+        // A write that failed on a target has taken it out of copying.
+        let targets = layout.select_slots(|slot| {
+            filling.targets.iter().any(|it| std::ptr::eq(&**it, slot)) && slot.copying.get(region)
+        });
         let end = tracker.bytes_of(region, layout.map.size_bytes()).end;
-        if targets == 0
+        if targets.is_empty()
             || chunk.end > end
             || tracker.is_retired()
             || !Arc::ptr_eq(tracked.tracker(), tracker)
@@ -274,14 +288,12 @@ impl<D: BlockDevice> Mirror<D> {
         }
         for (index, plex) in layout.plexes.iter().enumerate() {
             // Check again under the lock. A write may have been abandoned while it held the range.
-            if targets >> index & 1 == 1 && layout.abandoned(plex.position) > 0 {
+            if targets.has(index) && layout.abandoned(plex.position) > 0 {
                 return Err(SyncError::Abandoned(plex.uuid));
             }
         }
-        let sources = layout.readable(region) & !targets;
-        if sources == 0 {
-            return Err(SyncError::NoCopy(region));
-        }
+        let sources = layout.readable(region) - targets;
+        let source = sources.first().ok_or(SyncError::NoCopy(region))?;
         let (length_bytes, table) = (chunk.end - chunk.start, layout.active_checksums());
         let may_be_hole = match table {
             Some(table) => {
@@ -292,10 +304,7 @@ impl<D: BlockDevice> Mirror<D> {
         };
         let is_hole = may_be_hole
             && chunk.start >= filling.data_until.get()
-            && match self
-                .first_data(layout, sources.trailing_zeros() as usize, chunk, end)
-                .await
-            {
+            && match self.first_data(layout, source, chunk, end).await {
                 Some(data) => {
                     filling.data_until.set(data.end);
                     false
@@ -313,27 +322,22 @@ impl<D: BlockDevice> Mirror<D> {
         } else {
             let mut found = self.read_any(layout, sources, chunk).await;
             if let Some(table) = table.filter(|_| keeps(Rule::VerifiedSource)) {
-                let sums = self.sums(table, chunk).await?;
-                self.correct_found(layout, tracker, table, &sums, &mut found)
+                self.correct_found(layout, tracker, table, &mut found)
                     .await?;
-                if !found.unreadable.is_empty() && !tracker.is_in_doubt(chunk) {
-                    for plex in (0..8)
-                        .map(|index| targets & 1 << index)
-                        .filter(|it| *it != 0)
-                    {
-                        let stale = self.read_any(layout, plex, chunk).await;
-                        if table.is_active() {
-                            found.complete_from(&stale, &sums);
-                        }
-                    }
-                }
             }
-            let unreadable = found.unreadable.iter().cloned();
+            let unreadable =
+                match table.filter(|_| !found.unreadable.is_empty() && tracker.is_settled(chunk)) {
+                    Some(table) => {
+                        boxed(self.give_up_unreadable(layout, table, (sources, targets), &found))
+                            .await?
+                    }
+                    None => found.unreadable.clone(),
+                };
             filling.synced.borrow_mut().unreadable.extend(unreadable);
             found.changes()
         };
         // A plex that is replaced shares places with the one that is filled. Guests write there, whichever plex was read.
-        let having = layout.valid(region) & !targets;
+        let having = layout.valid(region) - targets;
         let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, region..region + 1);
         for (part, change) in changes {
             let mut synced = filling.synced.borrow_mut();
@@ -361,22 +365,16 @@ impl<D: BlockDevice> Mirror<D> {
     pub async fn finish(&self, regions: &[u32]) -> Result<Vec<u32>, SyncError> {
         let tracked = self.tracked()?;
         let (layout, tracker) = (tracked.layout(), tracked.tracker());
-        let mut targets = 0u8;
-        for (index, plex) in layout.plexes.iter().enumerate() {
-            let copied = plex
-                .slot
-                .as_ref()
-                .is_some_and(|slot| regions.iter().any(|region| slot.copying.get(*region)));
-            targets |= u8::from(copied) << index;
-        }
-        if targets != 0 {
+        let targets =
+            layout.select_slots(|slot| regions.iter().any(|region| slot.copying.get(*region)));
+        if !targets.is_empty() {
             // Data is rescued from a failing disk even if its checksums cannot be.
             if let Err(error) = self.copy_checksums(tracker, regions).await {
                 tracing::warn!(volume = self.record().name, %error, "a copy was filled without its checksums");
             }
             // Flush the sources too. A write from before the volume had a log is in no log. If a crash lost it on the source
             // but not in the copy, the plexes would differ unnoticed.
-            let mut flushes = self.flushes(layout, tracker, u8::MAX, 0..0);
+            let mut flushes = self.flushes(layout, tracker, layout.all(), 0..0);
             flushes.is_patient = true;
             flushes.for_keeper().await.map_err(SyncError::Failed)?;
             // Not while a grow writes the logs for another size.
@@ -386,17 +384,17 @@ impl<D: BlockDevice> Mirror<D> {
             }
             // A closed volume does not return the failure of a flush.
             self.layout()?;
-            let (cleared, sequence) = tracker.clear_stale(regions);
+            let (cleared, sequence) = tracker.change(|it| it.clear_stale(regions));
             if !cleared.is_empty() {
                 let logged = self
                     .logs(layout, tracker, 0..0, sequence)
                     .for_keeper()
                     .await;
                 if let Err(failed) = logged {
-                    tracker.restore_stale(&cleared);
+                    tracker.change(|it| it.restore_stale(&cleared));
                     return Err(SyncError::Failed(failed));
                 }
-                tracker.show_valid(&cleared);
+                tracker.change(|it| it.show_valid(&cleared));
             }
         }
         let valid = |region: &u32| {

@@ -2,14 +2,13 @@
 
 use std::ops::Range;
 
-use block::{BlockDevice, aligned_buffer};
+use block::{BlockDevice, Ranges, aligned_buffer};
 use bytes::{Bytes, BytesMut};
 
 use super::copy::BLOCK_BYTES;
 use crate::chunks::push_range;
-use crate::mirror::checksums::Sum;
 use crate::mirror::write::Change;
-use crate::mirror::{Layout, Mirror};
+use crate::mirror::{Layout, Mirror, Plexes};
 use crate::translate::Area;
 
 /// The unit in which zeroes are deallocated, in bytes.
@@ -19,10 +18,8 @@ const HOLE_BYTES: usize = 64 * 1024;
 pub(crate) struct Found {
     pub(in crate::mirror) range: Range<u64>,
     pub(in crate::mirror) data: Bytes,
-    /// The plex that the data is from, or the first of several; `None` when no byte could be read.
+    /// The plex that has returned all the data in one read.
     pub(crate) source: Option<usize>,
-    /// The ranges that one plex could not read and another could.
-    pub(crate) bad: Vec<(usize, Range<u64>)>,
     /// The ranges that no plex could read.
     pub(crate) unreadable: Vec<Range<u64>>,
     /// A plex was away or hung, so it may have data that was not read.
@@ -40,23 +37,21 @@ impl Found {
         (!is_unreadable).then(|| &self.data[at..self.data.len().min(at + BLOCK_BYTES as usize)])
     }
 
-    /// Takes the unreadable blocks from a stale plex, where they pass their checksums.
-    pub(super) fn complete_from(&mut self, stale: &Found, sums: &[Sum]) {
-        let (mut data, mut unreadable) = (aligned_buffer(self.data.len()), Vec::new());
+    /// Replaces some blocks, each at its offset in the volume. They count as readable afterwards.
+    pub(in crate::mirror) fn replace<'a>(
+        &mut self,
+        blocks: impl IntoIterator<Item = (u64, &'a [u8])>,
+    ) {
+        let (mut data, mut unreadable) = (
+            aligned_buffer(self.data.len()),
+            Ranges::from_iter(self.unreadable.drain(..)),
+        );
         data.copy_from_slice(&self.data);
-        let blocks = self.range.clone().step_by(BLOCK_BYTES as usize).zip(sums);
-        for (at, sum) in blocks.filter(|(at, _)| self.block(*at).is_none()) {
-            match stale
-                .block(at)
-                .filter(|it| sum.is_checksum() && !sum.rejects(it))
-            {
-                Some(block) => {
-                    data[(at - self.range.start) as usize..][..block.len()].copy_from_slice(block)
-                }
-                None => push_range(&mut unreadable, at..self.range.end.min(at + BLOCK_BYTES)),
-            }
+        for (at, block) in blocks {
+            data[(at - self.range.start) as usize..][..block.len()].copy_from_slice(block);
+            unreadable.remove(&(at..at + block.len() as u64));
         }
-        (self.data, self.unreadable) = (data.freeze(), unreadable);
+        (self.data, self.unreadable) = (data.freeze(), unreadable.iter().collect());
     }
 
     /// The content as writes of data and deallocations of zeroes. Unreadable ranges are left out.
@@ -117,17 +112,14 @@ impl<D: BlockDevice> Mirror<D> {
     pub(crate) async fn read_any(
         &self,
         layout: &Layout<D>,
-        plexes: u8,
+        plexes: Plexes,
         range: &Range<u64>,
     ) -> Found {
-        let mut order: Vec<usize> = (0..layout.plexes.len())
-            .filter(|index| plexes >> index & 1 == 1)
-            .collect();
+        let mut order = Vec::from_iter(plexes.iter());
         let mut found = Found {
             range: range.clone(),
             data: Bytes::new(),
             source: None,
-            bad: Vec::new(),
             unreadable: Vec::new(),
             is_unanswered: false,
         };
@@ -136,16 +128,23 @@ impl<D: BlockDevice> Mirror<D> {
             found.data = vec![0; (range.end - range.start) as usize].into();
             return found;
         };
-        if let Read::Done(data) = self.read_within(layout, first, range).await {
-            found.data = data.freeze();
-            found.source = Some(first);
-            return found;
+        match self.read_within(layout, first, range).await {
+            Read::Done(data) => {
+                found.data = data.freeze();
+                found.source = Some(first);
+                return found;
+            }
+            // It is reported, and the other plexes need not wait for it a second time.
+            Read::Hung if layout.plexes.len() > 1 => {
+                found.is_unanswered = true;
+                order.remove(0);
+            }
+            Read::Hung | Read::Failed { .. } => {}
         }
         let mut whole = aligned_buffer((range.end - range.start) as usize);
         let mut at = range.start;
         while at < range.end {
             let block = at..(at + BLOCK_BYTES).min(range.end);
-            let mut bad = Vec::new();
             let mut done = false;
             let mut hung = None;
             for index in &order {
@@ -153,45 +152,27 @@ impl<D: BlockDevice> Mirror<D> {
                     Read::Done(data) => {
                         let at = (block.start - range.start) as usize;
                         whole[at..at + data.len()].copy_from_slice(&data);
-                        found.source.get_or_insert(*index);
                         done = true;
                         break;
                     }
                     Read::Failed { is_outage } => {
                         found.is_unanswered |= is_outage;
-                        bad.push((*index, block.clone()));
                     }
                     Read::Hung => {
                         found.is_unanswered = true;
                         hung = Some(*index);
-                        bad.push((*index, block.clone()));
                     }
                 }
             }
             // A plex that hangs is not tried again.
             order.retain(|index| Some(*index) != hung);
-            if done {
-                found.bad.extend(bad);
-            } else {
+            if !done {
                 push_range(&mut found.unreadable, block.clone());
             }
             at = block.end;
         }
         found.data = whole.freeze();
         found
-    }
-
-    /// Reads a range from one plex, in one attempt.
-    pub(super) async fn read_whole(
-        &self,
-        layout: &Layout<D>,
-        index: usize,
-        range: &Range<u64>,
-    ) -> Option<Bytes> {
-        match self.read_within(layout, index, range).await {
-            Read::Done(data) => Some(data.freeze()),
-            Read::Failed { .. } | Read::Hung => None,
-        }
     }
 
     async fn read_within(&self, layout: &Layout<D>, index: usize, range: &Range<u64>) -> Read {

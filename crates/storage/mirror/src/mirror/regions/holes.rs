@@ -27,7 +27,7 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     /// Whether a plex has no storage for a range. That stays true only while the range is locked.
-    pub(super) async fn is_hole(
+    pub(in crate::mirror) async fn is_hole(
         &self,
         layout: &Layout<D>,
         index: usize,
@@ -64,30 +64,26 @@ impl<D: BlockDevice> Mirror<D> {
         region: u32,
         range: Range<u64>,
     ) -> Option<Range<u64>> {
-        let sources = layout.readable(region);
+        let source = layout.readable(region).first()?;
         // A striped plex takes an operation for each stripe unit in any case.
         let is_linear = self
             .record()
             .plexes
             .iter()
             .all(|it| it.layout == PlexLayout::Linear);
-        if sources == 0 || !is_linear || !layout.deallocates() {
+        if !is_linear || !layout.deallocates() {
             return None;
         }
         let mut at = range.start.next_multiple_of(CHUNK_BYTES);
         while at + 2 * CHUNK_BYTES <= range.end {
-            let run = self
-                .first_run(layout, sources.trailing_zeros() as usize, at..range.end)
-                .await;
+            let run = self.first_run(layout, source, at..range.end).await;
             if run.allocated || run.length_bytes < 2 * CHUNK_BYTES {
                 at = (at + run.length_bytes).next_multiple_of(CHUNK_BYTES);
                 continue;
             }
             let mut hole =
                 at..at + run.length_bytes.min(HOLE_MAX_BYTES) / CHUNK_BYTES * CHUNK_BYTES;
-            for index in
-                (0..layout.plexes.len()).filter(|index| layout.valid(region) >> index & 1 == 0)
-            {
+            for index in (layout.all() - layout.valid(region)).iter() {
                 if hole.end - at > DEALLOCATE_MAX_BYTES && !self.is_hole(layout, index, &hole).await
                 {
                     hole.end = at + DEALLOCATE_MAX_BYTES;

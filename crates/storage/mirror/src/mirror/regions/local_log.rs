@@ -2,7 +2,7 @@
 //!
 //! A dirty bit matters only when both plexes are to be trusted again, and both logs are read before that:
 //!
-//! - If both are there when the volume is opened, a region is dirty if either log says so ([`add_what_one_log_has`]).
+//! - If both are there when the volume is opened, a region is dirty if either log says so (`add_what_one_log_has`).
 //! - If one is missing, it is detached. When it joins again, it is stale wherever its own log says dirty
 //!   ([`RegionTracker::join`]). A plex that replaces it and keeps some of its extents is stale everywhere.
 //!
@@ -18,42 +18,22 @@ use block::BlockDevice;
 use futures_lite::future::or;
 use uuid::Uuid;
 
-use super::log::{Image, State};
-use super::log_page::{Geometry, Kind};
-use super::merge::{LogPages, merge};
-use super::{RegionTracker, Regions};
+use super::RegionTracker;
 use crate::mirror::checksums::probes::{Rule, keeps};
 use crate::mirror::{Layout, Mirror};
-use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
 
 impl<D> RegionTracker<D> {
-    /// Whether there are just two plexes, both logs have all stale bits, and the log of `local` has all changes up to `sequence`.
     fn is_local_log_enough(&self, local: Uuid, sequence: u64) -> bool {
-        let image = self.image.lock();
-        let [one, other] = &image.members[..] else {
-            return false;
-        };
-        let stale = one.stale.sequence.max(other.stale.sequence);
-        [one, other].into_iter().all(|member| {
-            let needed = if member.slot.uuid == local {
-                stale.max(sequence)
-            } else {
-                stale
-            };
-            member.state == State::Attached
-                && member.log.as_ref().is_some_and(|log| log.durable >= needed)
-        })
+        self.image().is_local_log_enough(local, sequence)
     }
 }
 
 impl<D> Layout<D> {
     /// The local plex, if there is one local and one remote.
     fn local_of_two(&self) -> Option<Uuid> {
-        match (&self.plexes[..], self.remote) {
-            ([local, _], 0b10) | ([_, local], 0b01) => Some(local.uuid),
-            _ => None,
-        }
+        let local = (self.all() - self.remote).first()?;
+        (self.plexes.len() == 2 && self.remote.len() == 1).then_some(self.plexes[local].uuid)
     }
 }
 
@@ -104,43 +84,6 @@ impl<D: BlockDevice> Mirror<D> {
                 };
                 or(continued, in_all_logs).await
             }
-        }
-    }
-}
-
-/// Adds the dirty regions that only one of `logs` has, whichever log is newer. A damaged sector may have had any of its regions.
-/// On a lent disk, they all count as dirty, and the plex with that sector is stale in them wherever another plex is valid.
-pub(super) fn add_what_one_log_has<D>(
-    image: &mut Image<D>,
-    logs: &[(Uuid, &LogPages)],
-    record: &VolumeRecord,
-    geometry: Geometry,
-    is_lent: bool,
-) {
-    let all = || Regions::new(geometry.count, true);
-    for (plex, log) in logs {
-        let mut own = merge(&[log], record, geometry);
-        let mut dirty = own.sets.remove(&Kind::Dirty).unwrap_or_else(all);
-        let mut damaged = own.unproven.remove(&Kind::Dirty).unwrap_or_else(all);
-        if !is_lent {
-            dirty.subtract(&damaged);
-            damaged = Regions::new(geometry.count, false);
-        }
-        image.dirty.set.union(&dirty);
-        let mut only_here = all();
-        for other in image
-            .members
-            .iter()
-            .filter(|it| it.slot.uuid != *plex && it.state == State::Attached)
-        {
-            let mut valid = all();
-            valid.subtract(&other.stale.set);
-            only_here.subtract(&valid);
-        }
-        damaged.subtract(&only_here);
-        if let Some(member) = image.member(*plex) {
-            member.stale.set.union(&damaged);
-            member.slot.stale.union(&damaged);
         }
     }
 }

@@ -186,6 +186,11 @@ pub fn decode(bytes: &[u8], volume: Uuid) -> Found {
     }
 }
 
+/// Where a copy of a page is in the log extent.
+pub(super) fn page_offset(page: usize, copy: u8) -> u64 {
+    LOG_OFFSET + ((2 * page + usize::from(copy)) * PAGE_BYTES) as u64
+}
+
 fn sector(bytes: &[u8], volume: Uuid) -> Option<Sector> {
     let bytes: &[u8; SECTOR_BYTES] = bytes.try_into().ok()?;
     let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| bytes[at + i]));

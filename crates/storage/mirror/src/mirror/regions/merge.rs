@@ -5,16 +5,13 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::Regions;
-use super::lists::{LISTS_BYTES, Lists};
-use super::log::page_offset;
+use super::lists::Lists;
+use super::log_page::page_offset;
 use super::log_page::{
     self, Found, Geometry, Kind, LOG_BYTES, LOG_OFFSET, PAGES, SECTOR_REGIONS, SECTORS, Sector,
 };
-use block::{BlockDevice, SECTOR_BYTES, aligned_buffer};
-use page_store::READ_PATIENCE;
-use pool_config::{Plex, VolumeRecord};
-use pool_device::device::Device;
-use pool_device::error::VolumeError;
+use block::SECTOR_BYTES;
+use pool_config::VolumeRecord;
 
 /// The pages of one log, sector by sector.
 pub(super) struct LogPages {
@@ -25,35 +22,17 @@ pub(super) struct LogPages {
     pub(super) lists: Option<Lists>,
     /// The highest sequence number in the lists, even if they do not count yet.
     highest_in_lists: u64,
+    /// The offsets in the log extent of the blocks that could not be read. Their sectors count as damaged.
+    pub(super) bad_blocks: Vec<u64>,
 }
 
-/// Reads a log, with a time limit.
-pub(super) async fn read_log<D: BlockDevice>(
-    device: &Device<D>,
-    offset_bytes: u64,
-    volume: Uuid,
-    plex: &Plex,
-) -> Result<LogPages, VolumeError> {
-    let reading = device.read(
-        offset_bytes + LOG_OFFSET,
-        aligned_buffer(LOG_BYTES + LISTS_BYTES),
-    );
-    let (result, bytes) = device.in_time(READ_PATIENCE, "read", reading).await?;
-    result?;
-    let mut log = parse_log(&bytes, volume);
-    if let Some(lists) = &mut log.lists {
-        super::overflow::refine(lists, plex, device).await;
-    }
-    Ok(log)
-}
-
-fn parse_log(bytes: &[u8], volume: Uuid) -> LogPages {
+pub(super) fn parse_log(bytes: &[u8], volume: Uuid, bad_blocks: Vec<u64>) -> LogPages {
     let mut newest = [0; PAGES];
     let sectors: Vec<[[Found; SECTORS]; 2]> = (0..PAGES)
         .map(|page| {
             [0, 1].map(|copy| {
                 std::array::from_fn(|sector| {
-                    let at = page_offset(0, page, copy) - LOG_OFFSET;
+                    let at = page_offset(page, copy) - LOG_OFFSET;
                     let at = at as usize + sector * SECTOR_BYTES;
                     log_page::decode(&bytes[at..at + SECTOR_BYTES], volume)
                 })
@@ -83,6 +62,7 @@ fn parse_log(bytes: &[u8], volume: Uuid) -> LogPages {
     LogPages {
         sectors,
         newest,
+        bad_blocks,
         highest_in_lists: lists.highest,
         lists: has_lists.then_some(lists),
     }

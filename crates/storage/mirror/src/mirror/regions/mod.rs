@@ -2,13 +2,13 @@
 //!
 //! A [`RegionTracker`] exists for a volume with more than one plex, or with checksums. It has, by region:
 //!
-//! - *dirty*: it has an [active extent](active), in which a write may be in flight, and the plexes may differ after a crash;
-//! - *stale*, for each plex: it has no valid data there, until the [ranges that it has missed](missed) are copied;
+//! - *dirty*: it has an active extent, in which a write may be in flight, and the plexes may differ after a crash;
+//! - *stale*, for each plex: it has no valid data there, until the ranges that it has missed are copied;
 //! - *copying*, for each plex: it is being filled there, so writes go to it although it is stale;
 //! - *unsettled*: it was dirty at open, or a write failed on every plex, so the plexes may differ in unacknowledged writes;
 //! - *in doubt*: it is unsettled since the volume was opened, so its checksums may be older or newer than its data.
 //!
-//! **Two views.** The *image* ([`log::Image`], under one briefly held mutex) is the content that the log on disk is to have.
+//! **Two views.** The *image* ([`Image`], under one briefly held mutex) is the content that the log on disk is to have.
 //! Operations use the *visible* sets, which are atomics. An active extent or a stale bit is durable before it is
 //! visible. A stale bit is cleared in the image, then on disk, and only then in the visible set. So operations never rely on
 //! more than a crash would leave.
@@ -20,52 +20,47 @@
 //! - When a plex is detached, `leaving` is set before anything is durable. It is cleared after the layout without the plex is
 //!   published, which is after its stale set became visible. Writers load `leaving` first.
 
-mod active;
+mod bad_blocks;
 mod bitmap;
 mod budget;
 pub mod compare;
 mod compare_chunk;
 pub mod complete;
 pub mod copy;
-mod crossed;
 pub(in crate::mirror) mod found;
 mod holes;
-mod last_copies;
+mod image;
 pub mod lists;
 mod local_log;
 mod log;
 pub mod log_page;
-mod members;
 mod merge;
-mod missed;
-mod only_plex;
 mod open;
 pub mod overflow;
-mod read_lists;
 mod settle;
 mod sweep;
 mod unsettled;
 
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use event_listener::Event;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use uuid::Uuid;
 
-pub use active::EXTENT_BYTES;
-pub(crate) use active::Writing;
 pub(crate) use bitmap::AtomicRegions;
 pub use bitmap::Regions;
 pub use block::Ranges;
 pub use budget::{ACTIVE_BYTES, ActiveBudget};
+pub use image::{DetachError, EXTENT_BYTES};
+pub(crate) use log::Writing;
 pub use log_page::Geometry;
 pub use log_page::MAX_REGIONS;
-pub use members::DetachError;
 pub use open::Devices;
 
-use log::Image;
+use image::Image;
 
 /// What operations must know of one plex, without a lock.
 pub struct Slot {
@@ -143,6 +138,8 @@ pub struct RegionTracker<D> {
     pub(super) in_doubt: AtomicRegions,
     /// The exact bytes of those two sets.
     to_settle: Mutex<unsettled::Unsettled>,
+    /// The plexes that were attached when the volume was opened, each with the active extents in which it was valid.
+    pub(super) valid_at_opening: Vec<(Uuid, Ranges)>,
     /// Both copies of the page of dirty regions are written. With checksums, a dirty bit that a disk loses would make good data
     /// look damaged.
     writes_dirty_twice: AtomicBool,
@@ -167,6 +164,7 @@ impl<D> RegionTracker<D> {
             unsettled: AtomicRegions::new(&none),
             in_doubt: AtomicRegions::new(&none),
             to_settle: Mutex::default(),
+            valid_at_opening: Vec::new(),
             writes_dirty_twice: AtomicBool::new(false),
             image: Mutex::new(image),
             changed: Event::new(),
@@ -174,6 +172,22 @@ impl<D> RegionTracker<D> {
             operations: AtomicU64::new(0),
             in_flight: AtomicU64::new(0),
         }
+    }
+
+    fn image(&self) -> impl Deref<Target = Image<D>> {
+        self.image.lock()
+    }
+
+    /// Changes the image, and wakes the operations that wait.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Image<D>) -> T) -> T {
+        let result = self.image.lock().checked(change);
+        self.notify();
+        result
+    }
+
+    /// Marks every page for rewriting, and returns the change.
+    pub(super) fn touch_all(&self) -> u64 {
+        self.change(Image::touch_all)
     }
 
     /// Notified after every change that an operation may wait for.
@@ -215,16 +229,6 @@ impl<D> RegionTracker<D> {
         start.min(end)..end
     }
 
-    /// The state of a plex; `None` for an unknown one.
-    pub fn slot(&self, plex: Uuid) -> Option<Arc<Slot>> {
-        let image = self.image.lock();
-        image
-            .members
-            .iter()
-            .find(|member| member.slot.uuid == plex)
-            .map(|member| member.slot.clone())
-    }
-
     /// Whether operations must restart with another tracker.
     pub(super) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
@@ -234,68 +238,69 @@ impl<D> RegionTracker<D> {
         self.retired.store(true, Ordering::SeqCst);
         self.leave_budget();
     }
+}
 
-    /// Whether each of these regions has an active extent.
-    pub(super) fn is_dirty(&self, mut regions: Range<u32>) -> bool {
-        let image = self.image.lock();
-        regions.all(|region| image.dirty.set.get(region))
+/// Questions to the image. Each holds its mutex only for that question.
+impl<D> RegionTracker<D> {
+    /// The state of a plex; `None` for an unknown one.
+    pub fn slot(&self, plex: Uuid) -> Option<Arc<Slot>> {
+        self.image().slot(plex)
     }
 
-    /// The dirty regions of the image.
+    pub(super) fn is_dirty(&self, regions: Range<u32>) -> bool {
+        self.image().is_dirty(regions)
+    }
+
     pub(super) fn dirty(&self) -> Regions {
-        self.image.lock().dirty.set.clone()
+        self.image().dirty()
     }
 
-    /// The stale regions of a plex in the image; `None` for an unknown plex.
     pub(super) fn stale(&self, plex: Uuid) -> Option<Regions> {
-        let image = self.image.lock();
-        image
-            .members
-            .iter()
-            .find(|member| member.slot.uuid == plex)
-            .map(|member| member.stale.set.clone())
+        self.image().stale(plex)
     }
 
-    /// Whether log entries still go to the plex.
     pub(super) fn is_logged(&self, plex: Uuid) -> bool {
-        let image = self.image.lock();
-        image
-            .members
-            .iter()
-            .any(|member| member.slot.uuid == plex && member.is_logged())
+        self.image().is_logged(plex)
     }
 
-    /// Whether the plex is durably stale in all these regions, and neither leaving nor about to become valid. If so, a write
-    /// that it missed does no harm, and this stops the filling of these regions.
-    ///
-    /// This holds the image's mutex, as [`Self::clear_stale`] does. So a plex that has failed either loses its copying mark
-    /// before that check, or counts as valid from that check on.
     pub(super) fn give_up_if_stale(&self, plex: Uuid, regions: Range<u32>) -> bool {
-        let image = self.image.lock();
-        let Some(member) = image.members.iter().find(|member| member.slot.uuid == plex) else {
-            return true;
-        };
-        let slot = &member.slot;
-        if slot.is_leaving() || regions.is_empty() {
-            return false;
-        }
-        let stale = regions.clone().all(|region| {
-            member.stale.set.get(region) && !slot.maybe_valid.get(region) && slot.stale.get(region)
-        });
-        if stale {
-            for region in regions {
-                slot.copying.clear(region);
-            }
-        }
-        stale
+        self.image().give_up_if_stale(plex, regions)
     }
 
-    /// Whether the plex has valid data in all of these regions, or is about to: see [`Self::clear_stale`].
-    pub(super) fn is_trusted(&self, plex: Uuid, mut regions: Range<u32>) -> bool {
-        let image = self.image.lock();
-        let member = image.members.iter().find(|member| member.slot.uuid == plex);
-        member.is_some_and(|member| {
-            !member.slot.is_leaving() && regions.all(|region| !member.stale.set.get(region))
-        })
+    pub(super) fn is_trusted(&self, plex: Uuid, regions: Range<u32>) -> bool {
+        self.image().is_trusted(plex, regions)
+    }
+
+    pub(crate) fn logged(&self) -> SmallVec<[Uuid; 2]> {
+        self.image().logged()
+    }
+
+    pub(super) fn has_absent_plex(&self) -> bool {
+        self.image().has_absent_plex()
+    }
+
+    pub(crate) fn sequence(&self) -> u64 {
+        self.image().sequence()
+    }
+
+    pub(crate) fn is_member(&self, plex: Uuid) -> bool {
+        self.image().is_member(plex)
+    }
+
+    pub(crate) fn is_joining(&self, plex: Uuid) -> bool {
+        self.image().is_joining(plex)
+    }
+
+    pub(crate) fn to_detach(&self) -> Vec<(Uuid, String)> {
+        self.image().to_detach()
+    }
+
+    pub(crate) fn active(&self) -> Vec<Range<u64>> {
+        self.image().active()
+    }
+
+    /// The parts of a region in which its stale plexes may differ, in order.
+    pub fn missed_in(&self, region: u32) -> Vec<Range<u64>> {
+        self.image().missed_in(region)
     }
 }

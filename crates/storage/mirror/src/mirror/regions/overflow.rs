@@ -8,21 +8,19 @@ use std::num::NonZeroU32;
 use block::{BlockDevice, aligned_buffer};
 use bytes::Bytes;
 use page_store::READ_PATIENCE;
-use pool_config::{Plex, VolumeRecord};
+use pool_config::Plex;
 use pool_device::device::Device;
 use twox_hash::XxHash3_64;
 
 use super::Ranges;
 use super::copy::SyncError;
 use super::lists::{Lists, decode_runs, encode_runs};
-use super::log::Image;
+
 use super::log_page::PAGE_BYTES;
 use crate::mirror::Mirror;
 
 /// The size of a new area. A half has room for as many ranges as memory holds.
 pub const OVERFLOW_BYTES: u64 = 8 << 20;
-/// The list has room for these runs and one more for each active extent, which a clean stop adds at once.
-const MANY_RUNS: usize = 1024;
 /// The longest read or write.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -111,28 +109,12 @@ pub(super) async fn refine<D: BlockDevice>(lists: &mut Lists, plex: &Plex, devic
     }
 }
 
-impl<D> Image<D> {
-    /// Gives each log the area that the record has for it. Returns whether any has changed.
-    pub(super) fn follow_overflow(&mut self, record: &VolumeRecord) -> bool {
-        let mut has_changed = false;
-        for plex in &record.plexes {
-            if let Some(log) = self.member(plex.uuid).and_then(|it| it.log.as_mut()) {
-                let area = Overflow::of(plex);
-                has_changed |= std::mem::replace(&mut log.overflow, area) != area;
-            }
-        }
-        has_changed
-    }
-}
-
 impl<D: BlockDevice> Mirror<D> {
     /// Whether the missed ranges have outgrown the missed list, or may do so with the next sweep.
     pub fn needs_overflow(&self) -> bool {
-        self.tracker.load_full().is_some_and(|tracker| {
-            let image = tracker.image.lock();
-            (image.missed.is_coarse || image.missed.stored.len() >= MANY_RUNS)
-                && image.active.extent_shift.is_some()
-        })
+        self.tracker
+            .load_full()
+            .is_some_and(|it| it.image().needs_overflow())
     }
 
     /// Writes new areas now, because an idle volume would not write its log.

@@ -4,75 +4,68 @@
 //! client. So any data that is returned is on every plex that could serve it later. An unsettled chunk stays in the log, and
 //! settling starts over after a crash. A write needs no settled chunk, because it makes the plexes equal in its range.
 //!
-//! A block that no plex can read stays unsettled, and so does its region. The plexes may differ there when it is readable again.
+//! The [judge](crate::mirror::judge) chooses each block, and the chunk gets the checksums of what all plexes have then. Blocks
+//! that differed, or were accepted against their checksums, are reported. A single plex is not read if all its checksums are
+//! known.
 //!
-//! A block comes from a plex that passes its checksum, or else from the first readable plex. The chunk then gets the checksums of
-//! what all plexes have. Blocks that differed, or were accepted against their checksums, are reported.
+//! A block that no plex can read stays unsettled, unless its checksum is known. The plexes may differ there when it is readable
+//! again.
 
 use std::convert::identity;
 use std::ops::Range;
+use std::time::Duration;
 
-use block::join::{boxed, join_all};
-use block::{BlockDevice, aligned_buffer};
-use bytes::Bytes;
-use futures_lite::future::zip;
+use block::BlockDevice;
+use block::join::boxed;
 use futures_util::{StreamExt, stream};
 use job_engine::{InFlight, run_pieces};
 use pool_device::error::VolumeError;
 
 use super::RegionTracker;
 use super::copy::{BLOCK_BYTES, CHUNK_BYTES, Pace, SyncError, Synced};
-use super::found::Found;
 use crate::chunks::push_range;
-use crate::damage::is_mark;
-use crate::mirror::checksums::{Sum, Sums, Table};
+use crate::mirror::checksums::{Damage, Sum, Sums, Table};
+use crate::mirror::examine::{Examined, offsets};
+use crate::mirror::judge::Evidence;
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::write::push_copies;
 use crate::mirror::write_table::Use;
-use crate::mirror::{Layout, Mirror};
+use crate::mirror::{Layout, Mirror, Plexes};
 
 /// How many chunks of a region are settled at the same time. They share their flushes.
 const TOGETHER: usize = 4;
 /// The most scattered writes of a chunk at a time. A hard disk must finish them well within the limit for a hang.
 const WRITES_TOGETHER: usize = 8;
 
-/// What the readable plexes have of a chunk.
-struct Copies {
-    /// The content that all plexes are to have.
-    found: Found,
-    /// Each plex, with its content if it could read all of it. The first one is the source of `found`.
-    each: Vec<(usize, Option<Bytes>)>,
-}
+/// How many chunks a clean stop settles at the same time. They read only their checksums.
+const TOGETHER_AT_STOP: usize = 64;
+/// How long it then reads the chunks of which it remembers only a part.
+const READING_AT_STOP: Duration = Duration::from_secs(2);
 
-impl Copies {
-    /// The plexes that have the block at this offset as it was found, and those that have another one.
-    fn compare(&self, at: u64) -> (u8, u8) {
-        let (mut same, mut other) = (0, 0);
-        for (index, data) in &self.each {
-            if let Some((data, block)) = data.as_ref().zip(self.found.block(at)) {
-                match data[(at - self.found.range.start) as usize..].starts_with(block) {
-                    true => same |= 1 << index,
-                    false => other |= 1 << index,
-                }
-            }
-        }
-        (same, other)
-    }
-}
-
-fn offsets(range: &Range<u64>) -> impl Iterator<Item = u64> + use<> {
-    range.clone().step_by(BLOCK_BYTES as usize)
+/// Whether settling may read data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reads {
+    AsNeeded,
+    /// Only from a single plex, and only if some checksum of the chunk is known.
+    IfRemembered,
+    /// A chunk that needs a read stays unsettled.
+    None,
 }
 
 impl<D: BlockDevice> Layout<D> {
-    /// The readable plexes of a region, and those that a log may call valid already, as a bit mask.
-    fn to_settle(&self, region: u32) -> u8 {
-        let mut filled = 0;
-        for (index, plex) in self.plexes.iter().enumerate() {
-            let slot = plex.slot.as_ref().filter(|it| !it.is_leaving());
-            filled |= u8::from(slot.is_some_and(|it| it.maybe_valid.get(region))) << index;
-        }
-        filled | self.readable(region)
+    /// The readable plexes of a region, and those that a log may call valid already.
+    fn to_settle(&self, region: u32) -> Plexes {
+        self.select_slots(|it| !it.is_leaving() && it.maybe_valid.get(region))
+            | self.readable(region)
+    }
+}
+
+/// The checksum that a block has after settling.
+fn settled_sum(evidence: &Evidence, examined: &Examined, at: u64) -> Sum {
+    match examined.winner(at) {
+        Some(_) if examined.verdict(at).is_damaged => Sum::DAMAGED,
+        Some(block) => Sum::of(block),
+        None => evidence.known().unwrap_or(Sum::MISSING),
     }
 }
 
@@ -87,7 +80,9 @@ impl<D: BlockDevice> Mirror<D> {
         let mut at = range.start / CHUNK_BYTES * CHUNK_BYTES;
         while at < range.end {
             let end = (at + CHUNK_BYTES).min(layout.map.size_bytes());
-            let is_unanswered = self.settle_chunk(layout, tracker, at..end).await?;
+            let is_unanswered = self
+                .settle_chunk(layout, tracker, at..end, Reads::AsNeeded)
+                .await?;
             let part = at.max(range.start)..end.min(range.end);
             if !tracker.is_retired() && !tracker.unread_in(&part).is_empty() {
                 return Err(match is_unanswered {
@@ -112,15 +107,12 @@ impl<D: BlockDevice> Mirror<D> {
         let tracker = &self.tracked()?.tracker().clone();
         let bytes = tracker.bytes_of(region, u64::MAX);
         let settle = |start: u64| async move {
-            // No layout is held during this wait, because a change of the layout may wait for its end.
-            let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
-                return Ok::<_, SyncError>(false);
-            };
-            let tracked = self.tracked()?;
-            let chunk = start..tracked.layout().map.size_bytes().min(start + CHUNK_BYTES);
-            if !chunk.is_empty() {
-                self.settle_chunk(tracked.layout(), tracked.tracker(), chunk)
-                    .await?;
+            if !self.settle_at(start, Reads::None).await? {
+                // No layout is held during this wait, because a change of the layout may wait for its end.
+                let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
+                    return Ok::<_, SyncError>(false);
+                };
+                self.settle_at(start, Reads::AsNeeded).await?;
             }
             pace.done(region, 0);
             Ok(true)
@@ -136,6 +128,62 @@ impl<D: BlockDevice> Mirror<D> {
         })
     }
 
+    /// Settles the chunks of a range whose checksums are in doubt.
+    pub(in crate::mirror) async fn settle_in_doubt(
+        &self,
+        range: &Range<u64>,
+    ) -> Result<(), VolumeError> {
+        for start in
+            (range.start / CHUNK_BYTES * CHUNK_BYTES..range.end).step_by(CHUNK_BYTES as usize)
+        {
+            // Another round follows only if the volume has changed its size meanwhile.
+            loop {
+                let layout = self.layout()?.counted();
+                let Some(tracker) = layout
+                    .tracker
+                    .as_ref()
+                    .filter(|it| it.is_in_doubt(&(start..start + 1)))
+                else {
+                    break;
+                };
+                let chunk = start..layout.map.size_bytes().min(start + CHUNK_BYTES);
+                boxed(self.settle_chunk(&layout, tracker, chunk, Reads::AsNeeded)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Settles what this server remembers from its time as a standby. The next process would not know it.
+    pub(super) async fn settle_from_memory(&self) -> Result<(), SyncError> {
+        for (reads, together) in [
+            (Reads::None, TOGETHER_AT_STOP),
+            (Reads::IfRemembered, TOGETHER),
+        ] {
+            let until = self.clock.now() + READING_AT_STOP;
+            let starts = self
+                .ranges_in_doubt()
+                .into_iter()
+                .flat_map(|it| it.step_by(CHUNK_BYTES as usize));
+            let pieces = stream::iter(starts).map(|start| self.settle_at(start, reads));
+            let goes_on = |settled: Result<bool, SyncError>| {
+                settled.map(|_| reads == Reads::None || self.clock.now() < until)
+            };
+            run_pieces(InFlight::AnyOrder(together), pieces, goes_on).await?;
+        }
+        Ok(())
+    }
+
+    /// Settles the chunk that begins at `start`, in the present layout. Returns whether it is settled.
+    async fn settle_at(&self, start: u64, reads: Reads) -> Result<bool, SyncError> {
+        let tracked = self.tracked()?;
+        let (layout, tracker) = (tracked.layout(), tracked.tracker());
+        let chunk = start..layout.map.size_bytes().min(start + CHUNK_BYTES);
+        if !chunk.is_empty() && (reads == Reads::AsNeeded || layout.is_lent()) {
+            boxed(self.settle_chunk(layout, tracker, chunk.clone(), reads)).await?;
+        }
+        Ok(tracker.is_settled(&chunk))
+    }
+
     /// Settles one chunk, if it is unsettled. Like any write, this waits for the keeper if a plex fails. So the keeper must run
     /// it concurrently with its other work. Returns whether a plex has not answered.
     async fn settle_chunk(
@@ -143,16 +191,18 @@ impl<D: BlockDevice> Mirror<D> {
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
         chunk: Range<u64>,
+        reads: Reads,
     ) -> Result<bool, VolumeError> {
-        let _locked = self.table.take(chunk.clone(), Use::Write).await;
-        if tracker.is_retired() || tracker.is_settled(&chunk) {
+        let locked = self.table.take(chunk.clone(), Use::Write).await;
+        let regions = tracker.regions_of(&chunk);
+        let (plexes, table) = (layout.to_settle(regions.start), layout.active_checksums());
+        let is_mirrored = plexes.len() > 1;
+        if tracker.is_retired()
+            || tracker.is_settled(&chunk)
+            || is_mirrored && reads != Reads::AsNeeded
+        {
             return Ok(false);
         }
-        let regions = tracker.regions_of(&chunk);
-        let readable = layout.to_settle(regions.start);
-        let plexes =
-            Vec::from_iter((0..layout.plexes.len()).filter(|index| readable >> index & 1 == 1));
-        let (is_mirrored, table) = (plexes.len() > 1, layout.active_checksums());
         let old = match table {
             Some(table) => self.sums(table, &chunk).await?,
             None if is_mirrored => Sums::from_elem(Sum::MISSING, offsets(&chunk).count()),
@@ -161,212 +211,172 @@ impl<D: BlockDevice> Mirror<D> {
                 return Ok(false);
             }
         };
-        let mut is_hole = !plexes.is_empty() && old.iter().all(|sum| sum.allows_hole());
-        for index in &plexes {
-            is_hole = is_hole && self.is_hole(layout, *index, &chunk).await;
-        }
-        let mut new = vec![Sum::ZEROES; old.len()];
-        let (mut unread, mut differing, mut is_unanswered) = (Vec::new(), Vec::new(), false);
-        if !is_hole {
-            let mut copies = self.read_to_settle(layout, readable, &plexes, &chunk).await;
-            if is_mirrored {
-                unread.clone_from(&copies.found.unreadable);
+        let evidence = layout.evidence(tracker, table, chunk.start, &old);
+        let known: Option<Vec<Sum>> = evidence.iter().map(Evidence::known).collect();
+        let (new, examined) = match known.filter(|_| !is_mirrored) {
+            Some(known) => (known, None),
+            None if reads == Reads::None => return Ok(false),
+            None if reads == Reads::IfRemembered
+                && evidence.iter().all(|it| it.binding.is_empty()) =>
+            {
+                return Ok(false);
             }
-            if let Some(table) = table {
-                self.confirm(layout, &old, &mut copies).await;
-                new = boxed(self.choose(layout, tracker, table, &old, &mut copies)).await?;
+            None if self
+                .is_settled_hole(layout, plexes, &chunk, &evidence)
+                .await =>
+            {
+                (vec![Sum::ZEROES; old.len()], None)
             }
-            differing = self
-                .write_differences(layout, tracker, readable, &old, &copies)
-                .await?;
-            is_unanswered = copies.found.is_unanswered;
+            None => {
+                let examined = self.examine(layout, plexes, &chunk, &evidence).await;
+                if table.is_some_and(|it| !it.is_active()) {
+                    // The checksums were turned off, so the data may be newer than they are.
+                    drop(locked);
+                    return boxed(self.settle_chunk(layout, tracker, chunk, reads)).await;
+                }
+                if examined.lacks_answer() {
+                    return Err(self.unanswered());
+                }
+                self.write_differences(layout, tracker, plexes, &examined)
+                    .await?;
+                let blocks = offsets(&chunk).zip(&evidence).filter(|_| table.is_some());
+                (
+                    blocks
+                        .map(|(at, it)| settled_sum(it, &examined, at))
+                        .collect(),
+                    Some(examined),
+                )
+            }
+        };
+        let (mut unread, mut differing, mut damage) = (Vec::new(), Vec::new(), Damage::default());
+        let verdicts = examined.iter().flat_map(|it| &it.verdicts);
+        for ((at, evidence), verdict) in offsets(&chunk).zip(&evidence).zip(verdicts) {
+            let block = at..chunk.end.min(at + BLOCK_BYTES);
+            damage.add(block.clone(), *verdict);
+            match verdict.winner {
+                None if is_mirrored && evidence.known().is_none() => push_range(&mut unread, block),
+                Some(_) if !verdict.differ.is_empty() && evidence.stored != Sum::UNUSED => {
+                    push_range(&mut differing, block)
+                }
+                _ => {}
+            }
         }
-        let names = Vec::from_iter(plexes.iter().map(|index| layout.plexes[*index].uuid));
+        let names = Vec::from_iter(plexes.iter().map(|index| layout.plexes[index].uuid));
         // A pinned checksum must not become durable before its data.
         let is_pinned = table.is_some_and(|it| it.pins.touch(&chunk));
         if (is_mirrored || is_pinned || !differing.is_empty()) && tracker.must_flush(&chunk, &names)
         {
-            self.flushes(layout, tracker, readable, regions)
+            self.flushes(layout, tracker, plexes, regions)
                 .for_client()
                 .await?;
             tracker.note_flushed(&names);
         }
         let mut accepted = Vec::new();
-        match table {
-            Some(table) if tracker.is_in_doubt(&chunk) => {
+        if let Some(table) = table {
+            if tracker.is_in_doubt(&chunk) {
                 // Those that stay the same are set too, because another copy may have another version of their leaf.
                 table.settle(chunk.start, &old, &new);
-                for ((at, old), new) in offsets(&chunk).zip(&old).zip(&new) {
-                    if old.is_checksum() && new.is_checksum() && old != new {
-                        push_range(&mut accepted, at..at + BLOCK_BYTES);
-                    }
-                }
+                let versions = |at| {
+                    examined
+                        .as_ref()
+                        .map_or(plexes, |it| it.verdict(at).agree | it.verdict(at).differ)
+                        .len()
+                };
+                accepted = note_unproven(table, &chunk, &evidence, &new, &versions);
+            } else {
+                self.fill_missing(table, chunk.start, &old, |number| new[number]);
             }
-            Some(table) => self.fill_missing(table, chunk.start, &old, |number| new[number]),
-            None => {}
+            self.report_damage(layout, table, &damage, |_| true);
         }
         self.reports
-            .add_unverified(self.uuid, &accepted, &differing);
+            .add_unverified(self.uuid, &accepted, &differing, Vec::new());
         tracker.note_settled(&chunk, unread);
-        Ok(is_unanswered)
+        Ok(examined.is_some_and(|it| it.is_unanswered()))
     }
 
-    /// Reads a chunk from each readable plex, at the same time.
-    async fn read_to_settle(
+    /// Whether a chunk is a hole in all plexes, and no checksum contradicts that.
+    async fn is_settled_hole(
         &self,
         layout: &Layout<D>,
-        readable: u8,
-        plexes: &[usize],
+        plexes: Plexes,
         chunk: &Range<u64>,
-    ) -> Copies {
-        let others = plexes
-            .iter()
-            .skip(1)
-            .map(|index| boxed(self.read_whole(layout, *index, chunk)));
-        let (found, others) = zip(self.read_any(layout, readable, chunk), join_all(others)).await;
-        let first = found.bad.is_empty().then(|| found.data.clone());
-        let contents = std::iter::once(first).chain(others);
-        Copies {
-            found,
-            each: plexes.iter().copied().zip(contents).collect(),
+        evidence: &[Evidence],
+    ) -> bool {
+        let mut is_hole = !plexes.is_empty()
+            && evidence
+                .iter()
+                .all(|it| it.known().unwrap_or(it.stored).allows_hole());
+        for index in plexes.iter() {
+            is_hole = is_hole && self.is_hole(layout, index, chunk).await;
         }
+        is_hole
     }
 
-    /// Reads the blocks again that neither their checksum nor another plex confirms. One read never gives a block its checksum.
-    async fn confirm(&self, layout: &Layout<D>, sums: &[Sum], copies: &mut Copies) {
-        let found = &copies.found;
-        let is_alone = |(at, sum): &(u64, &Sum)| {
-            copies.compare(*at).0.count_ones() < 2
-                && found.block(*at).is_some_and(|it| Sum::of(it) != **sum)
-        };
-        let alone = Vec::from_iter(
-            offsets(&found.range)
-                .zip(sums)
-                .filter(is_alone)
-                .map(|(at, _)| at),
-        );
-        let is_whole = found.bad.is_empty() && found.unreadable.is_empty();
-        let Some((first, last)) = alone.first().zip(alone.last()).filter(|_| is_whole) else {
-            return;
-        };
-        let range = *first..last + BLOCK_BYTES;
-        let within =
-            (range.start - found.range.start) as usize..(range.end - found.range.start) as usize;
-        let mut part = Found {
-            range,
-            data: found.data.slice(within.clone()),
-            bad: Vec::new(),
-            unreadable: Vec::new(),
-            ..*found
-        };
-        self.read_again(layout, &mut part).await;
-        if part.data != found.data[within.clone()] {
-            let mut data = aligned_buffer(found.data.len());
-            data.copy_from_slice(&found.data);
-            data[within].copy_from_slice(&part.data);
-            copies.found.data = data.freeze();
-            copies.each[0].1 = Some(copies.found.data.clone());
-        }
-        copies.found.is_unanswered = part.is_unanswered;
-    }
-
-    /// Takes each block from a plex that passes its checksum, if one does. Returns the checksums that the chunk is to have.
-    async fn choose(
-        &self,
-        layout: &Layout<D>,
-        tracker: &RegionTracker<D>,
-        table: &Table,
-        sums: &[Sum],
-        copies: &mut Copies,
-    ) -> Result<Vec<Sum>, VolumeError> {
-        let chunk = copies.found.range.clone();
-        let all = copies
-            .each
-            .iter()
-            .fold(0u8, |mask, (index, _)| mask | 1 << index);
-        let is_in_doubt = tracker.is_in_doubt(&chunk);
-        let is_binding = |at: u64| {
-            let sum = sums[((at - chunk.start) / BLOCK_BYTES) as usize];
-            !is_in_doubt || table.pins.prove(at, sum) || layout.unchanged(all, at) != 0
-        };
-        // Where all plexes agree, a checksum that is in doubt decides nothing, and need not cause further reads.
-        let to_check = offsets(&chunk).zip(sums).map(|(at, sum)| {
-            match *sum == Sum::DAMAGED || copies.compare(at).0 != all || is_binding(at) {
-                true => *sum,
-                false => Sum::MISSING,
-            }
-        });
-        let to_check = Vec::from_iter(to_check);
-        let found = &mut copies.found;
-        let damaged = self
-            .correct_found(layout, tracker, table, &to_check, found)
-            .await?;
-        // Damaged blocks are not copied, because a plex that could not read them may have them intact. A mark that is in doubt is
-        // copied, because a write may have replaced it on another plex.
-        let left = damaged
-            .iter()
-            .flat_map(offsets)
-            .filter(|at| is_binding(*at));
-        found.unreadable.extend(left.map(|at| at..at + BLOCK_BYTES));
-        let new = offsets(&chunk)
-            .zip(sums)
-            .map(|(at, sum)| match found.block(at) {
-                Some(block)
-                    if table.pins.prove(at, *sum) || *sum == Sum::DAMAGED && is_mark(block) =>
-                {
-                    *sum
-                }
-                Some(block) => Sum::of(block),
-                None if is_binding(at) => *sum,
-                None => Sum::MISSING,
-            });
-        Ok(new.collect())
-    }
-
-    /// Writes the blocks that some plex lacks or could not read. Returns the used blocks of which a plex had another version.
+    /// Writes the winners to the plexes that have another version or could not read theirs. Damaged blocks have no winner, and
+    /// are left alone: a plex that could not read them may have them intact.
     async fn write_differences(
         &self,
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
-        readable: u8,
-        sums: &[Sum],
-        copies: &Copies,
-    ) -> Result<Vec<Range<u64>>, VolumeError> {
-        let (found, chunk) = (&copies.found, &copies.found.range);
-        let (mut runs, mut differing) = (Vec::<(Range<u64>, u8)>::new(), Vec::new());
-        for (at, sum) in offsets(chunk)
-            .zip(sums)
-            .filter(|(at, _)| found.block(*at).is_some())
-        {
-            let ((having, other), end) = (copies.compare(at), chunk.end.min(at + BLOCK_BYTES));
-            if other != 0 && *sum != Sum::UNUSED {
-                push_range(&mut differing, at..end);
-            }
-            match runs.last_mut() {
-                _ if having == readable => {}
-                Some((run, same)) if (run.end, *same) == (at, having) => run.end = end,
-                _ => runs.push((at..end, having)),
-            }
-        }
+        plexes: Plexes,
+        examined: &Examined,
+    ) -> Result<(), VolumeError> {
+        let runs = examined
+            .runs()
+            .filter(|(_, verdict)| verdict.agree != plexes);
+        let runs = Vec::from_iter(
+            runs.filter_map(|(run, it)| Some((run, it.agree, examined.of(it.winner?.0)?))),
+        );
         for runs in runs.chunks(WRITES_TOGETHER) {
             // Another attempt finds the plexes equal, and must still flush them.
-            tracker.unsettle(chunk);
+            tracker.unsettle(&examined.range);
             let mut fan_out = self.fan_out(
                 layout,
                 tracker,
                 OperationKind::Write,
-                tracker.regions_of(chunk),
+                tracker.regions_of(&examined.range),
             );
-            fan_out.valid = readable;
-            for (run, having) in runs {
+            fan_out.valid = plexes;
+            for (run, having, found) in runs {
                 let mut changes = Vec::new();
                 found.push_changes(run.clone(), &mut changes);
                 for (part, change) in changes {
-                    push_copies(&mut fan_out, layout, *having, readable, &part, &change)?;
+                    push_copies(&mut fan_out, layout, *having, plexes, &part, &change)?;
                 }
             }
             fan_out.for_client().await?;
         }
-        Ok(differing)
+        Ok(())
     }
+}
+
+/// Looks at the blocks whose `new` checksums nothing proves. It notes them as provisional if fewer than two `versions` were
+/// compared, and returns those that were accepted against their stored checksums.
+fn note_unproven(
+    table: &Table,
+    chunk: &Range<u64>,
+    evidence: &[Evidence],
+    new: &[Sum],
+    versions: &dyn Fn(u64) -> usize,
+) -> Vec<Range<u64>> {
+    let (mut accepted, mut provisional) = (Vec::new(), Vec::new());
+    for ((at, evidence), &new) in offsets(chunk).zip(evidence).zip(new) {
+        let old = evidence.stored;
+        if old.is_checksum()
+            && new.is_checksum()
+            && old != new
+            && evidence.binding.iter().all(|(sum, _)| *sum != new)
+        {
+            push_range(&mut accepted, at..at + BLOCK_BYTES);
+        }
+        if evidence.binding.is_empty()
+            && versions(at) < 2
+            && old != Sum::DAMAGED
+            && (old != Sum::UNUSED || new == Sum::MISSING)
+        {
+            provisional.push((at, old, new));
+        }
+    }
+    table.doubt.note_provisional(provisional.into_iter());
+    accepted
 }

@@ -8,90 +8,21 @@
 //! An extent leaves in memory before it leaves on disk. An extra one in the log only costs time after a crash. The sweep does not
 //! change the stale sets.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::RegionTracker;
-use super::active::{Active, Extent};
+use super::image::Chosen;
 use crate::mirror::Mirror;
 use crate::mirror::checksums::probes::{Rule, keeps};
 use crate::mirror::regions::copy::SyncError;
 use block::BlockDevice;
-
-/// How long a busy volume keeps an extent that is not written.
-const GREATEST_AGE: Duration = Duration::from_secs(60);
-
-/// Extents that are to leave the log, each after the number of its last use.
-type Chosen = Vec<(u64, Extent)>;
+use block::join::boxed;
 
 impl<D> RegionTracker<D> {
-    fn is_extent_settled(&self, active: &Active, extent: Extent) -> bool {
-        !self.unsettled.get(active.region_of(extent)) || self.is_settled(&extent.bytes())
-    }
-
-    /// Chooses all extents of an idle volume, and the old ones of a busy volume. If room is needed, it chooses at least the
-    /// quarter that was used least recently. Also returns whether waiting writes depend on this choice, and not on the end of
-    /// other writes.
-    fn choose(&self, now: Duration) -> (Chosen, bool) {
-        let mut image = self.image.lock();
-        let active = &mut image.active;
-        let is_tight = active.is_tight();
-        active.wanted_bytes = 0;
-        let swept_uses = std::mem::replace(&mut active.swept_uses, active.uses);
-        for entry in active
-            .entries
-            .values_mut()
-            .filter(|it| it.used > swept_uses)
-        {
-            entry.idle_since = now;
-        }
-        let (mut chosen, mut kept) = (Chosen::new(), Chosen::new());
-        for (extent, entry) in &active.entries {
-            if entry.writers > 0 || !self.is_extent_settled(active, *extent) {
-                continue;
-            }
-            let may_stay = active.uses > swept_uses
-                && entry.used > 0
-                && entry.held_bytes > 0
-                && now < entry.idle_since + GREATEST_AGE;
-            match entry.used > swept_uses || may_stay {
-                true => kept.push((entry.used, *extent)),
-                false => chosen.push((entry.used, *extent)),
-            }
-        }
-        if is_tight {
-            kept.sort_unstable();
-            kept.truncate(
-                active
-                    .entries
-                    .len()
-                    .div_ceil(4)
-                    .saturating_sub(chosen.len()),
-            );
-            chosen.append(&mut kept);
-        }
-        let awaits_writes = chosen.is_empty() && active.entries.values().any(|it| it.writers > 0);
-        (chosen, is_tight && !awaits_writes)
-    }
-
-    /// Removes the extents that were not used since they were chosen, after a flush of all plexes. Returns the change, if any.
-    fn remove_unused(&self, chosen: &Chosen) -> Option<u64> {
-        let mut image = self.image.lock();
-        let unused = chosen.iter().filter(|(used, extent)| {
-            image
-                .active
-                .entries
-                .get(extent)
-                .is_some_and(|entry| entry.used == *used)
-                && self.is_extent_settled(&image.active, *extent)
-        });
-        let unused = Vec::from_iter(unused.map(|(_, extent)| *extent));
-        if unused.is_empty() {
-            return None;
-        }
-        image.remove_extents(&unused);
-        Some(image.sequence)
+    fn is_extent_settled(&self, bytes: Range<u64>) -> bool {
+        !self.unsettled.any(self.regions_of(&bytes)) || self.is_settled(&bytes)
     }
 
     /// Notes an operation of a client, until it is dropped.
@@ -132,7 +63,10 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         };
         tracker.wants_room.store(false, Ordering::SeqCst);
-        let (chosen, is_awaited) = tracker.choose(self.clock.now());
+        let (chosen, is_awaited) = tracker
+            .image
+            .lock()
+            .choose_idle(self.clock.now(), |bytes| tracker.is_extent_settled(bytes));
         let result = self.clean(&tracker, &chosen).await;
         if is_awaited && (chosen.is_empty() || result.is_err()) {
             tracker.futile_sweeps.fetch_add(1, Ordering::SeqCst);
@@ -157,7 +91,7 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         };
         let layout = tracked.layout();
-        let mut flushes = self.flushes(layout, tracker, u8::MAX, 0..0);
+        let mut flushes = self.flushes(layout, tracker, layout.all(), 0..0);
         flushes.is_patient = true;
         if keeps(Rule::FlushBeforeClean) {
             flushes.for_keeper().await.map_err(SyncError::Failed)?;
@@ -168,7 +102,8 @@ impl<D: BlockDevice> Mirror<D> {
         if !self.is_present(tracker) || self.is_closed() {
             return Ok(());
         }
-        if let Some(sequence) = tracker.remove_unused(chosen) {
+        let is_settled = |bytes| tracker.is_extent_settled(bytes);
+        if let Some(sequence) = tracker.change(|it| it.remove_unused(chosen, is_settled)) {
             self.logs(layout, tracker, 0..0, sequence)
                 .for_keeper()
                 .await
@@ -183,8 +118,9 @@ impl<D: BlockDevice> Mirror<D> {
     /// # Errors
     /// [`SyncError::Failed`]: plexes could not be flushed, or their logs could not be written.
     pub async fn close_clean(&self) -> Result<(), SyncError> {
+        let settled = boxed(self.settle_from_memory()).await;
         // The first sweep notes the last writes, and the second finds the volume idle.
         self.sweep().await?;
-        self.sweep().await
+        self.sweep().await.and(settled)
     }
 }

@@ -1,11 +1,12 @@
 //! What settling, filling and storing checksums cost, and what settling reports.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use block::simulation::Access;
 
 use super::*;
+use crate::regions::log_page::LOG_OFFSET;
 
 /// The lengths of the requests to the data of the plexes, and the number of all flushes.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -162,5 +163,80 @@ fn the_places_of_a_range_are_those_of_its_translation() {
                 .unwrap();
             assert_eq!(as_set(map.places(plex, &(start..end))), as_set(translated));
         }
+    }
+}
+
+#[test]
+fn two_good_copies_beat_one_that_has_damaged_or_lost_the_last_write() {
+    for (bad, is_lost) in (0..3).flat_map(|plex| [(plex, false), (plex, true)]) {
+        let lab = Lab::new(1, &[512; 3], &[&[0], &[1], &[2]], BYTES).with_checksums();
+        lab.world.run(async {
+            let (_devices, volume) = lab.volume(true).await;
+            fill(&volume, AT, 2 * BLOCK, 2).await;
+            volume.flush().await.unwrap();
+        });
+        let lab = lab.after(Stop::PowerCut, 2);
+        let (disk, at) = place(&lab, bad, AT);
+        lab.world
+            .overwrite(disk, at, &[if is_lost { 0 } else { 7 }; 2 * BLOCK]);
+        lab.world.run(async {
+            let (_devices, volume) = lab.volume(false).await;
+            // A write of one sector reads the rest of its block before that is settled.
+            fill(&volume, AT, SECTOR, 2).await;
+            assert!(read(&volume, AT, 2 * BLOCK).await == [2; 2 * BLOCK]);
+        });
+        assert!(lab.content(bad)[AT as usize..][..2 * BLOCK] == [2; 2 * BLOCK]);
+    }
+}
+
+/// Makes a block of the first plex's log unreadable. The result is true until the block is written.
+fn bad_log_block(lab: &Lab, number: u64) -> Rc<Cell<bool>> {
+    let at = lab.record.lock().plexes[0].log.offset_bytes + LOG_OFFSET + number * 4096;
+    let is_bad = Rc::new(Cell::new(true));
+    let state = is_bad.clone();
+    lab.world.inject(
+        0,
+        Fault::new(Effect::Error)
+            .on(Operations::READS)
+            .range(at..at + 4096),
+    );
+    simulation::tamper(move |request| {
+        if request.disk == 0
+            && request.range.contains(&at)
+            && matches!(request.access, Access::Write(_))
+        {
+            state.set(false);
+        }
+        None
+    });
+    is_bad
+}
+
+#[test]
+fn any_unreadable_block_of_a_log_is_read_around_and_written_again() {
+    let lab = Lab::new(1, &[512; 3], &[&[0], &[1]], 2 * MIB).with_checksums();
+    lab.record.lock().extent_bytes = Some(MIB);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(true).await;
+        fill(&volume, 0, BLOCK, 1).await;
+        volume.flush().await.unwrap();
+    });
+    for number in 0..(crate::PLEX_LOG_BYTES - LOG_OFFSET) / 4096 {
+        let lab = lab.after(Stop::PowerCut, 1);
+        lab.world.die(1);
+        lab.world.run(async {
+            let is_bad = bad_log_block(&lab, number);
+            let (devices, volume) = lab.volume(false).await;
+            assert!(
+                read(&volume, 0, BLOCK).await == [1; BLOCK] && !is_bad.get(),
+                "{number}"
+            );
+            is_bad.set(true);
+            volume.mirror().verify_logs().await.unwrap();
+            assert!(
+                !is_bad.get() && devices[&disk_uuid(0)].take_repairs().len() == 1,
+                "{number}"
+            );
+        });
     }
 }

@@ -45,7 +45,7 @@ pub use rescue::{Dropping, Rescued, is_job_held, note_copying, rescue};
 pub(super) use rescue::{
     awaited_damage, awaits_copy, check_checksums_dispensable, hold_job, note_dropped, note_new_job,
 };
-pub(super) use settled::settle_before_stop;
+pub(super) use settled::report_settled;
 
 /// The time between two tries after a failure.
 pub const RETRY: Duration = Duration::from_secs(5);
@@ -334,4 +334,24 @@ pub fn lacks_checksums<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> bo
 /// Notes how much a job had to leave without checksums. The next job begins only when more than that lacks them.
 pub fn note_uncomputed<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, bytes: u64) {
     known(pool, volume).left_bytes = bytes;
+}
+
+/// Whether a thin volume or one of its snapshots reads the block at `at` of a slab at its own `offset_bytes`.
+pub fn is_read_at<D: BlockDevice>(
+    pool: &Pool<D>,
+    slab: &Volume<D>,
+    at: u64,
+    reader: &VolumeRecord,
+    offset_bytes: u64,
+) -> bool {
+    let places = locate(
+        pool,
+        slab,
+        std::slice::from_ref(&(at..at + volume::damage::BLOCK_BYTES)),
+        None,
+        None,
+    );
+    places
+        .iter()
+        .any(|it| it.volume == reader.name && it.offset_bytes == offset_bytes)
 }

@@ -11,8 +11,6 @@ use crate::pool::{Pool, PoolError, integrity, servers};
 
 /// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long all volumes together may take to settle what a failover has left in doubt.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(30);
 const TOGETHER: usize = 64;
 /// How often the waiting operations of a deleted volume are refused.
 const REFUSE_EVERY: Duration = Duration::from_millis(100);
@@ -34,17 +32,6 @@ impl<D: BlockDevice> Pool<D> {
         self.engine.set_closed(true);
         // Wait for a commit in progress.
         drop(self.inner.lock().await);
-        let settling = boxed(integrity::settle_before_stop(self));
-        if self
-            .clock
-            .at_most(SETTLE_PATIENCE, settling)
-            .await
-            .is_none()
-        {
-            tracing::warn!(
-                "the resync after the failover has not ended; damage near the last writes may go unnoticed"
-            );
-        }
         for batch in self.volumes_and_stores().chunks(TOGETHER) {
             join_all(batch.iter().filter(|v| v.fault().is_none()).map(|volume| {
                 boxed(async {
@@ -60,6 +47,7 @@ impl<D: BlockDevice> Pool<D> {
             }))
             .await;
         }
+        integrity::report_settled(self);
         servers::finish_counters(self).await;
         Ok(())
     }

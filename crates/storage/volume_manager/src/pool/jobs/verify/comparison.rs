@@ -153,6 +153,12 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                 Ok(()) => {}
             }
         };
+        if stopped.is_none()
+            && let Err(error) = Box::pin(self.volume.mirror().verify_logs()).await
+        {
+            // The keeper detaches a copy whose log cannot be written.
+            tracing::warn!(volume = self.volume.record().name, %error, "its region logs were not written again");
+        }
         if stopped != Some(Stopped::Ended) {
             let is_complete =
                 position.borrow().findings.checked_bytes >= self.volume.record().plex_bytes();

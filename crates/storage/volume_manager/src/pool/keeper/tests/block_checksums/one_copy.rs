@@ -123,10 +123,18 @@ fn a_region_log_that_cannot_be_read_does_not_take_its_data() {
         written
     });
     let start = volume.record().plexes[0].log.offset_bytes + LOG_OFFSET;
-    // A passing error, a sector that a write heals, and one that stays bad.
-    for (failures, doubts) in [(1, Some(0)), (2, Some(2)), (u64::MAX, None)] {
+    // A passing error, a sector that cannot be read, and one that cannot be written either.
+    let both = Operations {
+        writes: true,
+        ..Operations::READS
+    };
+    for (operations, failures, doubts) in [
+        (Operations::READS, 2, Some(0)),
+        (Operations::READS, u64::MAX, Some(2)),
+        (both, u64::MAX, None),
+    ] {
         let world = world.after(Stop::Kill, 1);
-        let fault = Fault::new(Effect::Error).on(Operations::READS);
+        let fault = Fault::new(Effect::Error).on(operations);
         world.inject(0, fault.range(start..start + 4096).times(failures));
         world.run(async {
             let (pool, _) = open(&world, &[0]).await;

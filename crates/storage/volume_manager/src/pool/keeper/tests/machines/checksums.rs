@@ -3,6 +3,7 @@
 use super::votes::{protected, read, write};
 use super::*;
 use crate::pool::{block_checksums, integrity};
+use block::simulation::{Effect, Fault, Operations};
 
 #[test]
 fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged() {
@@ -68,9 +69,9 @@ async fn rot_beside_a_write(site: &Site, head: &Head, number: u64) {
 /// Waits until the other server has settled its copy alone. Also returns how much it has accepted against the checksums.
 async fn after_failover(site: &Rc<Site>) -> (Head, u64) {
     let has_settled = async |pool: &LentPool| {
-        let record = pool.volume("v").unwrap().record();
-        !record.plexes.iter().all(|it| it.is_attached())
-            && integrity::counters(pool).accepted_bytes > 0
+        let volume = pool.volume("v").unwrap();
+        !volume.record().plexes.iter().all(|it| it.is_attached())
+            && volume.mirror().dirty().is_empty()
     };
     let head = site
         .until("the standby has settled its copy", has_settled)
@@ -91,7 +92,7 @@ fn a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_f
             rot_beside_a_write(&site, &head, number).await;
             site.net.power_off(failing);
             let (next, accepted_bytes) = after_failover(&site).await;
-            assert_eq!((read(&next, 8192).await, accepted_bytes), (number, 4096));
+            assert_eq!((read(&next, 8192).await, accepted_bytes), (number, 0));
             let volume = next.pool.volume("v").unwrap();
             assert!(number_at(&volume, 0).await.is_err());
 
@@ -138,5 +139,185 @@ fn a_clean_stop_just_after_a_failover_accepts_no_rot() {
         let head = site.head().await;
         assert_eq!(read(&head, 8192).await, 2);
         assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+    });
+}
+
+/// The disk of server `b`, and the bytes there of the block at this offset of the volume.
+fn on_b(site: &Site, head: &Head, offset_bytes: u64) -> (usize, std::ops::Range<u64>) {
+    let record = head.pool.volume("v").unwrap().record();
+    let at = record.plexes[1].columns[0].extents[0].offset_bytes + offset_bytes;
+    (site.net.disk("b1"), at..at + 4096)
+}
+
+fn make_unreadable(world: &SimWorld, (disk, bytes): (usize, std::ops::Range<u64>)) {
+    world.inject(
+        disk,
+        Fault::new(Effect::Error).on(Operations::READS).range(bytes),
+    );
+}
+
+#[test]
+fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with_the_other_server()
+{
+    for fault in ["rot", "lost", "unreadable", "unreadable after a restart"] {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (site, head) = with_stored_block(&world).await;
+            let (disk, block) = on_b(&site, &head, 0);
+            if fault == "lost" {
+                world.inject(
+                    disk,
+                    Fault::new(Effect::Lose)
+                        .on(Operations::CHANGES)
+                        .range(block.clone())
+                        .once(),
+                );
+            }
+            write(&head, 0, 2).await;
+            site.net.power_off('a');
+            match fault {
+                "lost" => {}
+                "rot" => world.rot(disk, block.start, 2),
+                _ => make_unreadable(&world, (disk, block)),
+            }
+            if fault.ends_with("restart") {
+                site.net.kill('b');
+            }
+            let (head, accepted_bytes) = after_failover(&site).await;
+            let volume = head.pool.volume("v").unwrap();
+            assert!(
+                accepted_bytes == 0 && number_at(&volume, 0).await.is_err(),
+                "{fault}"
+            );
+            site.net.power_on('a');
+            let head = site.until(fault, is_protected).await;
+            assert_eq!(read(&head, 0).await, 2, "{fault}");
+        });
+    }
+}
+
+#[test]
+fn a_block_that_no_copy_has_costs_only_that_block() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        site.net.power_off('a');
+        let block = on_b(&site, &head, 0);
+        let (head, _) = after_failover(&site).await;
+        write(&head, 0, 2).await;
+        write(&head, 4096, 3).await;
+        make_unreadable(&world, block);
+        site.net.power_on('a');
+        let head = site.until("the resync has ended", is_protected).await;
+        let damage = integrity::damage_of(&head.pool, &head.pool.volume("v").unwrap());
+        assert_eq!(
+            Vec::from_iter(damage.iter().map(|it| (it.offset_bytes, it.length_bytes))),
+            [(0, 4096)]
+        );
+        // The old bytes of that block must not become good data, even if its extent is in doubt.
+        write(&head, 8192, 4).await;
+        site.net.power_off('b');
+        site.net.kill('a');
+        let (head, _) = after_failover(&site).await;
+        assert_eq!([read(&head, 4096).await, read(&head, 8192).await], [3, 4]);
+        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+    });
+}
+
+#[test]
+fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_has_read() {
+    // Rotten blocks, whether a guest reads the first, and whether the server that returns wins.
+    for (blocks, is_read, wins) in [(1, false, true), (1, true, false), (17, false, false)] {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (site, head) = with_stored_block(&world).await;
+            let (disk, first) = on_b(&site, &head, 0);
+            (0..blocks).for_each(|number| world.rot(disk, first.start + number * 4096 + 1000, 0));
+            write(&head, MIB / 2, 2).await;
+            site.net.power_off('a');
+            site.net.kill('b');
+            let (head, _) = after_failover(&site).await;
+            let (volume, mut rotten) = (head.pool.volume("v").unwrap(), [0; 4096]);
+            world.peek(disk, first.start, &mut rotten);
+            let save: volume::reports::SaveBlock = Box::new(move |_, at, data| {
+                assert!(data[..] == rotten);
+                Box::pin(async move { Ok(format!("at {at}")) })
+            });
+            head.pool.keeper.reports().save_block.get_or_init(|| save);
+            let is_rotten = async || {
+                let (read, data) = volume.read(0, aligned_buffer(4096)).await;
+                read.map(|()| data[..] == rotten).unwrap()
+            };
+            assert!(!is_read || is_rotten().await);
+            site.net.power_on('a');
+            site.until("the resync has ended", is_protected).await;
+            site.net.sleep(ms(3000)).await;
+            assert_eq!((is_rotten().await, read(&head, MIB / 2).await), (!wins, 2));
+            let reported = head
+                .events
+                .all()
+                .into_iter()
+                .rev()
+                .find_map(|event| match event {
+                    PoolEvent::BlocksSettled {
+                        differing_bytes,
+                        saved,
+                        ..
+                    } => Some((differing_bytes, saved.concat())),
+                    _ => None,
+                });
+            assert_eq!(
+                reported,
+                Some((blocks * 4096, if wins { "at 0" } else { "" }.into()))
+            );
+        });
+    }
+}
+
+#[test]
+fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        let (disk, block) = on_b(&site, &head, 0);
+        world.inject(
+            disk,
+            Fault::new(Effect::Lose)
+                .on(Operations::CHANGES)
+                .range(block)
+                .once(),
+        );
+        write(&head, 0, 2).await;
+        site.net.power_off('a');
+        site.on_opening(|head| head.pool.keeper.state.set_closing(true));
+        let volume = site.head().await.pool.volume("v").unwrap();
+        assert!(volume.mirror().is_settling() && number_at(&volume, 0).await.is_err());
+        let damaged = volume.mirror().checksum_status().unwrap().damaged;
+        volume.mirror().pin_damage(&damaged).await.unwrap();
+        assert!(number_at(&volume, 0).await.is_err());
+    });
+}
+
+#[test]
+fn a_resync_without_checksums_stalls_at_a_lost_block_until_they_are_turned_on() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        block_checksums::set(&head.pool, "v", false).await.unwrap();
+        let block = on_b(&site, &head, 0);
+        site.net.power_off('a');
+        let (head, _) = after_failover(&site).await;
+        write(&head, 0, 2).await;
+        make_unreadable(&world, block);
+        site.net.power_on('a');
+        site.net.sleep(ms(15_000)).await;
+        let volume = head.pool.volume("v").unwrap();
+        assert!(volume.record().plexes[0].is_attached() && volume.mirror().stale_bytes(0) > 0);
+        block_checksums::set(&head.pool, "v", true).await.unwrap();
+        site.until("the resync has ended", async |_: &LentPool| {
+            volume.mirror().complete_copies() == 2
+        })
+        .await;
+        assert!(number_at(&volume, 0).await.is_err());
     });
 }

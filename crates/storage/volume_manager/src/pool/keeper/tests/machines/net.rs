@@ -9,7 +9,7 @@
 use std::sync::atomic::AtomicU64;
 
 use block::simulation::Stop;
-use block::{Machine, Moment, Unchanged};
+use block::{Machine, Moment, Recalled, WriteMemory};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::*;
@@ -53,7 +53,7 @@ struct Disk {
     /// The token of the latest take that has begun.
     claim: u64,
     writing: u64,
-    unchanged: Unchanged,
+    memory: Arc<WriteMemory>,
 }
 
 impl Disk {
@@ -64,7 +64,7 @@ impl Disk {
             writer: 0,
             claim: 0,
             writing: 0,
-            unchanged: Unchanged::new(Moment(0)),
+            memory: Arc::new(WriteMemory::new(Moment(0))),
         }
     }
 }
@@ -103,7 +103,7 @@ impl State {
         }
         let first = Moment(host.run << 32);
         for (_, disk) in self.disks_of(machine) {
-            (disk.writer, disk.unchanged) = (0, Unchanged::new(first));
+            (disk.writer, disk.memory) = (0, Arc::new(WriteMemory::new(first)));
         }
     }
 
@@ -178,16 +178,18 @@ impl Net {
         number.unwrap()
     }
 
-    /// Whether a machine lends a disk, and remembers these bytes of it as unchanged.
-    pub(super) fn is_unchanged(
+    /// What a machine remembers of some blocks, if it lends their disk.
+    pub(super) fn recall(
         &self,
         machine: char,
         disk: usize,
         offset_bytes: u64,
-        length_bytes: u64,
-    ) -> bool {
+        blocks: &mut [Recalled],
+    ) {
         let disk = &self.lock().disks[disk];
-        machine_of(&disk.name) == machine && disk.unchanged.contains(offset_bytes, length_bytes)
+        if machine_of(&disk.name) == machine {
+            disk.memory.recall(offset_bytes, blocks);
+        }
     }
 
     /// Which start of a machine's daemon runs, if any does.

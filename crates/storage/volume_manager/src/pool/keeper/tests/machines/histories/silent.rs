@@ -76,12 +76,13 @@ impl Scene for Stage {
         self.is_troubled() || self.net.world.is_dead(disk)
     }
 
-    fn is_unchanged(&self, disk: usize, offset_bytes: u64) -> bool {
-        let head = self.head.borrow();
-        head.as_ref().is_some_and(|head| {
+    fn is_remembered(&self, disk: usize, offset_bytes: u64) -> bool {
+        let mut block = [block::Recalled::Nothing];
+        if let Some(head) = &*self.head.borrow() {
             self.net
-                .is_unchanged(head.machine, disk, offset_bytes, 4096)
-        })
+                .recall(head.machine, disk, offset_bytes, &mut block);
+        }
+        block != [block::Recalled::Nothing]
     }
 
     /// While another server opens the pool, the records of this one are outdated.

@@ -3,7 +3,7 @@
 use std::io;
 
 use block::answer::{self, Counts};
-use block::{Allocation, Disconnected, Taken, Written};
+use block::{Allocation, Disconnected, Left, Taken, Written};
 use bytes::{Bytes, BytesMut};
 
 use super::*;
@@ -167,23 +167,38 @@ impl Link {
                 return read.map(|()| buf);
             }
             Request::Write(at, data) => {
-                self.change(at, data.len() as u64, file.write(at, data))
-                    .await?
+                self.change(
+                    at,
+                    data.len() as u64,
+                    Left::Data(&data.clone()),
+                    file.write(at, data),
+                )
+                .await?
             }
             Request::WriteDurably(at, data) => {
                 let written = self
-                    .change(at, data.len() as u64, file.write_durably(at, data))
+                    .change(
+                        at,
+                        data.len() as u64,
+                        Left::Data(&data.clone()),
+                        file.write_durably(at, data),
+                    )
                     .await?;
                 return Ok([u8::from(written.is_durable())][..].into());
             }
             Request::Zero(at, length) => {
-                self.change(at, length, file.write_zeroes(at, length, true))
-                    .await?
+                self.change(
+                    at,
+                    length,
+                    Left::Zeroes,
+                    file.write_zeroes(at, length, true),
+                )
+                .await?
             }
             Request::Vouch(since, ranges) => {
                 self.admit()?;
                 let now = self.net.lock().disks[self.disk]
-                    .unchanged
+                    .memory
                     .vouch(since, &ranges);
                 return Ok(now.0.to_le_bytes()[..].into());
             }
@@ -207,14 +222,17 @@ impl Link {
         &self,
         at: u64,
         length: u64,
+        left: Left<'_>,
         change: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         self.admit()?;
         self.net.lock().disks[self.disk].writing += 1;
-        self.net.lock().disks[self.disk]
-            .unchanged
-            .note_write(at, length);
+        let memory = self.net.lock().disks[self.disk].memory.clone();
+        let changing = memory.begin_change(at, length);
         let changed = change.await;
+        if changed.is_ok() && self.from != self.to {
+            changing.remember(left);
+        }
         self.net.lock().disks[self.disk].writing -= 1;
         changed
     }
@@ -324,7 +342,7 @@ impl BlockDevice for Lent {
         Ok(Moment(u64::from_le_bytes(answer[..].try_into().unwrap())))
     }
 
-    fn is_unchanged(&self, offset_bytes: u64, length_bytes: u64) -> bool {
+    fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
         let Link {
             net,
             from,
@@ -332,7 +350,9 @@ impl BlockDevice for Lent {
             disk,
             ..
         } = &*self.0;
-        net.run(*from) == Some(*run) && net.is_unchanged(*from, *disk, offset_bytes, length_bytes)
+        if net.run(*from) == Some(*run) {
+            net.recall(*from, *disk, offset_bytes, blocks);
+        }
     }
 
     fn in_flight(&self) -> u64 {

@@ -1,16 +1,31 @@
 //! Whether a volume can do without some plexes. A detach, the opening of a pool and the forecast of a takeover all ask here.
 
-use block::BlockDevice;
+use uuid::Uuid;
 
-use super::log::{Image, Member, State};
-use super::open::is_there;
-use super::{DetachError, Devices, Regions};
-use crate::mirror::Mirror;
+use super::{DetachError, Image, Member, State};
+use crate::regions::Regions;
 
 impl<D> Image<D> {
     /// The regions in which every attached plex is stale.
     pub(super) fn valid_nowhere(&self) -> Regions {
         self.stale_in_all(|it| it.state == State::Attached)
+    }
+
+    /// Whether these plexes together are valid in every region.
+    pub(in crate::mirror::regions) fn is_complete_in(&self, plexes: &[Uuid]) -> bool {
+        self.stale_in_all(|it| plexes.contains(&it.slot.uuid))
+            .is_empty()
+    }
+
+    /// Whether the `attached` plexes have data that those which are `there` lack.
+    pub(in crate::mirror::regions) fn lacks_data_with(
+        &self,
+        there: &[Uuid],
+        attached: &[Uuid],
+    ) -> bool {
+        let stays = |it: &Member<D>| it.is_logged() && there.contains(&it.slot.uuid);
+        self.check_last_copies(stays, |it| attached.contains(&it.slot.uuid) && !stays(it))
+            .is_err()
     }
 
     fn stale_in_all(&self, counts: impl Fn(&Member<D>) -> bool) -> Regions {
@@ -39,26 +54,5 @@ impl<D> Image<D> {
             }
         }
         Ok(())
-    }
-}
-
-impl<D: BlockDevice> Mirror<D> {
-    /// Whether an opening with only these devices would lack data that is served now.
-    pub fn lacks_data_with(&self, devices: &Devices<D>) -> bool {
-        let Some(layout) = self.layout.load_full() else {
-            return false;
-        };
-        let there = layout
-            .plexes
-            .iter()
-            .filter(|it| is_there(&layout.map, it.position, devices));
-        let there = Vec::from_iter(there.map(|it| it.uuid));
-        let stays = |it: &Member<D>| it.is_logged() && there.contains(&it.slot.uuid);
-        let goes = |it: &Member<D>| layout.plex(it.slot.uuid).is_some() && !stays(it);
-        there.is_empty()
-            || layout
-                .tracker
-                .as_ref()
-                .is_some_and(|it| it.image.lock().check_last_copies(stays, goes).is_err())
     }
 }

@@ -1,7 +1,8 @@
 //! The active extents: the parts of a volume in which the log allows writes.
 //!
-//! An extent is stored in the [active list](super::lists), or it is a whole region and is stored in the page of dirty regions.
-//! The page is used if regions are small, if the log has no lists, and if the list overflows. The rules are the same for both.
+//! An extent is stored in the [active list](crate::regions::lists), or it is a whole region and is stored in the page of dirty
+//! regions. The page is used if regions are small, if the log has no lists, and if the list overflows. The rules are the same for
+//! both.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,11 +10,11 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::budget::Share;
-use super::lists::{EXTENT_SHIFTS, Listed, sector_of};
-use super::log::{Image, Page, State};
-use super::{Geometry, Ranges, RegionTracker, Regions};
+use super::{Image, Page, State};
 use crate::mirror::checksums::probes::{Rule, keeps};
+use crate::regions::budget::Share;
+use crate::regions::lists::{EXTENT_SHIFTS, Listed, sector_of};
+use crate::regions::{Geometry, Ranges, Regions};
 
 /// The default size of an extent in bytes.
 pub const EXTENT_BYTES: u64 = 4 << 20;
@@ -26,10 +27,12 @@ const SECTOR_FULL: usize = 104;
 const SEQUENTIAL_EXTENTS: u64 = 4;
 /// The most extents that are marked ahead of it.
 const MOST_AHEAD: u64 = 64;
+/// How long a busy volume keeps an extent that is not written.
+const GREATEST_AGE: Duration = Duration::from_secs(60);
 
 /// An aligned range within one region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Extent {
+pub(in crate::mirror::regions) struct Extent {
     start: u64,
     /// The binary logarithm of its length.
     shift: u8,
@@ -47,7 +50,7 @@ impl Extent {
         1 << self.shift
     }
 
-    pub(super) fn bytes(self) -> Range<u64> {
+    pub(in crate::mirror::regions) fn bytes(self) -> Range<u64> {
         self.start..self.start + self.length_bytes()
     }
 
@@ -65,7 +68,7 @@ impl Extent {
     }
 
     /// The runs of such a mask.
-    fn ranges_of(self, mut mask: u64) -> impl Iterator<Item = Range<u64>> {
+    pub(super) fn ranges_of(self, mut mask: u64) -> impl Iterator<Item = Range<u64>> {
         let offset =
             move |part: u32| self.start + u64::from(part) * self.length_bytes().div_ceil(64);
         std::iter::from_fn(move || {
@@ -83,9 +86,9 @@ pub(super) struct Entry {
     /// The change that has added it.
     sequence: u64,
     /// That change is durable and its stale bits are visible, so a write need not wait.
-    is_shown: bool,
+    pub(super) is_shown: bool,
     /// The 64ths that were written. All of them, if it was found in the log.
-    written: u64,
+    pub(super) written: u64,
     /// Writes in flight.
     pub(super) writers: u32,
     /// [`Active::uses`] when a write last began or ended in it. Zero if none has since it was found in the log.
@@ -147,7 +150,7 @@ impl Active {
     }
 
     /// Its number in the list. `None` for a whole region.
-    fn number_of(&self, extent: Extent) -> Option<u32> {
+    pub(super) fn number_of(&self, extent: Extent) -> Option<u32> {
         let number = u32::try_from(extent.start >> extent.shift).ok();
         number.filter(|_| extent.shift < self.geometry.region_shift)
     }
@@ -251,7 +254,7 @@ impl<D> Image<D> {
     }
 
     /// Removes extents whose data is durable on every attached plex, and notes what stale plexes have missed in them.
-    pub(super) fn remove_extents(&mut self, extents: &[Extent]) {
+    fn remove_extents(&mut self, extents: &[Extent]) {
         let (sequence, mut missed) = (self.step(), Vec::new());
         for extent in extents {
             let (region, active) = (self.active.region_of(*extent), &mut self.active);
@@ -376,92 +379,160 @@ impl<D> Image<D> {
     }
 }
 
-impl<D> RegionTracker<D> {
-    /// Makes the extents of a write active in the image. They stay so at least until the result is dropped.
-    pub(crate) fn begin_write(&self, range: &Range<u64>) -> Writing<'_, D> {
-        let mut writing = Writing {
-            tracker: self,
+/// The extents of a write under way.
+pub(in crate::mirror::regions) struct Begun {
+    extents: SmallVec<[Extent; 2]>,
+    /// The change that must be durable before any data is written.
+    pub(in crate::mirror::regions) needed: Option<u64>,
+    /// The sweep should make room for later writes.
+    pub(in crate::mirror::regions) wants_room: bool,
+}
+
+/// Extents that are to leave the log, each after the number of its last use.
+pub(in crate::mirror::regions) type Chosen = Vec<(u64, Extent)>;
+
+impl<D> Image<D> {
+    /// Makes the extents of a write active. They stay so at least until [`Image::end_write`].
+    pub(in crate::mirror::regions) fn begin_write(&mut self, range: &Range<u64>) -> Begun {
+        let mut begun = Begun {
             extents: SmallVec::new(),
             needed: None,
             wants_room: false,
         };
-        let mut image = self.image.lock();
-        image.active.uses += 1;
-        let (uses, mut at, mut last_new) = (image.active.uses, range.start, None);
+        self.active.uses += 1;
+        let (uses, mut at, mut last_new) = (self.active.uses, range.start, None);
         while at < range.end {
-            let extent = image.active.extent_at(at);
-            let is_shown = image
-                .active
-                .entries
-                .get(&extent)
-                .map(|entry| entry.is_shown);
+            let extent = self.active.extent_at(at);
+            let is_shown = self.active.entries.get(&extent).map(|entry| entry.is_shown);
             if is_shown != Some(true) {
-                writing.needed = writing.needed.max(Some(image.activate(extent)));
+                begun.needed = begun.needed.max(Some(self.activate(extent)));
             }
             if is_shown.is_none() {
                 last_new = Some(extent);
             }
-            if let Some(entry) = image.active.entries.get_mut(&extent) {
+            if let Some(entry) = self.active.entries.get_mut(&extent) {
                 entry.written |= extent.mask_of(range);
                 entry.writers += 1;
                 entry.used = uses;
             }
-            writing.extents.push(extent);
+            begun.extents.push(extent);
             at = extent.bytes().end;
         }
         if let Some(extent) = last_new {
-            image.mark_ahead(extent);
-            writing.wants_room = image.active.is_tight();
+            self.mark_ahead(extent);
+            begun.wants_room = self.active.is_tight();
         }
-        writing
+        begun
     }
 
-    /// The bytes of the active extents, in order. They may reach beyond the end of the volume.
-    pub(crate) fn active(&self) -> Vec<Range<u64>> {
-        let image = self.image.lock();
-        let all = Ranges::from_iter(image.active.entries.keys().map(|it| it.bytes()));
-        all.iter().collect()
-    }
-}
-
-/// A write under way.
-pub(crate) struct Writing<'a, D> {
-    tracker: &'a RegionTracker<D>,
-    extents: SmallVec<[Extent; 2]>,
-    /// The change that must be durable, and then [shown](Self::show), before any data is written.
-    pub(crate) needed: Option<u64>,
-    /// The sweep should make room for later writes.
-    pub(crate) wants_room: bool,
-}
-
-impl<D> Writing<'_, D> {
     /// Makes the needed change visible to operations, after it is durable.
-    pub(crate) fn show(&self) {
-        let mut image = self.tracker.image.lock();
-        for extent in &self.extents {
-            for member in &image.members {
+    pub(in crate::mirror::regions) fn show(&mut self, begun: &Begun) {
+        for extent in &begun.extents {
+            for member in &self.members {
                 // A leaving plex takes part until the layout without it is published.
                 if member.misses_writes() && member.state != State::Leaving {
-                    member.slot.stale.set(image.active.region_of(*extent));
+                    member.slot.stale.set(self.active.region_of(*extent));
                 }
             }
-            if let Some(entry) = image.active.entries.get_mut(extent) {
+            if let Some(entry) = self.active.entries.get_mut(extent) {
                 entry.is_shown = true;
             }
         }
     }
-}
 
-impl<D> Drop for Writing<'_, D> {
-    fn drop(&mut self) {
-        let mut image = self.tracker.image.lock();
-        let active = &mut image.active;
+    pub(in crate::mirror::regions) fn end_write(&mut self, begun: &Begun) {
+        let active = &mut self.active;
         active.uses += 1;
-        for extent in &self.extents {
+        for extent in &begun.extents {
             if let Some(entry) = active.entries.get_mut(extent) {
                 entry.writers -= 1;
                 entry.used = active.uses;
             }
         }
+    }
+
+    /// The bytes of the active extents, in order. They may reach beyond the end of the volume.
+    pub(in crate::mirror::regions) fn active(&self) -> Vec<Range<u64>> {
+        let all = Ranges::from_iter(self.active.entries.keys().map(|it| it.bytes()));
+        all.iter().collect()
+    }
+
+    /// See [`Active::lacks_room`].
+    pub(in crate::mirror::regions) fn lacks_room(&mut self, range: &Range<u64>) -> bool {
+        self.active.lacks_room(range)
+    }
+
+    /// Gives its share of the budget back to the pool.
+    pub(in crate::mirror::regions) fn leave_budget(&mut self) {
+        self.active.share.move_to(&Default::default());
+    }
+
+    /// Chooses all extents of an idle volume, and the old ones of a busy volume. If room is needed, it chooses at least the
+    /// quarter that was used least recently. Also returns whether waiting writes depend on this choice, and not on the end of
+    /// other writes.
+    pub(in crate::mirror::regions) fn choose_idle(
+        &mut self,
+        now: Duration,
+        is_settled: impl Fn(Range<u64>) -> bool,
+    ) -> (Chosen, bool) {
+        let active = &mut self.active;
+        let is_tight = active.is_tight();
+        active.wanted_bytes = 0;
+        let swept_uses = std::mem::replace(&mut active.swept_uses, active.uses);
+        for entry in active
+            .entries
+            .values_mut()
+            .filter(|it| it.used > swept_uses)
+        {
+            entry.idle_since = now;
+        }
+        let (mut chosen, mut kept) = (Chosen::new(), Chosen::new());
+        for (extent, entry) in &active.entries {
+            if entry.writers > 0 || !is_settled(extent.bytes()) {
+                continue;
+            }
+            let may_stay = active.uses > swept_uses
+                && entry.used > 0
+                && entry.held_bytes > 0
+                && now < entry.idle_since + GREATEST_AGE;
+            match entry.used > swept_uses || may_stay {
+                true => kept.push((entry.used, *extent)),
+                false => chosen.push((entry.used, *extent)),
+            }
+        }
+        if is_tight {
+            kept.sort_unstable();
+            kept.truncate(
+                active
+                    .entries
+                    .len()
+                    .div_ceil(4)
+                    .saturating_sub(chosen.len()),
+            );
+            chosen.append(&mut kept);
+        }
+        let awaits_writes = chosen.is_empty() && active.entries.values().any(|it| it.writers > 0);
+        (chosen, is_tight && !awaits_writes)
+    }
+
+    /// Removes the extents that were not used since they were chosen, after a flush of all plexes. Returns the change, if any.
+    pub(in crate::mirror::regions) fn remove_unused(
+        &mut self,
+        chosen: &Chosen,
+        is_settled: impl Fn(Range<u64>) -> bool,
+    ) -> Option<u64> {
+        let unused = chosen.iter().filter(|(used, extent)| {
+            self.active
+                .entries
+                .get(extent)
+                .is_some_and(|entry| entry.used == *used)
+                && is_settled(extent.bytes())
+        });
+        let unused = Vec::from_iter(unused.map(|(_, extent)| *extent));
+        if unused.is_empty() {
+            return None;
+        }
+        self.remove_extents(&unused);
+        Some(self.sequence)
     }
 }

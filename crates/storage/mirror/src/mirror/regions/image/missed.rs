@@ -8,17 +8,16 @@
 
 use std::ops::Range;
 
-use block::BlockDevice;
-
-use super::lists::{MISSED_UNIT_BYTES, make_fit};
-use super::log::Image;
-use super::log_page::Kind;
-use super::merge::{LogPages, Merged};
-use super::{Geometry, Ranges, RegionTracker, Regions};
-use crate::mirror::Mirror;
+use super::Image;
+use crate::regions::lists::{MISSED_UNIT_BYTES, make_fit};
+use crate::regions::log_page::Kind;
+use crate::regions::merge::{LogPages, Merged};
+use crate::regions::{Geometry, Ranges, Regions};
 
 /// The most runs in memory, which take about 20 MiB.
 const MOST_RUNS: usize = 1 << 19;
+/// The list has room for these runs and one more for each active extent, which a clean stop adds at once.
+const MANY_RUNS: usize = 1024;
 
 /// The missed ranges.
 #[derive(Clone, Default)]
@@ -26,7 +25,7 @@ pub(super) struct Missed {
     pub(super) exact: Ranges,
     /// What the log is to have. It includes `exact`, and fits into the missed list.
     pub(super) stored: Ranges,
-    /// Gaps of `stored` were closed, so logs with an [overflow area](super::overflow) get `exact` too.
+    /// Gaps of `stored` were closed, so logs with an [overflow area](crate::regions::overflow) get `exact` too.
     pub(super) is_coarse: bool,
     /// The sequence number of the last change that the log needs.
     pub(super) sequence: u64,
@@ -127,26 +126,19 @@ pub(super) fn missed_by(log: &LogPages, own: &Merged, kind: Kind, geometry: Geom
     }
 }
 
-impl<D> RegionTracker<D> {
+impl<D> Image<D> {
     /// The parts of a region in which its stale plexes may differ, in order. They may reach beyond the end of the volume. A write
     /// that is not among them has not chosen its plexes yet.
-    pub fn missed_in(&self, region: u32) -> Vec<Range<u64>> {
-        let (image, bytes) = (self.image.lock(), self.geometry.bytes_of(region));
-        let mut missed = Ranges::from_iter(image.missed.exact.within(&bytes));
-        missed.extend(image.active.written_in(&bytes));
+    pub(in crate::mirror::regions) fn missed_in(&self, region: u32) -> Vec<Range<u64>> {
+        let bytes = self.geometry.bytes_of(region);
+        let mut missed = Ranges::from_iter(self.missed.exact.within(&bytes));
+        missed.extend(self.active.written_in(&bytes));
         missed.iter().collect()
     }
-}
 
-impl<D: BlockDevice> Mirror<D> {
-    /// The bytes that are copied to fill these stale regions.
-    pub fn missed_bytes(&self, regions: &Regions) -> u64 {
-        let (Some(tracker), size_bytes) = (self.tracker.load_full(), self.size_bytes()) else {
-            return 0;
-        };
-        let missed = regions.iter().flat_map(|region| tracker.missed_in(region));
-        missed
-            .map(|it| it.end.min(size_bytes).saturating_sub(it.start))
-            .sum()
+    /// Whether the missed ranges have outgrown the missed list, or may do so with the next sweep.
+    pub(in crate::mirror::regions) fn needs_overflow(&self) -> bool {
+        (self.missed.is_coarse || self.missed.stored.len() >= MANY_RUNS)
+            && self.active.extent_shift.is_some()
     }
 }

@@ -1,16 +1,16 @@
-//! What opening a volume, and the return of a plex, take from the [lists](super::lists) of the logs.
+//! What opening a volume, and the return of a plex, take from the [lists](crate::regions::lists) of the logs.
 
 use pool_config::VolumeRecord;
 use uuid::Uuid;
 
 use super::active::shift_of;
-use super::lists::Lists;
-use super::log::{Image, State};
-use super::log_page::Kind;
-use super::merge::{LogPages, merge};
 use super::missed::missed_by;
-use super::{EXTENT_BYTES, Geometry, Ranges, RegionTracker, Regions};
+use super::{Image, State};
 use crate::mirror::checksums::probes::{Rule, keeps};
+use crate::regions::lists::Lists;
+use crate::regions::log_page::Kind;
+use crate::regions::merge::{LogPages, merge};
+use crate::regions::{EXTENT_BYTES, Geometry, Ranges, Regions};
 
 /// Completes an image that has the merged pages of `logs`. An extent is active, and a range is missed, if any log says so.
 /// Returns whether all logs have the resulting lists already.
@@ -67,7 +67,7 @@ pub(super) fn adopt_lists<D>(
 }
 
 /// The regions and the ranges in which the log of a returning plex does not vouch for it.
-pub(super) fn own_losses(
+pub(in crate::mirror::regions) fn own_losses(
     log: &LogPages,
     plex: Uuid,
     record: &VolumeRecord,
@@ -91,11 +91,15 @@ pub(super) fn own_losses(
     (regions, ranges)
 }
 
-impl<D> RegionTracker<D> {
+impl<D> Image<D> {
     /// Empties the lists of a returning plex if this tracker wrote them. It has then seen every write to that plex, and knows
     /// them more exactly than the lists do.
-    pub(super) fn drop_known_lists(&self, plex: Uuid, log: &mut LogPages) {
-        let left_at = self.image.lock().member(plex).and_then(|it| it.left_at);
+    pub(in crate::mirror::regions) fn drop_known_lists(&self, plex: Uuid, log: &mut LogPages) {
+        let left_at = self
+            .members
+            .iter()
+            .find(|it| it.slot.uuid == plex)
+            .and_then(|it| it.left_at);
         if let Some(lists) = &mut log.lists
             && left_at.is_some_and(|at| lists.highest >= at)
         {
@@ -103,12 +107,10 @@ impl<D> RegionTracker<D> {
             lists.missed = Some(Default::default());
         }
     }
-}
 
-impl<D> Image<D> {
     /// A crash may have left an extent in the log without the stale bits that were written with it, and a write to an active
     /// extent marks nothing. Returns whether any were missing.
-    pub(super) fn make_dirty_stale_in_detached(&mut self) -> bool {
+    pub(in crate::mirror::regions) fn make_dirty_stale_in_detached(&mut self) -> bool {
         let mut has_changed = false;
         for member in self
             .members

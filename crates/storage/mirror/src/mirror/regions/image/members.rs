@@ -5,9 +5,11 @@ use std::sync::atomic::Ordering;
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::log::{Image, State};
-use super::{RegionTracker, Regions};
+use super::{Image, LogPlace, PlexLog, State, new_member};
+use crate::regions::{Ranges, Regions};
 use block::BlockDevice;
+use pool_config::{MAX_PLEXES, VolumeRecord};
+use pool_device::error::VolumeError;
 
 /// Why a plex cannot be detached.
 #[derive(Debug, Error)]
@@ -25,23 +27,94 @@ pub enum DetachError {
     Logs(Vec<(Uuid, String)>),
 }
 
-impl<D: BlockDevice> RegionTracker<D> {
+impl<D: BlockDevice> Image<D> {
+    /// Adds plexes whose logs were formatted, each with its stale regions and missed ranges. Returns the change.
+    pub(in crate::mirror::regions) fn join(
+        &mut self,
+        next: &VolumeRecord,
+        coming: Vec<(Uuid, Regions, Ranges, LogPlace<D>)>,
+    ) -> Result<u64, VolumeError> {
+        let count = self.geometry.count;
+        for (uuid, set, missed, (device, offset_bytes)) in coming {
+            let id = self.step();
+            let sequence = self.step();
+            let page = match self.members.iter().find(|m| m.slot.uuid == uuid) {
+                Some(member) => member.page,
+                None => self.free_page().ok_or_else(|| VolumeError::NotServed {
+                    volume: next.name.clone(),
+                    reason: format!("a volume has at most {MAX_PLEXES} copies"),
+                })?,
+            };
+            let known = self
+                .members
+                .iter()
+                .position(|member| member.slot.uuid == uuid)
+                .map(|at| self.members.remove(at));
+            let mut all = set;
+            if let Some(known) = &known {
+                all.union(&known.stale.set);
+            }
+            // Writers rely on every dirty region being stale in every plex that does not take part.
+            all.union(&self.dirty.set);
+            let mut member = new_member(uuid, page, State::Joining(None), all, sequence);
+            if let Some(known) = known {
+                // Operations may still hold the old slot.
+                known.slot.stale.union(&member.stale.set);
+                member.slot = known.slot;
+                member.slot.copying.store(&Regions::new(count, false));
+            }
+            member.log = Some(PlexLog::new(id, device, offset_bytes));
+            self.members.push(member);
+            self.add_missed_where_stale(&missed);
+        }
+        self.follow_overflow(next);
+        Ok(self.touch_all())
+    }
+
+    /// Adds what the log of a returning plex knows about it.
+    pub(in crate::mirror::regions) fn add_stale_of_detached(
+        &mut self,
+        plex: Uuid,
+        regions: &Regions,
+        missed: &Ranges,
+    ) {
+        let sequence = self.step();
+        if let Some(member) = self.member(plex) {
+            member.stale.set.union(regions);
+            member.stale.sequence = sequence;
+        }
+        self.add_missed_where_stale(missed);
+    }
+
+    /// Undoes [`Self::join`] after its commit has definitely failed.
+    pub(in crate::mirror) fn abort_join(&mut self, plexes: &[Uuid], recorded: &[Uuid]) {
+        for member in &mut self.members {
+            if plexes.contains(&member.slot.uuid) && member.state == State::Joining(None) {
+                member.state = State::Detached;
+                member.log = None;
+            }
+        }
+        self.members.retain(|member| {
+            !plexes.contains(&member.slot.uuid) || recorded.contains(&member.slot.uuid)
+        });
+        self.forget_missed(0..self.geometry.count);
+    }
+
     /// The first step of a detach: marks the plexes as leaving, and as stale in all dirty regions. Returns the change that must
     /// be durable on the other plexes before the detach is committed. It is idempotent.
     ///
     /// # Errors
     /// [`DetachError::LastCopy`], which changes nothing. The check and the change happen under one lock, so two plexes cannot
     /// both leave by relying on each other.
-    pub(crate) fn begin_leaving(&self, plexes: &[Uuid]) -> Result<u64, DetachError> {
-        let mut image = self.image.lock();
-        self.check_other_copies(&image, plexes)?;
-        let next = image.sequence + 1;
+    pub(in crate::mirror) fn begin_leaving(&mut self, plexes: &[Uuid]) -> Result<u64, DetachError> {
+        self.check_other_copies(plexes)?;
+        let next = self.sequence + 1;
         let Image {
             sequence,
             dirty,
             members,
             ..
-        } = &mut *image;
+        } = self;
         let mut needed = dirty.sequence;
         for member in members {
             if !plexes.contains(&member.slot.uuid) {
@@ -62,14 +135,11 @@ impl<D: BlockDevice> RegionTracker<D> {
             }
             needed = needed.max(member.stale.sequence);
         }
-        drop(image);
-        // Operations that wait for the log of a leaving plex can continue.
-        self.notify();
         Ok(needed)
     }
 
-    fn check_other_copies(&self, image: &Image<D>, plexes: &[Uuid]) -> Result<(), DetachError> {
-        image.check_last_copies(
+    fn check_other_copies(&self, plexes: &[Uuid]) -> Result<(), DetachError> {
+        self.check_last_copies(
             |it| it.state == State::Attached && !plexes.contains(&it.slot.uuid),
             |it| {
                 // This includes plexes that failed while the volume was being opened.
@@ -83,20 +153,23 @@ impl<D: BlockDevice> RegionTracker<D> {
     /// Runs before a layout is published. It makes the stale regions of the plexes that are not in it visible, so that no
     /// operation on an older layout reads or copies data that they missed. Dirty regions are included, because later writes to
     /// them mark nothing.
-    pub(crate) fn before_publish(&self, attached: &[Uuid]) {
-        let image = self.image.lock();
-        for member in &image.members {
+    pub(in crate::mirror) fn before_publish(&mut self, attached: &[Uuid]) {
+        for member in &self.members {
             if !attached.contains(&member.slot.uuid) {
                 member.slot.stale.union(&member.stale.set);
-                member.slot.stale.union(&image.dirty.set);
+                member.slot.stale.union(&self.dirty.set);
             }
         }
     }
 
     /// Runs after the layout with this number is published.
-    pub(crate) fn after_publish(&self, number: u64, attached: &[Uuid], recorded: &[Uuid]) {
-        let mut image = self.image.lock();
-        let Image { dirty, members, .. } = &mut *image;
+    pub(in crate::mirror) fn after_publish(
+        &mut self,
+        number: u64,
+        attached: &[Uuid],
+        recorded: &[Uuid],
+    ) {
+        let Image { dirty, members, .. } = self;
         for member in members {
             let uuid = member.slot.uuid;
             if attached.contains(&uuid) {
@@ -131,14 +204,11 @@ impl<D: BlockDevice> RegionTracker<D> {
             // Only now that the new layout is published: see "Ordering" in the parent module.
             member.slot.leaving.store(false, Ordering::SeqCst);
         }
-        drop(image);
-        self.notify();
     }
 
     /// Notes that no layout older than this number is in use. The plexes that joined up to it now receive every write.
-    pub(crate) fn drained(&self, number: u64) {
-        let mut image = self.image.lock();
-        for member in &mut image.members {
+    pub(in crate::mirror) fn drained(&mut self, number: u64) {
+        for member in &mut self.members {
             if matches!(member.state, State::Joining(Some(at)) if at <= number) {
                 member.state = State::Attached;
                 // A write in progress may have marked regions stale, and `Writing::show` would now skip this plex. Showing them
@@ -146,47 +216,32 @@ impl<D: BlockDevice> RegionTracker<D> {
                 member.slot.stale.union(&member.stale.set);
             }
         }
-        image
-            .members
+        self.members
             .retain(|member| !matches!(member.state, State::Gone(at) if at <= number));
-        image.forget_missed(0..self.geometry.count);
-    }
-
-    /// Whether the plex is attached, joining or leaving.
-    pub(crate) fn is_member(&self, plex: Uuid) -> bool {
-        let image = self.image.lock();
-        image.members.iter().any(|member| {
-            member.slot.uuid == plex && !matches!(member.state, State::Detached | State::Gone(_))
-        })
-    }
-
-    /// Whether the plex may not receive every write yet.
-    pub(crate) fn is_joining(&self, plex: Uuid) -> bool {
-        let image = self.image.lock();
-        image
-            .members
-            .iter()
-            .any(|member| member.slot.uuid == plex && matches!(member.state, State::Joining(_)))
+        self.forget_missed(0..self.geometry.count);
     }
 
     /// Makes regions of a plex stale in the image; see [`Self::show_stale`].
     ///
     /// # Errors
     /// [`DetachError::LastCopy`].
-    pub(crate) fn mark_stale(&self, plex: Uuid, regions: &Regions) -> Result<u64, DetachError> {
-        let mut image = self.image.lock();
+    pub(in crate::mirror) fn mark_stale(
+        &mut self,
+        plex: Uuid,
+        regions: &Regions,
+    ) -> Result<u64, DetachError> {
         let mut only = regions.clone();
-        for member in &image.members {
+        for member in &self.members {
             if member.state == State::Attached && member.slot.uuid != plex {
                 let mut valid = only.clone();
                 valid.subtract(&member.stale.set);
                 only.subtract(&valid);
             }
         }
-        let next = image.sequence + 1;
+        let next = self.sequence + 1;
         let Image {
             sequence, members, ..
-        } = &mut *image;
+        } = self;
         let Some(member) = members.iter_mut().find(|m| m.slot.uuid == plex) else {
             return Ok(0);
         };
@@ -205,27 +260,25 @@ impl<D: BlockDevice> RegionTracker<D> {
             member.stale.sequence = next;
             *sequence = next;
         }
-        image.add_missed(self.geometry.ranges_of(regions));
-        Ok(image.sequence)
+        self.add_missed(self.geometry.ranges_of(regions));
+        Ok(self.sequence)
     }
 
     /// Makes the change of [`Self::mark_stale`] visible, after it is durable in every log including the plex's own.
-    pub(crate) fn show_stale(&self, plex: Uuid, regions: &Regions) {
+    pub(in crate::mirror) fn show_stale(&mut self, plex: Uuid, regions: &Regions) {
         if let Some(slot) = self.slot(plex) {
             slot.stale.union(regions);
             for region in regions.iter() {
                 slot.maybe_valid.clear(region);
             }
         }
-        self.notify();
     }
 
     /// Undoes [`Self::mark_stale`], which could not be made durable.
-    pub(crate) fn unmark_stale(&self, plex: Uuid, regions: &Regions) {
-        let mut image = self.image.lock();
-        let next = image.step();
-        let dirty = image.dirty.set.clone();
-        if let Some(member) = image.member(plex) {
+    pub(in crate::mirror) fn unmark_stale(&mut self, plex: Uuid, regions: &Regions) {
+        let next = self.step();
+        let dirty = self.dirty.set.clone();
+        if let Some(member) = self.member(plex) {
             let mut new = regions.clone();
             if member.misses_writes() {
                 // A write that has begun meanwhile relies on the mark.
@@ -239,16 +292,15 @@ impl<D: BlockDevice> RegionTracker<D> {
             member.stale.set.subtract(&new);
             member.stale.sequence = next;
         }
-        image.forget_missed(regions.iter());
+        self.forget_missed(regions.iter());
     }
 
     /// Clears the stale bits of `regions` in the image, for each plex that they were copied to. Returns the pairs of plex and
     /// region, and the change. See [`Self::show_valid`].
-    pub(crate) fn clear_stale(&self, regions: &[u32]) -> (Vec<(Uuid, u32)>, u64) {
-        let mut image = self.image.lock();
-        let next = image.sequence + 1;
+    pub(in crate::mirror) fn clear_stale(&mut self, regions: &[u32]) -> (Vec<(Uuid, u32)>, u64) {
+        let next = self.sequence + 1;
         let mut cleared = Vec::new();
-        for member in &mut image.members {
+        for member in &mut self.members {
             if member.state != State::Attached {
                 continue;
             }
@@ -261,16 +313,15 @@ impl<D: BlockDevice> RegionTracker<D> {
             }
         }
         if !cleared.is_empty() {
-            image.sequence = next;
+            self.sequence = next;
         }
         (cleared, next)
     }
 
     /// Makes the change of [`Self::clear_stale`] visible, after it is durable.
-    pub(crate) fn show_valid(&self, cleared: &[(Uuid, u32)]) {
-        let mut image = self.image.lock();
+    pub(in crate::mirror) fn show_valid(&mut self, cleared: &[(Uuid, u32)]) {
         for (plex, region) in cleared {
-            let member = image.members.iter().find(|m| m.slot.uuid == *plex);
+            let member = self.members.iter().find(|m| m.slot.uuid == *plex);
             // A plex that began to leave meanwhile may have missed a write there.
             if let Some(member) = member
                 && !member.stale.set.get(*region)
@@ -280,40 +331,24 @@ impl<D: BlockDevice> RegionTracker<D> {
                 member.slot.maybe_valid.clear(*region);
             }
         }
-        image.forget_missed(cleared.iter().map(|(_, region)| *region));
-        drop(image);
-        self.notify();
+        self.forget_missed(cleared.iter().map(|(_, region)| *region));
     }
 
     /// Undoes [`Self::clear_stale`] in the image. Some logs may have that change, so the regions still take every write.
-    pub(crate) fn restore_stale(&self, cleared: &[(Uuid, u32)]) {
-        let mut image = self.image.lock();
-        let next = image.step();
+    pub(in crate::mirror) fn restore_stale(&mut self, cleared: &[(Uuid, u32)]) {
+        let next = self.step();
         for (plex, region) in cleared {
-            if let Some(member) = image.member(*plex) {
+            if let Some(member) = self.member(*plex) {
                 member.stale.set.set(*region);
                 member.stale.sequence = next;
             }
         }
-        drop(image);
-        self.notify();
-    }
-
-    /// The plexes that must be detached before the volume is served, each with the reason.
-    pub(crate) fn to_detach(&self) -> Vec<(Uuid, String)> {
-        let image = self.image.lock();
-        image
-            .members
-            .iter()
-            .filter_map(|member| Some((member.slot.uuid, member.trouble.clone()?)))
-            .collect()
     }
 
     /// Notes that a plex failed before the volume is served.
-    pub(crate) fn fail_at_open(&self, plex: Uuid, reason: String) {
-        let mut image = self.image.lock();
+    pub(in crate::mirror) fn fail_at_open(&mut self, plex: Uuid, reason: String) {
         // Its regions become stale only when it is detached, because it may have the only copy.
-        if let Some(member) = image.member(plex) {
+        if let Some(member) = self.member(plex) {
             member.state = State::Leaving;
             member.slot.leaving.store(true, Ordering::SeqCst);
             member.log = None;

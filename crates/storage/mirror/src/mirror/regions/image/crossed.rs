@@ -9,9 +9,9 @@
 
 use uuid::Uuid;
 
-use super::log::Image;
-use super::log_page::{Geometry, Kind};
-use super::merge::{LogPages, merge};
+use super::Image;
+use crate::regions::log_page::{Geometry, Kind};
+use crate::regions::merge::{LogPages, merge};
 use pool_config::VolumeRecord;
 
 /// Where no attached plex is valid, the first one whose own log calls it valid becomes valid. The others are copied from it.

@@ -1,0 +1,11 @@
+//! The checksum of a block of data. A volume stores it, and a standby remembers it.
+
+use twox_hash::XxHash3_64;
+
+/// The bytes that one checksum covers.
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+
+/// The checksum of a block. It is at least 3, so that tables can give the smaller numbers other meanings.
+pub fn checksum(block: &[u8]) -> u32 {
+    (XxHash3_64::oneshot(block) as u32).max(3)
+}

@@ -1,0 +1,231 @@
+//! Reads a locked range from each plex, and has its blocks [judged](super::judge).
+
+use std::ops::Range;
+
+use block::BlockDevice;
+use block::join::{boxed, join_all};
+use smallvec::SmallVec;
+
+use super::checksums::probes::{Rule, keeps};
+use super::checksums::{BLOCK_BYTES, Sum};
+use super::judge::{Evidence, Proof, Standing, Verdict, Version, judge};
+use super::regions::found::Found;
+use super::{Layout, Mirror, Plexes};
+use crate::translate::Area;
+
+/// The first bytes of the blocks of a range.
+pub(super) fn offsets(range: &Range<u64>) -> impl Iterator<Item = u64> + use<> {
+    range.clone().step_by(BLOCK_BYTES as usize)
+}
+
+/// What the plexes have in a range within one region.
+pub(super) struct Examined {
+    pub(super) range: Range<u64>,
+    valid: Plexes,
+    /// What each plex has returned. Stale ones come last.
+    pub(super) contents: Vec<(usize, Found)>,
+    /// One for each block, after [`Mirror::decide`].
+    pub(super) verdicts: Vec<Verdict>,
+}
+
+impl Examined {
+    pub(super) fn of(&self, plex: usize) -> Option<&Found> {
+        let content = self.contents.iter().find(|(index, _)| *index == plex);
+        content.map(|(_, found)| found)
+    }
+
+    pub(super) fn verdict(&self, at: u64) -> Verdict {
+        self.verdicts[((at - self.range.start) / BLOCK_BYTES) as usize]
+    }
+
+    /// The version of a block that has won.
+    pub(super) fn winner(&self, at: u64) -> Option<&[u8]> {
+        self.of(self.verdict(at).winner?.0)?.block(at)
+    }
+
+    /// The runs of blocks with the same verdict.
+    pub(super) fn runs(&self) -> impl Iterator<Item = (Range<u64>, Verdict)> {
+        let mut at = self.range.start;
+        self.verdicts
+            .chunk_by(|one, next| one == next)
+            .map(move |run| {
+                let start = at;
+                at = self.range.end.min(at + run.len() as u64 * BLOCK_BYTES);
+                (start..at, run[0])
+            })
+    }
+
+    /// Whether a plex was away or hung, so that it may have a version which was not judged.
+    pub(super) fn is_unanswered(&self) -> bool {
+        self.contents.iter().any(|(_, found)| found.is_unanswered)
+    }
+
+    /// Whether a block would be called damaged without the answer of some plex.
+    pub(super) fn lacks_answer(&self) -> bool {
+        self.is_unanswered()
+            && self
+                .verdicts
+                .iter()
+                .any(|it| it.is_damaged && !it.at_fault.is_empty())
+    }
+
+    fn judge_all<D>(
+        &mut self,
+        layout: &Layout<D>,
+        evidence: &[Evidence],
+        believed: &dyn Fn(u64) -> Option<usize>,
+    ) {
+        let place = |plex: usize, at: u64| {
+            let area = Area::Public {
+                plex: layout.plexes[plex].position,
+            };
+            let places = layout.map.translate(area, at, 1).ok()?;
+            places.first().map(|it| (it.device, it.device_offset_bytes))
+        };
+        let mut versions = SmallVec::<[Version<'_>; 4]>::new();
+        self.verdicts.clear();
+        for (at, evidence) in offsets(&self.range).zip(evidence) {
+            versions.clear();
+            for &(plex, ref found) in &self.contents {
+                let Some(data) = found.block(at) else {
+                    continue;
+                };
+                let standing = if !self.valid.has(plex) {
+                    Standing::Stale
+                } else if layout.shares
+                    && versions
+                        .iter()
+                        .any(|it| place(it.plex, at) == place(plex, at))
+                {
+                    Standing::Shared
+                } else {
+                    Standing::Valid
+                };
+                versions.push(Version {
+                    plex,
+                    standing,
+                    data,
+                });
+            }
+            self.verdicts.push(judge(&versions, evidence, believed(at)));
+        }
+    }
+
+    /// The range around the blocks that one read would call damaged, or would give another checksum.
+    fn unconfirmed(&self, evidence: &[Evidence]) -> Option<Range<u64>> {
+        let blocks = offsets(&self.range).zip(evidence).zip(&self.verdicts);
+        let mut unconfirmed = blocks.filter_map(|((at, evidence), verdict)| {
+            let is_confirmed = match verdict.winner {
+                _ if verdict.is_damaged => false,
+                None | Some((_, Proof::Checksum)) => true,
+                Some(_) => {
+                    verdict.agree.len() > 1
+                        || evidence.known() == Some(Sum::UNUSED)
+                        || evidence.stored.passes(self.winner(at)?)
+                }
+            };
+            (!is_confirmed).then_some(at)
+        });
+        let first = unconfirmed.next()?;
+        Some(
+            first
+                ..self
+                    .range
+                    .end
+                    .min(unconfirmed.last().unwrap_or(first) + BLOCK_BYTES),
+        )
+    }
+}
+
+impl<D: BlockDevice> Mirror<D> {
+    /// Reads a range from the `valid` plexes, and judges each block by its `evidence`.
+    pub(super) async fn examine(
+        &self,
+        layout: &Layout<D>,
+        valid: Plexes,
+        range: &Range<u64>,
+        evidence: &[Evidence],
+    ) -> Examined {
+        let mut examined = self.read_each(layout, valid, range).await;
+        boxed(self.decide(layout, &mut examined, evidence, &|_| None)).await;
+        examined
+    }
+
+    /// The first half of [`Mirror::examine`]. It reads all plexes at the same time.
+    pub(super) async fn read_each(
+        &self,
+        layout: &Layout<D>,
+        valid: Plexes,
+        range: &Range<u64>,
+    ) -> Examined {
+        let read = |plex| {
+            boxed(async move { (plex, self.read_any(layout, Plexes::only(plex), range).await) })
+        };
+        Examined {
+            range: range.clone(),
+            valid,
+            contents: join_all(valid.iter().map(read)).await,
+            verdicts: Vec::new(),
+        }
+    }
+
+    /// The second half. It reads blocks again that may have been damaged on their way, and asks the stale plexes for those that
+    /// no valid one has intact. `believed` gives the operator's choice for a block.
+    pub(super) async fn decide(
+        &self,
+        layout: &Layout<D>,
+        examined: &mut Examined,
+        evidence: &[Evidence],
+        believed: &dyn Fn(u64) -> Option<usize>,
+    ) {
+        examined.judge_all(layout, evidence, believed);
+        if layout.active_checksums().is_none() {
+            return;
+        }
+        if let Some(range) = examined
+            .unconfirmed(evidence)
+            .filter(|_| keeps(Rule::SecondRead))
+        {
+            for (plex, found) in examined
+                .contents
+                .iter_mut()
+                .filter(|(_, it)| !it.is_unanswered)
+            {
+                self.read_again(layout, *plex, &range, found).await;
+            }
+            examined.judge_all(layout, evidence, believed);
+        }
+        let is_wanted = |(verdict, evidence): (&Verdict, &Evidence)| {
+            !matches!(verdict.winner, Some((_, Proof::Checksum)))
+                && !evidence.bound().is_empty()
+                && evidence.known() != Some(Sum::DAMAGED)
+        };
+        let stale = layout.all() - examined.valid;
+        if !stale.is_empty() && examined.verdicts.iter().zip(evidence).any(is_wanted) {
+            let stale = self.read_each(layout, stale, &examined.range).await;
+            examined.contents.extend(stale.contents);
+            examined.judge_all(layout, evidence, believed);
+        }
+    }
+
+    /// Reads a part of `found` again, until two reads agree. After three, the last one counts.
+    async fn read_again(
+        &self,
+        layout: &Layout<D>,
+        plex: usize,
+        range: &Range<u64>,
+        found: &mut Found,
+    ) {
+        for _ in 0..2 {
+            let again = self.read_any(layout, Plexes::only(plex), range).await;
+            found.is_unanswered |= again.is_unanswered;
+            let blocks = offsets(range).filter_map(|at| Some((at, again.block(at)?)));
+            let changed =
+                Vec::from_iter(blocks.filter(|(at, block)| found.block(*at) != Some(block)));
+            if changed.is_empty() {
+                return;
+            }
+            found.replace(changed);
+        }
+    }
+}
