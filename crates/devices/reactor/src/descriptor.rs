@@ -33,8 +33,8 @@ pub(crate) struct DeviceFd {
     slow_to_close: Option<FileIdentity>,
     /// One for all descriptors of the open file, which share its lock.
     lock: Arc<()>,
-    /// The same file, opened past the page cache.
-    past_cache: Option<Arc<OwnedFd>>,
+    /// See [`DeviceFd::second`].
+    second: Option<Arc<OwnedFd>>,
 }
 
 /// Files that are being closed, each once for each descriptor.
@@ -59,22 +59,23 @@ impl DeviceFd {
             fd: Some(fd),
             slow_to_close,
             lock: Arc::default(),
-            past_cache: None,
+            second: None,
         }
     }
 
-    /// With another descriptor of the same file, opened past the page cache.
-    pub(crate) fn with_past_cache(self, past_cache: Option<OwnedFd>) -> Self {
+    /// With a second opening of the same file.
+    pub(crate) fn with_second(self, second: Option<OwnedFd>) -> Self {
         let mut with = self;
-        with.past_cache = past_cache.map(Arc::new);
+        with.second = second.map(Arc::new);
         with
     }
 
-    /// The descriptor for writes past the page cache, where there is one; else the only one.
+    /// The descriptor for flushes and for reads past the page cache. Nothing is written through it. A device that bypasses the
+    /// page cache has only one.
     #[inline]
-    pub(crate) fn past_cache(&self) -> BorrowedFd<'_> {
-        match &self.past_cache {
-            Some(past_cache) => past_cache.as_fd(),
+    pub(crate) fn second(&self) -> BorrowedFd<'_> {
+        match &self.second {
+            Some(second) => second.as_fd(),
             None => self.as_fd(),
         }
     }
@@ -86,7 +87,7 @@ impl DeviceFd {
             fd: Some(fd),
             slow_to_close: self.slow_to_close,
             lock: self.lock.clone(),
-            past_cache: self.past_cache.clone(),
+            second: self.second.clone(),
         })
     }
 }
@@ -108,8 +109,8 @@ impl AsRawFd for DeviceFd {
 }
 
 /// Closes one of the descriptors that share `lock`.
-fn close(fd: OwnedFd, lock: Arc<()>, past_cache: Option<Arc<OwnedFd>>) {
-    drop(past_cache);
+fn close(fd: OwnedFd, lock: Arc<()>, second: Option<Arc<OwnedFd>>) {
+    drop(second);
     if Arc::into_inner(lock).is_some() {
         // It fails only where closing does the same.
         let _ = flock(&fd, FlockOperation::Unlock);
@@ -121,14 +122,14 @@ impl Drop for DeviceFd {
     fn drop(&mut self) {
         let Some(fd) = self.fd.take() else { return };
         let lock = std::mem::take(&mut self.lock);
-        let past_cache = self.past_cache.take();
+        let second = self.second.take();
         let file = match self.slow_to_close {
             Some(file) if this_thread::is_reactor() => file,
-            _ => return close(fd, lock, past_cache), // it does not wait, or may
+            _ => return close(fd, lock, second), // it does not wait, or may
         };
         closing().push(file);
         let close = move || {
-            close(fd, lock, past_cache);
+            close(fd, lock, second);
             let mut list = closing();
             if let Some(at) = list.iter().position(|other| *other == file) {
                 list.swap_remove(at);

@@ -99,7 +99,7 @@ mod tests {
                 fd: Arc::new(DeviceFd::new(device.into(), None)),
                 offset_bytes: 0,
                 data: Bytes::from_static(b"last"),
-                past_cache: false,
+                _counted: None,
                 is_durable: false,
             };
             drop(Operation::start(&Core::expect(), request));

@@ -14,15 +14,13 @@ use block::{BlockDevice, GroupFlush, Written};
 use bytes::Bytes;
 use event_listener::Event;
 use rustix::fs::fdatasync;
-use rustix::io::pwrite;
+use rustix::io::Errno;
 
-use super::io::{check_range, core, datasync, interrupted, write_all};
-use super::through::{is_complete, prepare};
-use super::{Caching, FileDevice, Kind, Work};
+use super::io::{aligned, check_range, core, datasync, interrupted, write_all, write_request};
+use super::{FileDevice, Work};
 use crate::descriptor::DeviceFd;
 use crate::executor::yield_now;
 use crate::operation::Operation;
-use crate::sys::Request;
 
 /// A batch takes no more writes once it has this many bytes, so that keys do not wait behind much data.
 const BATCH_BYTES: usize = 2 << 20;
@@ -90,7 +88,7 @@ impl Batch {
         self.note_end();
         // The first flush of an opening has more to do.
         if let Some(mut turn) = self.flushes.begin_now().filter(|turn| !turn.is_first()) {
-            turn.note(fdatasync(fd));
+            turn.note(fdatasync(fd.second()));
         }
     }
 }
@@ -119,16 +117,13 @@ impl End {
 pub(super) async fn write(
     device: &FileDevice,
     offset_bytes: u64,
-    mut data: Bytes,
+    data: Bytes,
 ) -> io::Result<Written> {
     check_range(device, offset_bytes, data.len() as u64)?;
     let core = core()?;
-    let is_direct = prepare(device, offset_bytes, &mut data);
-    // A ring would hand a write to memory to a thread of its own. After a ring's direct write to a block device, the kernel
-    // (Linux 6.18) keeps a page that was read into the cache meanwhile, with its old data.
-    let takes_thread = device.in_memory
-        || device.kind == Kind::Block && device.caching == Caching::PageCache
-        || device.takes_thread(&core, Work::Transfer);
+    let data = aligned(device, data);
+    // A ring would hand a write to memory to a thread of its own.
+    let takes_thread = device.in_memory || device.takes_thread(&core, Work::Transfer);
     if device.uses_fua && !takes_thread {
         return with_fua(device, offset_bytes, data).await;
     }
@@ -137,12 +132,10 @@ pub(super) async fn write(
     if takes_thread {
         device
             .file
-            .watch(in_thread(device, offset_bytes, data, is_direct, batch))
+            .watch(in_thread(device, offset_bytes, data, batch))
             .await?;
     } else {
-        if !(is_direct && on_ring(device, offset_bytes, data.clone(), false).await?) {
-            device.write(offset_bytes, data).await?;
-        }
+        device.write(offset_bytes, data).await?;
         drop(batch);
     }
     let flush = |turn| device.file.watch(datasync(device, turn));
@@ -151,27 +144,22 @@ pub(super) async fn write(
     Ok(Written::durable_if(flushed.is_ok()))
 }
 
-/// Writes past the page cache. Returns whether all of `data` is written.
-async fn on_ring(
-    device: &FileDevice,
-    offset_bytes: u64,
-    data: Bytes,
-    is_durable: bool,
-) -> io::Result<bool> {
-    let (core, length_bytes) = (core()?, data.len());
-    let request = Request::Write {
-        fd: device.file.hold()?,
-        offset_bytes,
-        data,
-        past_cache: true,
-        is_durable,
-    };
-    let completion = device.file.watch(Operation::start(&core, request)).await;
-    is_complete(completion.result, length_bytes)
+/// Whether a write with FUA has written all its bytes. If not, an ordinary write does all of it again.
+fn is_complete(result: Result<usize, Errno>, length_bytes: usize) -> io::Result<bool> {
+    match result {
+        Ok(count) => Ok(count == length_bytes),
+        Err(Errno::INTR | Errno::AGAIN | Errno::INVAL | Errno::OPNOTSUPP) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn with_fua(device: &FileDevice, offset_bytes: u64, data: Bytes) -> io::Result<Written> {
-    let tried = on_ring(device, offset_bytes, data.clone(), true).await;
+    let (core, request) = (
+        core()?,
+        write_request(device, offset_bytes, data.clone(), true)?,
+    );
+    let completion = device.file.watch(Operation::start(&core, request)).await;
+    let tried = is_complete(completion.result, data.len());
     if matches!(tried, Ok(true)) {
         return Ok(Written::durable_if(!device.flush.has_failed()));
     }
@@ -187,14 +175,12 @@ async fn in_thread(
     device: &FileDevice,
     offset_bytes: u64,
     data: Bytes,
-    is_direct: bool,
+
     batch: Arc<Batch>,
 ) -> io::Result<()> {
     let (fd, pieces) = (device.file.hold()?, device.pieces());
     let work = move || -> io::Result<()> {
-        if !(is_direct && is_complete(pwrite(fd.past_cache(), &data, offset_bytes), data.len())?) {
-            write_all(&fd, pieces, offset_bytes, &data)?;
-        }
+        write_all(&fd, pieces, offset_bytes, &data)?;
         if let Some(batch) = Arc::into_inner(batch) {
             batch.flush_here(&fd);
         }
@@ -264,7 +250,7 @@ mod tests {
     fn a_write_with_fua_reaches_the_medium_without_a_flush_of_the_queue() {
         let folder = tempfile::tempdir().unwrap();
         let disk = tools::loops::LoopDevice::create(&folder.path().join("disk"), 1).unwrap();
-        let caching = Caching::Direct;
+        let caching = crate::Caching::Direct;
         let mut device = FileDevice::open(disk.path(), OpenOptions { caching }).unwrap();
         (device.uses_fua, device.blocks) = (true, false);
         // A loop device has no FUA, so the kernel sends it a flush instead. That is the 16th number.

@@ -12,7 +12,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustix::fs::{Advice, fadvise, fdatasync};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2, pwrite, pwritev2};
 
-use super::{Caching, FileDevice, Pieces, Work, inline};
+use super::{Caching, FileDevice, Kind, Pieces, Work, inline};
 use crate::descriptor::DeviceFd;
 use crate::executor::Core;
 use crate::join::JoinError;
@@ -23,6 +23,27 @@ use crate::sys::{Request, sync_file_range};
 /// still has an end of that in sight.
 const WRITE_BACK_TIME: Duration = Duration::from_secs(1);
 const WRITE_BACK_BYTES: u64 = 64 << 20;
+
+thread_local! {
+    /// Each write to a regular file holds a reference while it is on this thread's ring.
+    static FILE_WRITES: Arc<()> = Arc::default();
+}
+
+/// A write for the ring of this thread.
+pub(super) fn write_request(
+    device: &FileDevice,
+    offset_bytes: u64,
+    data: Bytes,
+    is_durable: bool,
+) -> io::Result<Request> {
+    Ok(Request::Write {
+        fd: device.file.hold()?,
+        offset_bytes,
+        data,
+        _counted: (device.kind == Kind::Regular).then(|| FILE_WRITES.with(Arc::clone)),
+        is_durable,
+    })
+}
 
 /// The reactor that polls.
 #[inline]
@@ -64,6 +85,16 @@ pub(super) fn interrupted(error: JoinError) -> io::Error {
 
 fn is_aligned(device: &FileDevice, address: *const u8) -> bool {
     address.addr() & (device.memory_alignment_bytes - 1) == 0 // a power of two
+}
+
+/// Moves data to aligned memory, if the device needs that.
+pub(super) fn aligned(device: &FileDevice, data: Bytes) -> Bytes {
+    if is_aligned(device, data.as_ptr()) {
+        return data;
+    }
+    let mut bounce = aligned_buffer(data.len());
+    bounce.copy_from_slice(&data);
+    bounce.freeze()
 }
 
 pub(super) async fn read(
@@ -131,12 +162,18 @@ pub(super) fn way_to_read(device: &FileDevice) -> Option<Way> {
 
 /// `None` where a write might have to wait.
 pub(super) fn way_to_write(device: &FileDevice) -> Option<Way> {
-    if device.blocks || device.is_locked() {
+    let never_block = device.never_block.load(Ordering::Relaxed);
+    // A write to a frozen file system waits even with `RWF_NOWAIT`. The freeze itself waits for the writes on a ring, which end
+    // only when their thread looks at that ring again.
+    let may_freeze = device.kind == Kind::Regular && !device.in_memory;
+    if device.blocks
+        || device.is_locked()
+        || may_freeze && (never_block || FILE_WRITES.with(Arc::strong_count) > 1)
+    {
         None
     } else if device.nowait_write.load(Ordering::Relaxed) {
         Some(Way::Nowait)
     } else {
-        let never_block = device.never_block.load(Ordering::Relaxed);
         (!never_block).then_some(Way::Plain)
     }
 }
@@ -254,10 +291,8 @@ pub(super) async fn write(
         if data.is_empty() {
             return Ok(());
         }
-    } else if !is_aligned(device, data.as_ptr()) {
-        let mut bounce = aligned_buffer(data.len());
-        bounce.copy_from_slice(&data);
-        data = bounce.freeze();
+    } else {
+        data = aligned(device, data);
     }
     if device.takes_writer_thread()
         && let Some(result) = write_in_writer_thread(device, offset_bytes, data.clone()).await
@@ -266,17 +301,13 @@ pub(super) async fn write(
     }
     // A ring would take a thread for it, too, and write everything at once.
     let in_pieces = device.pieces().may_cut(data.len());
-    if in_pieces || device.takes_thread(&core, Work::Transfer) {
+    // On the ring, it would also keep the next writes from being made at once.
+    let is_cached_file = device.caching == Caching::PageCache && device.kind == Kind::Regular;
+    if in_pieces || is_cached_file || device.takes_thread(&core, Work::Transfer) {
         return write_in_thread(device, offset_bytes, data).await;
     }
     while !data.is_empty() {
-        let request = Request::Write {
-            fd: device.file.hold()?,
-            offset_bytes,
-            data: data.clone(),
-            past_cache: false,
-            is_durable: false,
-        };
+        let request = write_request(device, offset_bytes, data.clone(), false)?;
         let completion = Operation::start(&core, request).await;
         match completion.result {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -419,7 +450,7 @@ pub(super) async fn datasync(device: &FileDevice, mut turn: Turn) -> io::Result<
         return Ok(());
     }
     let work = move || {
-        let mut outcome = fdatasync(&*fd);
+        let mut outcome = fdatasync(fd.second());
         if first && outcome.is_ok() {
             outcome = fadvise(&*fd, 0, None, Advice::DontNeed);
         }

@@ -8,10 +8,10 @@ mod inline;
 mod io;
 mod open;
 mod pieces;
+mod second;
 mod shared;
 mod submission;
 mod sysfs;
-mod through;
 mod writer_thread;
 mod zero;
 
@@ -27,7 +27,6 @@ use commit::CommitQueue;
 use held::HeldFile;
 use inline::InlineWrites;
 use pieces::Pieces;
-use through::Through;
 use writer_thread::WriterThread;
 
 use crate::executor::Core;
@@ -37,7 +36,7 @@ use crate::pool::Pool;
 /// in memory, and end without having begun when nobody waits for them any more.
 const DEVICE_THREADS: usize = 16;
 
-/// How a device's data travels.
+/// How a device's data travels. All its writes take the same way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Caching {
     /// Through the kernel's page cache; durable after a flush.
@@ -130,8 +129,6 @@ pub struct FileDevice {
     size_bytes: AtomicU64,
     alignment_bytes: usize,
     memory_alignment_bytes: usize,
-    /// How to write past the page cache of a device that uses it; `None` where that is not possible.
-    through: Option<Through>,
     /// The file system can say "not in the cache" instead of waiting.
     nowait_read: AtomicBool,
     /// Its file system cannot say whether a read would wait, and hardly any does.
@@ -211,13 +208,13 @@ impl FileDevice {
     }
 
     /// Whether a write into the page cache goes to the device's own thread for them: no reactor may wait for it, and the
-    /// file system cannot say in advance whether it would.
+    /// kernel cannot say in advance whether it would. No file system can, because it may be frozen.
     #[inline]
     fn takes_writer_thread(&self) -> bool {
         self.caching == Caching::PageCache
             && self.never_block.load(Ordering::Relaxed)
             && !self.blocks
-            && !self.nowait_write.load(Ordering::Relaxed)
+            && (self.kind == Kind::Regular || !self.nowait_write.load(Ordering::Relaxed))
     }
 
     /// The path it was opened by.
@@ -292,7 +289,7 @@ impl BlockDevice for FileDevice {
         offset_bytes: u64,
         buf: BytesMut,
     ) -> impl Future<Output = (std::io::Result<()>, BytesMut)> {
-        self.file.watch(through::read(self, offset_bytes, buf))
+        self.file.watch(second::read(self, offset_bytes, buf))
     }
 
     fn write_through(

@@ -17,7 +17,7 @@ use super::{
     Caching, CommitQueue, DEVICE_THREADS, FileDevice, HeldFile, InlineWrites, Kind, OpenError,
     OpenOptions, Pool, WriterThread,
 };
-use super::{condition, submission, sysfs, through};
+use super::{condition, second, submission, sysfs};
 use crate::descriptor::{self, DeviceFd, FileIdentity};
 
 /// How long an open waits for an earlier descriptor of the same file that this process is closing.
@@ -97,16 +97,12 @@ pub(super) fn open(
     let blocks = submission::may_block(&fd, kind);
     // A local file system closes at once; a block device writes back first.
     let slow_to_close = (blocks || kind == Kind::Block).then_some(identity);
-    let through = match options.caching {
-        Caching::PageCache if writes => through::open(&fd, kind),
-        Caching::PageCache | Caching::Direct => None,
-    };
-    let (past_cache, through) = through.unzip();
+    let second = (options.caching == Caching::PageCache).then(|| second::open(&fd, path, access));
+    let second = second.transpose().map_err(failed)?;
     let in_memory = condition::is_in_memory(fd.as_fd(), kind);
     let nowait = options.caching == Caching::PageCache && !blocks;
     Ok(FileDevice {
-        file: HeldFile::new(DeviceFd::new(fd, slow_to_close).with_past_cache(past_cache)),
-        through,
+        file: HeldFile::new(DeviceFd::new(fd, slow_to_close).with_second(second)),
         path: path.to_owned(),
         kind,
         caching: options.caching,
@@ -133,6 +129,34 @@ pub(super) fn open(
             && options.caching == Caching::Direct
             && sysfs::prefers_fua(&sysfs::folder_of(identity.device)),
     })
+}
+
+impl Caching {
+    /// The default for a new device. Block devices and files on ext4 and XFS bypass the page cache, because their durable writes
+    /// are faster that way. Other file systems use it. So does a path that cannot be examined, whose opening then says why.
+    pub fn default_for(path: &Path) -> Caching {
+        const EXT4_AND_XFS: [u64; 2] = [0xef53, 0x5846_5342];
+        let is_direct = match look_at(path) {
+            Ok((Kind::Block, _)) => true,
+            // ext4 refuses direct I/O with `data=journal`.
+            Ok((Kind::Regular, _)) => {
+                rustix::fs::statfs(path)
+                    .is_ok_and(|it| EXT4_AND_XFS.contains(&u64::try_from(it.f_type).unwrap_or(0)))
+                    && rustix::fs::open(
+                        path,
+                        OFlags::DIRECT | OFlags::CLOEXEC | OFlags::NONBLOCK,
+                        Mode::empty(),
+                    )
+                    .is_ok()
+            }
+            Err(_) => false,
+        };
+        if is_direct {
+            Caching::Direct
+        } else {
+            Caching::PageCache
+        }
+    }
 }
 
 /// What a block device must be able to do.
@@ -203,7 +227,7 @@ fn kind_of_type(file_type: FileType) -> Option<Kind> {
 }
 
 /// Alignment of offsets and lengths, and of memory, for direct I/O.
-pub(super) fn direct_alignment(fd: &OwnedFd, kind: Kind) -> Result<(usize, usize), Errno> {
+fn direct_alignment(fd: &OwnedFd, kind: Kind) -> Result<(usize, usize), Errno> {
     let known = |bytes: u32| {
         let bytes = bytes as usize;
         (bytes.is_power_of_two() && bytes <= IO_ALIGNMENT_BYTES).then_some(bytes)

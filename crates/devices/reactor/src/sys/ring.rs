@@ -54,12 +54,13 @@ pub(crate) enum Request {
         buf: BytesMut,
         filled_bytes: usize,
     },
-    /// Write `data`; `past_cache` by the descriptor for that, and `is_durable` with `RWF_DSYNC`.
+    /// Write `data`, with `RWF_DSYNC` if it `is_durable`.
     Write {
         fd: Arc<DeviceFd>,
         offset_bytes: u64,
         data: Bytes,
-        past_cache: bool,
+        /// Held until the kernel has ended the write.
+        _counted: Option<Arc<()>>,
         is_durable: bool,
     },
     /// fdatasync. Its turn learns how it ended, also when nobody waits.
@@ -565,19 +566,13 @@ fn entry_for(request: &mut Request) -> squeue::Entry {
             fd,
             offset_bytes,
             data,
-            past_cache,
             is_durable,
-        } => {
-            let fd = match past_cache {
-                true => fd.past_cache().as_raw_fd(),
-                false => fd.as_raw_fd(),
-            };
-            opcode::Write::new(Fd(fd), data.as_ptr(), length(data.len()))
-                .rw_flags(if *is_durable { libc::RWF_DSYNC } else { 0 })
-                .offset(*offset_bytes)
-                .build()
-        }
-        Request::Datasync { fd, .. } => opcode::Fsync::new(Fd(fd.as_raw_fd()))
+            ..
+        } => opcode::Write::new(Fd(fd.as_raw_fd()), data.as_ptr(), length(data.len()))
+            .rw_flags(if *is_durable { libc::RWF_DSYNC } else { 0 })
+            .offset(*offset_bytes)
+            .build(),
+        Request::Datasync { fd, .. } => opcode::Fsync::new(Fd(fd.second().as_raw_fd()))
             .flags(FsyncFlags::DATASYNC)
             .build(),
         Request::Allocate {

@@ -126,6 +126,28 @@ fn the_flush_that_comes_with_a_write_reports_lost_writes() {
     });
 }
 
+/// A heartbeat calls `sync_file_range`, which reports any lost write of the whole device.
+#[test]
+#[ignore = "needs root, loop devices and io_uring"]
+fn a_write_through_does_not_keep_a_lost_write_from_the_next_flush() {
+    on_each(BOTH, || {
+        let folder = SmallFolder::new();
+        let disk = folder.device();
+        async move {
+            let (_folder, device) = (folder, open(&disk.path));
+            let beat = || device.write_through(0, vec![1; 4096].into());
+            beat().await.unwrap();
+            device.flush().await.unwrap();
+            fill(&device, 7).await;
+            // This stands for the kernel's writing in the background.
+            assert!(File::open(&disk.path).unwrap().sync_data().is_err());
+            assert!(beat().await.is_err());
+            beat().await.unwrap();
+            assert!(device.flush().await.is_err());
+        }
+    });
+}
+
 /// What did not reach the disk is not served from memory by the next opening: it would be gone some time later.
 #[test]
 #[ignore = "needs root, loop devices and io_uring"]

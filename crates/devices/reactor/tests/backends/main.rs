@@ -29,5 +29,6 @@ mod file;
 mod loop_device;
 mod lost_writes;
 mod net;
+mod page_cache;
 mod support;
 mod tasks;

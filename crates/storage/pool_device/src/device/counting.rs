@@ -208,7 +208,10 @@ impl<D: BlockDevice> Device<D> {
         let write = slots.advance(expected.pool, recorded.opening(), leap, &counters);
         for (offset_bytes, bytes) in write.writes {
             let written = opened.inner.write_through(offset_bytes, bytes).await;
-            written.map_err(|source| self.failure(opened, "write", source))?;
+            if let Err(error) = written {
+                Box::pin(self.note_failed_write_through(&error)).await;
+                return Err(self.failure(opened, "write", error));
+            }
         }
         progress.version = version;
         Ok(write.value)

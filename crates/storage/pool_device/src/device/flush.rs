@@ -3,10 +3,11 @@
 use std::io;
 use std::time::Duration;
 
-use block::BlockDevice;
+use block::{BlockDevice, Taken};
 use figures::Kind;
 
 use super::{Device, FailureCause, Opened};
+use crate::bad_sectors::may_be_bad_sector;
 use crate::error::VolumeError;
 
 /// How often a long first flush logs its progress.
@@ -62,6 +63,16 @@ impl<D: BlockDevice> Device<D> {
             return Err(self.error("flush", io::Error::other(problem)));
         }
         self.flush_opened(&opened).await
+    }
+
+    /// Counts a failed [`BlockDevice::write_through`]. Its error may be about any earlier write that was in the page cache, so
+    /// this flushes. If a write was lost, that fails the device.
+    pub async fn note_failed_write_through(&self, error: &io::Error) {
+        if may_be_bad_sector(error) && !Taken::is_cause_of(error) {
+            self.note(&self.errors.writes, format!("write: {error}"));
+            // A failed flush is recorded in the device's state.
+            let _ = self.flush().await;
+        }
     }
 
     pub(super) async fn flush_opened(&self, opened: &Opened<D>) -> Result<(), VolumeError> {

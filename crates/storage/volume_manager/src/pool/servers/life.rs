@@ -172,7 +172,13 @@ impl Life {
     }
 
     /// Writes the notice to a device that has an older one. Returns the number of the notice that it has afterwards.
-    async fn write_notice<D: BlockDevice>(&self, pool: Uuid, disk: &D, has: u64) -> u64 {
+    async fn write_notice<D: BlockDevice>(
+        &self,
+        pool: Uuid,
+        device: &Device<D>,
+        disk: &D,
+        has: u64,
+    ) -> u64 {
         let (number, text) = {
             let notice = self.notice.lock();
             if notice.0 == has {
@@ -193,6 +199,7 @@ impl Life {
             Ok(()) => number,
             Err(error) => {
                 tracing::debug!(%error, "the notice cannot be written");
+                Box::pin(device.note_failed_write_through(&error)).await;
                 has
             }
         }
@@ -241,7 +248,7 @@ impl Life {
             return;
         };
         if serving {
-            *notice = self.write_notice(pool, &*disk, *notice).await;
+            *notice = self.write_notice(pool, device, &*disk, *notice).await;
         }
         let begun = self.clock.now();
         let mark = Mark {
@@ -265,6 +272,7 @@ impl Life {
             Ok(()) => {}
             Err(error) => {
                 tracing::debug!(device = device.name(), %error, "the mark of the active server cannot be written");
+                Box::pin(device.note_failed_write_through(&error)).await;
             }
         }
     }
