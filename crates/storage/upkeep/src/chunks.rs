@@ -3,10 +3,11 @@
 use block::BlockDevice;
 use futures_lite::future::or;
 use job_engine::{Job, in_background};
+use pool_config::StoreKind;
 use uuid::Uuid;
-use volume::thin::{Move, Moved};
+use volume::thin::{Keep, Move, Moved};
 use volume_manager::pool::moves::RETRY;
-use volume_manager::pool::thin;
+use volume_manager::pool::{MoveError, thin};
 use volume_manager::{Pool, PoolError};
 
 /// The most slots of a group that a job leaves to guests.
@@ -48,6 +49,7 @@ pub(super) async fn move_chunks<D: BlockDevice>(
         what,
         group,
         leaves_spare,
+        copies,
     } = chunks;
     let map = thin::map(pool);
     let spare_slots = if leaves_spare {
@@ -55,8 +57,24 @@ pub(super) async fn move_chunks<D: BlockDevice>(
     } else {
         0
     };
-    let moving = map.move_entries(branch, what, group, from, bytes, spare_slots);
+    let moving = map.move_entries(
+        branch,
+        what,
+        group,
+        from,
+        bytes,
+        Keep {
+            spare_slots,
+            copies,
+        },
+    );
     let moved = in_background(Box::pin(moving)).await?;
+    if let Some(number) = moved.lacks_copies {
+        return Err(MoveError::FewerCopies {
+            target: StoreKind::slab_name(number),
+        }
+        .into());
+    }
     job.advance(moved.bytes);
     Ok(moved)
 }
@@ -79,6 +97,8 @@ pub(super) struct Chunks {
     pub(super) group: Uuid,
     /// The last free slots of the group are left to guests.
     pub(super) leaves_spare: bool,
+    /// See [`Keep::copies`].
+    pub(super) copies: usize,
 }
 
 /// How many bytes of chunks a job moves in one step. A step ends with flushes, so it is larger than a piece of other jobs.

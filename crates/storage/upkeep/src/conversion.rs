@@ -182,6 +182,8 @@ async fn advance<D: BlockDevice>(
         follow_devices(pool, volume, copier);
         return Ok(copied?);
     }
+    // Guests are not held for a switch that would be refused.
+    moves::check_copies(pool, volume)?;
     let switched = async {
         let copied = boxed(copier.finish(target)).await;
         let inner = pool.settled().await;

@@ -1,5 +1,7 @@
 //! Moves the last chunks out of a sparse slab, so that the keeper of slabs deletes it and its space returns to the pool.
 //!
+//! A slab of version 0.2.0 that has only one table is emptied in the same way, however full it is.
+//!
 //! The job stores nothing. After a restart the slab is found again if it is still sparse.
 
 use std::cell::RefCell;
@@ -42,7 +44,7 @@ pub(super) struct SparseSlabs {
 }
 
 /// Whether the other slabs of its group can take the chunks of a slab, and still have half its size free. With less, the pool
-/// would soon add a slab again. An oversized slab goes anyway, and its chunks get small new slabs.
+/// would soon add a slab again. An oversized or outdated slab goes anyway, and its chunks get new slabs.
 fn is_dispensable<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
     let others = all
         .iter()
@@ -51,12 +53,14 @@ fn is_dispensable<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabU
     others.map(|it| u64::from(it.free_slots)).sum::<u64>()
         >= used_slots(slab) + u64::from(slab.slots) / 2
         || thin::is_oversized(pool, slab, all)
+        || thin::is_outdated(pool, slab)
 }
 
-/// Whether a slab is at most half full, and could be emptied. An empty one needs no job.
+/// Whether a slab is at most half full or outdated, and could be emptied. An empty one needs no job.
 fn is_sparse<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[SlabUsage]) -> bool {
     is_open(slab)
-        && (1..=u64::from(slab.slots) / 2).contains(&used_slots(slab))
+        && ((1..=u64::from(slab.slots) / 2).contains(&used_slots(slab))
+            || thin::is_outdated(pool, slab))
         && is_dispensable(pool, slab, all)
 }
 
@@ -70,6 +74,10 @@ pub(super) fn slab_to_empty<D: BlockDevice>(
         return None;
     }
     let all = thin::slabs(pool);
+    if all.iter().any(|slab| slab.has_one_table) {
+        // It finds out for the next look whether there is room, which also depends on thick volumes.
+        thin::ask_for_survey(pool);
+    }
     let mut sparse = Vec::from_iter(all.iter().filter(|slab| is_sparse(pool, slab, &all)));
     if !sparse.is_empty() {
         // A move keeps the slabs that it leaves.
@@ -192,6 +200,7 @@ async fn move_out<D: BlockDevice>(
                 group: usage.group,
                 // A slab is emptied only while its group has plenty of room.
                 leaves_spare: false,
+                copies: slab.record().planned_copies(),
             },
             from,
             bytes,

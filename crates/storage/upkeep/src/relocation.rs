@@ -138,6 +138,9 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
         what: next_slab.map_or(Move::ToGroup(thin.group), Move::OutOf),
         group: thin.group,
         leaves_spare: true,
+        copies: pool
+            .volume_with(job.volume())
+            .map_or(usize::MAX, |it| moves::copies_wanted(&it.record())),
     };
     // A job that only waits asks for no place, because the jobs of the own copies need those.
     if job.settings().paused && job.ready().await.is_err()

@@ -50,7 +50,7 @@ use family::Obstacle;
 use mapped::{Now, Patience, intent_owner};
 use view::View;
 
-pub use family::moving::{Move, Moved};
+pub use family::moving::{Keep, Move, Moved};
 pub use family::plan::LOW_SLOTS;
 pub use family::usage::{FamilyUsage, ReaderUsage};
 pub use mapped::{Mapped, SLOT_PATIENCE};

@@ -13,7 +13,7 @@ use pool_device::error::VolumeError;
 use uuid::Uuid;
 
 use super::family::follow::Supply;
-use super::family::moving::{Move, Moved, Step};
+use super::family::moving::{Keep, Move, Moved, Step};
 use super::family::plan::LOW_SLOTS;
 use super::family::usage::FamilyUsage;
 use super::family::{Family, Obstacle};
@@ -263,8 +263,8 @@ impl<D: BlockDevice> ThinPool<D> {
         }
     }
 
-    /// Moves up to `most_bytes` of a family's entries to slabs of `group`, from the chunk `from` on. It leaves `spare_slots` free
-    /// slots to the guests. Writes to the chunks of the step wait for it.
+    /// Moves up to `most_bytes` of a family's entries to slabs of `group`, from the chunk `from` on. Writes to the chunks
+    /// of the step wait for it.
     ///
     /// # Errors
     /// [`VolumeError`], if a slab fails or its table is not read. The step can be repeated.
@@ -275,7 +275,7 @@ impl<D: BlockDevice> ThinPool<D> {
         group: Uuid,
         from: u32,
         most_bytes: u64,
-        spare_slots: u64,
+        keep: Keep,
     ) -> Result<Moved, VolumeError> {
         let Some(family) = self.family(branch) else {
             return Ok(Moved::default());
@@ -288,7 +288,7 @@ impl<D: BlockDevice> ThinPool<D> {
                 group,
                 from,
                 most_bytes,
-                spare_slots,
+                keep,
             })
             .await
     }

@@ -253,7 +253,14 @@ fn a_move_empties_a_slab_with_all_that_is_shared() {
             rig.pool.seal_slab(0, true);
             let step = async |from| {
                 rig.pool
-                    .move_entries(branch, Move::OutOf(0), GROUP, from, 16 << 10, 0)
+                    .move_entries(
+                        branch,
+                        Move::OutOf(0),
+                        GROUP,
+                        from,
+                        16 << 10,
+                        Default::default(),
+                    )
                     .await
                     .unwrap()
             };

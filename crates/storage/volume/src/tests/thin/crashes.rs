@@ -102,9 +102,16 @@ impl Chaos<'_> {
             let (slab, branch) = (random.below(2) as u16, *random.one_of(&pool.families()));
             pool.seal_slab(slab, true);
             let from = 1019 + random.below(10) as u32;
-            pool.move_entries(branch, Move::OutOf(slab), GROUP, from, 3 * 4096, 0)
-                .await
-                .unwrap();
+            pool.move_entries(
+                branch,
+                Move::OutOf(slab),
+                GROUP,
+                from,
+                3 * 4096,
+                Default::default(),
+            )
+            .await
+            .unwrap();
             pool.seal_slab(slab, false);
         }
     }

@@ -84,7 +84,14 @@ fn guests_on_several_threads_race_with_snapshots_collection_and_moves() {
                 let first = read().await;
                 rig.pool.seal_slab(slab, true);
                 rig.pool
-                    .move_entries(branch, Move::OutOf(slab), GROUP, 0, 64 << 10, 0)
+                    .move_entries(
+                        branch,
+                        Move::OutOf(slab),
+                        GROUP,
+                        0,
+                        64 << 10,
+                        Default::default(),
+                    )
                     .await
                     .unwrap();
                 rig.pool.seal_slab(slab, false);

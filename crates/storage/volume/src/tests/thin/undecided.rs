@@ -173,9 +173,14 @@ fn a_move_whose_table_write_fails_loses_no_entry() {
                 rig.pool.seal_slab(0, true);
                 rig.list(lun, 1);
                 harm_tables(&rig, failing, &Effect::Error);
-                let step =
-                    rig.pool
-                        .move_entries(rig.branch_of(lun), Move::OutOf(0), GROUP, 0, MIB, 0);
+                let step = rig.pool.move_entries(
+                    rig.branch_of(lun),
+                    Move::OutOf(0),
+                    GROUP,
+                    0,
+                    MIB,
+                    Default::default(),
+                );
                 assert!(step.await.is_err());
                 assert!(is_stable(&rig, lun).await);
                 heal(&rig);

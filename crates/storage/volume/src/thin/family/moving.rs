@@ -55,6 +55,8 @@ pub struct Moved {
     pub next: Option<u32>,
     /// This branch lists no slab of the group that has room for its entries.
     pub lacks_slot: Option<u32>,
+    /// Nothing has moved, because this slab has fewer good copies than the entries have now.
+    pub lacks_copies: Option<u16>,
 }
 
 /// What the caller asks of a step.
@@ -63,7 +65,16 @@ pub(in crate::thin) struct Step {
     pub(in crate::thin) group: Uuid,
     pub(in crate::thin) from: u32,
     pub(in crate::thin) most_bytes: u64,
-    pub(in crate::thin) spare_slots: u64,
+    pub(in crate::thin) keep: Keep,
+}
+
+/// What a move must not give up.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Keep {
+    /// The free slots that are left to the guests.
+    pub spare_slots: u64,
+    /// The copies that the operator wants. No entry loses a good copy unless it still has so many.
+    pub copies: usize,
 }
 
 /// An entry, and where it goes.
@@ -152,7 +163,7 @@ impl<D: BlockDevice> Family<D> {
             let branch = old.0.point.branch;
             let spare = (!old.0.is_data()).then(|| state.reserve_spare(branch, step.group));
             let target = spare.flatten().or_else(|| {
-                let has_room = state.room(branch, step.group).0 > step.spare_slots;
+                let has_room = state.room(branch, step.group).0 > step.keep.spare_slots;
                 let (slot, place) = has_room.then(|| state.reserve(branch, step.group, last))??;
                 last = Some((slot.slab.number, slot.position));
                 Some((slot, place))
@@ -258,6 +269,29 @@ impl<D: BlockDevice> Family<D> {
             return Ok(moved);
         }
         let routes = self.routes.load_full();
+        let mut slabs = Vec::from_iter(
+            batch
+                .passages
+                .iter()
+                .filter_map(|it| Some((routes.find(it.old.1)?.0, it.target.slab.clone()))),
+        );
+        slabs.dedup_by_key(|(source, target)| (source.number, target.number));
+        let weaker_slab = || {
+            let weaker = slabs.iter().find(|(source, target)| {
+                let needed = source
+                    .volume
+                    .load()
+                    .mirror()
+                    .attached_copies()
+                    .min(step.keep.copies);
+                target.volume.load().mirror().complete_copies() < needed
+            });
+            weaker.map(|(_, target)| target.number)
+        };
+        moved.lacks_copies = weaker_slab();
+        if moved.lacks_copies.is_some() {
+            return Ok(moved);
+        }
         batch
             .passages
             .iter_mut()
@@ -280,8 +314,17 @@ impl<D: BlockDevice> Family<D> {
             moved.bytes += u64::from(old.0.is_data()) * self.chunk_bytes;
         }
         let written = blocks.write_durably().await;
-        self.enter_moved(&routes, &mut entered, written.is_ok());
+        // These writes succeed even if they have cost the slab a copy.
+        moved.lacks_copies = weaker_slab();
+        self.enter_moved(
+            &routes,
+            &mut entered,
+            written.is_ok() && moved.lacks_copies.is_none(),
+        );
         written?;
+        if moved.lacks_copies.is_some() {
+            return Ok(Moved { bytes: 0, ..moved });
+        }
         self.erase(&routes, entered.iter().map(|(old, _)| *old).collect())
             .await?;
         drop(batch.lock);

@@ -126,6 +126,7 @@ impl<D: BlockDevice> Opened<D> {
             group: store.map(|it| it.owner).unwrap_or_default(),
             state,
             is_sealed: false,
+            has_one_table: false,
             chunk_bytes: store.map_or(0, |it| it.chunk_bytes.into()),
             slots: 0,
             free_slots: 0,

@@ -119,6 +119,8 @@ pub struct SlabUsage {
     pub state: SlabState,
     /// It gets no new entries.
     pub is_sealed: bool,
+    /// Its table is known to be stored only once on each copy.
+    pub has_one_table: bool,
     /// The size of a slot.
     pub chunk_bytes: u64,
     /// The number of its slots.
@@ -285,6 +287,7 @@ impl<D> Slab<D> {
             group: self.group,
             state: SlabState::Loaded,
             is_sealed: state.slots.is_sealed,
+            has_one_table: !self.geometry.has_second_table(),
             chunk_bytes: self.geometry.chunk_bytes(),
             slots: self.geometry.slots(),
             free_slots: state.slots.free_count(),

@@ -97,6 +97,18 @@ pub(super) fn pass_on(record: &mut VolumeRecord, old: Uuid, new: Uuid) {
             list.push(new);
         }
     };
+    let of_relocation = record
+        .resume
+        .relocation
+        .iter_mut()
+        .flat_map(|it| &mut it.goal);
+    for goal in of_relocation.chain(&mut record.resume.conversion_goal) {
+        pass(&mut goal.placement);
+        goal.keys_placement
+            .iter_mut()
+            .filter(|it| !it.contains(&new))
+            .for_each(pass);
+    }
     let of_job = record
         .job
         .as_mut()
@@ -393,6 +405,9 @@ fn pass_placement<D: BlockDevice>(
         let record = volume.record();
         let is_named = record.placement.contains(&old)
             || record.keys_placement.contains(&old)
+            || record
+                .relocation_goal()
+                .is_some_and(|it| it.placement.contains(&old))
             || record.is_queued_for(old);
         if !is_named || record.extents().any(|e| e.device == old) {
             continue;

@@ -8,7 +8,7 @@ use block::join::boxed;
 use job_engine::{Job, Outcome};
 use pool_config::{
     Change, ChecksumArea, ConversionRecord, ConversionStep, StoreKind, StoredJob, THIN_PLEX_BYTES,
-    VolumeRecord,
+    ThinRecord, VolumeRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
 use pool_model::JobName;
@@ -91,6 +91,42 @@ pub async fn check_not_sanitizing<D: BlockDevice>(volume: &Volume<D>) -> Result<
     Ok(())
 }
 
+/// How many copies the data of a volume is to have after its job.
+pub fn copies_wanted(record: &VolumeRecord) -> usize {
+    record
+        .relocation_goal()
+        .map_or(record.planned_copies(), |goal| goal.copies)
+}
+
+/// Refuses the switch of a conversion while the new side has fewer good copies than the old one.
+pub fn check_copies<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+) -> Result<(), MoveError> {
+    let record = volume.record();
+    let side = |thin: Option<&ThinRecord>| match thin {
+        Some(thin) => {
+            let numbers = thin::map(pool).slabs_of([thin.branch].into_iter());
+            Vec::from_iter(numbers.into_iter().filter_map(|it| thin::slab(pool, it)))
+        }
+        None => vec![volume.clone()],
+    };
+    let had = side(record.thin.as_ref())
+        .iter()
+        .map(|it| it.mirror().attached_copies())
+        .max();
+    let needed = had.unwrap_or(0).min(copies_wanted(&record));
+    match side(record.conversion_target())
+        .iter()
+        .find(|it| it.mirror().complete_copies() < needed)
+    {
+        Some(weaker) => Err(MoveError::FewerCopies {
+            target: weaker.record().name.clone(),
+        }),
+        None => Ok(()),
+    }
+}
+
 /// Commits the switch, if the writes are still held and the sides are equal. It returns only when the outcome is known.
 pub async fn switch<D: BlockDevice>(
     pool: &Pool<D>,
@@ -98,6 +134,7 @@ pub async fn switch<D: BlockDevice>(
     volume: &Arc<Volume<D>>,
     job: &Job,
 ) -> Result<bool, PoolError> {
+    check_copies(pool, volume)?;
     let was_thin = volume.record().thin.is_some();
     let edit = pool.edit(&inner, volume, |record| {
         check_is_plain(record)?;

@@ -5,6 +5,15 @@ use thiserror::Error;
 /// Why a conversion or a move of thin volumes is refused, or has to wait.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MoveError {
+    /// The data would lose a good copy.
+    #[error(
+        "the data's new place, {target}, has fewer good copies than its old one, and so has all that is written there: bring back \
+         or replace the device that `ringfence device list` shows as failed or missing"
+    )]
+    FewerCopies {
+        /// The slab or the volume.
+        target: String,
+    },
     /// The command cannot run beside a conversion.
     #[error(
         "volume {volume} is being converted between thick and thin; wait for that with `{}`, or cancel it",

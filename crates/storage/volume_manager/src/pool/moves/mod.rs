@@ -40,7 +40,9 @@ use super::{Pool, PoolError, thin};
 
 pub(super) use admission::{Claims, admit_clone, admit_together, admit_transfer};
 pub use admission::{bytes_to_fill, check_rest_fits, set_rest, stored_bytes};
-pub use conversion::{Convert, check_not_sanitizing, convert, move_as_thin, switch};
+pub use conversion::{
+    Convert, check_copies, check_not_sanitizing, convert, copies_wanted, move_as_thin, switch,
+};
 pub use emptying::{BeingEmptied, begin_emptying, unseal};
 pub(super) use emptying::{Emptying, stop_emptying};
 pub use error::MoveError;

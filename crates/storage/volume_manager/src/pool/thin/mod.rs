@@ -72,7 +72,7 @@ pub use servers::on_two_servers;
 pub use sizes::ThinSizes;
 pub(super) use sizes::room_for_each;
 pub use supply::{
-    Want, free_bytes, is_open, is_oversized, provide, provide_now, supply, used_slots,
+    Want, free_bytes, is_open, is_outdated, is_oversized, provide, provide_now, supply, used_slots,
 };
 pub(super) use supply::{hold_spare, placement_of};
 pub use survey::{Found, survey};
@@ -245,4 +245,10 @@ pub async fn in_steps<D: BlockDevice>(
         pool.clock.sleep(STEP_PAUSE).await;
     }
     Ok(())
+}
+
+#[cfg(test)]
+thread_local! {
+    /// New slabs get only one table.
+    pub(crate) static FORMATS_AS_0_2_0: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }

@@ -166,6 +166,24 @@ pub fn is_oversized<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage, all: &[Sla
         && !full::is_short(pool, slab.group)
 }
 
+/// Whether a slab has the single table of version 0.2.0, and new slabs can take its place now.
+pub fn is_outdated<D: BlockDevice>(pool: &Pool<D>, slab: &SlabUsage) -> bool {
+    let is_listed = super::memory(pool).found.to_renew.contains(&slab.number);
+    is_listed && slab.has_one_table && !full::is_short(pool, slab.group)
+}
+
+/// Whether new slabs with all their copies can take the chunks of a slab, and leave as much room again for everything else.
+pub(super) fn has_room_to_renew<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    slab: &SlabUsage,
+) -> bool {
+    // A slab that is being emptied has taken a part of that room already.
+    let needed_bytes = used_bytes(slab) * if slab.is_sealed { 1 } else { 2 };
+    let room = room(pool, inner, slab.group, false, Reach::OwnServers);
+    matches!(room, Ok(Some(it)) if it.copies == it.shape.copies && it.bytes >= needed_bytes)
+}
+
 /// The slabs of a group that can take new chunks.
 fn open_slabs<D: BlockDevice>(pool: &Pool<D>, inner: &Inner<D>, group: Uuid) -> Vec<SlabUsage> {
     let mut slabs = super::slabs(pool);
@@ -395,7 +413,12 @@ async fn create_slab<D: BlockDevice>(
     let created = async {
         pool.create(request, Purpose::Store(store)).await?;
         // A mirror needs the second table too, because a failover leaves it with one valid copy.
-        Ok(super::map(pool).format_slab(number, true).await?)
+        let has_second_table = true;
+        #[cfg(test)]
+        let has_second_table = has_second_table && !super::FORMATS_AS_0_2_0.get();
+        Ok(super::map(pool)
+            .format_slab(number, has_second_table)
+            .await?)
     }
     .await;
     super::memory(pool).making.remove(&number);

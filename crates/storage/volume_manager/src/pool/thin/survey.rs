@@ -35,6 +35,8 @@ pub struct Found {
     pub(super) with_free_snapshots: BTreeSet<String>,
     /// Groups whose chunks may move to new slabs. There are none while volumes move between groups.
     pub(super) to_repack: BTreeSet<Uuid>,
+    /// The slabs of those groups that have only one table, and room for their successors.
+    pub(super) to_renew: BTreeSet<u16>,
 }
 
 /// What one commit removes.
@@ -228,6 +230,10 @@ pub async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Result<(), PoolError> {
             .any(|it| it.resume.relocation.is_some())
         {
             found.to_repack = groups.keys().copied().collect();
+            let old = slabs
+                .values()
+                .filter(|it| it.has_one_table && supply::has_room_to_renew(pool, &inner, it));
+            found.to_renew = old.map(|it| it.number).collect();
         }
         found.with_orphans = orphans.into_keys().collect();
         removal.branches = unread_branches(pool, config, &readers, &slabs);

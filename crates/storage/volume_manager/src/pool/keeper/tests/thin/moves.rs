@@ -7,6 +7,7 @@ use crate::pool::{Convert, MoveError};
 
 mod commands;
 mod conversion;
+mod copies;
 mod crashes;
 mod faults;
 mod filling;
