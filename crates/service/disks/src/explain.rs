@@ -46,6 +46,18 @@ pub fn explain(error: &PoolError) -> Failure {
 
 /// What to do when a pool cannot be opened because its copies of the configuration have no majority or contradict one another.
 pub fn way_out(error: &PoolError) -> Option<String> {
+    if let PoolError::NotOpened {
+        source:
+            ConfigError::Store(
+                StoreError::PageDamaged { .. } | StoreError::Torn { .. } | StoreError::Device(_),
+            ),
+        ..
+    } = error
+    {
+        return Some("these devices have no intact copy of the configuration, and no command can rebuild it from them. Attach any other \
+             device of the pool, and check the cables. If that does not help, keep the disks as they are, and restore the pool on \
+             others: see \"Restore a whole pool\" in docs/operators/backup.md".to_owned());
+    }
     let PoolError::NotOpened {
         devices,
         source: ConfigError::Store(StoreError::LostQuorum { .. } | StoreError::Fork { .. }),

@@ -54,3 +54,26 @@ fn a_flipped_bit_undoes_neither_a_preempt_nor_a_revoke() {
         assert_eq!(repairs[1]["volume"], "db");
     }
 }
+
+#[test]
+fn a_recovery_says_when_both_duplicates_of_the_configuration_are_lost() {
+    let mut daemon = Daemon::start();
+    let device = daemon.add_device("d1", "16M");
+    daemon.json(&["volume", "create", "needle", "--size", "1M"]);
+    assert_eq!(daemon.terminate(), 0);
+    let path = device["path"].as_str().unwrap();
+    let mut image = std::fs::read(path).unwrap();
+    for block in image
+        .chunks_mut(4096)
+        .filter(|it| **it != [0; 4096] && it.windows(6).any(|it| it == b"needle"))
+    {
+        block.fill(0xee);
+    }
+    std::fs::write(path, image).unwrap();
+    let said =
+        String::from_utf8(daemon.run(&["pool", "recover", path, "--dry-run"]).stderr).unwrap();
+    assert!(
+        said.contains("no intact copy of the configuration"),
+        "{said}"
+    );
+}

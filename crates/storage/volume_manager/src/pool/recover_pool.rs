@@ -98,6 +98,19 @@ impl<D: BlockDevice> Recovery<D> {
             .iter()
             .map(|labelled| (labelled.label.device, labelled.device.path()))
             .collect();
+        if let Some(newest) = copies.versions.first().filter(|_| copies.refusal.is_none()) {
+            // The headers have a majority, but the pages may be damaged.
+            return Err(
+                match ConfigStore::continue_from(pool, replicas, newest.devices[0]).await {
+                    Ok(_) => PoolError::NothingToRecover,
+                    Err(source) => PoolError::NotOpened {
+                        devices: paths.into_values().collect(),
+                        source,
+                        missing: String::new(),
+                    },
+                },
+            );
+        }
         let chosen = choose(&copies, &paths, from)?;
         let Some(chosen) = chosen else {
             let missing = match unusable(&offers) {
