@@ -84,11 +84,29 @@ impl SharedDomain {
 
     /// Both ends call this. The sender keeps the passwords of its fence agents, and the receiver trusts no sender.
     pub(crate) fn without_local_parts(mut self) -> Self {
-        self.domain.quorum = None;
-        for member in self.domain.members.values_mut() {
+        // This names every field, so a new one does not compile until it is classified.
+        let Domain {
+            // These follow.
+            uuid: _,
+            name: _,
+            volumes: _,
+            mailbox: _,
+            prefer: _,
+            window_ms: _,
+            attempt_timeout_ms: _,
+            attempts: _,
+            secret: _,
+            // These follow without the fence methods of a site.
+            members,
+            state,
+            // This is local.
+            quorum,
+        } = &mut self.domain;
+        *quorum = None;
+        for member in members.values_mut() {
             keep_portable(&mut member.methods);
         }
-        for fenced in self.domain.state.fenced.values_mut() {
+        for fenced in state.fenced.values_mut() {
             keep_portable(&mut fenced.methods);
             if fenced
                 .proven

@@ -67,6 +67,9 @@ pub(crate) struct VolumeManifest {
     prefix_grants: BTreeMap<String, Access>,
     labels: BTreeMap<String, String>,
     limits: Limits,
+    /// Versions up to 0.3.0 do not send it, and ignore it.
+    #[serde(default)]
+    protected: Option<bool>,
     /// The earlier points of which the sender has a readable snapshot.
     pub(crate) bases: Vec<Uuid>,
 }
@@ -124,6 +127,7 @@ impl VolumeManifest {
             prefix_grants: without_attachments(&record.prefix_grants),
             labels: record.labels.clone(),
             limits: record.limits,
+            protected: Some(record.protected),
             bases,
         }
     }
@@ -156,23 +160,74 @@ impl VolumeManifest {
         }
     }
 
-    /// Gives a replica the settings that follow. Durable writes and lasting keys stay, because the site may need them.
-    pub(crate) fn apply_to(&self, record: &mut VolumeRecord) {
+    /// Gives a replica the settings that follow. `may_protect` is false while a server of this site does not know protection.
+    pub(crate) fn apply_to(&self, record: &mut VolumeRecord, may_protect: bool) {
+        // This names every field, so a new one does not compile until it is classified.
+        let VolumeRecord {
+            // These follow with each point.
+            grants,
+            prefix_grants,
+            labels,
+            limits,
+            protected,
+            // These follow only towards more safety, because this site may need it. A round turns checksums on.
+            writes,
+            persist,
+            checksums: _,
+            // These follow when the replica is created. A round also renames and grows it.
+            uuid: _,
+            known_as: _,
+            naa: _,
+            serial: _,
+            lun: _,
+            block_size: _,
+            name: _,
+            size_bytes: _,
+            padding_bytes: _,
+            plexes: _,
+            thin: _,
+            // These are the settings of each site.
+            placement: _,
+            keys_placement: _,
+            keys_wanted: _,
+            verify: _,
+            pool_verify: _,
+            snapshots: _,
+            tenancy: _,
+            // These are state, and no settings.
+            region_bytes: _,
+            extent_bytes: _,
+            keys: _,
+            keys_doubtful: _,
+            rolled_back: _,
+            job: _,
+            restoring: _,
+            origin: _,
+            incomplete: _,
+            resume: _,
+            store: _,
+            replica: _,
+        } = record;
         // A source of 0.2.0 sends all grants as they are.
-        record.grants = without_attachments(&self.grants);
-        record.prefix_grants = without_attachments(&self.prefix_grants);
-        record.labels.clone_from(&self.labels);
-        record.limits = self.limits;
+        *grants = without_attachments(&self.grants);
+        *prefix_grants = without_attachments(&self.prefix_grants);
+        labels.clone_from(&self.labels);
+        *limits = self.limits;
+        *protected = self.protected.filter(|_| may_protect).unwrap_or(*protected);
         if self.writes == Writes::Durable {
-            record.writes = self.writes;
+            *writes = self.writes;
         }
         if self.persist == Persist::Always {
-            record.persist = self.persist;
+            *persist = self.persist;
         }
     }
 
     /// How a replica differs in what its guests or operators may notice.
-    pub(crate) fn differences(&self, record: &VolumeRecord) -> impl Iterator<Item = String> {
+    pub(crate) fn differences(
+        &self,
+        record: &VolumeRecord,
+        may_protect: bool,
+    ) -> impl Iterator<Item = String> {
         let (name, copies) = (&self.name, record.plexes.len());
         [
             (record.name != *name).then(|| {
@@ -186,6 +241,9 @@ impl VolumeManifest {
                     "volume {name} has LUN {} at the receiving site, and not {}",
                     record.lun, self.lun
                 )
+            }),
+            (self.protected == Some(true) && !may_protect).then(|| {
+                format!("volume {name} is not protected there until all servers are upgraded")
             }),
             (copies < self.copies)
                 .then(|| format!("volume {name} has {copies} of {} copies there", self.copies)),

@@ -82,6 +82,10 @@ pub(crate) enum Ask {
         from: Cursor,
         length_bytes: u64,
     },
+    /// Asks for a block that the sender has lost. It is sent only if the [`Plan`] of its volume allows that.
+    Block { round: Uuid, at: Cursor },
+    /// Says that the sites differ here, and that either may be the damaged one. The same condition applies.
+    Hold { round: Uuid, at: Cursor },
     /// Makes everything before the cursor durable.
     Checkpoint { round: Uuid, done: Cursor },
     /// Makes the point complete.
@@ -113,6 +117,8 @@ pub enum Reply {
     HasPoint(Vec<Lack>),
     /// The SHA-256 of each MiB, or nothing for zeroes.
     Hashes(Vec<Option<[u8; 32]>>),
+    /// The block that was asked for, if the replica has it.
+    Block(Option<Vec<u8>>),
     /// The request may succeed in a moment.
     Busy(String),
     /// Why the request has failed, from or to a site of 0.2.0.
@@ -153,6 +159,9 @@ pub struct Plan {
     /// The receiver knows [`Ask::Room`]. An older version does not.
     #[serde(default)]
     pub(crate) checks_room: bool,
+    /// The receiver knows [`Ask::Block`] and [`Ask::Hold`]. Versions up to 0.3.0 do not.
+    #[serde(default)]
+    pub(crate) helps_source: bool,
     /// The bytes that are damaged in the replica. They are sent even if they have not changed. An older version ignores this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) damaged: Vec<std::ops::Range<u64>>,
@@ -220,6 +229,8 @@ impl Request {
             Ask::Room { .. } => "room",
             Ask::Write { .. } => "write",
             Ask::Hashes { .. } => "hashes",
+            Ask::Block { .. } => "block",
+            Ask::Hold { .. } => "hold",
             Ask::Checkpoint { .. } => "checkpoint",
             Ask::Finish { .. } => "finish",
             Ask::Handover { .. } => "handover",

@@ -80,6 +80,8 @@ pub struct Activity {
     pub received_bytes: u64,
     /// The data that the last comparison has found different in the replicas, although no guest had changed it.
     pub corrected_bytes: Option<u64>,
+    /// The first of those ranges in which no checksum has shown that this site is right.
+    pub disputed: Vec<volume_manager::DamagedRange>,
     /// What the other site lacks for a takeover, as it last said.
     pub lacks: Vec<Lack>,
     /// When the sites last spoke about the group, in milliseconds since 1970.

@@ -96,7 +96,8 @@ pub fn damage_advice(
         );
     }
     format!(
-        "overwrite these ranges in the guest, for example from a backup{snapshots}; or accept the damaged data with '{}'",
+        "overwrite these ranges in the guest, for example from a backup{snapshots}; or accept the damaged data with '{}'. If \
+         the volume is replicated, first try 'ringfence replica sync GROUP', which fetches what the replica has intact",
         advice::command!("volume verify {} --repair --believe DEVICE", volume)
     )
 }

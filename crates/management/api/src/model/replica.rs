@@ -145,6 +145,10 @@ pub struct ReplicaGroup {
     /// What the last comparison has found wrong in the replicas and has sent again, in whole MiB. Null if there was no comparison
     /// since the daemon started.
     pub corrected_bytes: Option<u64>,
+    /// The first 16 of those ranges in volumes without checksums. Either site may have had the damage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<crate::schemas::DamagedRange>")]
+    pub disputed: Vec<pool_model::DamagedRange>,
     /// The volumes that have the name of a deleted volume of the group, and are not replicated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<String>,

@@ -192,11 +192,16 @@ pub(super) fn describe(group: &ReplicaGroup) -> String {
         _ => (
             "compared",
             format!(
-                "{} of the replicas differed, and were sent again",
+                "{} differed between the sites, and were sent again",
                 HumanSize(bytes)
             ),
         ),
     }));
+    if !group.disputed.is_empty() {
+        let (ranges, site) = (pool_model::DamagedRange::list(&group.disputed), &group.site);
+        rows.push(("warning", format!("without checksums, this site may be the damaged one in {ranges}; check that data in the guests. The \
+                 previous point at site {site} has the other version, and 'ringfence snapshot list' there shows whether it is held")));
+    }
     rows.extend(remarks(group));
     rows.extend(group.warnings.iter().map(|it| ("warning", it.clone())));
     fields(&rows)

@@ -168,10 +168,9 @@ fn a_lost_block_is_marked_in_the_replica_and_stops_no_point() {
     fill(&mut guest, 0, MIB, 1);
     run(&a, "replica create db,log --to b --every 1d");
     let intact = format!("db@{}", last_point(&run(&a, "replica sync db")));
+    // The replica has only an older version of the block, so it cannot heal it.
+    fill(&mut guest, 0, 8192, 9);
     crate::clones::rot(&a, "db", 0, 5000);
-    guest
-        .write(lun(0), 0, vec![9; 512].into(), 512, false)
-        .unwrap();
     run(&a, "replica sync db");
     assert_eq!(run(&b, &format!("snapshot show {intact}"))["held"], true);
     let lacks = run(&b, "replica show db")["lacks"].to_string();

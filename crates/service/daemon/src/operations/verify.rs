@@ -163,6 +163,15 @@ impl VerifyOps {
             )
             .advise("request a repair as well"));
         }
+        if let Some(replica) = lookup::volume(&self.pool, name)?
+            .record()
+            .replica
+            .as_ref()
+            .filter(|_| believe.is_some())
+        {
+            return Err(Failure::refused(format!("volume {name} is a replica, and damage that it accepts would never be sent again"))
+.advise(format!("run 'ringfence replica sync GROUP' at site {}. If that site is lost, promote this one first", replica.site)));
+        }
         Ok(match believe {
             Some(device) => {
                 let (pool, name) = (Arc::clone(&self.pool), name.to_owned());

@@ -101,6 +101,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 from,
                 length_bytes,
             } => return self.hashes(slot, round, from, length_bytes).await,
+            Ask::Block { round, at } => return Box::pin(self.block(slot, round, at)).await,
+            Ask::Hold { round, at } => return Box::pin(self.hold(slot, round, at)).await,
             Ask::Checkpoint { round, done } => return self.checkpoint(slot, round, done).await,
             _ => {}
         }

@@ -25,7 +25,7 @@ use volume_manager::pool::{
 use volume_manager::volume::Layer;
 use volume_manager::volume::damage::MarksDamage;
 use volume_manager::volume::layer::Admission;
-use volume_manager::{PoolError, Sampler, Volume, VolumeError, VolumeRecord, Writer};
+use volume_manager::{Feature, PoolError, Sampler, Volume, VolumeError, VolumeRecord, Writer};
 
 use super::{Caller, json_bytes};
 use crate::error::{Cause, ReplicaError, Result};
@@ -69,6 +69,7 @@ fn plan(record: &VolumeRecord, wanted: &VolumeManifest, point: Uuid) -> (Plan, O
                 done_bytes: arriving.map_or(0, |it| it.done_bytes),
                 takes_lost,
                 checks_room: true,
+                helps_source: true,
                 damaged: Vec::new(),
             },
             None,
@@ -86,6 +87,7 @@ fn plan(record: &VolumeRecord, wanted: &VolumeManifest, point: Uuid) -> (Plan, O
             done_bytes: 0,
             takes_lost,
             checks_room: true,
+            helps_source: true,
             damaged: Vec::new(),
         },
         snapshot,
@@ -437,6 +439,33 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         Ok(())
     }
 
+    /// Holds the last point of a replica that is about to get other data, although no guest has changed it.
+    pub(super) async fn hold(&self, slot: &Slot<D>, id: Uuid, at: Cursor) -> Result<Reply> {
+        let round = slot.share_round().await;
+        let volume = current(round.as_ref(), id)?.volume(at, BLOCK_BYTES)?;
+        boxed(self.hold_last_point(volume, at.offset_bytes, FRAME_BYTES)).await?;
+        Ok(Reply::Done)
+    }
+
+    /// A block of a replica, if it is intact. The sender gets nothing from a volume that has other data than it has sent.
+    pub(super) async fn block(&self, slot: &Slot<D>, id: Uuid, at: Cursor) -> Result<Reply> {
+        // It takes no permit. The sender holds one meanwhile, so two sites could wait for each other.
+
+        let round = slot.share_round().await;
+        let volume = current(round.as_ref(), id)?.volume(at, BLOCK_BYTES)?;
+        if !volume
+            .record()
+            .replica
+            .as_ref()
+            .is_some_and(|it| matches!(it.basis, Basis::Point(_)))
+        {
+            return Ok(Reply::Block(None));
+        }
+        let (read, data) =
+            boxed(volume.read_data(at.offset_bytes, aligned_buffer(BLOCK_BYTES as usize))).await;
+        Ok(Reply::Block(read.ok().map(|()| data.to_vec())))
+    }
+
     pub(super) async fn hashes(
         &self,
         slot: &Slot<D>,
@@ -525,10 +554,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         }
         let states = keys.iter().map(Keys::state).collect::<Result<Vec<_>>>()?;
         *locked.round = None;
+        let may_protect = self.pool.may_write(Feature::Protection);
         let growth = |(volume, wanted): (&Arc<Volume<D>>, &VolumeManifest)| {
             let mut record = VolumeRecord::clone(&volume.record());
             let before = json_bytes(&record);
-            wanted.apply_to(&mut record);
+            wanted.apply_to(&mut record, may_protect);
             json_bytes(&record).saturating_sub(before)
         };
         let of_domain = json_bytes(&manifest.domain).saturating_sub(json_bytes(&group.domain));
@@ -560,7 +590,9 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let differences = volumes
             .iter()
             .zip(&manifest.volumes)
-            .flat_map(|(volume, wanted)| Vec::from_iter(wanted.differences(&volume.record())));
+            .flat_map(|(volume, wanted)| {
+                Vec::from_iter(wanted.differences(&volume.record(), may_protect))
+            });
         group.differences = differences.take(DIFFERENCES).collect();
         (group.base, group.domain, group.source) = (Some(point), manifest.domain, manifest.source);
         let wanted: BTreeMap<Uuid, _> = manifest.volumes.iter().map(|it| (it.uuid, it)).collect();
@@ -571,7 +603,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 Some(group.uuid),
                 Basis::Point(point),
             ));
-            wanted[&record.public_uuid()].apply_to(record);
+            wanted[&record.public_uuid()].apply_to(record, may_protect);
             Ok(())
         };
         self.store_with_snapshots(group, &volumes, &new, &complete)

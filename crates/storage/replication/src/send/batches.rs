@@ -28,7 +28,7 @@ const PIECES: usize = BATCH_FRAMES / 2;
 pub(super) struct Source<D> {
     pub(super) volume: Arc<Volume<D>>,
     snapshot: Uuid,
-    size_bytes: u64,
+    pub(super) size_bytes: u64,
     /// The snapshot of the basis.
     base: Option<Uuid>,
     /// From here on, the replica has zeroes wherever the point has them.
@@ -109,11 +109,15 @@ impl<D: BlockDevice> Source<D> {
         ReplicaError::unreadable(&self.volume.record().name, error)
     }
 
-    /// Reads a range. A damaged block fails it, unless the block is lost and the replica can mark it. No later point would send
-    /// a block again that a returning copy has healed.
-    pub(super) async fn read(&self, range: &Range<u64>) -> Result<Salvaged> {
+    /// Reads a range around its damaged blocks.
+    pub(super) async fn salvage(&self, range: &Range<u64>) -> Result<Salvaged> {
         let read = self.volume.salvage_snapshot(self.snapshot, range.clone());
-        let content = read.await.map_err(|error| self.unreadable(error))?;
+        read.await.map_err(|error| self.unreadable(error))
+    }
+
+    /// Refuses data with a damaged block, unless the block is lost and the replica can mark it. No later point would send a block
+    /// again that a returning copy has healed.
+    pub(super) fn check_loss(&self, range: &Range<u64>, content: Salvaged) -> Result<Salvaged> {
         match content.damaged.first() {
             Some(first) if content.may_return || !self.plan.takes_lost => {
                 let (name, bytes) = (
@@ -279,7 +283,7 @@ impl<'a, D: BlockDevice> Batches<'a, D> {
                     // The batch that has this chunk reports an error.
                     let has_data = work != Work::Zero
                         && source
-                            .read(&chunk)
+                            .salvage(&chunk)
                             .await
                             .is_ok_and(|it| !block::is_zero(&it.data));
                     sample.push(Sampled {

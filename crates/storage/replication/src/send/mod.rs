@@ -122,7 +122,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             Box::pin(link.step()).await?;
         }
         if compare {
-            slot.activity.lock().corrected_bytes = None;
+            let mut activity = slot.activity.lock();
+            (activity.corrected_bytes, activity.disputed) = (None, Vec::new());
         }
         slot.compares.store(compare, SeqCst);
         let result = Box::pin(link.step()).await;

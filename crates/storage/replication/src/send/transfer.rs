@@ -1,6 +1,8 @@
 //! Sends the data of one point, with several requests in flight.
 
-use std::cell::RefCell;
+mod healing;
+
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::identity;
 use std::ops::Range;
@@ -47,6 +49,8 @@ pub(super) struct Transfer<'a, D, S, P> {
     /// The batches, and the number of the next one.
     batches: Mutex<(Batches<'a, D>, u64)>,
     progress: RefCell<Progress>,
+    /// How many lost blocks were asked for.
+    fetched: Cell<usize>,
 }
 
 /// Which batches the receiver has confirmed. They end in any order.
@@ -152,12 +156,14 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
             round,
             sources,
             job: job.clone(),
+            fetched: Cell::new(0),
             batches: Mutex::new((Batches::new(sources), 0)),
             progress: RefCell::new(Progress {
                 saved_at: this.clock.now(),
                 ..Progress::default()
             }),
         };
+        boxed(transfer.heal_known_damage()).await?;
         if plans.iter().all(|plan| plan.checks_room) {
             boxed(transfer.ask_for_room(covered_bytes)).await?;
         }
@@ -256,10 +262,7 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
         let permit = self.permit(batch.read_bytes).await?;
         let read = async |piece: &Piece| match piece.work {
             Work::Zero => Ok(None),
-            _ => self.sources[piece.volume]
-                .read(&piece.range)
-                .await
-                .map(Some),
+            _ => self.read(piece.volume, &piece.range).await.map(Some),
         };
         let reads = stream::iter(&batch.pieces)
             .map(|piece| boxed(read(piece)))
@@ -290,20 +293,6 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
             }
         }
         self.write(frames, lost).await
-    }
-
-    /// Counts a range that differs in the replica, unless a guest's write explains that.
-    async fn note_difference(&self, source: &Source<D>, range: &Range<u64>) -> Result<()> {
-        if source.is_unchanged(range).await? {
-            *self
-                .link
-                .slot
-                .activity
-                .lock()
-                .corrected_bytes
-                .get_or_insert(0) += range.end - range.start;
-        }
-        Ok(())
     }
 
     /// Sends the MiBs of a range whose hashes differ.
@@ -348,7 +337,7 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
             );
             if is_hole(&piece) {
                 if theirs.is_some() {
-                    self.note_difference(source, &piece).await?;
+                    self.note_difference(*volume, &piece).await?;
                 }
                 frames.extend(theirs.map(|_| Frame {
                     at,
@@ -358,7 +347,7 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
                 continue;
             }
             let permit = self.permit(FRAME_BYTES).await?;
-            let content = in_background(boxed(source.read(&piece))).await?;
+            let content = in_background(boxed(self.read(*volume, &piece))).await?;
             drop(permit);
             if !content.damaged.is_empty() {
                 boxed(self.copy_around_loss(source, at, content)).await?;
@@ -366,7 +355,7 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
             }
             let data = content.data.freeze();
             if hash(&self.link.replicator.services, data.clone()).await? != theirs {
-                self.note_difference(source, &piece).await?;
+                self.note_difference(*volume, &piece).await?;
                 push_frames(
                     &mut frames,
                     at,

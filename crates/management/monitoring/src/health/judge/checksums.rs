@@ -29,6 +29,13 @@ pub(super) fn findings(volume: &Volume) -> impl Iterator<Item = Finding> + use<>
 
 fn damaged(volume: &Volume) -> Option<Finding> {
     let (name, ranges) = (&volume.name, volume.damage_in_words()?);
+    if volume.replica_of.is_some() && volume.damaged.iter().all(|it| it.snapshot.is_some()) {
+        let what = format!(
+            "replica {name} is intact, but older points of it have damaged blocks: {ranges}"
+        );
+        let advice = "promote none of these points; they expire by themselves unless they are held";
+        return Some(Finding::new("volume-damaged", name, Level::Warning, what).advise(advice));
+    }
     let is_missing = |plex: &&Plex| plex.reason.is_some() || plex.stale_bytes > 0;
     let (place, advice) = match volume.plexes.iter().find(is_missing) {
         Some(plex) => (

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::clones::rot;
 use crate::common::{Daemon, wait_until};
-use crate::snapshots::{MIB, PORTAL, daemon, fill, log_in, log_out};
+use crate::snapshots::{MIB, PORTAL, connect, daemon, fill, holds, log_in, log_out, lun};
 
 /// The group `db` has arrived with the volumes `db` and `log` of 4 MiB. The first MiB of each has data.
 fn replicated() -> (Daemon, Daemon) {
@@ -50,6 +50,7 @@ fn a_replica_follows_checksums_and_its_damage_is_sent_again() {
     rot(&b, "db", 0, 3 * MIB as u64);
     let advice = failure(&b, 1, "volume verify db");
     assert!(advice.contains("replica sync"), "{advice}");
+    assert!(refusal(&b, "volume verify db --repair --believe d1").contains("is a replica"));
     let is_damaged = || {
         run(&b, "replica show db")["lacks"]
             .to_string()
@@ -60,6 +61,11 @@ fn a_replica_follows_checksums_and_its_damage_is_sent_again() {
     assert_eq!(planned["point"]["damaged"], true, "{planned}");
     sync_and_compare(&a, &b, "db");
     assert!(!is_damaged(), "{}", run(&b, "volume show db"));
+
+    wait_until("only a warning about the older points", || {
+        let health = String::from_utf8(b.run(&["health", "--json"]).stdout).unwrap();
+        health.contains("older points") && !health.contains("critical")
+    });
 
     // A comparison must not replace the last intact copy of a block.
     wait_until("the primary's checksums", || {
@@ -223,4 +229,87 @@ fn the_job_has_the_name_of_a_changed_volume_and_its_pause_is_shown() {
     );
     run(&a, "replica set db --pause off");
     wait_until("the transfer", || group()["sent_bytes"] != 0);
+}
+
+fn first_mib(site: &Daemon, point: &str) -> Vec<u8> {
+    let image = site.run(&[
+        "snapshot",
+        "send",
+        &format!("db@{point}"),
+        "-",
+        "--format",
+        "raw",
+    ]);
+    assert!(
+        image.status.success(),
+        "{}",
+        String::from_utf8_lossy(&image.stderr)
+    );
+    image.stdout[..MIB].to_vec()
+}
+
+#[test]
+fn a_comparison_without_checksums_names_the_range_and_holds_the_other_version() {
+    let (a, b) = replicated();
+    let good = last_point(&run(&b, "replica show db")).to_owned();
+    rot(&a, "db", 0, 5000);
+    let disputed = &run(&a, "replica sync db --compare")["disputed"][0];
+    assert!(
+        disputed["volume"] == "db"
+            && disputed["offset_bytes"] == 0
+            && disputed["length_bytes"] == MIB,
+        "{disputed}"
+    );
+    assert_eq!(run(&b, &format!("snapshot show db@{good}"))["held"], true);
+    assert!(first_mib(&b, &good) == vec![1; MIB]);
+}
+
+#[test]
+fn the_primary_fetches_a_lost_block_only_if_the_replica_has_its_present_version() {
+    let (a, b) = replicated();
+    run(&a, "volume set db --checksums on");
+    for site in [&a, &b] {
+        wait_until("the checksums", || {
+            run(site, "volume show db")["checksums"]["computing"] == false
+        });
+        run(&a, "replica sync db");
+    }
+    let mut guest = log_in(&a, "vm1");
+    rot(&a, "db", 0, 5000);
+    fill(&mut guest, 0, 4096, 1);
+    let group = run(&a, "replica sync db");
+    assert!(first_mib(&b, last_point(&group)) == vec![1; MIB] && holds(&mut guest, 0, MIB, 1));
+
+    fill(&mut guest, 0, 8192, 2);
+    rot(&a, "db", 0, 5000);
+    run(&a, "replica sync db");
+    failure(&a, 1, "volume verify db");
+}
+
+#[test]
+fn protection_follows_a_volume_to_its_replica() {
+    let (a, b) = replicated();
+    run(&a, "volume set db --protected");
+    run(&a, "replica switch db");
+    assert!(refusal(&b, "volume delete db --snapshots --force").contains("is protected"));
+    run(&b, "volume set db --protected off");
+    run(&b, "replica sync db");
+    assert_ne!(run(&a, "volume show db")["protected"], true);
+}
+
+#[test]
+#[ignore = "needs more than 10 s for the time limit of a site"]
+fn a_start_with_wait_for_sites_serves_nothing_until_the_other_site_answers() {
+    let (mut a, mut b) = replicated();
+    a.terminate();
+    b.terminate();
+    a.restart(&[&PORTAL[..], &["--wait-for-sites"]].concat());
+    wait_until("the time limit", || {
+        run(&a, "replica show db")["unconfirmed"] == true
+    });
+    let mut guest = connect(&a, "vm1");
+    let mut is_ready = || (0..5).any(|_| guest.read(lun(0), 0, 1, 512).is_ok());
+    assert!(!is_ready());
+    b.restart(&PORTAL);
+    wait_until("the volume", is_ready);
 }

@@ -131,6 +131,7 @@ impl ReplicaOps {
             left_bytes: activity.left_bytes,
             paused: self.replicator.is_paused(&group.name),
             corrected_bytes: activity.corrected_bytes,
+            disputed: activity.disputed,
             served_twice: activity.served_twice,
             left_out: self.replicator.left_out(group),
             thin: group.settings.thin,

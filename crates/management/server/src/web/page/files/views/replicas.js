@@ -93,7 +93,8 @@ const details = (group) => [
     ], facts({
       "Last recovery point": age(group),
       "Last failure": group.failure && sentence(group.failure),
-      "Last comparison": typeof group.corrected_bytes === "number" && `${size(group.corrected_bytes)} were corrected`,
+      "Last comparison": typeof group.corrected_bytes === "number" && `${size(group.corrected_bytes)} differed, and were sent again`,
+      "Possibly damaged here": group.disputed?.map((it) => `${it.volume}, ${size(it.length_bytes)} at byte ${it.offset_bytes}`).join("; "),
       "For a takeover": group.lacks.length > 0 && group.lacks.map((it) => h("p", {}, sentence(it.what))),
       "Volumes": links("volumes", group.volumes),
       "Fence domain": group.domain,

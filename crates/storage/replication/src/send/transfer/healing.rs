@@ -1,0 +1,136 @@
+//! Keeps damage at the sending site from replacing good data in the replica.
+//!
+//! A lost block is fetched from the replica, and is used if it passes the checksum that this site has stored. Without checksums,
+//! nothing says which site is right. The replica then gets this site's data, and holds its last point.
+
+use std::ops::Range;
+
+use block::BlockDevice;
+use block::join::boxed;
+use volume_manager::DamagedRange;
+use volume_manager::pool::{integrity, thin};
+use volume_manager::volume::damage::Salvaged;
+
+use super::Transfer;
+use crate::error::Result;
+use crate::manifest::BLOCK_BYTES;
+use crate::protocol::{Ask, Cursor, Reply};
+use crate::send::unexpected;
+use crate::services::{Peer, Services};
+
+/// The most blocks that one round asks for before its transfer, and again during it. Each takes a round trip.
+const FETCHED_BLOCKS: usize = 1024;
+/// The most ranges that a comparison lists.
+const LISTED_RANGES: usize = 16;
+
+impl<D: BlockDevice, S: Services, P: Peer> Transfer<'_, D, S, P> {
+    /// Heals what reads and verifications have found in the present data.
+    pub(super) async fn heal_known_damage(&self) -> Result<()> {
+        for (volume, source) in self.sources.iter().enumerate() {
+            for it in integrity::damage_of(&self.link.replicator.pool, &source.volume) {
+                if it.snapshot.is_none() && it.volume == source.volume.record().name {
+                    self.heal(
+                        volume,
+                        it.offset_bytes..source.size_bytes.min(it.offset_bytes + it.length_bytes),
+                    )
+                    .await?;
+                }
+            }
+        }
+        // Blocks that are lost at both sites must not keep those of this point from being fetched.
+        self.fetched.set(0);
+        Ok(())
+    }
+
+    /// Reads a range of the point, and first heals the damaged blocks that the replica has intact.
+    pub(super) async fn read(&self, volume: usize, range: &Range<u64>) -> Result<Salvaged> {
+        let (source, mut has_healed) = (&self.sources[volume], false);
+        let mut content = source.salvage(range).await?;
+        for it in &content.damaged {
+            has_healed |=
+                boxed(self.heal(volume, range.start + it.start..range.start + it.end)).await?;
+        }
+        if has_healed {
+            content = source.salvage(range).await?;
+        }
+        source.check_loss(range, content)
+    }
+
+    /// Returns whether it has healed any block.
+    async fn heal(&self, volume: usize, bytes: Range<u64>) -> Result<bool> {
+        let (source, mut has_healed) = (&self.sources[volume], false);
+        let record = source.volume.record();
+        let holders = match record.thin {
+            Some(_) => thin::slabs_read_by(&self.link.replicator.pool, &record),
+            None => vec![source.volume.clone()],
+        };
+        for offset_bytes in bytes.step_by(BLOCK_BYTES as usize) {
+            if !source.plan.helps_source
+                || self.fetched.replace(self.fetched.get() + 1) >= FETCHED_BLOCKS
+            {
+                break;
+            }
+            let ask = Ask::Block {
+                round: self.round,
+                at: Cursor {
+                    volume,
+                    offset_bytes,
+                },
+            };
+            let block = match self.link.call(self.group, ask, Vec::new()).await? {
+                Reply::Block(Some(block)) if block.len() as u64 == BLOCK_BYTES => block,
+                Reply::Block(None) => continue,
+                other => return Err(unexpected(&other)),
+            };
+            for holder in &holders {
+                let is_here = |at| match record.thin {
+                    Some(_) => integrity::is_read_at(
+                        &self.link.replicator.pool,
+                        holder,
+                        at,
+                        &record,
+                        offset_bytes,
+                    ),
+                    None => at == offset_bytes,
+                };
+                has_healed |= boxed(holder.mirror().heal(&block, &is_here)).await?;
+            }
+        }
+        Ok(has_healed)
+    }
+
+    /// Notes a range that differs in the replica, unless a guest's write explains that. It comes before the range is sent.
+    pub(super) async fn note_difference(&self, volume: usize, range: &Range<u64>) -> Result<()> {
+        let source = &self.sources[volume];
+        if !source.is_unchanged(range).await? {
+            return Ok(());
+        }
+        let (record, offset_bytes, length_bytes) =
+            (source.volume.record(), range.start, range.end - range.start);
+        let is_unproven = record.checksums.is_none() || record.is_computing_checksums();
+        if is_unproven && source.plan.helps_source {
+            self.send(
+                Ask::Hold {
+                    round: self.round,
+                    at: Cursor {
+                        volume,
+                        offset_bytes,
+                    },
+                },
+                Vec::new(),
+            )
+            .await?;
+        }
+        let mut activity = self.link.slot.activity.lock();
+        *activity.corrected_bytes.get_or_insert(0) += length_bytes;
+        if is_unproven && activity.disputed.len() < LISTED_RANGES {
+            activity.disputed.push(DamagedRange {
+                volume: record.name.clone(),
+                snapshot: None,
+                offset_bytes,
+                length_bytes,
+            });
+        }
+        Ok(())
+    }
+}
