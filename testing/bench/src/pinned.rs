@@ -104,7 +104,8 @@ pub fn ringfence(
     let size = format!("{device_mib}M");
     let add = ["device", "add", "disk", &file, "--size", &size];
     let direct: &[&str] = match place {
-        Place::Memory | Place::CachedDisk => &[],
+        Place::Memory => &[],
+        Place::CachedDisk => &["--page-cache"],
         Place::Disk => &["--direct"],
     };
     target.cli_ok(&[&add, direct].concat())?;

@@ -111,6 +111,9 @@ pub struct ServeArgs {
     /// Limit SANITIZE to this many bytes per second, to leave device bandwidth for other I/O [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     pub sanitize_rate: Option<NonZeroU64>,
+    /// Keep replicated volumes closed until their other site has answered. Use it for the first start after a restore from a copy
+    #[arg(long)]
+    pub wait_for_sites: bool,
     /// Exit when the parent process exits (for the demo and tests)
     #[arg(long, hide = true)]
     pub exit_with_parent: bool,

@@ -81,7 +81,7 @@ pub struct ListArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   ringfence device add disk1 /srv/ringfence/disk1.img --size 100G   a new sparse file
-  ringfence device add disk2 /dev/disk/by-id/nvme-XYZ --direct      a whole disk, no page cache
+  ringfence device add disk2 /dev/disk/by-id/nvme-XYZ               a whole disk
   ringfence device add disk3 iscsi://san1/iqn.2001-05.com.example:disk3/0     a network disk
   ringfence device add disk4 b:/dev/disk/by-id/nvme-ABC             a disk in server b
 
@@ -104,9 +104,12 @@ pub struct AddArgs {
     /// Allocate all of the new file's space now, instead of as guests write to it
     #[arg(long, requires = "new_size")]
     pub preallocate: bool,
-    /// Bypass the page cache (O_DIRECT). By default the page cache is used, and flushed when a guest requests it
+    /// Bypass the page cache (O_DIRECT). That is the default for block devices, and for files on ext4 and XFS
     #[arg(long)]
     pub direct: bool,
+    /// Use the page cache. Cached volumes and repeated reads are faster with it, and durable writes are slower
+    #[arg(long, conflicts_with = "direct")]
+    pub page_cache: bool,
     /// Add the device even if it holds a file system, a partition table or other data, which is lost. Also allows a local file in
     /// a shared pool
     #[arg(long)]
@@ -254,6 +257,7 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
                 size_bytes: args.size.or(args.capacity),
                 preallocate: args.preallocate,
                 direct: args.direct,
+                page_cache: args.page_cache,
                 force: args.force,
                 secret_file: args
                     .secret_file

@@ -88,9 +88,12 @@ pub struct ImportArgs {
     /// The files or block devices of the pool
     #[arg(required = true)]
     pub paths: Vec<PathBuf>,
-    /// Bypass the page cache (O_DIRECT)
+    /// Bypass the page cache (O_DIRECT). That is the default for block devices, and for files on ext4 and XFS
     #[arg(long)]
     pub direct: bool,
+    /// Use the page cache. Cached volumes and repeated reads are faster with it, and durable writes are slower
+    #[arg(long, conflicts_with = "direct")]
+    pub page_cache: bool,
     /// File with the secret (one line) for USER in an iscsi://USER@... address
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
@@ -210,6 +213,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             let request = commands::PoolImport {
                 paths,
                 direct: args.direct,
+                page_cache: args.page_cache,
                 secret_file: args
                     .secret_file
                     .as_deref()

@@ -8,7 +8,7 @@ const USUAL_OPTIONS: &[(&str, &str)] = &[
     ("ringfence", "json"),
     ("ringfence alert add", "webhook command from fences"),
     ("ringfence chap add", "secret-file initiator replace"),
-    ("ringfence device add", "size direct force"),
+    ("ringfence device add", "size force"),
     ("ringfence domain create", "volumes quorum-device quorum-server"),
     ("ringfence node", "domain-disk listen peer on-won on-lost watchdog"),
     ("ringfence pool address add", "interface nvme"),

@@ -44,8 +44,10 @@ impl<'a> Running<'a> {
             operations,
             listening,
         } = assembled;
-        if !is_takeover {
-            operations.replicas.ask_before_serving();
+        if !is_takeover || this_server.args.wait_for_sites {
+            operations
+                .replicas
+                .ask_before_serving(this_server.args.wait_for_sites);
         }
         operations.start_chores().map_err(|error| {
             Failure::failed(format!(

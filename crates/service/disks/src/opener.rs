@@ -243,6 +243,23 @@ impl Opener {
     }
 }
 
+/// Whether a new device bypasses the page cache, by the operator's two options and the default for its kind.
+///
+/// # Errors
+/// The options contradict each other, or the device cannot have a page cache.
+pub fn is_direct(path: &Path, direct: bool, page_cache: bool) -> Result<bool, Failure> {
+    let is_local = address(path)?.is_none();
+    match (direct, page_cache) {
+        (true, true) => Err(Failure::usage("give either --direct or --page-cache")),
+        (false, true) if !is_local => Err(Failure::usage(
+            "network disks and the disks of a pool of several servers have no page cache",
+        )
+        .advise("omit --page-cache")),
+        (false, false) => Ok(is_local && Caching::default_for(path) == Caching::Direct),
+        _ => Ok(direct),
+    }
+}
+
 /// Opens a disk of this machine for the heads of its pool. It bypasses the page cache, unless its file system cannot.
 pub fn open_to_lend(path: &Path) -> Result<FileDevice, Failure> {
     place::check(path)?;

@@ -28,6 +28,7 @@ fn requests_survive_the_wire() {
             size_bytes: Some(1 << 30),
             preallocate: false,
             direct: true,
+            page_cache: false,
             force: true,
             secret_file: None,
         }),
@@ -70,6 +71,7 @@ fn requests_survive_the_wire() {
         Request::PoolImport(commands::PoolImport {
             paths: vec!["/a".into()],
             direct: false,
+            page_cache: false,
             secret_file: None,
         }),
         Request::PoolExport(commands::PoolExport { force: true }),

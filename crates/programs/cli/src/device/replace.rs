@@ -134,6 +134,7 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
             .unwrap_or_else(|| next_name(&old.name, &taken)),
         // A network disk has no page cache.
         direct: old.direct && old.head.is_none() && path.is_absolute(),
+        page_cache: false,
         head: old.head,
         path,
         size_bytes: args.size,

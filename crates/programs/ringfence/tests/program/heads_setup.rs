@@ -81,8 +81,8 @@ fn a_command_waits_for_the_restart_that_follows_a_join() {
         a.daemon
             .json(&["device", "add", &format!("san{number}"), disk]);
     }
-    // The head restarts because this disk uses the page cache, as a disk of the kernel does.
-    a.daemon.add_device("cached", "64M");
+    // The head restarts because this disk uses the page cache.
+    a.daemon.add_cached_device("cached", "64M");
     b.daemon.json(&[&["pool", "join"], &disks[..]].concat());
     a.daemon.json(&["head", "fence-by", "b", "reservation"]);
     assert_eq!(events(&a.daemon, "daemon-started").len(), 2);

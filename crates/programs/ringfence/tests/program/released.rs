@@ -248,7 +248,7 @@ fn restore_backup(sample: &str) {
     let name = backup["target_name"].as_str().unwrap();
     new.restart(&["--portal", "127.0.0.1:0", "--target-name", name]);
     for device in backup["devices"].as_array().unwrap() {
-        new.add_device(
+        new.add_cached_device(
             device["name"].as_str().unwrap(),
             &device["size_bytes"].to_string(),
         );

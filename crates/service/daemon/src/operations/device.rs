@@ -55,8 +55,10 @@ const NO_SUCH_FILE: &str = "name an existing file or block device, or give --siz
 /// How a device joins the pool.
 #[derive(Clone, Debug)]
 pub(super) struct Joining {
-    /// Round the page cache.
+    /// The operator has asked to bypass the page cache.
     pub(super) direct: bool,
+    /// The operator has asked to use it.
+    pub(super) page_cache: bool,
     /// The secret for a disk over the network.
     pub(super) secret_file: Option<PathBuf>,
     /// Whatever is on it.
@@ -91,10 +93,14 @@ impl NewFile {
 }
 
 api::handles! { Operations (self, operator, sink):
-    DeviceAdd { name, path, size_bytes, preallocate, direct, force, secret_file, head } => {
+    DeviceAdd { name, path, size_bytes, preallocate, direct, page_cache, force, secret_file, head } => {
         let path = self.devices.place_on(head.as_deref(), kept_form(path)?)?;
+        if page_cache && self.servers.is_shared() {
+            return Err(Failure::usage("the disks of a pool of several servers have no page cache").advise("omit --page-cache"));
+        }
         let how = Joining {
             direct,
+            page_cache,
             force,
             secret_file,
         };
@@ -296,7 +302,7 @@ impl DeviceOps {
         let deadline = Instant::now() + patience::PATIENCE;
         let entry = Entry {
             path: path.to_owned(),
-            direct: how.direct,
+            direct: disks::opener::is_direct(path, how.direct, how.page_cache)?,
             secret_file: how.secret_file,
             unsettled: true,
         };

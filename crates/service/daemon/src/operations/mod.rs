@@ -76,6 +76,8 @@ use crate::threads::Threads;
 
 /// Passes each request to its part.
 pub struct Operations {
+    /// `serve --wait-for-sites`.
+    waits_for_sites: bool,
     pub(super) pool: Arc<Pool<Disk>>,
     threads: Threads,
     locks: Arc<ChangeLocks>,

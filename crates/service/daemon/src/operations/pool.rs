@@ -40,7 +40,9 @@ use crate::{lookup, tiebreaker};
 
 api::handles! { Operations (self, operator, sink):
     PoolShow {} => self.whole_pool.pool_show(),
-    PoolImport { paths, direct, secret_file } => self.whole_pool.pool_import(paths, direct, secret_file, || self.replicas.ask_before_serving(), operator),
+    PoolImport { paths, direct, page_cache, secret_file } => {
+        self.whole_pool.pool_import(paths, (direct, page_cache), secret_file, || self.replicas.ask_before_serving(self.waits_for_sites), operator)
+    },
     PoolExport { force } => {
         self.replicas.end_transfers()?;
         let exported = self.whole_pool.pool_export(force, operator);
@@ -218,7 +220,7 @@ impl PoolOps {
     pub(super) fn pool_import(
         &self,
         paths: Vec<PathBuf>,
-        direct: bool,
+        (direct, page_cache): (bool, bool),
         secret_file: Option<PathBuf>,
         before_serving: impl FnOnce(),
         operator: &Operator,
@@ -243,7 +245,8 @@ impl PoolOps {
             place::check(path)?;
             let entry = Entry {
                 path: path.clone(),
-                direct: direct && address(path)?.is_none(),
+                direct: address(path)?.is_none()
+                    && disks::opener::is_direct(path, direct, page_cache)?,
                 secret_file: address(path)?
                     .filter(Address::needs_secret)
                     .and(secret_file.clone()),

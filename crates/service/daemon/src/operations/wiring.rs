@@ -310,6 +310,7 @@ impl Operations {
         };
         let members = Members::new(for_cluster, &servers, Box::new(storage));
         Ok(Arc::new(Self {
+            waits_for_sites: this_server.args.wait_for_sites,
             receipts: Receipts::new(threads.control.clone(), Arc::clone(&pool)),
             pool,
             threads: threads.clone(),

@@ -18,9 +18,12 @@ commands! { $
         /// Allocate all space for that file immediately.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         preallocate: bool,
-        /// Bypass the page cache (O_DIRECT).
+        /// Bypass the page cache (O_DIRECT). That is the default for block devices, and for files on ext4 and XFS.
         #[serde(default)]
         direct: bool,
+        /// Use the page cache instead.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        page_cache: bool,
         /// Add the device even if it contains other data.
         #[serde(default)]
         force: bool,

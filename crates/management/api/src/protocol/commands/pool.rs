@@ -112,9 +112,12 @@ commands! { $
     PoolImport {
         /// The absolute paths of the pool's devices.
         paths: Vec<PathBuf>,
-        /// Bypass the page cache (O_DIRECT).
+        /// Bypass the page cache (O_DIRECT). That is the default for block devices, and for files on ext4 and XFS.
         #[serde(default)]
         direct: bool,
+        /// Use the page cache instead.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        page_cache: bool,
         /// The secret for network disks, as for `device-add`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secret_file: Option<PathBuf>,

@@ -174,6 +174,20 @@ impl Daemon {
         self.daemon.add_device(name, size).unwrap()
     }
 
+    /// The same, and the device uses the page cache on any file system.
+    pub fn add_cached_device(&self, name: &str, size: &str) -> Value {
+        let path = self.path(&format!("{name}.img"));
+        self.json(&[
+            "device",
+            "add",
+            name,
+            text(&path),
+            "--size",
+            size,
+            "--page-cache",
+        ])
+    }
+
     /// The file of a new CA that has signed nothing. In `SSL_CERT_FILE`, it stands for the CAs that a computer trusts.
     pub fn unrelated_ca(&self) -> PathBuf {
         let folder = self.path("unrelated");

@@ -8,7 +8,7 @@ use crate::common::wait_until;
 #[test]
 #[ignore = "needs root and loop devices"]
 fn a_mirror_on_cached_block_devices_is_resynchronized_grown_and_replaced() {
-    life_of_a_mirror(&[]);
+    life_of_a_mirror(&["--page-cache"]);
 }
 
 #[test]
@@ -54,4 +54,64 @@ fn life_of_a_mirror(options: &[&str]) {
     check(&daemon);
     assert!(daemon.run(&["volume", "verify", "v"]).status.success());
     assert_eq!(daemon.terminate(), 0);
+}
+
+fn run(program: &str, options: &[&str], path: &std::path::Path) {
+    tools::process::run(std::process::Command::new(program).args(options).arg(path)).unwrap();
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_new_4kn_disk_bypasses_the_page_cache_and_takes_writes_of_one_sector() {
+    let daemon = Daemon::start();
+    let disk = LoopDevice::create(&daemon.path("d1"), 64).unwrap();
+    run("losetup", &["--sector-size", "4096"], disk.path());
+    assert_eq!(
+        daemon.json(&["device", "add", "d1", text(disk.path())])["direct"],
+        true
+    );
+    daemon.json(&["volume", "create", "v", "4M"]);
+    daemon.json(&["grant", "v", VM, "rw"]);
+    let mut guest = log_in(&daemon);
+    for sector in [7, 8, 6] {
+        guest
+            .write(
+                Lun::default(),
+                sector.into(),
+                vec![sector; 512].into(),
+                512,
+                false,
+            )
+            .unwrap();
+    }
+    let read = guest.read(Lun::default(), 5, 5, 512).unwrap();
+    assert!(read[..] == [0, 6, 7, 8, 0].map(|byte| [byte; 512]).concat());
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_cached_write_that_the_disk_refuses_later_fails_the_device_and_the_next_flush() {
+    let daemon = Daemon::start();
+    let small = daemon.path("small");
+    std::fs::create_dir(&small).unwrap();
+    run("mount", &["-t", "tmpfs", "-o", "size=16m", "tmpfs"], &small);
+    let disk = LoopDevice::create(&small.join("d1"), 64).unwrap();
+    let mut filler = File::create(small.join("filler")).unwrap();
+    run("umount", &["--lazy"], &small);
+    daemon.json(&["device", "add", "d1", text(disk.path()), "--page-cache"]);
+    daemon.json(&["volume", "create", "v", "4M", "--writes=cached"]);
+    daemon.json(&["grant", "v", VM, "rw"]);
+    let mut guest = log_in(&daemon);
+    guest.synchronize_cache(Lun::default()).unwrap();
+    std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
+    // This opening stands for the kernel's writing in the background.
+    let kernel = File::open(disk.path()).unwrap();
+    guest
+        .write(Lun::default(), 0, pattern(), 512, false)
+        .unwrap();
+    kernel.sync_data().unwrap_err();
+    wait_until("the failure", || {
+        daemon.json(&["device", "show", "d1"])["state"] == "failed"
+    });
+    guest.synchronize_cache(Lun::default()).unwrap_err();
 }

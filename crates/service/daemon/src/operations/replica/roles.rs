@@ -259,8 +259,8 @@ impl ReplicaOps {
     }
 
     /// Closes the data of each group that this site serves, until the other site has said whether it was promoted. It waits for
-    /// nothing. If that site does not answer in time, the group is served.
-    pub(crate) fn ask_before_serving(self: &Arc<Self>) {
+    /// nothing. If that site does not answer in time, the group is served, unless it `must_answer`.
+    pub(crate) fn ask_before_serving(self: &Arc<Self>, must_answer: bool) {
         self.refresh();
         for group in self
             .replicator
@@ -282,13 +282,19 @@ impl ReplicaOps {
             );
             let asking = move || async move {
                 let name = &turn.group.name;
-                let asked = match client {
-                    Ok(client) => replicator.ask_at_start(name, &Awaited(client)).await,
-                    Err(failure) => Err(ReplicaError::Unreachable(failure.message)),
-                };
-                if let Err(error) = asked {
+                let client = client.map(Awaited);
+                loop {
+                    let asked = match &client {
+                        Ok(client) => replicator.ask_at_start(name, client).await,
+                        Err(failure) => Err(ReplicaError::Unreachable(failure.message.clone())),
+                    };
+                    let Err(error) = asked else { break };
                     replicator.note_unconfirmed(name);
-                    tracing::warn!(group = name, %error, "it is not known whether the other site was promoted");
+                    tracing::warn!(group = name, %error, stays_closed = must_answer, "it is not known whether the other site was promoted");
+                    if !must_answer || replicator.group(name).is_err() {
+                        break;
+                    }
+                    reactor::sleep(ASK_PATIENCE / 10).await;
                 }
                 // The data stays closed until that is durable.
                 while let Err(error) = replicator.close_if_outdated(name).await {

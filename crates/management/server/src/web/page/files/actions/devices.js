@@ -80,13 +80,13 @@ export async function add(head) {
       several("disk", "Empty disks", empty.map((disk) => [disk.path, describe(disk), disk.path])),
       advanced(
         text("names", "Names", { optional: true, help: "In the order of the disks, separated by commas. To restore a backup, use the names in it." }),
-        flag("direct", "Bypass the page cache")),
+        flag("cache", "Use the page cache")),
     ],
     submit: "Add",
-    commands: (form) => chosen(form).map(({ name, path }) => ["device", "add", name, onServer(head, path), form.flag("direct") && "--direct"]),
+    commands: (form) => chosen(form).map(({ name, path }) => ["device", "add", name, onServer(head, path), form.flag("cache") && "--page-cache"]),
     run: async (form) => {
       for (const disk of chosen(form)) {
-        await call("POST /devices", { ...disk, head, direct: form.flag("direct") });
+        await call("POST /devices", { ...disk, head, page_cache: form.flag("cache") });
         added.add(disk.path).add(disk.name);
       }
     },
