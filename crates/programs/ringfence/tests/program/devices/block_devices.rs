@@ -1,5 +1,7 @@
 //! A pool on loop devices, with and without the page cache. Block devices are read, written and flushed in other ways than files.
 
+use std::os::fd::AsRawFd;
+
 use tools::loops::LoopDevice;
 
 use super::*;
@@ -96,6 +98,7 @@ fn a_cached_write_that_the_disk_refuses_later_fails_the_device_and_the_next_flus
     std::fs::create_dir(&small).unwrap();
     run("mount", &["-t", "tmpfs", "-o", "size=16m", "tmpfs"], &small);
     let disk = LoopDevice::create(&small.join("d1"), 64).unwrap();
+    let backing = File::open(small.join("d1")).unwrap();
     let mut filler = File::create(small.join("filler")).unwrap();
     run("umount", &["--lazy"], &small);
     daemon.json(&["device", "add", "d1", text(disk.path()), "--page-cache"]);
@@ -103,6 +106,17 @@ fn a_cached_write_that_the_disk_refuses_later_fails_the_device_and_the_next_flus
     daemon.json(&["grant", "v", VM, "rw"]);
     let mut guest = log_in(&daemon);
     guest.synchronize_cache(Lun::default()).unwrap();
+    // The volume's data becomes a hole in a full file system.
+    let map = daemon.json(&["volume", "map", "v"]);
+    let mut extents = map["extents"].as_array().unwrap().iter();
+    let start =
+        extents.find(|it| it["region"] == "public").unwrap()["device_offset_bytes"].to_string();
+    let path = format!("/proc/{}/fd/{}", std::process::id(), backing.as_raw_fd());
+    run(
+        "fallocate",
+        &["--punch-hole", "--offset", &start, "--length=1M"],
+        path.as_ref(),
+    );
     std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
     // This opening stands for the kernel's writing in the background.
     let kernel = File::open(disk.path()).unwrap();
