@@ -169,7 +169,7 @@ fn a_lost_block_is_marked_in_the_replica_and_stops_no_point() {
     run(&a, "replica create db,log --to b --every 1d");
     let intact = format!("db@{}", last_point(&run(&a, "replica sync db")));
     // The replica has only an older version of the block, so it cannot heal it.
-    fill(&mut guest, 0, 8192, 9);
+    fill(&mut guest, 0, MIB, 9);
     crate::clones::rot(&a, "db", 0, 5000);
     run(&a, "replica sync db");
     assert_eq!(run(&b, &format!("snapshot show {intact}"))["held"], true);

@@ -124,6 +124,8 @@ fn a_cached_write_that_the_disk_refuses_later_fails_the_device_and_the_next_flus
         .write(Lun::default(), 0, pattern(), 512, false)
         .unwrap();
     kernel.sync_data().unwrap_err();
+    // No later write fails.
+    filler.set_len(0).unwrap();
     wait_until("the failure", || {
         daemon.json(&["device", "show", "d1"])["state"] == "failed"
     });

@@ -276,11 +276,13 @@ fn the_primary_fetches_a_lost_block_only_if_the_replica_has_its_present_version(
     }
     let mut guest = log_in(&a, "vm1");
     rot(&a, "db", 0, 5000);
-    fill(&mut guest, 0, 4096, 1);
+    guest
+        .write(lun(0), 0, vec![1; 4096].into(), 512, false)
+        .unwrap();
     let group = run(&a, "replica sync db");
     assert!(first_mib(&b, last_point(&group)) == vec![1; MIB] && holds(&mut guest, 0, MIB, 1));
 
-    fill(&mut guest, 0, 8192, 2);
+    fill(&mut guest, 0, MIB, 2);
     rot(&a, "db", 0, 5000);
     run(&a, "replica sync db");
     failure(&a, 1, "volume verify db");
