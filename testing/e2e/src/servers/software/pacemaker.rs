@@ -42,13 +42,18 @@ pub fn start_in(scene: &mut Scene, index: usize) -> Result<()> {
 /// Waits until both guests are members, and Pacemaker has nothing left to do.
 pub fn wait_for_both(scene: &mut Scene) -> Result<()> {
     wait_until(scene, 0, "crm_mon -1 | grep -q 'Online: . guest1 guest2 '")?;
-    wait_until(
-        scene,
-        0,
-        "crmadmin -S $(crmadmin -Dq) 2>&1 | grep -q S_IDLE",
-    )?;
+    wait_until_idle(scene, 0)?;
     scene.say("the cluster has both members");
     Ok(())
+}
+
+/// Waits until Pacemaker has nothing left to do in the partition of a guest.
+pub fn wait_until_idle(scene: &mut Scene, index: usize) -> Result<()> {
+    wait_until(
+        scene,
+        index,
+        "crmadmin -S $(crmadmin -Dq) 2>&1 | grep -q S_IDLE",
+    )
 }
 
 /// Waits until a resource runs on a guest.

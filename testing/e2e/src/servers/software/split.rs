@@ -59,14 +59,14 @@ fn run(context: &Context, agent: &str) -> Result<String> {
             loser,
             "crm_mon -1 | grep -q 'partition WITHOUT quorum'",
         )?;
+        // Without a quorum, Pacemaker unfences its own node. It starts no resource, and fences no other node.
+        pacemaker::wait_until_idle(scene, loser)?;
+        scene.guests[loser].fails("crm_mon -1 | grep Started")?;
         ensure!(
             fenced(scene)?.is_empty(),
             "a member is fenced after the loser's reboot"
         );
-        ensure!(
-            scene.writable_paths(loser, VOLUMES[loser])? == 0,
-            "a node without a quorum can write"
-        );
+        writers[winner].longest_pause(&mut scene.guests[winner])?;
         scene.split(1, false)?;
         wait_for_keys(scene)?;
         writers[winner].longest_pause(&mut scene.guests[winner])?;
