@@ -41,6 +41,15 @@ const MARGIN: Duration = Duration::from_secs(5);
 const ONE_WAIT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
+/// Whether the text of `/proc/uptime` shows less than five minutes.
+pub(super) fn is_booting(uptime: &str) -> bool {
+    let seconds = uptime
+        .split('.')
+        .next()
+        .and_then(|it| it.parse::<u64>().ok());
+    seconds.is_some_and(|it| it < 300)
+}
+
 /// The machine that the agent runs on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Machine {
@@ -48,7 +57,7 @@ pub(super) struct Machine {
     pub(super) initiators: Vec<String>,
     /// What the kernel calls this boot.
     pub(super) boot: Option<Uuid>,
-    /// `fence_scsi` or `fence_mpath` has unfenced it since it has booted.
+    /// `fence_scsi` or `fence_mpath` has unfenced it since it has booted, or other software has had the time to.
     pub(super) has_joined: bool,
 }
 
@@ -58,7 +67,8 @@ impl Machine {
         Self {
             initiators: node::own_names(),
             boot: node::boot_id().ok(),
-            has_joined: node::StockAgent::in_use(Path::new("/")).is_some(),
+            has_joined: node::StockAgent::in_use(Path::new("/")).is_some()
+                || !is_booting(&std::fs::read_to_string("/proc/uptime").unwrap_or_default()),
         }
     }
 
@@ -217,7 +227,12 @@ fn attempt(
                     false => UnfenceCondition::Rebooted,
                 }),
             });
-            servers.ask_all(&request, wait + MARGIN)?;
+            servers.ask_all(&request, wait + MARGIN).map_err(|mut failed| {
+                if machine.has_joined && !failed.is_temporary {
+                    failed.message += " (a node lifts its own fence only in the first five minutes of a boot, before it joins its cluster)";
+                }
+                failed
+            })?;
             Ok(Outcome::status(
                 0,
                 format!("{member} has access, and its boot is recorded"),

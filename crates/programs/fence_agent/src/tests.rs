@@ -539,3 +539,12 @@ fn readmit_lifts_only_the_fence_of_this_computer_and_only_before_it_has_joined()
         );
     }
 }
+
+#[test]
+fn a_computer_boots_for_five_minutes_unless_its_uptime_is_unknown() {
+    let uptimes = ["0.52 0.10\n", "299.99 1180.00\n", "300.00 12.00\n", ""];
+    assert_eq!(
+        uptimes.map(crate::actions::is_booting),
+        [true, true, false, false]
+    );
+}

@@ -1,11 +1,14 @@
 //! The real daemon, and guests that fence with reservations: `--fence-on-preempt`, readmission, and what health says.
 
+use std::path::Path;
+
 use api::commands;
 use api::protocol::UnfenceCondition::{self, NotFenced, Rebooted};
 use client::connection::Client;
 use initiator::{Config, ReservationType, Session};
 use serde_json::{Value, json};
 use uuid::Uuid;
+use volume_manager::{DeviceSource, Feature, Pool};
 
 use crate::common::{Daemon, await_events, text, wait_until};
 use crate::fencing::{log_in, lun};
@@ -125,6 +128,66 @@ fn the_option_sets_its_volumes_up_is_in_a_backup_and_ends_with_its_domain() {
     assert!(register(&mut first, 1) && register(&mut second, 2));
     first.preempt_and_abort(lun(), 1, 2, TYPE).unwrap();
     assert!(register(&mut second, 2));
+}
+
+/// Stops the daemon, and says whether its pool keeps out the versions without the option.
+fn needs_the_option(daemon: &mut Daemon) -> bool {
+    let path = run(daemon, "device show d1")["path"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    daemon.terminate();
+    let asking = async move {
+        let device = reactor::FileDevice::open(Path::new(&path), Default::default())
+            .unwrap()
+            .into();
+        let pool = Pool::open(
+            vec![DeviceSource { path, device }],
+            Uuid::from_u128(1),
+            reactor::clock(),
+        );
+        let pool: Pool<reactor::FileDevice> = pool.await.unwrap();
+        pool.features_in_use()
+            .await
+            .contains(&Feature::FenceOnPreempt)
+    };
+    reactor::block_on(&reactor::Config::default(), asking).unwrap()
+}
+
+#[test]
+fn older_versions_are_kept_out_until_the_last_such_domain_is_deleted() {
+    for deleted in [&["web"][..], &["web", "other"]] {
+        let mut daemon = with_domain();
+        run(&daemon, "volume create w --size 4M");
+        run(
+            &daemon,
+            "domain create other --volumes w --fence-on-preempt",
+        );
+        for name in deleted {
+            daemon.json(&["domain", "delete", name]);
+        }
+        assert_eq!(needs_the_option(&mut daemon), deleted.len() == 1);
+    }
+}
+
+#[test]
+fn a_domain_that_gets_no_mailbox_leaves_its_volumes_alone() {
+    let daemon = with_volume();
+    run(&daemon, "volume create web-mailbox --size 4M");
+    assert!(
+        !daemon
+            .run(&[
+                "domain",
+                "create",
+                "web",
+                "--volumes",
+                "v",
+                "--fence-on-preempt"
+            ])
+            .status
+            .success()
+    );
+    assert_eq!(run(&daemon, "volume show v")["persist"], "aptpl");
 }
 
 #[test]

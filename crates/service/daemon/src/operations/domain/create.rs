@@ -66,14 +66,12 @@ impl DomainOps {
             .collect::<Result<_, _>>()?;
         let uuids = volumes.iter().map(|volume| volume.uuid()).collect();
         let mut domain = self.planned(&wanted, uuids)?;
-        if domain.fence_on_preempt {
-            for name in &wanted.volumes {
-                self.prepare_for_preempts(name, operator)?;
-            }
-        }
         let mailbox = self.make_mailbox(&wanted, &volumes)?;
         domain.mailbox = mailbox.uuid();
-        let made = self.make_durable(wanted.quorum.as_ref(), domain);
+        let mut to_prepare = wanted.volumes.iter().filter(|_| domain.fence_on_preempt);
+        let made = to_prepare
+            .try_for_each(|name| self.prepare_for_preempts(name, operator))
+            .and_then(|()| self.make_durable(wanted.quorum.as_ref(), domain));
         let running = match made {
             Ok(running) => running,
             Err(failure) => {

@@ -4,9 +4,8 @@ use std::sync::{Arc, MutexGuard};
 
 use api::events::Operator;
 use api::failure::{Code, Failure};
-use api::model::Registrants;
+use volume_manager::Feature;
 use volume_manager::pool::documents;
-use volume_manager::{Feature, Persist};
 
 use super::DomainOps;
 use crate::domains::{KIND, parse};
@@ -22,36 +21,20 @@ impl DomainOps {
         allowed.map_err(|error| explain(&error))
     }
 
-    /// A long command on one volume must not hold up the changes of all domains.
-    fn check_idle(&self, name: &str) -> Result<(), Failure> {
-        match self.locks.is_idle(&name.to_owned()) {
-            true => Ok(()),
-            false => Err(
-                Failure::refused(format!("another command is changing volume {name}"))
-                    .with_code(Code::TryAgain)
-                    .advise("try again when it has ended"),
-            ),
-        }
-    }
-
     /// Gives a volume `--registrants initiator` and `--persist always`, before it joins such a domain.
     pub(super) fn prepare_for_preempts(
         &self,
         name: &str,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        self.check_idle(name)?;
-        self.volumes.volume_set(
-            name,
-            Default::default(),
-            Some(Registrants::Initiator),
-            operator,
-        )?;
-        let _changing = self.locks.change_volumes([name])?;
-        match lookup::volume(&self.pool, name)?.record().persist {
-            Persist::Always => Ok(()),
-            Persist::Aptpl => self.volumes.persist_always(name, operator),
+        // A long command on one volume must not hold up the changes of all domains.
+        if !self.locks.is_idle(&name.to_owned()) {
+            let busy = Failure::refused(format!("another command is changing volume {name}"));
+            return Err(busy
+                .with_code(Code::TryAgain)
+                .advise("try again when it has ended"));
         }
+        self.volumes.keep_keys_by_initiator(name, operator)
     }
 
     /// Lets older versions open the pool again, if no stored domain has the option any more.
@@ -77,8 +60,9 @@ impl DomainOps {
         &self,
         name: &str,
     ) -> Result<MutexGuard<'_, ()>, Failure> {
+        // It waits for a long command on the volume before it holds up the domains.
+        drop(self.locks.change_volumes([name])?);
         let held = self.hold_changes();
-        self.check_idle(name)?;
         let volume = lookup::volume(&self.pool, name)?.uuid();
         match self.domains.of_volume(volume) {
             Some(domain) if domain.fence_on_preempt && domain.mailbox != volume => Err(Failure::wrong_state(format!(

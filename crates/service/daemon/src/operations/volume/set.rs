@@ -9,7 +9,7 @@ use api::model::{Registrants, StatusWrites, VERIFY_WITH_POOL, Volume, Writes, ve
 use api::time::seconds_text;
 use disks::disk::Disk;
 use volume_manager::pool::moves;
-use volume_manager::{Volume as PoolVolume, VolumeSettings};
+use volume_manager::{Persist, Volume as PoolVolume, VolumeSettings};
 
 use super::VolumeOps;
 use crate::explain::explain;
@@ -146,6 +146,20 @@ impl VolumeOps {
             ..Changes::default()
         };
         self.volume_change(name, changes, operator)
+    }
+
+    /// Sets `--registrants initiator` and `--persist always`.
+    pub(in crate::operations) fn keep_keys_by_initiator(
+        &self,
+        name: &str,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
+        let changes = Changes {
+            registrants: Some(Registrants::Initiator),
+            persist_always: lookup::volume(&self.pool, name)?.record().persist != Persist::Always,
+            ..Changes::default()
+        };
+        self.volume_change(name, changes, operator).map(drop)
     }
 
     /// Turns the protection from deletion and rollback on or off. The caller has the right to change the volume.
