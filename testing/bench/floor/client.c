@@ -1,7 +1,7 @@
-/* An iSCSI client with one send and one recv for each batch. It keeps DEPTH writes of BYTES under way, at random places of the
- * first SPAN_BYTES, and prints how many end in a second. It sends as much immediate data as the target allows.
+/* An iSCSI client with one send and one recv for each batch. It keeps DEPTH writes of BYTES under way, at random multiples of
+ * STRIDE_BYTES below SPAN_BYTES, and prints how many end in a second. It sends as much immediate data as the target allows.
  *
- * usage: client HOST PORT TARGET LUN DEPTH BYTES SPAN_BYTES WARM_UP_SECONDS SECONDS */
+ * usage: client HOST PORT TARGET LUN DEPTH BYTES SPAN_BYTES WARM_UP_SECONDS SECONDS STRIDE_BYTES */
 #include "common.h"
 
 enum { CHECK_CONDITION = 2, UNIT_ATTENTION = 6 };
@@ -10,7 +10,7 @@ enum { CHECK_CONDITION = 2, UNIT_ATTENTION = 6 };
 static uint8_t input[1 << 20], output[16 << 20];
 static size_t received, queued;
 static int target, lun;
-static uint32_t write_bytes, places, command_sn = 1, status_sn;
+static uint32_t write_bytes, stride_bytes, places, command_sn = 1, status_sn;
 /* What the login has agreed. */
 static uint32_t segment_bytes = 8192, first_burst_bytes = LONGEST;
 
@@ -78,7 +78,7 @@ static void queue_write(void) {
     put32(header + 20, write_bytes);
     put32(header + 24, command_sn++);
     header[32] = WRITE_10;
-    put32(header + 34, random() % places * sectors);
+    put32(header + 34, random() % places * (stride_bytes / SECTOR));
     put32(header + 38, sectors << 8);
 }
 
@@ -124,13 +124,15 @@ static double run(int depth, double seconds) {
 }
 
 int main(int count, char **arguments) {
-    must(count == 10, "reading the arguments");
+    must(count == 11, "reading the arguments");
     target = connect_to(arguments[1], atoi(arguments[2]));
     lun = atoi(arguments[4]);
     int depth = atoi(arguments[5]);
     write_bytes = atoi(arguments[6]);
     must(write_bytes >= SECTOR && write_bytes <= LONGEST, "reading BYTES");
-    places = atoll(arguments[7]) / write_bytes;
+    stride_bytes = atoi(arguments[10]);
+    must(stride_bytes >= write_bytes, "reading STRIDE_BYTES");
+    places = atoll(arguments[7]) / stride_bytes;
     memset(output, 0x5a, sizeof output);
     log_in(arguments[3]);
     run(depth, atof(arguments[8]));

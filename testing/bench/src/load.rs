@@ -47,6 +47,8 @@ pub struct Sample {
     pub per_cpu_second: f64,
     /// The same for the client.
     pub per_client_cpu_second: f64,
+    /// The 99.9th percentile of the commands' times, if they were timed.
+    pub tail: Option<Duration>,
 }
 
 /// Runs `pattern` in `sessions` sessions for `duration`.
@@ -66,6 +68,7 @@ pub fn run(
         session.start()?;
     }
     drive(&mut sessions, WARM_UP)?;
+    sessions.iter_mut().for_each(|it| it.times.clear());
     let cpu = CpuTime::read(&subject.cost)?;
     let own = own_cpu_ns();
     let done: u64 = sessions.iter().map(Session::completed).sum();
@@ -79,7 +82,10 @@ pub fn run(
         session.finish()?;
     }
     let done = done.max(1) as f64;
+    let mut times = Vec::from_iter(sessions.into_iter().flat_map(|it| it.times));
+    times.sort_unstable();
     Ok(Sample {
+        tail: times.get(times.len() * 999 / 1000).copied(),
         per_second: done / elapsed.as_secs_f64(),
         per_cpu_second: done * 1e9 / cpu.max(1) as f64,
         per_client_cpu_second: done * 1e9 / own.max(1) as f64,

@@ -327,6 +327,7 @@ fn measure(arguments: &Arguments, part: Part, disk: &Path, binary: &Path) -> Res
         Part::Memory => memory::measure(memory, binary, baseline),
         Part::Servers => servers::measure(disk, binary, plan),
         Part::Floor => servers::floor::measure(memory, disk, binary, baseline, plan),
+        Part::Database => servers::database::measure(disk, binary, plan),
         Part::Raid => {
             servers::in_memory::beside_spdk(memory, binary, spdk.context("no peer")?, plan)
         }

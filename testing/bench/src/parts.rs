@@ -9,6 +9,8 @@ pub enum Part {
     Raid,
     /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
     Floor,
+    /// Writes that are scattered over 200 GiB on two servers, compared with the same program, and a mix with reads during a resync
+    Database,
     /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
     Cached,
     /// The same with direct I/O on a disk
@@ -91,6 +93,7 @@ impl Part {
             Self::Direct
             | Self::Servers
             | Self::Floor
+            | Self::Database
             | Self::Snapshots
             | Self::Thin
             | Self::Checksums

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use rustix::io::Errno;
@@ -28,6 +29,8 @@ const BLOCK_BYTES: u64 = 512;
 pub struct Pattern {
     /// Writes instead of reads.
     pub write: bool,
+    /// Of 100 writes, so many are reads instead. The commands of such a mix are timed.
+    pub read_percent: u64,
     /// Length of each command, in bytes.
     pub length_bytes: u32,
     /// Random addresses instead of ascending ones.
@@ -51,6 +54,7 @@ impl Pattern {
     pub const fn reads(span_bytes: u64) -> Self {
         Self {
             write: false,
+            read_percent: 0,
             length_bytes: 4096,
             random: true,
             depth: 1,
@@ -94,6 +98,10 @@ pub struct Session {
     /// Of the parts of the payload that were sent: computed each time, they would measure the client.
     payload_digests: HashMap<Range<usize>, u32>,
     completed: u64,
+    /// By tag, if the commands are timed.
+    sent: HashMap<u32, Instant>,
+    /// How long each timed command has taken.
+    pub times: Vec<Duration>,
 }
 
 impl Session {
@@ -130,6 +138,8 @@ impl Session {
             payload,
             payload_digests: HashMap::new(),
             completed: 0,
+            sent: HashMap::new(),
+            times: Vec::new(),
         };
         session.take_attentions()?;
         Ok(session)
@@ -311,6 +321,8 @@ impl Session {
             );
             self.expected_status_sn = word(header, 24).wrapping_add(1);
             self.completed += 1;
+            self.times
+                .extend(self.sent.get(&word(header, 16)).map(Instant::elapsed));
             if go_on {
                 self.queue(word(header, 16));
             }
@@ -319,7 +331,11 @@ impl Session {
     }
 
     fn queue(&mut self, tag: u32) {
-        let pattern = self.pattern;
+        let mut pattern = self.pattern;
+        if pattern.read_percent > 0 {
+            pattern.write = self.random.below(100) >= pattern.read_percent;
+            self.sent.insert(tag, Instant::now());
+        }
         let length = u64::from(pattern.length_bytes);
         let offset = if pattern.random {
             self.random.bits() % (pattern.span_bytes / length) * length

@@ -37,24 +37,20 @@ pub fn measure(
     baseline: Option<&Path>,
     plan: &Plan,
 ) -> Result<Vec<Row>> {
-    let build = |name: &str| -> Result<PathBuf> {
-        let program = disk.join(name);
-        run(compiler(name, &program).args(["-O3", "-march=native", "-l:libcrypto.so.3"]))?;
-        Ok(program)
-    };
-    let bench = Bench {
-        client: build("client")?,
-        responder: build("responder")?,
-        binaries: [binary].into_iter().chain(baseline).collect(),
-        plan,
-    };
+    let bench = Bench::build(disk, plan)?;
+    let binaries = Vec::from_iter([binary].into_iter().chain(baseline));
     let mut rows = Vec::new();
     for (place, folder, has_loops) in [
         ("memory", memory, false),
         ("files", disk, false),
         ("loop devices", disk, true),
     ] {
-        rows.extend(bench.rows(place, tempfile::tempdir_in(folder)?.path(), has_loops)?);
+        rows.extend(bench.rows(
+            &binaries,
+            place,
+            tempfile::tempdir_in(folder)?.path(),
+            has_loops,
+        )?);
     }
     if plan.wants("PREEMPT") {
         let pool = Pool::start(&disk.join("keys"), binary, Link::Encrypted, DEVICE_MIB)?;
@@ -74,15 +70,58 @@ fn compiler(name: &str, output: &Path) -> Command {
     cc
 }
 
-struct Bench<'a> {
+/// The floor and its client.
+pub(super) struct Bench<'a> {
     client: PathBuf,
     responder: PathBuf,
-    binaries: Vec<&'a Path>,
     plan: &'a Plan,
 }
 
-impl Bench<'_> {
-    fn rows(&self, place: &str, folder: &Path, has_loops: bool) -> Result<Vec<Row>> {
+impl<'a> Bench<'a> {
+    /// Compiles both programs into `disk`.
+    pub(super) fn build(disk: &Path, plan: &'a Plan) -> Result<Self> {
+        let build = |name: &str| -> Result<PathBuf> {
+            let program = disk.join(name);
+            run(compiler(name, &program).args(["-O3", "-march=native", "-l:libcrypto.so.3"]))?;
+            Ok(program)
+        };
+        Ok(Self {
+            client: build("client")?,
+            responder: build("responder")?,
+            plan,
+        })
+    }
+
+    /// Starts the floor in each of its modes, on the same two disks.
+    pub(super) fn start_floors(
+        &self,
+        folder: &Path,
+        disks: &[PathBuf; 2],
+    ) -> Result<(Vec<Background>, Vec<Subject>)> {
+        let (mut responders, mut sides) = (Vec::new(), Vec::new());
+        for mode in MODES {
+            let log = |end: &str| folder.join(format!("{mode}-{end}.log"));
+            let (second, link) = self.start_responder(&disks[1], &[mode], &log("second"))?;
+            let (first, port) =
+                self.start_responder(&disks[0], &[mode, &link.to_string()], &log("first"))?;
+            sides.push(Subject {
+                portal: SocketAddr::from(([127, 0, 0, 1], port)),
+                name: "floor".to_owned(),
+                lun: 0,
+                cost: Source::Process(first.pid()),
+            });
+            responders.extend([first, second]);
+        }
+        Ok((responders, sides))
+    }
+
+    fn rows(
+        &self,
+        binaries: &[&Path],
+        place: &str,
+        folder: &Path,
+        has_loops: bool,
+    ) -> Result<Vec<Row>> {
         let named = WORKLOADS.map(|(name, pattern)| (format!("{place}, {name}, IOPS"), pattern));
         let wanted = Vec::from_iter(named.into_iter().filter(|it| self.plan.wants(&it.0)));
         if wanted.is_empty() {
@@ -98,8 +137,8 @@ impl Bench<'_> {
             }
             Ok(path)
         };
-        let (mut pools, mut responders, mut sides) = (Vec::new(), Vec::new(), Vec::new());
-        for (number, binary) in self.binaries.iter().enumerate() {
+        let (mut pools, mut sides) = (Vec::new(), Vec::new());
+        for (number, binary) in binaries.iter().enumerate() {
             let disks = [disk(&format!("{number}a"))?, disk(&format!("{number}b"))?];
             let pool = Pool::start_on(&folder.join(number.to_string()), binary, disks)?;
             let volume = create_volume(pool.head(), "bench", VOLUME_MIB, &[])?;
@@ -109,25 +148,20 @@ impl Bench<'_> {
             pools.push(pool);
         }
         let disks = [disk("a")?, disk("b")?];
-        for mode in MODES {
-            let log = |end: &str| folder.join(format!("{mode}-{end}.log"));
-            let (second, link) = self.start_responder(&disks[1], &[mode], &log("second"))?;
-            let (first, port) =
-                self.start_responder(&disks[0], &[mode, &link.to_string()], &log("first"))?;
-            sides.push(Subject {
-                portal: SocketAddr::from(([127, 0, 0, 1], port)),
-                name: "floor".to_owned(),
-                lun: 0,
-                cost: Source::Process(first.pid()),
-            });
-            responders.extend([first, second]);
-        }
+        let (_responders, floors) = self.start_floors(folder, &disks)?;
+        sides.extend(floors);
         let mut rows = Vec::new();
         for (name, pattern) in wanted {
             eprintln!("{name}");
-            let rates = self
-                .plan
-                .in_turn(sides.len(), |side| self.rate(&sides[side], pattern))?;
+            let rates = self.plan.in_turn(sides.len(), |side| {
+                self.rate(
+                    &sides[side],
+                    Pattern {
+                        span_bytes: VOLUME_MIB << 20,
+                        ..pattern
+                    },
+                )
+            })?;
             let (builds, modes) = rates.split_at(pools.len());
             let floor =
                 Row::beside_fastest(&name, &builds[0], modes.iter().map(|it| ("the floor", it)));
@@ -162,17 +196,19 @@ impl Bench<'_> {
         Ok((process, port))
     }
 
-    fn rate(&self, subject: &Subject, pattern: Pattern) -> Result<f64> {
-        let arguments: [&dyn ToString; 9] = [
+    /// The writes a second. Each of them is a run of the pattern.
+    pub(super) fn rate(&self, subject: &Subject, pattern: Pattern) -> Result<f64> {
+        let arguments: [&dyn ToString; 10] = [
             &subject.portal.ip(),
             &subject.portal.port(),
             &subject.name,
             &subject.lun,
             &pattern.depth,
             &pattern.length_bytes,
-            &(VOLUME_MIB << 20),
+            &(pattern.span_bytes * pattern.spread),
             &WARM_UP_SECONDS,
             &self.plan.run.as_secs_f64(),
+            &(u64::from(pattern.length_bytes) * pattern.spread),
         ];
         let printed = run(&mut command(
             &self.client.to_string_lossy(),

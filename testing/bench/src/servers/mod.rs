@@ -1,6 +1,7 @@
 //! Two servers and a witness, beside a single server with the same files. All daemons share this computer's processors and disk.
 
 pub mod busy;
+pub mod database;
 mod delay;
 pub mod failover;
 pub mod floor;

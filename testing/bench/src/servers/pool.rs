@@ -169,8 +169,12 @@ impl Pool {
         self.machines[1 - self.active].start()
     }
 
+    pub(super) fn kill_standby(&mut self) -> Result<()> {
+        self.machines[1 - self.active].kill()
+    }
+
     pub(super) fn restart_standby(&mut self) -> Result<()> {
-        self.machines[1 - self.active].kill()?;
+        self.kill_standby()?;
         self.start_standby()
     }
 
@@ -191,7 +195,7 @@ impl Pool {
     }
 
     /// Waits until all items of `ringfence SUBJECT list` are as wanted.
-    fn wait_for_all(
+    pub(super) fn wait_for_all(
         &self,
         subject: &str,
         what: &str,
