@@ -9,6 +9,7 @@
 //! counts such operations, including those of earlier incarnations. An abandoned flush delays later flushes until it has ended.
 //! If it fails, they fail too, and so does the device.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -28,6 +29,7 @@ use uuid::Uuid;
 
 use crate::error::{Outage, VolumeError};
 use crate::lease::Lease;
+use crate::queue::Queues;
 use block::{Allocation, Batched, BlockDevice, Clock, GroupFlush};
 
 mod condition;
@@ -77,6 +79,7 @@ pub struct Device<D> {
     /// The label and counter that it must have, once it is in a pool.
     expected: OnceLock<Arc<Expected>>,
     lease: OnceLock<Arc<Lease>>,
+    queues: Mutex<BTreeMap<BTreeSet<Uuid>, Arc<Queues>>>,
 }
 
 /// One incarnation.
@@ -161,6 +164,7 @@ impl<D: BlockDevice> Device<D> {
             done: PerThread::default(),
             expected: OnceLock::new(),
             lease: OnceLock::new(),
+            queues: Mutex::default(),
         }
     }
 
@@ -340,6 +344,19 @@ impl<D: BlockDevice> Device<D> {
     /// A number that changes when a client has used the device since the last call, by any caller.
     pub fn client_uses(&self) -> u64 {
         self.in_use.ask()
+    }
+
+    /// The queues of the volumes that are on exactly these devices. The device with the lowest identity keeps them.
+    pub fn queues_of(devices: &[&Self]) -> Option<Arc<Queues>> {
+        let first = devices.iter().min_by_key(|it| it.uuid)?;
+        let mut all = first.queues.lock();
+        all.retain(|_, it| Arc::strong_count(it) > 1);
+        let queues = all.entry(devices.iter().map(|it| it.uuid).collect());
+        Some(
+            queues
+                .or_insert_with(|| Arc::new(Queues::new(first.clock.clone())))
+                .clone(),
+        )
     }
 
     /// The clock of its pool.

@@ -7,6 +7,7 @@ use block::{Allocation, Batched, BlockDevice, Written};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryFutureExt;
 use pool_device::error::VolumeError;
+use pool_device::queue::{Place, Work, cost_of, take_place};
 
 use crate::Volume;
 use crate::layer::{Admission, Layer, Read, Wanting, Writer, bounds};
@@ -15,6 +16,26 @@ use crate::layer::{Admission, Layer, Read, Wanting, Writer, bounds};
 const UNMAP_PIECE_BYTES: u64 = 128 << 20;
 
 impl<D: BlockDevice> Volume<D> {
+    /// Waits until a guest's request may go to the disks. The caller keeps the result until that request has ended.
+    ///
+    /// # Errors
+    /// That of `check`, which withdraws a request that has had to wait.
+    pub fn wait_for_disks<E>(
+        &self,
+        work: Work,
+        offset_bytes: u64,
+        length_bytes: u64,
+        check: impl Fn() -> Result<(), E>,
+    ) -> impl Future<Output = Result<Option<Place>, E>> {
+        take_place(
+            move || self.thin().queues_at(offset_bytes, work),
+            work,
+            self.uuid,
+            cost_of(length_bytes),
+            check,
+        )
+    }
+
     /// Fills all of `buf` from `offset_bytes`.
     pub async fn read(&self, offset_bytes: u64, mut buf: BytesMut) -> Read {
         if self.read_now(offset_bytes, &mut buf) {

@@ -55,6 +55,7 @@ pub use mirror::{
     PLEX_LOG_BYTES, atomic_write, checksums, chunks, damage, layer, map_sectors, region_bytes_for,
     regions, reports, translate,
 };
+pub use pool_device::queue::{Place, Work};
 pub use snapshots::{SnapshotReadError, SnapshotUsage};
 
 /// A volume of an open pool. All reactors share it. Its [mirror](Volume::mirror) manages the copies.

@@ -46,6 +46,8 @@ pub(super) struct Disk {
     pub(super) slowness: u32,
     /// The rate of a hard disk, in bytes per second. Other disks take the same time for any length.
     pub(super) bytes_per_second: Option<u64>,
+    /// What each request to a hard disk takes in addition.
+    pub(super) seek: Duration,
     /// When a hard disk has transferred all that it was given.
     pub(super) busy_until: Duration,
     /// One change in so many takes very long; 0 for none.
@@ -152,6 +154,7 @@ impl Disk {
             hides_abandoned: false,
             slowness: 1,
             bytes_per_second: None,
+            seek: Duration::ZERO,
             busy_until: Duration::ZERO,
             stragglers: 0,
             can_be_taken: true,
@@ -175,7 +178,7 @@ impl Disk {
         let Some(rate) = self.bytes_per_second else {
             return now;
         };
-        let takes = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        let takes = self.seek + Duration::from_secs_f64(bytes as f64 / rate as f64);
         self.busy_until = self.busy_until.max(now) + takes;
         self.busy_until
     }
@@ -372,6 +375,7 @@ impl Disk {
             connection: self.connection,
             slowness: self.slowness,
             bytes_per_second: self.bytes_per_second,
+            seek: self.seek,
             stragglers: self.stragglers,
             can_be_taken: self.can_be_taken,
             taken_with: self.taken_with,

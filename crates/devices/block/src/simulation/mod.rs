@@ -321,6 +321,11 @@ impl SimWorld {
         self.inner.lock().disks[disk].bytes_per_second = Some(bytes_per_second);
     }
 
+    /// Makes each request to a [hard disk](Self::hard_disk) take so much longer, also a flush.
+    pub fn seek_time(&self, disk: usize, time: Duration) {
+        self.inner.lock().disks[disk].seek = time;
+    }
+
     /// From now on one write or zeroing in `one_in` takes as long as hundreds of others; none with 0.
     pub fn stragglers(&self, disk: usize, one_in: u64) {
         self.inner.lock().disks[disk].stragglers = one_in;

@@ -129,6 +129,10 @@ pub struct Volume {
     /// The limits that its tenant cannot raise. Omitted if it has no tenant, or if the provider has set none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provider_limits: Option<crate::limits::ProviderLimits>,
+    /// The percentage of its latest writes that have waited for the region log. A thin volume counts all writes to its slabs.
+    /// Omitted if there were few writes, or if it has no log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_wait_percent: Option<u8>,
     /// Its snapshots. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<VolumeSnapshots>,

@@ -49,7 +49,7 @@ pub struct SetArgs {
     /// How often the volumes without a schedule of their own are verified and repaired. A new pool has 30d
     #[arg(long, value_name = "TIME|never", group = "settings", value_parser = crate::new_volume::period)]
     pub verify_every: Option<String>,
-    /// The most data that has to be compared after a crash: 16M to 1T. A new pool has 8G
+    /// The most data that has to be compared after a crash: 16M to 64T. A new pool has 8G
     #[arg(long, value_name = "SIZE", group = "settings", value_parser = api::size::parse_size)]
     pub dirty_limit: Option<u64>,
 }

@@ -135,6 +135,17 @@ pub(super) fn describe(volume: &Volume) -> String {
     if !volume.on.is_empty() {
         rows.push(("Only on", volume.on.join(", ")));
     }
+    rows.extend(volume.log_wait_percent.map(|percent| {
+        let advice = if percent >= 25 {
+            "; if that lasts, a higher dirty limit of the pool makes them faster"
+        } else {
+            ""
+        };
+        (
+            "Log waits",
+            format!("{percent}% of the latest writes{advice}"),
+        )
+    }));
     rows.push(("Checksums", checksums(volume)));
     let damage = volume.damage_in_words();
     rows.extend(damage.map(|ranges| ("Damaged", ranges)));

@@ -74,6 +74,37 @@ fn the_answer_waits_for_the_writes_of_the_victim() {
 }
 
 #[test]
+fn the_writes_that_wait_for_a_busy_disk_are_withdrawn() {
+    run(async {
+        let world = World::new().await;
+        let (a, b) = cluster(&world).await;
+        world.device.writes.close();
+        let writes =
+            (0..36).map(|block| block::join::boxed(b.send(write(8 * block, 1), &[0xbb; 512])));
+        let mut victim = pin!(block::join::join_all(writes));
+        assert!(stuck(victim.as_mut()).await);
+        assert_eq!(world.device.writes.waiting(), 32);
+        world.device.writes.hold_those_waiting();
+        let mut preempt = pin!(pr_out(
+            &a,
+            Action::Preempt,
+            WE_REGISTRANTS_ONLY,
+            KEY_A,
+            KEY_B
+        ));
+        assert!(stuck(preempt.as_mut()).await);
+        world.device.writes.open();
+        let (preempt, writes) = zip(preempt, victim).await;
+        assert_eq!((preempt.status, landed(&world, 0xbb)), (Status::Good, 32));
+        assert!(
+            writes[32..]
+                .iter()
+                .all(|it| it.status == Status::ReservationConflict)
+        );
+    });
+}
+
+#[test]
 fn no_change_is_published_before_it_is_durable() {
     run(async {
         let world = World::new().await;

@@ -23,6 +23,7 @@ use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use pool_config::VolumeRecord;
 use pool_device::device::Device;
 use pool_device::error::{Outage, VolumeError};
+use pool_device::queue::Queues;
 
 /// The addresses of a volume and the devices they lead to.
 pub struct Layout<D> {
@@ -45,6 +46,8 @@ pub struct Layout<D> {
     pub(super) is_reshaped: bool,
     /// The plexes that are on another server.
     pub(super) remote: Plexes,
+    /// The queues of the devices of `plexes`. `None` if all those are missing.
+    pub(super) queues: Option<Arc<Queues>>,
     /// Some plex shares extents with another one.
     pub(super) shares: bool,
     /// Set when the layout is published.
@@ -121,7 +124,7 @@ impl<D: BlockDevice> Layout<D> {
                 member.device.never_block();
             }
         }
-        let mut plexes = SmallVec::new();
+        let mut plexes = SmallVec::<[PlexView; 1]>::new();
         for (position, plex) in record.plexes.iter().enumerate() {
             if !plex.is_attached() {
                 continue;
@@ -179,7 +182,10 @@ impl<D: BlockDevice> Layout<D> {
             .filter(|index| is_remote(&plexes[*index]))
             .collect();
         let block_bytes = record.block_size.bytes() as usize;
+        let used = plexes.iter().flat_map(|it| map.plex_devices(it.position));
+        let used = Vec::from_iter(used.filter_map(|it| Some(&*members.get(*it)?.as_ref()?.device)));
         Ok(Layout {
+            queues: Device::queues_of(&used),
             read_modify_write: members
                 .iter()
                 .flatten()
@@ -208,6 +214,7 @@ impl<D: BlockDevice> Layout<D> {
         };
         Layout {
             map: self.map.clone(),
+            queues: self.queues.clone(),
             devices: self
                 .devices
                 .iter()
@@ -457,6 +464,11 @@ impl Drop for Generation {
 }
 
 impl<D: BlockDevice> Mirror<D> {
+    /// The queues of its attached copies. `None` while it is not served.
+    pub fn queues(&self) -> Option<Arc<Queues>> {
+        self.layout.load().as_ref()?.queues.clone()
+    }
+
     /// The number of bytes for which none of these plexes has valid data. It is 0 for a volume without a region log.
     pub fn bytes_missing_in_all(&self, plexes: impl IntoIterator<Item = Uuid>) -> u64 {
         let count = self.regions();

@@ -229,6 +229,44 @@ fn random_writes_stay_within_the_budget_and_share_their_log_writes() {
 }
 
 #[test]
+fn a_limit_that_covers_the_working_set_ends_the_log_writes_and_bounds_a_crash() {
+    for bytes in [TIB, 10 * TIB] {
+        let (lab, limit) = (large(bytes, false), 24 * GIB + 16 * GIB);
+        lab.reports.active_budget.set_limit(limit);
+        let offsets = scattered(1, 640, 24 * GIB);
+        let lab = lab.world.run(async {
+            let (_devices, volume) = lab.volume(true).await;
+            keep_sweeping(&lab, &volume);
+            let everywhere = Vec::from_iter((0..24 * GIB).step_by(EXTENT_BYTES as usize));
+            write_all(&volume, &everywhere[..320]).await;
+            assert_eq!(volume.thin().log_wait_percent(), Some(100));
+            write_all(&volume, &everywhere[320..]).await;
+            let landed = count(&lab);
+            for part in offsets.chunks(32).cycle().take(40) {
+                write_all(&volume, part).await;
+                lab.world.clock().sleep(Duration::from_secs(1)).await;
+            }
+            assert_eq!(landed.writes.load(Relaxed), 40 * 32);
+            assert!(volume.thin().log_wait_percent().unwrap() < 30);
+            let crashed = lab.after(Stop::PowerCut, 1);
+
+            for part in scattered(2, 640, bytes).chunks(32) {
+                write_all(&volume, part).await;
+                assert!(active_bytes(&volume) <= limit);
+            }
+            volume.mirror().close_clean().await.unwrap();
+            assert_eq!(lab.reports.active_budget.used_bytes(), 0);
+            assert_eq!(volume.thin().log_wait_percent(), None);
+            crashed
+        });
+        lab.world.run(async {
+            let unsettled = lab.volume(false).await.1.mirror().unsettled_bytes();
+            assert!((24 * GIB..=limit).contains(&unsettled), "{unsettled}");
+        });
+    }
+}
+
+#[test]
 fn a_busy_volume_keeps_the_extents_that_it_uses_and_no_others() {
     let lab = large(100 * GIB, true);
     lab.world.run(async {

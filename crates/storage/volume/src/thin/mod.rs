@@ -40,10 +40,12 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::Either;
 use pool_config::{ThinRecord, VolumeRecord};
 use pool_device::error::VolumeError;
+use pool_device::queue::{Queues, Work};
 
 use crate::atomic_write::Intent;
 use crate::damage::MarksDamage;
 use crate::layer::{Admission, Context, Layer, Read, Writer};
+use crate::regions::LogWaits;
 use crate::requests::pause;
 use crate::{Awaited, Mirror};
 use family::Obstacle;
@@ -317,6 +319,29 @@ impl<D: BlockDevice> Thin<D> {
                 && self.with_view(|it| Some(it.head.answers_now.load(SeqCst))) == Some(true))
     }
 
+    /// The queues of the disks that have a byte. A hole is read without a disk, and is probably written to the newest slab.
+    pub(crate) fn queues_at(&self, offset_bytes: u64, work: Work) -> Option<Arc<Queues>> {
+        if !self.is_on() {
+            return self.below.queues();
+        }
+        self.with_view(|view| {
+            let (routes, slabs) = (view.family.routes.load(), view.head.slabs.load());
+            let runs = view
+                .runs(&routes, &(offset_bytes..offset_bytes + 1), false)
+                .ok()
+                .flatten();
+            let slab = match runs.map(|it| it.first()?.at) {
+                Some(Some((slab, _))) => Some(slab),
+                Some(None) if work == Work::Read => return None,
+                _ => slabs.last(),
+            };
+            slab.map_or_else(
+                || self.below.queues(),
+                |it| it.volume.load().mirror().queues(),
+            )
+        })
+    }
+
     /// The volumes of its loaded slabs.
     fn slab_volumes(&self) -> Vec<Arc<crate::Volume<D>>> {
         let volumes = |view: &View<D>| {
@@ -330,6 +355,15 @@ impl<D: BlockDevice> Thin<D> {
             )
         };
         self.with_view(volumes).unwrap_or_default()
+    }
+
+    /// The share of the latest writes that have waited for a region log. A thin volume counts all writes to its slabs.
+    pub fn log_wait_percent(&self) -> Option<u8> {
+        let of_slabs = self
+            .slab_volumes()
+            .into_iter()
+            .map(|it| it.mirror().log_waits());
+        LogWaits::percent(of_slabs.chain([self.below.log_waits()]))
     }
 
     pub(crate) fn awaited(&self) -> Option<Awaited> {

@@ -66,7 +66,7 @@ commands! { $
         /// How often the volumes without a schedule of their own are verified, such as `30d`, or `never`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         verify_every: Option<String>,
-        /// The most data that has to be compared after a crash, from 16 MiB to 1 TiB.
+        /// The most data that has to be compared after a crash, from 16 MiB to 64 TiB.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         dirty_limit_bytes: Option<u64>,
     } -> model::Pool,

@@ -12,7 +12,7 @@ use super::PoolOps;
 use crate::explain::explain;
 
 const MIN_BYTES: u64 = 16 << 20;
-const MAX_BYTES: u64 = 1 << 40;
+const MAX_BYTES: u64 = 64 << 40;
 
 /// Refuses a limit that is out of range.
 pub(in crate::operations) fn check(limit_bytes: Option<u64>) -> Result<(), Failure> {

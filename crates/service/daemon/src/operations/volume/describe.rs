@@ -394,6 +394,7 @@ impl VolumeOps {
             origin,
             zeroing,
             zeroed_first: false,
+            log_wait_percent: volume.thin().log_wait_percent(),
             replica_of: record.replica.as_ref().map(|it| it.site.clone()),
             receiving: record.incomplete || volume.is_receiving(),
             verify: self.schedule_of(volume, checksums.as_ref(), view),

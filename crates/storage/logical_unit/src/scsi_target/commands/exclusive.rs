@@ -5,6 +5,7 @@ use bytes::{Bytes, BytesMut};
 use scsi::Sense;
 use scsi::cdb::{CompareAndWrite, Transfer, WriteAtomic16};
 use volume_manager::Writer;
+use volume_manager::volume::Work;
 
 use super::Reply;
 use super::read_write::{read_into, write_from};
@@ -117,12 +118,14 @@ pub(crate) async fn write_atomic<D: BlockDevice>(
     }
     let (admitted, _range) = exclude(task, command.lba, command.length_blocks.into()).await?;
     let unit = admitted.unit();
+    let offset = command.lba << unit.block_shift;
+    let _place = admitted
+        .wait_for_disks(Work::Write, offset, data.len() as u64)
+        .await?;
     let is_refused = admitted.is_refused();
-    let write = unit.volume.write_atomic_as(
-        command.lba << unit.block_shift,
-        data,
-        Writer::Guest(&is_refused),
-    );
+    let write = unit
+        .volume
+        .write_atomic_as(offset, data, Writer::Guest(&is_refused));
     let result = admitted.io(write).await;
     result.map_err(|error| admitted.write_failure(&error, command.lba))?;
     Ok(Reply::good())

@@ -7,6 +7,7 @@ use scsi::lba_status::{self, LbaStatus, ProvisioningStatus};
 use scsi::unit_attention::UnitAttention;
 use scsi::{Sense, truncated, unmap};
 use volume_manager::Writer;
+use volume_manager::volume::Work;
 
 use super::plan::UNMAP_MAX_DESCRIPTORS;
 use super::read_write::{change_failure, write_from};
@@ -54,6 +55,7 @@ pub(crate) async fn zero<D: BlockDevice>(
     let end = offset + (blocks << unit.block_shift);
     while offset < end {
         let length = (end - offset).min(ZERO_CHUNK_BYTES);
+        let _place = admitted.wait_for_disks(Work::Zero, offset, length).await?;
         let is_refused = admitted.is_refused();
         let zero =
             unit.volume
@@ -149,6 +151,7 @@ async fn unmap_range<D: BlockDevice>(
         admitted.recheck()?;
         let is_refused = admitted.is_refused();
         let length = UNMAP_CHUNK_BYTES.min(end - offset);
+        let _place = admitted.wait_for_disks(Work::Zero, offset, 0).await?;
         let unmap = unit
             .volume
             .unmap_as(offset, length, Writer::Guest(&is_refused));

@@ -4,6 +4,7 @@ use block::{BlockDevice, Written, aligned_buffer};
 use bytes::{Bytes, BytesMut};
 use scsi::cdb::Transfer;
 use scsi::sense::SenseKey;
+use volume_manager::volume::Work;
 use volume_manager::{VolumeError, Writer};
 
 use super::exclusive::write_partial;
@@ -100,9 +101,14 @@ async fn read_until_error<D: BlockDevice>(
     }
     let (unit, is_refused) = (admitted.unit(), admitted.is_refused());
     let (offset, reader) = (lba << unit.block_shift, Writer::Unless(&is_refused));
+    let place = admitted
+        .wait_for_disks(Work::Read, offset, buffer.len() as u64)
+        .await
+        .map_err(|failure| (BytesMut::new(), failure))?;
     let (result, buffer) = admitted
         .io(unit.volume.read_waiting(offset, buffer, reader))
         .await;
+    drop(place);
     match result {
         Ok(()) => Ok(buffer),
         Err(VolumeError::Damaged { .. }) => Box::pin(read_in_parts(admitted, lba, buffer)).await,
@@ -126,6 +132,13 @@ async fn read_in_parts<D: BlockDevice>(
         let part = rest.split_to(rest.len().min(part_blocks << unit.block_shift));
         let at = lba + (done.len() as u64 >> unit.block_shift);
         let (offset, reader) = (at << unit.block_shift, Writer::Unless(&is_refused));
+        let _place = match admitted
+            .wait_for_disks(Work::Read, offset, part.len() as u64)
+            .await
+        {
+            Ok(place) => place,
+            Err(failure) => return Err((done, failure)),
+        };
         let (result, mut part) = admitted
             .io(unit.volume.read_waiting(offset, part, reader))
             .await;
@@ -186,6 +199,7 @@ pub(crate) async fn write_from<D: BlockDevice>(
     while !data.is_empty() {
         let part = data.split_to(data.len().min(CHUNK_BYTES));
         let length = part.len() as u64;
+        let _place = admitted.wait_for_disks(Work::Write, offset, length).await?;
         let is_refused = admitted.is_refused();
         let result = admitted
             .io(unit

@@ -11,6 +11,7 @@ use futures_lite::future::or;
 use pin_project_lite::pin_project;
 use scsi::cdb::CommandId;
 use volume_manager::VolumeError;
+use volume_manager::volume::{Place, Work};
 
 use super::{Task, judge};
 use crate::access::{self, Row};
@@ -134,6 +135,23 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
     /// Checks the gate again, between the parts of a long command.
     pub(crate) fn recheck(&self) -> Result<(), Failure> {
         self.judge(self.attached.nexus.gate.word())
+    }
+
+    /// Waits until the disks have room for an operation, unless the task is refused meanwhile. A mailbox has heartbeats and
+    /// claims, which do not wait.
+    pub(crate) async fn wait_for_disks(
+        &self,
+        work: Work,
+        offset_bytes: u64,
+        length_bytes: u64,
+    ) -> Result<Option<Place>, Failure> {
+        if self.attached.nexus.gate.word().has(GateWord::WINDOWED) {
+            return Ok(None);
+        }
+        self.unit()
+            .volume
+            .wait_for_disks(work, offset_bytes, length_bytes, || self.recheck())
+            .await
     }
 
     /// Runs one device operation.

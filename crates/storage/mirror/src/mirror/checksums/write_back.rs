@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use block::{BlockDevice, aligned_buffer};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use pool_device::queue::{Place, Work, take_place};
 
 use super::changes::Changes;
 use super::format::{
@@ -200,7 +201,15 @@ impl<D: BlockDevice> Mirror<D> {
                 .is_some_and(|it| it.covers(&(0..ENTRIES)));
             match is_covered {
                 true => Ok((leaf, Leaf::Alike(Sum::MISSING))),
-                false => self.leaf(table, leaf).await.map(|old| (leaf, old)),
+                false => {
+                    let is_cached = table.leaf_now(&table.lock(), leaf).is_some();
+                    let _place = if is_cached {
+                        None
+                    } else {
+                        self.place_for_pages(1).await?
+                    };
+                    Ok((leaf, self.leaf(table, leaf).await?))
+                }
             }
         };
         let loaded: Vec<_> = stream::iter(leaves.iter().copied())
@@ -208,7 +217,7 @@ impl<D: BlockDevice> Mirror<D> {
             .buffered(IN_FLIGHT)
             .collect()
             .await;
-        let loaded = loaded.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let loaded = loaded.into_iter().collect::<Result<Vec<_>, SyncError>>()?;
         let version = {
             let mut state = table.lock();
             state.version = state.version.wrapping_add(1);
@@ -334,7 +343,8 @@ impl<D: BlockDevice> Mirror<D> {
             }
             runs.push((*index, runs_of(*index).into_iter()));
         }
-        while runs.iter().any(|(_, runs)| runs.len() > 0) {
+        while let Some(left @ 1..) = runs.iter().map(|(_, runs)| runs.len()).max() {
+            let _place = self.place_for_pages(left).await?;
             let mut fan_out = self.fan_out(layout, tracker, OperationKind::Checksums, 0..0);
             for (index, runs) in &mut runs {
                 let area = Area::Checksums {
@@ -349,6 +359,18 @@ impl<D: BlockDevice> Mirror<D> {
         }
         self.patiently(self.flushes(layout, tracker, plexes.into_iter().collect(), 0..0))
             .await
+    }
+
+    /// Waits until the disks have room for the next of these reads or writes. Many volumes store their checksums at the same time.
+    async fn place_for_pages(&self, count: usize) -> Result<Option<Place>, SyncError> {
+        take_place(
+            || self.queues(),
+            Work::Checksums,
+            self.uuid,
+            count.min(IN_FLIGHT) as u64,
+            || Ok(self.layout().map(drop)?),
+        )
+        .await
     }
 
     async fn patiently(&self, mut fan_out: PlexFanOut<'_, D>) -> Result<(), SyncError> {

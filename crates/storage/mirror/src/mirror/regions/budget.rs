@@ -1,7 +1,7 @@
 //! The limit for the active extents of all volumes of a pool, which bounds the work after a crash.
 //!
-//! A volume leaves a quarter of what it holds unused. So a volume whose disk hangs cannot take the room of the others, and no
-//! write waits for another volume. The sweep makes room before a volume has to wait.
+//! A volume leaves a quarter of what it holds unused, up to 2 GiB. So a volume whose disk hangs cannot take the room of the
+//! others, and no write waits for another volume. The sweep makes room before a volume has to wait.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
 
 use super::RegionTracker;
-use super::lists::SECTOR_EXTENTS;
+use super::lists::{ACTIVE_SECTORS, SECTOR_EXTENTS};
 use crate::layer::Admission;
 use crate::mirror::{HANG_LIMIT, Mirror};
 
@@ -74,6 +74,37 @@ impl ActiveBudget {
     }
 }
 
+/// How many of a volume's latest writes have waited for a log write.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogWaits {
+    writes: u64,
+    waits: u64,
+}
+
+impl LogWaits {
+    /// At this many writes, both counts are halved.
+    const LATEST: u64 = 1024;
+    /// Fewer writes say nothing, because the first ones always wait.
+    const FEWEST: u64 = 100;
+
+    #[inline]
+    pub(super) fn note(&mut self, waits: bool) {
+        if self.writes == Self::LATEST {
+            (self.writes, self.waits) = (self.writes / 2, self.waits / 2);
+        }
+        self.writes += 1;
+        self.waits += u64::from(waits);
+    }
+
+    /// The share of the writes to several mirrors that have waited. `None` if there were few writes.
+    pub fn percent(all: impl IntoIterator<Item = LogWaits>) -> Option<u8> {
+        let (writes, waits) = all
+            .into_iter()
+            .fold((0, 0), |sum, it| (sum.0 + it.writes, sum.1 + it.waits));
+        (writes >= Self::FEWEST).then(|| (100 * waits / writes) as u8)
+    }
+}
+
 /// What one volume holds of the budget. Dropping it gives that back.
 #[derive(Default)]
 pub(super) struct Share {
@@ -104,13 +135,26 @@ impl Share {
     /// Whether the volume may take this much more. One that holds nothing may, because it has nothing to wait for.
     pub(super) fn allows(&self, bytes: u64) -> bool {
         self.bytes == 0
-            || self.budget.used_bytes() + bytes + self.bytes / 4 <= self.budget.limit_bytes()
+            || self.budget.used_bytes() + bytes + self.bytes.min(ACTIVE_BYTES) / 4
+                <= self.budget.limit_bytes()
     }
 
     /// Whether the volume should make room, if it is to take this much more.
     pub(super) fn is_tight(&self, bytes: u64) -> bool {
-        self.bytes > 0
-            && self.budget.used_bytes() + bytes + self.bytes / 2 > self.budget.limit_bytes() / 8 * 7
+        self.bytes > 0 && !self.is_ample(bytes)
+    }
+
+    /// Whether this much more leaves the margin that the sweep needs. The margin does not grow beyond that of the default limit.
+    pub(super) fn is_ample(&self, bytes: u64) -> bool {
+        let limit = self.budget.limit_bytes();
+        let margin = self.bytes.min(ACTIVE_BYTES) / 2 + limit.min(ACTIVE_BYTES) / 8;
+        self.budget.used_bytes() + bytes + margin <= limit
+    }
+
+    /// Whether the limit is clearly more than an active list holds. The default limit is not.
+    pub(super) fn exceeds_list(&self, extent_bytes: u64) -> bool {
+        let extents = (ACTIVE_SECTORS * self.sector_extents()).next_power_of_two();
+        self.budget.limit_bytes() > extents as u64 * extent_bytes
     }
 
     pub(super) fn listed_runs(&self) -> usize {
@@ -156,6 +200,15 @@ impl<D: BlockDevice> Mirror<D> {
             .flatten()
             .map(|it| it.start..it.end.min(self.size_bytes()));
         clipped.filter(|it| !it.is_empty()).collect()
+    }
+
+    /// See [`LogWaits`]. They begin again when the log is empty.
+    pub fn log_waits(&self) -> LogWaits {
+        self.tracker
+            .load()
+            .as_ref()
+            .map(|it| it.image().log_waits())
+            .unwrap_or_default()
     }
 
     /// Whether the keeper should run [`Mirror::sweep`] at once.

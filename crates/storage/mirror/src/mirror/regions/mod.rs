@@ -53,7 +53,7 @@ use uuid::Uuid;
 pub(crate) use bitmap::AtomicRegions;
 pub use bitmap::Regions;
 pub use block::Ranges;
-pub use budget::{ACTIVE_BYTES, ActiveBudget};
+pub use budget::{ACTIVE_BYTES, ActiveBudget, LogWaits};
 pub use image::{DetachError, EXTENT_BYTES};
 pub(crate) use log::Writing;
 pub use log_page::Geometry;

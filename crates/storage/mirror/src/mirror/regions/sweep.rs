@@ -63,10 +63,14 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         };
         tracker.wants_room.store(false, Ordering::SeqCst);
-        let (chosen, is_awaited) = tracker
-            .image
-            .lock()
-            .choose_idle(self.clock.now(), |bytes| tracker.is_extent_settled(bytes));
+        let has_queued_writes = self.queues().is_some_and(|it| it.has_writes_of(self.uuid));
+        let (chosen, is_awaited) =
+            tracker
+                .image
+                .lock()
+                .choose_idle(self.clock.now(), has_queued_writes, |bytes| {
+                    tracker.is_extent_settled(bytes)
+                });
         let result = self.clean(&tracker, &chosen).await;
         if is_awaited && (chosen.is_empty() || result.is_err()) {
             tracker.futile_sweeps.fetch_add(1, Ordering::SeqCst);

@@ -1,8 +1,8 @@
 //! The active extents: the parts of a volume in which the log allows writes.
 //!
 //! An extent is stored in the [active list](crate::regions::lists), or it is a whole region and is stored in the page of dirty
-//! regions. The page is used if regions are small, if the log has no lists, and if the list overflows. The rules are the same for
-//! both.
+//! regions. The page is used if regions are small, if the log has no lists, if the budget is larger than the list, and if the
+//! list overflows. The rules are the same for both.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use super::{Image, Page, State};
 use crate::mirror::checksums::probes::{Rule, keeps};
-use crate::regions::budget::Share;
+use crate::regions::budget::{LogWaits, Share};
 use crate::regions::lists::{EXTENT_SHIFTS, Listed, sector_of};
 use crate::regions::{Geometry, Ranges, Regions};
 
@@ -95,7 +95,7 @@ pub(super) struct Entry {
     pub(super) used: u64,
     /// When a sweep last saw that it was used.
     pub(super) idle_since: Duration,
-    /// What it holds of the budget. A large region holds nothing, because a few of them would take it all.
+    /// What it holds of the budget. A large region for which the budget had no room holds nothing.
     pub(super) held_bytes: u64,
 }
 
@@ -118,6 +118,7 @@ pub(super) struct Active {
     /// The most bytes that a write has lacked since then.
     pub(super) wanted_bytes: u64,
     pub(super) share: Share,
+    pub(super) log_waits: LogWaits,
 }
 
 /// [`Active::extent_shift`] for the `extent_bytes` of a record.
@@ -142,6 +143,7 @@ impl Active {
             swept_uses: 0,
             wanted_bytes: 0,
             share: Share::default(),
+            log_waits: LogWaits::default(),
         }
     }
 
@@ -171,9 +173,34 @@ impl Active {
             .unwrap_or(Extent::around(offset_bytes, self.geometry.region_shift))
     }
 
+    /// Whether the budget is larger than the list, and has room for another whole region.
+    fn has_room_for_region(&self) -> bool {
+        self.share
+            .exceeds_list(self.extent_shift.map_or(EXTENT_BYTES, |it| 1 << it))
+            && self.share.is_ample(self.geometry.region_bytes())
+    }
+
+    /// The extent that a write of this byte should use.
+    fn wanted_at(&self, offset_bytes: u64) -> Extent {
+        let (extent, region) = (
+            self.smallest_at(offset_bytes),
+            Extent::around(offset_bytes, self.geometry.region_shift),
+        );
+        let takes_region = || {
+            self.entries
+                .get(&region)
+                .is_some_and(|it| it.held_bytes > 0)
+                || self.neighbours(extent) >= SECTOR_TIGHT && self.has_room_for_region()
+        };
+        match extent != region && !self.entries.contains_key(&extent) && takes_region() {
+            true => region,
+            false => extent,
+        }
+    }
+
     /// The extent that a write of this byte uses now.
     fn extent_at(&self, offset_bytes: u64) -> Extent {
-        let extent = self.smallest_at(offset_bytes);
+        let extent = self.wanted_at(offset_bytes);
         match self.entries.contains_key(&extent)
             || self.neighbours(extent) < self.share.sector_extents()
         {
@@ -183,7 +210,10 @@ impl Active {
     }
 
     fn cost_of(&self, extent: Extent) -> u64 {
-        match extent.length_bytes() <= EXTENT_BYTES || Some(extent.shift) <= self.extent_shift {
+        match extent.length_bytes() <= EXTENT_BYTES
+            || Some(extent.shift) <= self.extent_shift
+            || self.has_room_for_region()
+        {
             true => extent.length_bytes(),
             false => 0,
         }
@@ -193,7 +223,7 @@ impl Active {
     pub(super) fn lacks_room(&mut self, range: &Range<u64>) -> bool {
         let (mut at, mut bytes, mut is_full) = (range.start, 0, false);
         while at < range.end {
-            let extent = self.smallest_at(at);
+            let extent = self.wanted_at(at);
             if !self.entries.contains_key(&extent) {
                 bytes += self.cost_of(extent);
                 is_full |= self.neighbours(extent) >= SECTOR_FULL;
@@ -212,10 +242,11 @@ impl Active {
     /// Whether the sweep should make room.
     pub(super) fn is_tight(&self) -> bool {
         self.share.is_tight(self.wanted_bytes)
-            || self
-                .listed
-                .iter()
-                .any(|sector| sector.len() >= SECTOR_TIGHT)
+            || !self.has_room_for_region()
+                && self
+                    .listed
+                    .iter()
+                    .any(|sector| sector.len() >= SECTOR_TIGHT)
     }
 
     /// What was written in the active extents of a region.
@@ -276,6 +307,9 @@ impl<D> Image<D> {
             if self.is_any_stale(region) {
                 missed.extend(extent.ranges_of(entry.written));
             }
+        }
+        if self.active.entries.is_empty() {
+            self.active.log_waits = LogWaits::default();
         }
         self.dirty.sequence = sequence;
         let stored = self.missed.sequence;
@@ -418,6 +452,7 @@ impl<D> Image<D> {
             begun.extents.push(extent);
             at = extent.bytes().end;
         }
+        self.active.log_waits.note(begun.needed.is_some());
         if let Some(extent) = last_new {
             self.mark_ahead(extent);
             begun.wants_room = self.active.is_tight();
@@ -457,6 +492,10 @@ impl<D> Image<D> {
         all.iter().collect()
     }
 
+    pub(in crate::mirror::regions) fn log_waits(&self) -> LogWaits {
+        self.active.log_waits
+    }
+
     /// See [`Active::lacks_room`].
     pub(in crate::mirror::regions) fn lacks_room(&mut self, range: &Range<u64>) -> bool {
         self.active.lacks_room(range)
@@ -473,6 +512,7 @@ impl<D> Image<D> {
     pub(in crate::mirror::regions) fn choose_idle(
         &mut self,
         now: Duration,
+        has_queued_writes: bool,
         is_settled: impl Fn(Range<u64>) -> bool,
     ) -> (Chosen, bool) {
         let active = &mut self.active;
@@ -491,7 +531,7 @@ impl<D> Image<D> {
             if entry.writers > 0 || !is_settled(extent.bytes()) {
                 continue;
             }
-            let may_stay = active.uses > swept_uses
+            let may_stay = (has_queued_writes || active.uses > swept_uses)
                 && entry.used > 0
                 && entry.held_bytes > 0
                 && now < entry.idle_since + GREATEST_AGE;

@@ -10,6 +10,7 @@ use pool_config::{Config, Extent, Writes};
 mod checksums;
 mod degraded;
 mod histories;
+mod load;
 mod local_log;
 mod net;
 mod placement;

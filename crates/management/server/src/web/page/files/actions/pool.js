@@ -67,7 +67,7 @@ export const setChecksums = (now) => ({
 export const setDirtyLimit = (bytes) => ({
   title: "Dirty limit",
   says: ["A lower limit shortens the resync after a crash. Writes that are scattered over more data than this are slower."],
-  fields: text("limit", "Dirty limit", { kind: "size", value: exactSize(bytes), help: "From 16M to 1T." }),
+  fields: text("limit", "Dirty limit", { kind: "size", value: exactSize(bytes), help: "From 16M to 64T." }),
   submit: "Save",
   commands: (form) => [["pool", "set", "--dirty-limit", form.sizeWord("limit")]],
   run: (form) => done(call("POST /pool/set", { dirty_limit_bytes: form.size("limit") })),

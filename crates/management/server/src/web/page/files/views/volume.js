@@ -116,6 +116,7 @@ const settingsTab = (volume) => card("Settings", [
   "Allocated": !volume.thin && typeof volume.allocated_bytes === "number" && size(volume.allocated_bytes),
   "Only on": volume.on?.join(", "),
   "Writes are acknowledged": volume.writes === "durable" ? "When they are on the disk" : "From the cache",
+  "Writes that wait for the log": typeof volume.log_wait_percent === "number" ? `${volume.log_wait_percent}%` : undefined,
   "One registrant is": `Each ${volume.registrants}`,
   "Keys survive a reboot": volume.persist === "always" ? "Always" : "If they were registered with APTPL",
   "Rate limits": limits(volume),
