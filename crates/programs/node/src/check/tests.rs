@@ -369,7 +369,13 @@ fn a_stock_agent_needs_a_watchdog_and_a_domain_that_decides() {
         let verdict = Verdict::of_all(&facts::disks(guest)).remove(0);
         (
             verdict.can_be_fenced,
-            Vec::from_iter(verdict.findings.iter().map(|it| it.code)),
+            Vec::from_iter(
+                verdict
+                    .findings
+                    .iter()
+                    .map(|it| it.code)
+                    .filter(|it| *it != "one-server"),
+            ),
         )
     };
     for (agent, store) in [
@@ -383,6 +389,10 @@ fn a_stock_agent_needs_a_watchdog_and_a_domain_that_decides() {
             "block/sd1",
             &format!("size={}", fencing::mailbox::MAILBOX_BYTES / 512),
         );
+        if agent == "fence_scsi" {
+            assert!(judge(&guest).1.contains(&"agent-needs-all-paths"));
+            guest.single_path("recovery_tmo=120");
+        }
         let unprotected = (Conditional, vec!["no-fence-on-preempt", "no-watchdog"]);
         assert_eq!(judge(&guest), unprotected);
         for (fence_on_preempt, digit, name, expected) in [

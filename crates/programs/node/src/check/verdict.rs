@@ -298,6 +298,11 @@ impl Verdict {
                 "Make this guest a member of a fence domain with --fence-on-preempt that has this volume. \
                  If it is one, run 'iscsiadm -m session --rescan', so that this check finds the domain's mailbox.");
         }
+        if name == "fence_scsi" && disk.map.is_some() {
+            self.add((Fencing, Conditional, "agent-needs-all-paths"),
+                "fence_scsi gives up at a dead path of a multipath device, so it fences nobody while a server is down.",
+                "Use fence_mpath instead (docs/operators/pacemaker.md).");
+        }
         match agent.watchdog {
             Watchdog::Running => {}
             Watchdog::Missing => {

@@ -24,8 +24,8 @@ pub fn with_fence_mpath(context: &Context) -> Result<String> {
     run(context, "fence_mpath")
 }
 
-/// The nodes split without a delay. The loser reboots while the split lasts, and returns. It then wins a second split, while one
-/// server is down.
+/// The nodes split without a delay. The loser reboots while the split lasts, and returns. It then wins a second split, after a
+/// failover.
 fn run(context: &Context, agent: &str) -> Result<String> {
     Scene::run(context, "split", 2, |scene| {
         set_up(context, scene, agent)?;
@@ -75,7 +75,7 @@ fn run(context: &Context, agent: &str) -> Result<String> {
         let delay = format!("{}:60s", scene.guests[loser].name);
         scene.guests[winner].ok(&format!("crm_resource --resource fence --set-parameter pcmk_delay_base --parameter-value {delay}"))?;
         wait_for_keys(scene)?;
-        scene.fail_over(|scene| {
+        let mut second_split = |scene: &mut Scene| {
             // The agents give up at a dead path that Linux has not noticed yet.
             for (writer, guest) in writers.iter_mut().zip(&mut scene.guests) {
                 writer.longest_pause(guest)?;
@@ -88,7 +88,23 @@ fn run(context: &Context, agent: &str) -> Result<String> {
             scene
                 .head()?
                 .cli_ok(&["unfence", "shared", &scene.guests[winner].name])
-        })?;
+        };
+        if agent == "fence_mpath" {
+            scene.fail_over(second_split)?;
+        } else {
+            scene.fail_over(|_| Ok(()))?;
+            // fence_scsi reads the keys through each path, and gives up at a dead one.
+            for index in 0..2 {
+                for volume in VOLUMES {
+                    let works = format!(
+                        "(for path in $(lsblk -lnsp -o NAME {}); do sg_turs $path || exit; done)",
+                        scene.map(volume)?
+                    );
+                    scene.guests[index].wait_until(&works, 60, "multipath -ll")?;
+                }
+            }
+            second_split(scene)?;
+        }
         Ok(format!(
             "each node has won one split with {agent}, and no winner had an I/O error"
         ))
@@ -128,6 +144,9 @@ fn set_up(context: &Context, scene: &mut Scene, agent: &str) -> Result<()> {
     guide.follow(scene, agent)?;
     wait_for_keys(scene)?;
     scene.correction(0, 0, "no-watchdog")?;
+    if agent == "fence_scsi" {
+        return scene.correction(0, 0, "agent-needs-all-paths").map(drop);
+    }
     let (_, disks) = scene.check(0)?;
     ensure!(
         items(&disks).all(|it| it["can_be_fenced"] == "yes"),
