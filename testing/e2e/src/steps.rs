@@ -105,6 +105,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("node-check", servers::software::check::run),
     ("node-multipath", servers::software::node::run),
     ("postgres", servers::software::postgres::run),
+    ("overload", servers::software::overload::run),
     ("sbd", servers::software::sbd::run),
     ("mpath-watchdog", servers::software::watchdog::run),
     (

@@ -1,7 +1,7 @@
 //! The queue in which requests wait while their disks are busy (decision 34).
 //!
 //! It keeps the disks' own queues short, so that heartbeats, keys and the configuration, which do not enter it, arrive in time.
-//! A request waits here before it holds a lock or a layout, and before any limit for a hang begins.
+//! A guest's request waits here before it enters its volume, and so before any limit for a hang begins.
 //!
 //! Volumes on the same disks share their queues. So a request has only one place, and a disk that hangs takes no place from a
 //! volume that does not use it.
@@ -66,11 +66,9 @@ impl Queues {
         }
     }
 
-    /// Whether writes of this volume are waiting.
-    pub fn has_writes_of(&self, volume: Uuid) -> bool {
-        self.by_work[Work::Write as usize]
-            .lock()
-            .has_waiting_of(volume)
+    /// Whether any write is waiting.
+    pub fn has_waiting_writes(&self) -> bool {
+        self.by_work[Work::Write as usize].lock().has_waiting()
     }
 
     #[inline]

@@ -78,8 +78,13 @@ impl Disks {
 
     /// Makes the disks of a machine hard disks.
     pub fn make_hard(&self, machine: usize) {
+        self.set_rate(machine, HARD_DISK_RATE);
+    }
+
+    /// The same with another rate.
+    pub fn set_rate(&self, machine: usize, bytes_per_second: u64) {
         for name in self.names_in(machine) {
-            self.files.set_rate(&name, HARD_DISK_RATE);
+            self.files.set_rate(&name, bytes_per_second);
         }
     }
 

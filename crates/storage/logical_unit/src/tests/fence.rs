@@ -78,6 +78,7 @@ fn the_writes_that_wait_for_a_busy_disk_are_withdrawn() {
     run(async {
         let world = World::new().await;
         let (a, b) = cluster(&world).await;
+        world.pool.volume("v0").unwrap().mirror().make_durable(true);
         world.device.writes.close();
         let writes =
             (0..36).map(|block| block::join::boxed(b.send(write(8 * block, 1), &[0xbb; 512])));

@@ -61,14 +61,8 @@ impl State {
         (self.load as f64) < self.window
     }
 
-    fn has_waiting(&self) -> bool {
+    pub(super) fn has_waiting(&self) -> bool {
         self.turns.iter().any(|it| !it.is_empty())
-    }
-
-    pub(super) fn has_waiting_of(&self, volume: Uuid) -> bool {
-        self.lanes
-            .get(&volume)
-            .is_some_and(|it| !it.waiting.is_empty())
     }
 
     /// Returns the key of the new request, and whether it has started.
@@ -85,8 +79,7 @@ impl State {
             started: None,
             waker: None,
         });
-        let starts = self.has_room()
-            || cost <= TURN && self.volumes < FEW_VOLUMES && !self.lanes.contains_key(&volume);
+        let starts = self.has_room() || self.lets_pass(key) && !self.lanes.contains_key(&volume);
         if starts {
             self.start(key, now);
         } else {
@@ -163,7 +156,7 @@ impl State {
         match started {
             Some(started) => {
                 if let Some(target) = target {
-                    self.adapt(cost as f64, now.saturating_sub(started), target);
+                    self.adapt(cost as f64, started, now, target);
                 }
                 (self.load, self.progress) = (self.load - cost, now);
             }
@@ -174,27 +167,45 @@ impl State {
             lane.started -= 1;
             self.volumes -= usize::from(lane.started == 0);
         }
+        let next = lane.waiting.front().copied().filter(|_| lane.started == 0);
         if lane.started == 0 && lane.waiting.is_empty() {
             self.lanes.remove(&volume);
         }
         let mut wakers = Vec::new();
+        // A request that has overtaken others shows that those may not be at the disks.
+        if let Some(next) = next.filter(|it| !self.has_room() && self.lets_pass(*it))
+            && self
+                .requests
+                .iter()
+                .any(|(_, it)| it.started.is_some() && it.started <= started)
+        {
+            self.stop_waiting(next, volume);
+            wakers.extend(self.start(next, now));
+        }
         while self.has_room() && self.has_waiting() {
             self.give_turn(now, &mut wakers);
         }
         wakers
     }
 
-    /// A whole window of slow requests halves it. While it holds requests back, fast ones double it, and others add one.
-    fn adapt(&mut self, cost: f64, took: Duration, target: Duration) {
-        if took > target {
+    /// A whole window of slow requests halves it. While it holds requests back, one of other requests adds one. It doubles only
+    /// if all requests are fast, because a read of a hole is fast on any disk.
+    fn adapt(&mut self, cost: f64, started: Duration, now: Duration, target: Duration) {
+        if now > started + target {
             self.window = (self.window - cost / 2.0).max(LEAST_WINDOW);
         } else if self.has_waiting() {
-            self.window += if took < target / 8 {
-                cost
-            } else {
-                cost / self.window
-            };
+            let others = self.requests.iter().filter_map(|(_, it)| it.started);
+            let are_fast = [started]
+                .into_iter()
+                .chain(others)
+                .all(|it| now < it + target / 8);
+            self.window += if are_fast { cost } else { cost / self.window };
         }
+    }
+
+    /// Whether the only request of a volume may start beyond the window.
+    fn lets_pass(&self, key: usize) -> bool {
+        self.requests[key].cost <= TURN && self.volumes < FEW_VOLUMES
     }
 
     fn give_turn(&mut self, now: Duration, wakers: &mut Vec<Waker>) {

@@ -84,6 +84,23 @@ fn a_fast_disk_gets_all_requests_after_a_few_round_trips() {
 fn a_volume_that_waits_for_something_else_delays_no_other() {
     let times = load(&[128, 1], 500 * MS, |volume, _| [3000 * MS, MS][volume]);
     assert!(times[1].iter().all(|it| *it < 2 * MS));
+    let times = load(&[128, 4, 1], 500 * MS, |volume, _| {
+        [3000 * MS, MS, MS][volume]
+    });
+    assert!(times[1].iter().all(|it| *it < 5 * MS));
+}
+
+#[test]
+fn requests_that_need_no_disk_do_not_flood_it() {
+    let busy_until = Cell::new(Duration::ZERO);
+    load(&[128, 128, 128, 8], 5000 * MS, |volume, now| {
+        if volume == 3 {
+            return MS;
+        }
+        busy_until.set(busy_until.get().max(now) + 8 * MS);
+        assert!(busy_until.get() - now < 1000 * MS);
+        busy_until.get() - now
+    });
 }
 
 #[test]

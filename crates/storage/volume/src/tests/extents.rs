@@ -260,7 +260,10 @@ fn a_limit_that_covers_the_working_set_ends_the_log_writes_and_bounds_a_crash() 
             crashed
         });
         lab.world.run(async {
-            let unsettled = lab.volume(false).await.1.mirror().unsettled_bytes();
+            lab.reports.active_budget.set_limit(limit);
+            let (_devices, volume) = lab.volume(false).await;
+            let unsettled = volume.mirror().unsettled_bytes();
+            assert!(lab.reports.active_budget.used_bytes() >= unsettled);
             assert!((24 * GIB..=limit).contains(&unsettled), "{unsettled}");
         });
     }

@@ -332,7 +332,7 @@ impl Scene {
 }
 
 /// Steps 2 to 4 of `start.md`, without the pool address.
-fn pool(context: &Context, name: &str) -> Result<Lab> {
+pub fn pool(context: &Context, name: &str) -> Result<Lab> {
     let disks = Arc::new(Disks::mount(&context.folder("disks")?)?);
     let mut lab = Lab::switched_off(context, name)?;
     (lab.has_nvme, lab.disks) = (true, Some(Arc::clone(&disks)));

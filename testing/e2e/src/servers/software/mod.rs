@@ -8,6 +8,7 @@ mod hold;
 mod lab;
 pub mod node;
 pub mod ocfs2;
+pub mod overload;
 mod pacemaker;
 mod pgbench;
 pub mod postgres;

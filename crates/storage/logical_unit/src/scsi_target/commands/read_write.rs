@@ -199,13 +199,18 @@ pub(crate) async fn write_from<D: BlockDevice>(
     while !data.is_empty() {
         let part = data.split_to(data.len().min(CHUNK_BYTES));
         let length = part.len() as u64;
-        let _place = admitted.wait_for_disks(Work::Write, offset, length).await?;
+        // The time of a write to the page cache says nothing about the disks.
+        let place = match wanted.is_durable() || !unit.volume.answers_now() {
+            true => admitted.wait_for_disks(Work::Write, offset, length).await?,
+            false => None,
+        };
         let is_refused = admitted.is_refused();
         let result = admitted
             .io(unit
                 .volume
                 .write_as(offset, part, Writer::Guest(&is_refused), wanted))
             .await;
+        drop(place);
         match result {
             Ok(written) => least = least.min(written),
             Err(error) => return Err(Box::pin(failed_write(admitted, error, lba)).await),

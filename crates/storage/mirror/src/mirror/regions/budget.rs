@@ -1,7 +1,7 @@
 //! The limit for the active extents of all volumes of a pool, which bounds the work after a crash.
 //!
 //! A volume leaves a quarter of what it holds unused, up to 2 GiB. So a volume whose disk hangs cannot take the room of the
-//! others, and no write waits for another volume. The sweep makes room before a volume has to wait.
+//! others. The sweep makes room before a volume has to wait.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -63,7 +63,8 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         };
         tracker.wants_room.store(false, Ordering::SeqCst);
-        let has_queued_writes = self.queues().is_some_and(|it| it.has_writes_of(self.uuid));
+        // The volume may only seem idle, and the disks have no time to spare.
+        let has_queued_writes = self.queues().is_some_and(|it| it.has_waiting_writes());
         let (chosen, is_awaited) =
             tracker
                 .image

@@ -173,11 +173,24 @@ impl Active {
             .unwrap_or(Extent::around(offset_bytes, self.geometry.region_shift))
     }
 
-    /// Whether the budget is larger than the list, and has room for another whole region.
-    fn has_room_for_region(&self) -> bool {
+    fn is_budget_large(&self) -> bool {
         self.share
             .exceeds_list(self.extent_shift.map_or(EXTENT_BYTES, |it| 1 << it))
-            && self.share.is_ample(self.geometry.region_bytes())
+    }
+
+    /// Whether the budget is larger than the list, and has room for another whole region.
+    fn has_room_for_region(&self) -> bool {
+        self.is_budget_large() && self.share.is_ample(self.geometry.region_bytes())
+    }
+
+    /// Charges a large budget for the regions that were adopted before it was known, after a crash or a grow.
+    pub(super) fn charge_regions(&mut self) {
+        if self.is_budget_large() {
+            for (extent, entry) in self.entries.iter_mut().filter(|it| it.1.held_bytes == 0) {
+                entry.held_bytes = extent.length_bytes();
+                self.share.take(entry.held_bytes);
+            }
+        }
     }
 
     /// The extent that a write of this byte should use.

@@ -233,6 +233,7 @@ impl<D> Image<D> {
     /// write.
     pub(super) fn follow(&mut self, record: &VolumeRecord, budget: &Arc<ActiveBudget>) {
         self.active.share.move_to(budget);
+        self.active.charge_regions();
         if self.follow_overflow(record) {
             self.store_missed();
         }
