@@ -9,7 +9,7 @@ pub enum Part {
     Raid,
     /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
     Floor,
-    /// Writes that are scattered over 200 GiB on two servers, compared with the same program, and a mix with reads during a resync
+    /// Scattered writes on two servers, compared with the same program, and a mix with reads during a resync
     Database,
     /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
     Cached,

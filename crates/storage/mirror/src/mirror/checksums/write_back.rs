@@ -361,7 +361,7 @@ impl<D: BlockDevice> Mirror<D> {
             .await
     }
 
-    /// Waits until the disks have room for the next of these reads or writes. Many volumes store their checksums at the same time.
+    /// Waits until the disks have room for the next of these reads or writes. Many volumes store checksums at once.
     async fn place_for_pages(&self, count: usize) -> Result<Option<Place>, SyncError> {
         take_place(
             || self.queues(),
