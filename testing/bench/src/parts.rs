@@ -9,8 +9,6 @@ pub enum Part {
     Raid,
     /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
     Floor,
-    /// Scattered writes on two servers, compared with the same program, and a mix with reads during a resync
-    Database,
     /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
     Cached,
     /// The same with direct I/O on a disk
@@ -29,6 +27,8 @@ pub enum Part {
     Memory,
     /// Two servers and a witness, compared with a single server. Requires root
     Servers,
+    /// Scattered writes on two servers, compared with a minimal C program, and a mix with reads during a resync
+    Database,
     /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
     Snapshots,
     /// Thin volumes, compared with thick ones, with SPDK (--spdk) and with qcow2
