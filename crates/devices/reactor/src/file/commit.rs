@@ -1,7 +1,8 @@
 //! The commit queue of a device, which all its durable writes pass.
 //!
 //! The writes that arrive in one turn of a reactor are a batch. They are submitted together, and one flush begins when the last
-//! of them has ended. Batches that end during a flush share the next one. A disk with FUA needs neither batches nor flushes.
+//! of them has ended. Batches that end during a flush share the next one. A disk with FUA and a file in memory need neither
+//! batches nor flushes.
 //!
 //! No task leads a batch, so any of its writes may be dropped at any time. Decision 11 has the reasons.
 
@@ -122,22 +123,34 @@ pub(super) async fn write(
     check_range(device, offset_bytes, data.len() as u64)?;
     let core = core()?;
     let data = aligned(device, data);
-    // A ring would hand a write to memory to a thread of its own.
-    let takes_thread = device.in_memory || device.takes_thread(&core, Work::Transfer);
+    if device.in_memory {
+        // A mirror sends to its peer first.
+        yield_now().await;
+        write_all(
+            &*device.file.borrow()?,
+            device.pieces(),
+            offset_bytes,
+            &data,
+        )?;
+        return Ok(Written::durable_if(!device.flush.has_failed()));
+    }
+    let takes_thread = device.takes_thread(&core, Work::Transfer);
     if device.uses_fua && !takes_thread {
         return with_fua(device, offset_bytes, data).await;
     }
     let batch = device.commits.join(&device.flush, data.len()).await;
     let end = batch.end.clone();
-    if takes_thread {
+    // The write that ends last keeps the batch until it has flushed, so that the others wake up only once.
+    let _kept = if takes_thread {
         device
             .file
             .watch(in_thread(device, offset_bytes, data, batch))
             .await?;
+        None
     } else {
         device.write(offset_bytes, data).await?;
-        drop(batch);
-    }
+        Arc::into_inner(batch).inspect(Batch::note_end)
+    };
     let flush = |turn| device.file.watch(datasync(device, turn));
     let flushed = device.flush.run_from(end.wait().await, flush).await;
     // The caller's flush reports a failure.
@@ -186,12 +199,11 @@ async fn in_thread(
         }
         Ok(())
     };
-    // A file in memory takes one write at a time. A disk is faster with several.
-    let done = match device.in_memory {
-        true => device.writer_thread.run(work)?.await,
-        false => device.threads.run_if_wanted(work).await,
-    };
-    done.map_err(interrupted)?
+    device
+        .threads
+        .run_if_wanted(work)
+        .await
+        .map_err(interrupted)?
 }
 
 #[cfg(test)]
@@ -228,7 +240,11 @@ mod tests {
                 let before = device.flush.next_number();
                 let written = join_all((0..count).map(|block| boxed(put(&device, block)))).await;
                 assert!(written.iter().all(|it| it.is_durable()));
-                assert_eq!(device.flush.next_number() - before, 1, "{count} writes");
+                assert_eq!(
+                    device.flush.next_number() - before,
+                    u64::from(!device.in_memory),
+                    "{count} writes"
+                );
             }
         });
     }
@@ -243,6 +259,26 @@ mod tests {
             assert_eq!(second.await, Written::Durable);
             assert_eq!(device.abandoned(), 0);
         });
+    }
+
+    #[test]
+    fn a_write_that_is_dropped_while_it_flushes_does_not_hold_up_its_batch() {
+        for dropped in 0..2 {
+            with_files(|mut device| async move {
+                device.in_memory = false;
+                let running = device.flush.begin_now().unwrap();
+                let mut writes = vec![boxed(put(&device, 0)), boxed(put(&device, 1))];
+                let both = join_all(writes.iter_mut());
+                assert!(
+                    crate::clock()
+                        .at_most(std::time::Duration::from_millis(50), both)
+                        .await
+                        .is_none()
+                );
+                drop((writes.remove(dropped), running));
+                assert_eq!(writes.remove(0).await, Written::Durable);
+            });
+        }
     }
 
     #[test]

@@ -141,7 +141,7 @@ pub struct FileDevice {
     never_block: AtomicBool,
     /// Its own, so that a device that hangs keeps no thread from others.
     threads: Pool,
-    /// For writes into the page cache that could wait, when no reactor may, and for durable writes to memory.
+    /// For writes into the page cache that could wait, when no reactor may.
     writer_thread: WriterThread,
     /// Ways of zeroing that the file system refused; not tried again.
     no_punch: AtomicBool,
