@@ -367,3 +367,42 @@ fn a_repeated_log_write_leaves_the_newest_missed_list_alone() {
         assert_ne!(written.try_recv().unwrap(), written.try_recv().unwrap());
     });
 }
+
+#[test]
+fn a_new_extent_rewrites_one_page_of_each_copy_of_the_list() {
+    let lab = large(TIB, false);
+    let (landed, offsets) = (count(&lab), scattered(5, 40, TIB));
+    let active = lab.world.run(async {
+        let (_devices, volume) = lab.volume(true).await;
+        fill(&volume, 0, 4096, 1).await;
+        let before = landed.bytes.load(Relaxed);
+        for at in &offsets {
+            fill(&volume, *at, 4096, 1).await;
+        }
+        assert_eq!(landed.bytes.load(Relaxed) - before, 40 * 3 * 4096);
+        volume.mirror().active()
+    });
+    let lab = lab.after(Stop::PowerCut, 1);
+    assert_eq!(
+        lab.world
+            .run(async { lab.volume(false).await.1.mirror().active() }),
+        active
+    );
+}
+
+#[test]
+fn extents_that_are_logged_ahead_keep_to_the_budget_and_save_their_writes_the_wait() {
+    let lab = large(TIB, false);
+    let (landed, offsets) = (count(&lab), scattered(6, 100, TIB));
+    lab.reports.active_budget.set_limit(64 * MIB);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(true).await;
+        volume.mirror().log_ahead(&offsets).await;
+        assert!(active_bytes(&volume) <= 64 * MIB);
+        let before = landed.log_writes.load(Relaxed);
+        write_all(&volume, &offsets[..8]).await;
+        assert_eq!(landed.log_writes.load(Relaxed), before);
+        volume.mirror().close_clean().await.unwrap();
+        assert_eq!(active_bytes(&volume), 0);
+    });
+}

@@ -25,6 +25,8 @@ pub const ACTIVE_SECTORS: usize = 16;
 pub const SECTOR_EXTENTS: usize = (OFFSET_CRC32C - HEADER_BYTES) / 4;
 /// Length of one copy of the active list in bytes.
 pub const ACTIVE_LIST_BYTES: usize = ACTIVE_SECTORS * SECTOR_BYTES;
+/// The pages of one copy. A write has whole pages, because most disks would have to read the rest of one.
+pub const ACTIVE_PAGES: usize = ACTIVE_LIST_BYTES / PAGE_BYTES;
 /// Length of one copy of the missed list in bytes.
 pub const MISSED_LIST_BYTES: usize = 3 * PAGE_BYTES;
 /// First byte of the lists in a plex's log extent.
@@ -51,6 +53,11 @@ pub type Listed = [Vec<u32>; ACTIVE_SECTORS];
 /// The sector that lists an extent.
 pub fn sector_of(extent: u32) -> usize {
     crc32c::crc32c(&extent.to_le_bytes()) as usize % ACTIVE_SECTORS
+}
+
+/// The page that lists an extent.
+pub(super) fn page_of(extent: u32) -> usize {
+    sector_of(extent) * SECTOR_BYTES / PAGE_BYTES
 }
 
 /// Where a copy of the active list is in the log extent.

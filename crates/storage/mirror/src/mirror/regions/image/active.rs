@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use super::{Image, Page, State};
 use crate::mirror::checksums::probes::{Rule, keeps};
 use crate::regions::budget::{LogWaits, Share};
-use crate::regions::lists::{EXTENT_SHIFTS, Listed, sector_of};
+use crate::regions::lists::{ACTIVE_PAGES, EXTENT_SHIFTS, Listed, page_of, sector_of};
 use crate::regions::{Geometry, Ranges, Regions};
 
 /// The default size of an extent in bytes.
@@ -23,19 +23,15 @@ pub const EXTENT_BYTES: u64 = 4 << 20;
 const SECTOR_TIGHT: usize = 88;
 /// With this many, writes wait. The rest of the sector is for writes that cannot, and for merging logs.
 const SECTOR_FULL: usize = 104;
-/// A writer counts as sequential behind this many extents that are written throughout.
-const SEQUENTIAL_EXTENTS: u64 = 4;
-/// The most extents that are marked ahead of it.
-const MOST_AHEAD: u64 = 64;
 /// How long a busy volume keeps an extent that is not written.
 const GREATEST_AGE: Duration = Duration::from_secs(60);
 
 /// An aligned range within one region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::mirror::regions) struct Extent {
-    start: u64,
+    pub(super) start: u64,
     /// The binary logarithm of its length.
-    shift: u8,
+    pub(super) shift: u8,
 }
 
 impl Extent {
@@ -109,8 +105,8 @@ pub(super) struct Active {
     pub(super) whole: Page,
     /// The other extents.
     pub(super) listed: Listed,
-    /// The sequence number of the last change of `listed`.
-    pub(super) listed_sequence: u64,
+    /// The sequence number of the last change in each page of `listed`.
+    pub(super) listed_sequences: [u64; ACTIVE_PAGES],
     /// Counts the beginnings and ends of writes.
     pub(super) uses: u64,
     /// `uses` at the last sweep.
@@ -138,7 +134,7 @@ impl Active {
                 sequence,
             },
             listed: Listed::default(),
-            listed_sequence: sequence,
+            listed_sequences: [sequence; ACTIVE_PAGES],
             uses: 0,
             swept_uses: 0,
             wanted_bytes: 0,
@@ -212,7 +208,7 @@ impl Active {
     }
 
     /// The extent that a write of this byte uses now.
-    fn extent_at(&self, offset_bytes: u64) -> Extent {
+    pub(super) fn extent_at(&self, offset_bytes: u64) -> Extent {
         let extent = self.wanted_at(offset_bytes);
         match self.entries.contains_key(&extent)
             || self.neighbours(extent) < self.share.sector_extents()
@@ -230,6 +226,15 @@ impl Active {
             true => extent.length_bytes(),
             false => 0,
         }
+    }
+
+    /// Whether the list and the budget have room for an extent that no write needs yet.
+    pub(super) fn has_room_ahead(&self, extent: Extent) -> bool {
+        let bytes = self.cost_of(extent);
+        extent.start < self.geometry.end_bytes()
+            && bytes > 0
+            && self.neighbours(extent) < SECTOR_FULL
+            && self.share.allows(bytes)
     }
 
     /// Whether a write needs extents for which there is no room. If so, it notes that for the sweep.
@@ -267,16 +272,6 @@ impl Active {
         let entries = self.entries.range(Extent::all_in(bytes));
         entries.flat_map(|(extent, entry)| extent.ranges_of(entry.written))
     }
-
-    /// How many extents just before this one are written throughout.
-    fn run_before(&self, extent: Extent) -> u64 {
-        let is_written = |back: &u64| {
-            let start = extent.start.checked_sub(back << extent.shift);
-            let entry = start.and_then(|start| self.entries.get(&Extent { start, ..extent }));
-            entry.is_some_and(|entry| entry.written == u64::MAX)
-        };
-        (1..=MOST_AHEAD).take_while(is_written).count() as u64
-    }
 }
 
 impl<D> Image<D> {
@@ -285,7 +280,7 @@ impl<D> Image<D> {
         let (region, active) = (self.active.region_of(extent), &mut self.active);
         if let Some(number) = active.number_of(extent) {
             active.listed[sector_of(number)].push(number);
-            active.listed_sequence = entry.sequence;
+            active.listed_sequences[page_of(number)] = entry.sequence;
         } else {
             active.whole.set.set(region);
             active.whole.sequence = entry.sequence;
@@ -308,7 +303,7 @@ impl<D> Image<D> {
             active.share.give_back(entry.held_bytes);
             if let Some(number) = active.number_of(*extent) {
                 active.listed[sector_of(number)].retain(|it| *it != number);
-                active.listed_sequence = sequence;
+                active.listed_sequences[page_of(number)] = sequence;
             } else {
                 active.whole.set.clear(region);
                 active.whole.sequence = sequence;
@@ -376,7 +371,7 @@ impl<D> Image<D> {
 
     /// Makes an extent active, and its region stale in the plexes that miss writes. Returns the change that must be durable
     /// before it is written.
-    fn activate(&mut self, extent: Extent) -> u64 {
+    pub(super) fn activate(&mut self, extent: Extent) -> u64 {
         let (region, next) = (self.active.region_of(extent), self.sequence + 1);
         let known = self.active.entries.get(&extent).map(|entry| entry.sequence);
         if known.is_none() {
@@ -398,31 +393,6 @@ impl<D> Image<D> {
         }
         self.sequence = self.sequence.max(needed);
         needed
-    }
-
-    /// Lets the log write for a new extent cover as much again as a sequential writer has written before it.
-    fn mark_ahead(&mut self, mut extent: Extent) {
-        let bytes = self.active.cost_of(extent);
-        let run = if bytes > 0 {
-            self.active.run_before(extent)
-        } else {
-            0
-        };
-        if run < SEQUENTIAL_EXTENTS {
-            return;
-        }
-        for _ in 0..run {
-            extent.start += bytes;
-            let active = &self.active;
-            if extent.start >= active.geometry.end_bytes()
-                || active.extent_at(extent.start) != extent
-                || active.neighbours(extent) >= SECTOR_FULL
-                || !active.share.allows(bytes)
-            {
-                return;
-            }
-            self.activate(extent);
-        }
     }
 }
 

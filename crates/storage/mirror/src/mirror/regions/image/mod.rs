@@ -4,6 +4,7 @@
 //! [checks its rules](check) after each of them.
 
 mod active;
+mod ahead;
 #[cfg(any(test, feature = "simulation"))]
 mod check;
 mod crossed;
@@ -216,7 +217,7 @@ impl<D> Image<D> {
         let sequence = self.step();
         self.dirty.sequence = sequence;
         self.active.whole.sequence = sequence;
-        self.active.listed_sequence = sequence;
+        self.active.listed_sequences.fill(sequence);
         for member in &mut self.members {
             member.stale.sequence = sequence;
         }

@@ -194,7 +194,11 @@ impl<D: BlockDevice> Image<D> {
             ));
             newest.missed = Some(copy);
         }
-        if writes_missed || active.listed_sequence > durable {
+        // Each sector names the missed list that it relies on.
+        let has_changed = |sequence: &u64| writes_missed || *sequence > durable;
+        if let Some(first) = active.listed_sequences.iter().position(has_changed)
+            && let Some(last) = active.listed_sequences.iter().rposition(has_changed)
+        {
             let list = encode_active(
                 volume,
                 self.sequence,
@@ -203,7 +207,14 @@ impl<D: BlockDevice> Image<D> {
                 &active.listed,
             );
             newest.active = Some(self.sequence);
-            steps[step_of_list].extend([0, 1].map(|copy| (active_offset(copy), list.clone())));
+            let changed = first * PAGE_BYTES..(last + 1) * PAGE_BYTES;
+            let write_of = |copy| {
+                (
+                    active_offset(copy) + changed.start as u64,
+                    list.slice(changed.clone()),
+                )
+            };
+            steps[step_of_list].extend([0, 1].map(write_of));
         }
         steps
     }
