@@ -352,11 +352,9 @@ impl<D: BlockDevice> Device<D> {
         let mut all = first.queues.lock();
         all.retain(|_, it| Arc::strong_count(it) > 1);
         let queues = all.entry(devices.iter().map(|it| it.uuid).collect());
-        Some(
-            queues
-                .or_insert_with(|| Arc::new(Queues::new(first.clock.clone())))
-                .clone(),
-        )
+        let are_cached = devices.iter().all(|it| it.answers_now());
+        let new = || Arc::new(Queues::new(first.clock.clone(), are_cached));
+        Some(queues.or_insert_with(new).clone())
     }
 
     /// The clock of its pool.

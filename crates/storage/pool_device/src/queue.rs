@@ -54,16 +54,23 @@ pub fn cost_of(length_bytes: u64) -> u64 {
 /// The queues of one set of disks.
 pub struct Queues {
     clock: Clock,
+    are_cached: bool,
     by_work: [Mutex<State>; 4],
 }
 
 impl Queues {
     /// Empty queues.
-    pub fn new(clock: Clock) -> Self {
+    pub fn new(clock: Clock, are_cached: bool) -> Self {
         Self {
             clock,
+            are_cached,
             by_work: Default::default(),
         }
+    }
+
+    /// Whether all its disks have a page cache.
+    pub fn are_cached(&self) -> bool {
+        self.are_cached
     }
 
     /// Whether any write is waiting.

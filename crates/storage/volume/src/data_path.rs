@@ -36,6 +36,15 @@ impl<D: BlockDevice> Volume<D> {
         )
     }
 
+    /// Whether all disks that have this byte are written through the page cache.
+    pub fn is_cached_at(&self, offset_bytes: u64) -> bool {
+        self.answers_now()
+            && self
+                .thin()
+                .queues_at(offset_bytes, Work::Write)
+                .is_some_and(|it| it.are_cached())
+    }
+
     /// Fills all of `buf` from `offset_bytes`.
     pub async fn read(&self, offset_bytes: u64, mut buf: BytesMut) -> Read {
         if self.read_now(offset_bytes, &mut buf) {

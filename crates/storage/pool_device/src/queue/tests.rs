@@ -31,7 +31,7 @@ fn load(
         SimWorld::seeded(1),
         RefCell::new(vec![Vec::new(); depths.len()]),
     );
-    let (clock, queues) = (world.clock(), Arc::new(Queues::new(world.clock())));
+    let (clock, queues) = (world.clock(), Arc::new(Queues::new(world.clock(), false)));
     let end = clock.now() + time;
     let guest = async |volume: usize| {
         while clock.now() < end {

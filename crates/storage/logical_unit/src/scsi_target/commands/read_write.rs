@@ -200,7 +200,7 @@ pub(crate) async fn write_from<D: BlockDevice>(
         let part = data.split_to(data.len().min(CHUNK_BYTES));
         let length = part.len() as u64;
         // The time of a write to the page cache says nothing about the disks.
-        let place = match wanted.is_durable() || !unit.volume.answers_now() {
+        let place = match wanted.is_durable() || !unit.volume.is_cached_at(offset) {
             true => admitted.wait_for_disks(Work::Write, offset, length).await?,
             false => None,
         };

@@ -93,7 +93,8 @@ fn lease_holds(load: Load) -> bool {
             })
             .await;
             println!("{load:?}: the slowest request took {:?}", slowest.get());
-            assert!(!site.story().contains("detached"), "{}", site.story());
+            let is_detach = |event: &PoolEvent| matches!(event, PoolEvent::PlexDetached { .. });
+            assert!(!head.events.any(is_detach), "{}", site.story());
             true
         };
         let lapsed = async {
