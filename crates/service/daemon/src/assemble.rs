@@ -51,6 +51,9 @@ pub fn all(
         );
         let is_shared = files.membership.pool.is_some();
         on_reactor(control, move || async move {
+            if let Some(bytes) = portals::usable_memory_bytes() {
+                volume_manager::pool::block_checksums::set_server_memory(&pool, bytes).await;
+            }
             let given = target_name::without_comment(&pool, given, is_shared).await?;
             let name = target_name::choose(&pool, given, &log).await;
             let record = match Record::load(&pool).await {

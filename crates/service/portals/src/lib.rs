@@ -49,6 +49,7 @@ use iscsi_portal::{connection, heads};
 use leased::Incoming;
 use links::tunnel::Protocol;
 use logical_unit::{Ask, Target};
+pub use memory::usable_memory_bytes;
 pub use nvme_portal::{NvmeConfig, NvmePortal};
 use parking_lot::Mutex;
 use pending_logins::{PendingLogins, Place};

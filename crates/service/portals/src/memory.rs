@@ -38,13 +38,7 @@ pub(crate) struct FullBuffers {
 impl SessionMemory {
     /// The budget is half of the memory that this process may use.
     pub(crate) fn of_this_process() -> Arc<Self> {
-        let limits = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
-        let least = limits
-            .into_iter()
-            .flatten()
-            .chain(system_limit_bytes(Path::new("/")))
-            .min();
-        Self::new(least.unwrap_or(u64::MAX) / 2)
+        Self::new(usable_memory_bytes().unwrap_or(u64::MAX) / 2)
     }
 
     fn new(bytes: u64) -> Arc<Self> {
@@ -75,6 +69,16 @@ impl Drop for FullBuffers {
     fn drop(&mut self) {
         self.memory.free_bytes.fetch_add(self.bytes, Relaxed);
     }
+}
+
+/// The memory that this process may use, if that is known.
+pub fn usable_memory_bytes() -> Option<u64> {
+    let limits = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
+    limits
+        .into_iter()
+        .flatten()
+        .chain(system_limit_bytes(Path::new("/")))
+        .min()
 }
 
 /// The server's RAM, or a lower limit of this process's control group or of one above it.

@@ -63,6 +63,17 @@ impl Metrics {
             ),
             limit.map(|it| (NO_LABELS, it)),
         )?;
+        let log_waits = |it: &Volume| Some(f64::from(it.log_wait_percent?) / 100.0);
+        families.gauge(
+            name(
+                "volume_log_wait_ratio",
+                "The share of the latest writes that have waited for the volume's log.",
+            ),
+            self.facts
+                .volumes
+                .iter()
+                .filter_map(|it| Some(([("volume", &*it.name)], log_waits(it)?))),
+        )?;
         let Some(space) = self.facts.pool.as_ref().and_then(|it| it.space.as_ref()) else {
             return Ok(());
         };

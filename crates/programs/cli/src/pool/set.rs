@@ -43,7 +43,8 @@ pub struct SetArgs {
     /// Which new volumes get checksums. Existing volumes do not change. A new pool has 'mirrored'
     #[arg(long, value_name = "WHICH", group = "settings")]
     pub checksums: Option<ChecksumsDefault>,
-    /// The memory for cached checksums: 256K to 64G. Each MiB covers about 1 GiB of data. A new pool has 256M
+    /// The memory for cached checksums: 256K to 64G. Each MiB covers about 1 GiB of data. With 0, the default, it
+    /// follows the server's memory
     #[arg(long, value_name = "SIZE", group = "settings", value_parser = api::size::parse_size)]
     pub checksum_cache: Option<u64>,
     /// How often the volumes without a schedule of their own are verified and repaired. A new pool has 30d

@@ -29,12 +29,36 @@ fn with_checksums(daemon: &Daemon) -> Vec<String> {
         .collect()
 }
 
+fn cache_bytes(daemon: &Daemon) -> u64 {
+    run(daemon, "pool show")["checksums"]["cache_bytes"]
+        .as_u64()
+        .unwrap()
+}
+
+#[test]
+fn only_a_chosen_size_of_the_cache_is_stored() {
+    let daemon = pool_of_two();
+    let default = cache_bytes(&daemon);
+    for (size, bytes, stored) in [
+        ("256M", 256 << 20, json!(256 << 20)),
+        ("0", default, json!(null)),
+    ] {
+        run(&daemon, &format!("pool set --checksum-cache {size}"));
+        assert_eq!(cache_bytes(&daemon), bytes);
+        assert_eq!(
+            run(&daemon, "pool backup -")["checksum_cache_bytes"],
+            stored
+        );
+    }
+}
+
 #[test]
 fn the_default_applies_to_new_mirrors_and_a_backup_keeps_every_choice() {
     let daemon = pool_of_two();
+    let cache_bytes = cache_bytes(&daemon);
     assert_eq!(
         run(&daemon, "pool show")["checksums"],
-        json!({"default": "mirrored", "withheld": false, "cache_bytes": 256 << 20, "verify_every_s": 30 * 86_400})
+        json!({"default": "mirrored", "withheld": false, "cache_bytes": cache_bytes, "verify_every_s": 30 * 86_400})
     );
     run(&daemon, "volume create single --size 1M");
     run(
@@ -328,4 +352,23 @@ fn replace_beside_damage(is_known: bool) {
     let output = daemon.run(&["device", "replace", old, "d4"]);
     let names_it = String::from_utf8_lossy(&output.stderr).contains("byte 4096 of db");
     assert!(output.status.success() && names_it, "{output:?}");
+}
+
+#[test]
+fn volume_show_advises_a_higher_dirty_limit_while_writes_wait_for_the_log() {
+    let daemon = pool_of_two();
+    run(&daemon, "volume create db --size 200M --copies 2");
+    run(&daemon, "pool set --dirty-limit 64M");
+    run(&daemon, "grant db * rw");
+    let mut guest = connect(&daemon, "guest");
+    guest.clear_unit_attentions(lun(0)).unwrap();
+    wait_until("the advice is shown", || {
+        for lba in (0..50).map(|extent| extent * 8192) {
+            guest
+                .write(lun(0), lba, vec![1; 4096].into(), 512, false)
+                .unwrap();
+        }
+        let shown = String::from_utf8(daemon.run(&["volume", "show", "db"]).stdout).unwrap();
+        shown.contains("% of the latest writes; if that lasts, a higher dirty limit")
+    });
 }

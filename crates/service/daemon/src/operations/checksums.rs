@@ -13,7 +13,7 @@ use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
 use volume_manager::config::{self, ChecksumSettings};
 use volume_manager::pool::{block_checksums, verify_schedule};
-use volume_manager::volume::checksums::{DEFAULT_CACHE_BYTES, MIN_CACHE_BYTES};
+use volume_manager::volume::checksums::MIN_CACHE_BYTES;
 use volume_manager::{Feature, Pool, Volume, VolumeRecord};
 
 use crate::audit::Audit;
@@ -52,9 +52,11 @@ impl ChecksumChanges {
         cache_bytes: Option<u64>,
         verify_every: Option<&str>,
     ) -> Result<Self, Failure> {
-        if cache_bytes.is_some_and(|bytes| !(MIN_CACHE_BYTES..=MAX_CACHE_BYTES).contains(&bytes)) {
+        if cache_bytes.is_some_and(|bytes| {
+            bytes != 0 && !(MIN_CACHE_BYTES..=MAX_CACHE_BYTES).contains(&bytes)
+        }) {
             return Err(Failure::usage(format!(
-                "the cache for checksums must have {} to {}",
+                "the cache for checksums must have {} to {}, or 0 to follow the server's memory",
                 HumanSize(MIN_CACHE_BYTES),
                 HumanSize(MAX_CACHE_BYTES)
             )));
@@ -80,8 +82,10 @@ impl ChecksumChanges {
 
     fn apply(self, settings: &mut ChecksumSettings) {
         settings.default = self.default.map_or(settings.default, Into::into);
-        let cache_bytes = self.cache_bytes.or(settings.cache_bytes);
-        settings.cache_bytes = cache_bytes.filter(|bytes| *bytes != DEFAULT_CACHE_BYTES);
+        settings.cache_bytes = self
+            .cache_bytes
+            .or(settings.cache_bytes)
+            .filter(|bytes| *bytes != 0);
         settings.verify_every_s = self.verify_every_s.unwrap_or(settings.verify_every_s);
         settings.is_chosen = true;
     }
@@ -143,7 +147,9 @@ impl ChecksumOps {
         Ok(PoolChecksums {
             default: settings.default.into(),
             withheld: !self.are_understood(),
-            cache_bytes: settings.cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES),
+            cache_bytes: settings
+                .cache_bytes
+                .unwrap_or(block_checksums::default_cache_bytes(&self.pool)),
             verify_every_s: settings.verify_every_s,
         })
     }

@@ -60,7 +60,7 @@ commands! { $
         /// Which new volumes get checksums.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         checksums: Option<model::ChecksumsDefault>,
-        /// The memory for cached checksums, from 256 KiB to 64 GiB.
+        /// The memory for cached checksums, from 256 KiB to 64 GiB. With 0, it follows the server's memory.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         checksum_cache_bytes: Option<u64>,
         /// How often the volumes without a schedule of their own are verified, such as `30d`, or `never`.

@@ -36,6 +36,7 @@ fn complete() -> Metrics {
     facts.pool.as_mut().unwrap().config_space = Some(Default::default());
     facts.pool.as_mut().unwrap().dirty_limit_bytes = Some(1);
     facts.dirty_bytes = Some(1);
+    facts.volumes[0].log_wait_percent = Some(1);
     let smart = json!({
         "read_at": time, "passed": true, "wear_percent": 1, "spare_percent": 1, "temperature_celsius": -1, "reallocated_sectors": 1,
         "pending_sectors": 1, "media_errors": u64::MAX,

@@ -186,11 +186,7 @@ impl VolumeOps {
     }
 
     /// The caller has the right to change the volume.
-    pub(in crate::operations) fn persist_always(
-        &self,
-        name: &str,
-        operator: &Operator,
-    ) -> Result<(), Failure> {
+    fn persist_always(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
             .run(move || async move { pool.volume_persist_always(&owned).await })?

@@ -12,8 +12,8 @@ use quick_cache::{OptionsBuilder, UnitWeighter};
 
 use super::format::{Link, PAGE_BYTES, Page};
 
-/// The default size of the cache in bytes. It covers 250 GiB of data.
-pub const DEFAULT_CACHE_BYTES: u64 = 256 << 20;
+/// The default sizes of the cache in bytes. The smallest covers 250 GiB of data.
+const DEFAULT_CACHE_BYTES: std::ops::RangeInclusive<u64> = 256 << 20..=8 << 30;
 /// The smallest cache in bytes.
 pub const MIN_CACHE_BYTES: u64 = 256 << 10;
 /// The default limit for changed checksums in bytes.
@@ -52,6 +52,7 @@ pub struct ChecksumMemory {
     pub(super) pages: Cache<Key, Arc<Page>, UnitWeighter, BuildHasherDefault<DefaultHasher>>,
     pub(super) changed_bytes: AtomicUsize,
     changed_limit_bytes: AtomicUsize,
+    server_bytes: AtomicU64,
     writing_leaves: AtomicUsize,
     pub(super) pages_read: AtomicU64,
     tables: AtomicU64,
@@ -86,7 +87,7 @@ impl Drop for Batch<'_> {
 
 impl Default for ChecksumMemory {
     fn default() -> Self {
-        let pages = DEFAULT_CACHE_BYTES / PAGE_BYTES as u64;
+        let pages = DEFAULT_CACHE_BYTES.start() / PAGE_BYTES as u64;
         let mut options = OptionsBuilder::new();
         options
             .shards(8)
@@ -105,6 +106,7 @@ impl Default for ChecksumMemory {
             ),
             changed_bytes: AtomicUsize::new(0),
             changed_limit_bytes: AtomicUsize::new(DEFAULT_CHANGED_BYTES),
+            server_bytes: AtomicU64::new(0),
             writing_leaves: AtomicUsize::new(0),
             pages_read: AtomicU64::new(0),
             tables: AtomicU64::new(0),
@@ -114,6 +116,19 @@ impl Default for ChecksumMemory {
 }
 
 impl ChecksumMemory {
+    /// Notes how much memory the server has.
+    pub fn set_server_memory(&self, bytes: u64) {
+        self.server_bytes.store(bytes, Relaxed);
+    }
+
+    /// The default size of the cache: a 32nd of the server's memory, rounded down to a power of two.
+    pub fn default_cache_bytes(&self) -> u64 {
+        let (least, most) = DEFAULT_CACHE_BYTES.into_inner();
+        1 << (self.server_bytes.load(Relaxed) / 32)
+            .clamp(least, most)
+            .ilog2()
+    }
+
     /// Sets the size of the cache, to at least [`MIN_CACHE_BYTES`].
     pub fn set_cache_bytes(&self, bytes: u64) {
         self.pages
@@ -177,6 +192,20 @@ impl ChecksumMemory {
         Batch {
             memory: self,
             leaves,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_cache_follows_the_memory_within_bounds() {
+        for (memory_gib, cache_mib) in [(0, 256), (15, 256), (16, 512), (62, 1024), (4096, 8192)] {
+            let memory = ChecksumMemory::default();
+            memory.set_server_memory(memory_gib << 30);
+            assert_eq!(memory.default_cache_bytes(), cache_mib << 20);
         }
     }
 }

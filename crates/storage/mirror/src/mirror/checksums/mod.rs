@@ -38,9 +38,7 @@ use smallvec::SmallVec;
 
 pub(in crate::mirror) use format::Sum;
 pub use format::{BLOCK_BYTES, area_bytes, lost_directory_sectors};
-pub use memory::{
-    ChecksumMemory, DEFAULT_CACHE_BYTES, DEFAULT_CHANGED_BYTES, MIN_CACHE_BYTES, MemoryUse,
-};
+pub use memory::{ChecksumMemory, DEFAULT_CHANGED_BYTES, MIN_CACHE_BYTES, MemoryUse};
 pub(in crate::mirror) use table::Table;
 pub use upkeep::format_checksums;
 pub(in crate::mirror) use verify::{Damage, is_rejected};

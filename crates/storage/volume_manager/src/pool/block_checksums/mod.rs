@@ -14,7 +14,7 @@ mod tables;
 use block::BlockDevice;
 use pool_config::{Change, ChecksumSettings, Config};
 use pool_model::PoolEvent;
-use volume::checksums::{DEFAULT_CACHE_BYTES, MemoryUse};
+use volume::checksums::MemoryUse;
 
 use super::create::Purpose;
 use super::{CreateVolume, Feature, Inner, Pool, PoolError};
@@ -90,7 +90,21 @@ pub async fn configure<D: BlockDevice>(
 /// Gives the cache the size that the settings name.
 pub(super) fn apply<D: BlockDevice>(pool: &Pool<D>, settings: ChecksumSettings) {
     let memory = &pool.keeper.reports().checksum_memory;
-    memory.set_cache_bytes(settings.cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES));
+    memory.set_cache_bytes(settings.cache_bytes.unwrap_or(default_cache_bytes(pool)));
+}
+
+/// The size of the cache on this server if the settings name none.
+pub fn default_cache_bytes<D: BlockDevice>(pool: &Pool<D>) -> u64 {
+    pool.keeper.reports().checksum_memory.default_cache_bytes()
+}
+
+/// Lets the default size of the cache follow the memory of this server.
+pub async fn set_server_memory<D: BlockDevice>(pool: &Pool<D>, bytes: u64) {
+    pool.keeper
+        .reports()
+        .checksum_memory
+        .set_server_memory(bytes);
+    apply(pool, settings(pool).await);
 }
 
 /// The memory that the checksums of all volumes use.

@@ -52,14 +52,16 @@ export const setChecksums = (now) => ({
   fields: [
     select("checksums", "New volumes that get checksums", Object.entries(CHECKSUMS_FOR), { value: now.default }),
     text("verify", "Verify all volumes every", { value: now.verify_every_s ? exactTime(now.verify_every_s) : "never", help: "From 1s to 365d, or never." }),
-    text("cache", "Memory for cached checksums", { kind: "size", value: exactSize(now.cache_bytes), help: "Each MiB covers about 1 GiB of data." }),
+    text("cache", "Memory for cached checksums", { kind: "size", optional: true, value: exactSize(now.cache_bytes),
+      help: "Each MiB covers about 1 GiB of data. If you leave it empty, it follows the memory of the server." }),
   ],
   submit: "Save",
-  commands: (form) => [["pool", "set", "--checksums", form.text("checksums"), "--verify-every", form.text("verify"), "--checksum-cache", form.sizeWord("cache")]],
+  commands: (form) => [["pool", "set", "--checksums", form.text("checksums"), "--verify-every", form.text("verify"),
+    ...(form.text("cache") === exactSize(now.cache_bytes) ? [] : ["--checksum-cache", form.sizeWord("cache") || "0"])]],
   run: (form) => done(call("POST /pool/set", {
     checksums: /** @type {Api["ChecksumsDefault"]} */ (form.text("checksums")),
     verify_every: form.text("verify"),
-    checksum_cache_bytes: form.size("cache"),
+    ...(form.text("cache") === exactSize(now.cache_bytes) ? {} : { checksum_cache_bytes: form.size("cache") }),
   })),
 });
 
