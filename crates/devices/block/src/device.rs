@@ -251,6 +251,8 @@ pub trait BlockDevice: Send + Sync + 'static {
 
     /// From now on no operation may make the thread that polls it wait, whatever that costs: other devices are served by
     /// the same thread, and it is the one that notices when this one hangs.
+    ///
+    /// A durable write to a file in memory is an exception. It has no disk to wait for, other than the swap space.
     fn never_block(&self) {}
 
     /// From now on the device runs `check` after every reconnect, before any waiting or new operation. If the check fails, all

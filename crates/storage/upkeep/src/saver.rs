@@ -174,9 +174,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             layer.requests().wake_writers();
             return Ok(Some(Outcome::Saved));
         }
-        let offsets = Vec::from_iter(chunks.iter().map(|it| u64::from(*it) * store.chunk_bytes));
-        let logging = block::join::boxed(self.owner.mirror().log_ahead(&offsets));
-        let outcome = zip(store.save(layer, chunks, open), logging).await.0?;
+        let outcome = store.save(layer, chunks, open).await?;
         if store.piece_count() > pieces && store.single_pieces() > 0 {
             self.owner.mark_changed();
         }

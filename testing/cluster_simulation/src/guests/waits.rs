@@ -19,14 +19,13 @@ const MIB: u64 = 1 << 20;
 /// Background work can only delay a request, so the fastest of these tries has the count.
 const TRIES: u64 = 4;
 /// Each request, and the most that it may wait for. A new extent is logged first, and a slot is filled before its entry.
-const LIMITS: [(&str, u128); 7] = [
+const LIMITS: [(&str, u128); 6] = [
     ("4 KiB", 1),
     ("1 MiB", 1),
     ("a new extent", 2),
     ("a new thin chunk", 2),
     ("an owned thin chunk", 1),
     ("PREEMPT", 1),
-    ("a new extent after a snapshot", 2),
 ];
 
 fn set_delays(site: &Site, flush: Duration, round_trip: Duration) {
@@ -46,7 +45,7 @@ async fn count(request: impl Future<Output = Answer<()>>) -> Result<u128> {
 }
 
 /// The counts of one try, in the order of [`LIMITS`].
-async fn try_all([thick, victim, thin, saved]: &[Client; 4], number: u64) -> Result<[u128; 7]> {
+async fn try_all([thick, victim, thin]: &[Client; 3], number: u64) -> Result<[u128; 6]> {
     let (extent, chunk) = (number * 24 * MIB, number * MIB);
     victim.execute(Request::Register { key: 2 }).await?;
     let preempt = Request::Preempt {
@@ -62,21 +61,18 @@ async fn try_all([thick, victim, thin, saved]: &[Client; 4], number: u64) -> Res
         count(thin.fill(chunk..chunk + 4096, 4)).await?,
         count(thin.fill(chunk..chunk + 4096, 5)).await?,
         count(thick.execute(preempt)).await?,
-        count(saved.fill(extent..extent + 4096, 6)).await?,
     ])
 }
 
 pub async fn durable_waits(world: Rc<World>) -> Result<()> {
     let (site, mut number) = (world.site(), 0);
-    for (name, mib) in [("thick", 400), ("thin", 32), ("saved", 400)] {
+    for (name, mib) in [("thick", 400), ("thin", 32)] {
         let is_thin = name == "thin";
         site.request(
             json!({"op": "volume-create", "name": name, "size_bytes": mib * MIB, "thin": is_thin}),
         )
         .await?;
     }
-    site.request(json!({"op": "snapshot-create", "name": "s", "volumes": ["saved"]}))
-        .await?;
     for (place, server) in site.servers.iter().enumerate() {
         if place > 0 {
             site.request(json!({"op": "head-switch", "head": server.name}))
@@ -96,7 +92,6 @@ pub async fn durable_waits(world: Rc<World>) -> Result<()> {
             Client::start(&world, "winner", "thick", server).await?,
             Client::start(&world, "victim", "thick", server).await?,
             Client::start(&world, "other", "thin", server).await?,
-            Client::start(&world, "fourth", "saved", server).await?,
         ];
         clients[0].execute(Request::Register { key: 1 }).await?;
         // The first write waits for a slab.

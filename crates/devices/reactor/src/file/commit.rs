@@ -268,7 +268,7 @@ mod tests {
                 device.in_memory = false;
                 let running = device.flush.begin_now().unwrap();
                 let mut writes = vec![boxed(put(&device, 0)), boxed(put(&device, 1))];
-                let both = join_all(writes.iter_mut());
+                let both = join_all(writes.iter_mut().map(boxed));
                 assert!(
                     crate::clock()
                         .at_most(std::time::Duration::from_millis(50), both)

@@ -389,20 +389,3 @@ fn a_new_extent_rewrites_one_page_of_each_copy_of_the_list() {
         active
     );
 }
-
-#[test]
-fn extents_that_are_logged_ahead_keep_to_the_budget_and_save_their_writes_the_wait() {
-    let lab = large(TIB, false);
-    let (landed, offsets) = (count(&lab), scattered(6, 100, TIB));
-    lab.reports.active_budget.set_limit(64 * MIB);
-    lab.world.run(async {
-        let (_devices, volume) = lab.volume(true).await;
-        volume.mirror().log_ahead(&offsets).await;
-        assert!(active_bytes(&volume) <= 64 * MIB);
-        let before = landed.log_writes.load(Relaxed);
-        write_all(&volume, &offsets[..8]).await;
-        assert_eq!(landed.log_writes.load(Relaxed), before);
-        volume.mirror().close_clean().await.unwrap();
-        assert_eq!(active_bytes(&volume), 0);
-    });
-}

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::RegionTracker;
 use super::image::{Begun, Turn, Write};
-use crate::mirror::{HANG_LIMIT, Mirror};
+use crate::mirror::HANG_LIMIT;
 use block::BlockDevice;
 use pool_device::error::VolumeError;
 
@@ -130,28 +130,6 @@ impl<D> RegionTracker<D> {
         Writing {
             tracker: self,
             begun: self.image.lock().begin_write(range),
-        }
-    }
-}
-
-impl<D: BlockDevice> Mirror<D> {
-    /// Logs the extents at these offsets, while their writes wait for something else. Each write still checks that its extent is
-    /// durable in the logs, so nothing depends on the outcome.
-    pub async fn log_ahead(&self, offsets: &[u64]) {
-        // Not while a grow writes the logs for another size.
-        let (Some(_changing), Ok(tracked)) = (self.changing.try_lock(), self.tracked()) else {
-            return;
-        };
-        let tracker = tracked.tracker();
-        if self.is_present(tracker)
-            && !self.stays_dirty()
-            && let Some(sequence) = tracker.change(|it| it.expect_writes(offsets))
-        {
-            // This has reported the plexes that failed.
-            let _ = self
-                .logs(tracked.layout(), tracker, 0..0, sequence)
-                .for_keeper()
-                .await;
         }
     }
 }

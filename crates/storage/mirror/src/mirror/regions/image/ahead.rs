@@ -1,4 +1,4 @@
-//! Extents that are logged before a write needs them, so that it does not wait for the log.
+//! Extents that are logged ahead of a sequential writer, so that it does not wait for the log.
 //!
 //! They count as unwritten, and leave the log like any other if no write comes.
 
@@ -37,21 +37,5 @@ impl<D> Image<D> {
             }
             self.activate(extent);
         }
-    }
-
-    /// Makes the extents at these offsets active, where there is room. Returns the change, if any. While a plex is absent it does
-    /// nothing, because that plex would become stale for writes that may never come.
-    pub(in crate::mirror::regions) fn expect_writes(&mut self, offsets: &[u64]) -> Option<u64> {
-        if self.has_absent_plex() {
-            return None;
-        }
-        let mut change = None;
-        for at in offsets {
-            let extent = self.active.extent_at(*at);
-            if !self.active.entries.contains_key(&extent) && self.active.has_room_ahead(extent) {
-                change = Some(self.activate(extent));
-            }
-        }
-        change
     }
 }
