@@ -3,17 +3,19 @@
 //! It uses one place in each extent of the region log. All places were written before, because a file system's holes would slow
 //! the floor too.
 
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 
 use super::floor::Bench;
 use super::pool::{Link, Pool};
 use super::{SPARE_MIB, WRITES_32};
 use crate::load::{self, Subject};
 use crate::plan::Plan;
-use crate::session::Pattern;
+use crate::session::{Pattern, Session};
 use crate::table::{Bar, DETAIL, Row, milliseconds};
 use crate::volumes::create_volume;
 
@@ -38,6 +40,7 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     )?;
     let volume = create_volume(pool.head(), "bench", size_mib, &[])?;
     pool.wait_for_all("volume", "a zeroed volume", |it| it["zeroing"].is_null())?;
+    allocate_copies(&pool, &volume, places)?;
     load::fill_as(&volume, scattered(places, 8192))?;
     wait_for_sweeps(&pool)?;
 
@@ -101,8 +104,14 @@ fn scattered(places: u64, length_bytes: u32) -> Pattern {
     }
 }
 
-/// Waits until the logs are empty, so that storing their checksums disturbs no other run.
+/// Waits until the logs are empty, so that storing their checksums disturbs no other run. Fails if a copy was lost.
 fn wait_for_sweeps(pool: &Pool) -> Result<()> {
+    let volume = pool.head().cli_json(&["volume", "show", "bench"])?;
+    ensure!(
+        volume["health"] == "good",
+        "the volume is degraded: {}",
+        volume["plexes"]
+    );
     pool.wait_for_all("volume", "empty logs", |it| {
         it["log_wait_percent"].is_null()
     })
@@ -158,9 +167,46 @@ fn mix(pool: &mut Pool, volume: &Subject, places: u64, plan: &Plan) -> Result<[R
     ])
 }
 
+/// Allocates the places from `start` on. For a write to a hole, ext4 sets several MiB aside, and can then run out of space.
+fn allocate(file: &File, start: u64, places: u64) -> Result<()> {
+    Ok((0..places).try_for_each(|it| {
+        fallocate(
+            file,
+            FallocateFlags::empty(),
+            start + it * STRIDE_BYTES,
+            8192,
+        )
+    })?)
+}
+
+/// The same in the files of both servers. A marked first block shows where each has the volume.
+fn allocate_copies(pool: &Pool, volume: &Subject, places: u64) -> Result<()> {
+    const MARK: [u8; 4096] = [0xd6; 4096];
+    const WRITE_10: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 8, 0];
+    let mut session = Session::login(volume.portal, &volume.name, volume.lun, 1, WRITES_32)?;
+    session.take_attentions()?;
+    ensure!(
+        session.command(&WRITE_10, &MARK)? == 0,
+        "the first write has failed"
+    );
+    for path in &pool.voters()[..2] {
+        let file = File::options().read(true).write(true).open(path)?;
+        let (mut at, mut block) = (0, [0; 4096]);
+        while block != MARK {
+            at =
+                seek(&file, SeekFrom::Data(at + 4096)).context("finding the volume in its file")?;
+            file.read_exact_at(&mut block, at)?;
+        }
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        allocate(&file, at, places)?;
+    }
+    Ok(())
+}
+
 /// A sparse file in which all places are written.
 fn written_file(path: PathBuf, places: u64) -> Result<PathBuf> {
-    let file = std::fs::File::create_new(&path)?;
+    let file = File::create_new(&path)?;
+    allocate(&file, 0, places)?;
     (0..places).try_for_each(|place| file.write_all_at(&[1; 8192], place * STRIDE_BYTES))?;
     file.sync_all()?;
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
