@@ -1,7 +1,7 @@
 //! Volumes in words.
 
 use api::model::{
-    LayoutName, PersistMode, Plex, Verified, Volume, VolumeHealth, VolumeMap, Writes,
+    LayoutName, PersistMode, Plex, Verified, Volume, VolumeHealth, VolumeMap, VolumeState, Writes,
 };
 use api::size::HumanSize;
 use pool_model::StoreKind;
@@ -233,7 +233,11 @@ pub(super) fn describe(volume: &Volume) -> String {
         rows.retain(|(name, _)| !["Devices", "Keys on"].contains(name));
         return fields(&rows);
     }
-    format!("{}\n\n{}", fields(&rows), plexes(&volume.plexes))
+    format!(
+        "{}\n\n{}",
+        fields(&rows),
+        plexes(&volume.plexes, volume.state)
+    )
 }
 
 fn checksums(volume: &Volume) -> String {
@@ -323,13 +327,16 @@ fn shape(layout: LayoutName, columns: usize, stripe_unit_bytes: Option<u64>) -> 
     }
 }
 
-fn plexes(plexes: &[Plex]) -> String {
+fn plexes(plexes: &[Plex], state: VolumeState) -> String {
     let rows = plexes.iter().map(|plex| {
         let why = plex.reason.as_deref().unwrap_or_default();
         vec![
             plex.plex.to_string(),
             plex.state.to_string(),
-            format!("{}%", plex.synced_percent),
+            match state {
+                VolumeState::Online => format!("{}%", plex.synced_percent),
+                VolumeState::NotServed => "unknown".to_owned(),
+            },
             shape(plex.layout, plex.columns, plex.stripe_unit_bytes),
             names(&plex.devices),
             why.to_owned(),

@@ -71,7 +71,7 @@ function copiesTab(volume) {
           { title: "Devices", cell: (it) => links("devices", it.devices) },
           { title: "State", cell: (it) => [stateOf(it.state), it.reason && h("p", { class: "quiet" }, sentence(it.reason))] },
           { title: "Layout", cell: (it) => it.layout },
-          { title: "Up to date", cell: (it) => (it.state === "detached" ? quiet("not known") : `${it.synced_percent}%`), numeric: true },
+          { title: "Up to date", cell: (it) => (it.state === "detached" || volume.state !== "online" ? quiet("not known") : `${it.synced_percent}%`), numeric: true },
         ],
         actions: (it) => volume.mirrors > 1 && it.state !== "filling" && (actions.goodBeside(volume.plexes, it.uuid) > 0
           ? button("Remove", () => actions.removeCopy(volume, it), "risky")
