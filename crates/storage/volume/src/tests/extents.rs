@@ -371,7 +371,7 @@ fn a_repeated_log_write_leaves_the_newest_missed_list_alone() {
 #[test]
 fn a_new_extent_rewrites_one_page_of_each_copy_of_the_list() {
     let lab = large(TIB, false);
-    let (landed, offsets) = (count(&lab), scattered(5, 40, TIB));
+    let (landed, offsets) = (count(&lab), Vec::from_iter((1..=40).map(|it| it * GIB)));
     let active = lab.world.run(async {
         let (_devices, volume) = lab.volume(true).await;
         fill(&volume, 0, 4096, 1).await;
