@@ -123,7 +123,8 @@ pub(super) async fn write(
     check_range(device, offset_bytes, data.len() as u64)?;
     let core = core()?;
     let data = aligned(device, data);
-    if device.in_memory {
+    // Zeroing holds the file's lock for long.
+    if device.in_memory && !device.is_locked() {
         // A mirror sends to its peer first.
         yield_now().await;
         write_all(
