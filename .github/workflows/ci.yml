@@ -56,13 +56,14 @@ jobs:
       - uses: actions/checkout@v4
       - run: cargo xtask test --search --only ${{ matrix.step }}
 
-  # The gate does not run rustdoc, and does not compile the programs of the simulations and the fuzzer.
+  # The gate runs neither rustdoc nor actionlint, and does not compile the programs of the simulations and the fuzzer.
   lints:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      - run: cargo xtask test --only doc --only clippy
+      - uses: mamba-org/setup-micromamba@v2
+      - run: cargo xtask test --only doc --only clippy --only workflows
 
   dependencies:
     runs-on: ubuntu-latest

@@ -1,4 +1,4 @@
-//! What the project's developers run: `cargo xtask check`, `test`, `generate`, `sim`, `vm`, `fuzz`, `bench` and `package`.
+//! What the project's developers run: `cargo xtask check`, `test`, `generate`, `sim`, `vm`, `fuzz`, `bench`, `package` and `release`.
 
 mod budget;
 mod cargo_test;
@@ -6,6 +6,7 @@ mod demo;
 mod features;
 mod fuzz;
 mod package;
+mod release;
 mod results;
 mod sim;
 mod steps;
@@ -40,6 +41,9 @@ enum Task {
     Vm(Passed),
     /// Make packages for Debian and for Red Hat's relatives
     Package(package::Arguments),
+    /// Run a step of the workflow that publishes a tag
+    #[command(subcommand)]
+    Release(release::Step),
     /// Fuzz the parsers of everything that comes from outside
     Fuzz(fuzz::Arguments),
     /// Run histories that follow from a seed: the whole cluster (--cluster), the volume manager, or races of fence domains
@@ -80,6 +84,7 @@ fn run(task: &Task) -> Result<()> {
         Task::Generate => steps::generate(),
         Task::Vm(passed) => passed.run(&build_tested()?.join("e2e"), &["vm"]),
         Task::Package(arguments) => package::run_task(arguments),
+        Task::Release(step) => release::run_step(step),
         Task::Fuzz(arguments) => fuzz::run_task(arguments),
         Task::Sim(passed) => sim::run(passed),
         Task::Bench(passed) => {

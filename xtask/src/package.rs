@@ -6,15 +6,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use tools::architecture::Architecture;
-use tools::checkout::{CARGO_LIMIT, build_programs, root, target_folder, triple};
+use tools::checkout::{build_programs, root, target_folder, triple};
 use tools::packages::ensure_installed;
-use tools::process::{command, finish, run};
+use tools::process::{command, run};
 
-/// What this takes beside cargo.
-const DEBIAN_PACKAGES: &str = "binutils\ndpkg-dev\nmusl-tools\nrpm\n";
+/// The Debian packages that each part of the work needs.
+const FOR_DEB: &str = "binutils\ndpkg-dev\n";
+const FOR_RPM: &str = "rpm\n";
+const FOR_GUESTS: &str = "mmdebstrap\nmusl-tools\n";
 
 /// The crates of the programs in `.deb` and `.rpm` packages.
 const CRATES: &[&str] = &["ringfence", "fence_agent", "node"];
+/// The programs that are linked statically.
+const GUEST_PROGRAMS: &[&str] = &["fence_ringfence", "ringfence-node"];
 
 /// Arguments of `cargo xtask package`.
 #[derive(clap::Args)]
@@ -22,9 +26,12 @@ pub struct Arguments {
     /// The version of the packages [default: that of the program, and the number of commits]
     #[arg(long, value_name = "VERSION")]
     version: Option<String>,
-    /// The profile of cargo; `dev` is for trying the packages, not for use
-    #[arg(long, value_name = "NAME", default_value = "dist")]
-    profile: String,
+    /// The profile of cargo; `dev` is for trying the packages, not for use [default: dist, or release with --minimal]
+    #[arg(long, value_name = "NAME")]
+    profile: Option<String>,
+    /// Make only the Debian packages `ringfence` and `ringfence-pve`. That needs neither rpm nor a musl toolchain
+    #[arg(long, conflicts_with = "program")]
+    minimal: bool,
     /// amd64 or arm64 [default: that of this computer]
     #[arg(long, value_name = "NAME", value_parser = Architecture::named)]
     architecture: Option<Architecture>,
@@ -55,21 +62,44 @@ struct Package<'a> {
 /// When a tool is missing and cannot be installed, or something does not build.
 pub fn run_task(arguments: &Arguments) -> Result<()> {
     let architecture = arguments.architecture.map_or_else(Architecture::own, Ok)?;
-    ensure_installed(&(DEBIAN_PACKAGES.to_owned() + &architecture.cross_packages()))?;
+    let has_guests = !arguments.minimal && arguments.program.is_none();
+    let profile = match &arguments.profile {
+        Some(profile) => profile,
+        None if arguments.minimal => "release",
+        None => "dist",
+    };
+    // The builds are long, so all needs are checked before them.
+    ensure_installed(
+        &[
+            FOR_DEB,
+            if arguments.minimal { "" } else { FOR_RPM },
+            if has_guests { FOR_GUESTS } else { "" },
+            &architecture.cross_packages(),
+        ]
+        .concat(),
+    )?;
+    let musl = has_guests
+        .then(|| triple(architecture, "musl"))
+        .transpose()?;
     let version = match &arguments.version {
         Some(version) => version.clone(),
         None => own_version()?,
     };
-    let (ringfence, unlinked) = match &arguments.program {
-        Some(program) => (std::path::absolute(program)?, None),
-        None => build(&arguments.profile, architecture)
-            .map(|(program, folder)| (program, Some(folder)))?,
+    let ringfence = match &arguments.program {
+        Some(program) => std::path::absolute(program)?,
+        None => build_server(profile, architecture, has_guests)?,
     };
+    let unlinked = musl
+        .map(|it| build_programs(profile, Some(&it), CRATES, GUEST_PROGRAMS))
+        .transpose()?;
+    eprintln!("Making the packages");
+    // The folders of a package get their modes from this.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let out = target_folder()?.join("packages");
     fs::create_dir_all(&out)?;
     let work = tempfile::tempdir()?;
     let pages = work.path().join("pages");
-    let [for_deb, for_rpm] = match &*arguments.profile {
+    let [for_deb, for_rpm] = match profile {
         "release" | "dist" => COMPRESSED,
         _ => PLAIN,
     };
@@ -87,11 +117,17 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
     if let Some(unlinked) = &unlinked {
         packages.push(for_guests(work.path(), &pages, unlinked, architecture)?);
     }
+    let mut debs = Vec::new();
     for package in packages {
-        let rpm = make_rpm(&package, &version, for_rpm, work.path(), &out)?;
+        let rpm = (!arguments.minimal)
+            .then(|| make_rpm(&package, &version, for_rpm, work.path(), &out))
+            .transpose()?;
         // The last one: it puts its own files into the tree.
         let deb = make_deb(&package, &version, for_deb, work.path(), &out)?;
-        println!("{}\n{}", deb.display(), rpm.display());
+        for file in [&deb].into_iter().chain(&rpm) {
+            println!("{}", file.display());
+        }
+        debs.push(deb);
     }
     if arguments.program.is_some() {
         return Ok(());
@@ -104,37 +140,42 @@ pub fn run_task(arguments: &Arguments) -> Result<()> {
         &out,
     )?;
     println!("{}", deb.display());
-    let csi = tools::csi_package::make(&arguments.profile, &version, architecture, &out)?;
+    if arguments.minimal {
+        let name = debs[0].file_name().context("a file")?.display();
+        eprintln!(
+            "\nCopy the first package to each server, and install it there as root:\n\n    apt install ./{name}"
+        );
+        return Ok(());
+    }
+    let csi = tools::csi_package::make(profile, &version, architecture, &out)?;
     for file in [csi.image, csi.chart, csi.manifests] {
         println!("{}", file.display());
     }
     Ok(())
 }
 
-/// Returns `ringfence`, and the folder of the static programs for guests.
-fn build(profile: &str, architecture: Architecture) -> Result<(PathBuf, PathBuf)> {
+/// Builds `ringfence`, and returns its path.
+fn build_server(profile: &str, architecture: Architecture, has_guests: bool) -> Result<PathBuf> {
     let foreign = architecture
         .is_foreign()
         .then(|| triple(architecture, "gnu"))
         .transpose()?;
-    let triple = triple(architecture, "musl")?;
-    let linked = build_programs(profile, foreign.as_deref(), CRATES, &["ringfence"])?;
-    let names = ["fence_ringfence", "ringfence-node"];
-    let unlinked = build_programs(profile, Some(&triple), CRATES, &names)?;
-    Ok((linked.join("ringfence"), unlinked))
+    // Without the names of crates, this shares the build of `cargo build --release`.
+    let crates = if has_guests { CRATES } else { &[] };
+    Ok(build_programs(profile, foreign.as_deref(), crates, &["ringfence"])?.join("ringfence"))
 }
 
 /// Each commit has a higher one than those before it.
 fn own_version() -> Result<String> {
     // Debian and RPM sort `~dev` before the release, and RPM allows no `-`.
     let version = env!("CARGO_PKG_VERSION").replace('-', "~");
-    let mut count = command("git", ["rev-list", "--count", "HEAD"]);
-    let counted = finish(count.current_dir(root()), CARGO_LIMIT)?;
-    Ok(match counted.code {
-        0 => format!("{version}+{}", counted.stdout.trim()),
-        // From an archive without history.
-        _ => version,
-    })
+    // A source archive has no history. It may lie within another repository, or on a computer without git.
+    if !root().join(".git").exists() {
+        return Ok(version);
+    }
+    let count = run(command("git", ["rev-list", "--count", "HEAD"]).current_dir(root()))
+        .context("the version has the number of commits; to do without git, give --version")?;
+    Ok(format!("{version}+{}", count.trim()))
 }
 
 fn for_storage(

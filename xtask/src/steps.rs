@@ -1,11 +1,13 @@
 //! The steps of `cargo xtask test`: what each one does, and when it may run.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tools::checkout::{CARGO_LIMIT, cargo, target_folder};
-use tools::process::{command, finish, run_within, tail};
+use tools::checkout::{CARGO_LIMIT, cargo, root, target_folder};
+use tools::packages::{conda, ensure_installed};
+use tools::process::{command, finish, run, run_within, tail};
 
 use crate::budget::Load;
 use crate::{cargo_test, demo, features, fuzz, sim};
@@ -77,6 +79,12 @@ pub fn all() -> Result<Vec<Step>> {
             Phase::First,
             "the tests of one crate and the demo share the build of the workspace",
             |_, _| features::check(),
+        ),
+        step(
+            "scripts",
+            Phase::First,
+            "shellcheck on the scripts that build and install the packages",
+            scripts,
         ),
         step("unit", Phase::First, "cargo test --workspace", unit),
         Step {
@@ -169,6 +177,12 @@ pub fn all() -> Result<Vec<Step>> {
             |_, _| run_cargo(&["deny", "--locked", "check", "bans", "licenses", "sources"]),
         ),
         step(
+            "workflows",
+            Phase::Long,
+            "actionlint on the workflows for GitHub; needs micromamba",
+            workflows,
+        ),
+        step(
             "demo",
             Phase::Long,
             "cargo demo, and the demo of the release build",
@@ -232,6 +246,18 @@ fn clippy(_: &Step, _: &Settings) -> Result<String> {
         "--",
         "-Dwarnings",
     ])
+}
+
+fn scripts(_: &Step, _: &Settings) -> Result<String> {
+    ensure_installed("shellcheck\n")?;
+    // Debconf's library is not a part of the checkout.
+    let check = "grep -rl '^#!/.*sh$' .ci packaging | xargs shellcheck --exclude=SC1091";
+    run(command("sh", ["-c", check]).current_dir(root()))
+}
+
+fn workflows(_: &Step, _: &Settings) -> Result<String> {
+    let programs = conda::install("actionlint", &["actionlint"], "actionlint")?;
+    run(Command::new(programs.join("actionlint")).current_dir(root()))
 }
 
 fn doc(_: &Step, _: &Settings) -> Result<String> {

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::architecture::Architecture;
-use crate::process::{command, finish, run, run_within, succeeds, tail};
+use crate::process::{command, finish, run, run_shown, run_within, succeeds, tail};
 
 /// How long a command of cargo may take. The longest is the release build.
 pub const CARGO_LIMIT: Duration = Duration::from_secs(3600);
@@ -82,7 +82,7 @@ pub fn triple(architecture: Architecture, library: &str) -> Result<String> {
     Ok(triple)
 }
 
-/// Builds programs of these crates; gives their folder.
+/// Builds programs of these crates, and shows the progress. Returns their folder.
 ///
 /// # Errors
 /// When something does not compile.
@@ -92,7 +92,7 @@ pub fn build_programs(
     crates: &[&str],
     programs: &[&str],
 ) -> Result<PathBuf> {
-    let mut build = cargo(&["build", "-q", "--locked", "--profile", profile]);
+    let mut build = cargo(&["build", "--locked", "--profile", profile]);
     build.args(crates.iter().map(|name| format!("-p={name}")));
     for program in programs {
         build.args(["--bin", program]);
@@ -102,7 +102,7 @@ pub fn build_programs(
         Architecture::prepare(triple, build.args(["--target", triple]));
         folder.push(triple);
     }
-    run_within(&mut build, CARGO_LIMIT)?;
+    run_shown(&mut build)?;
     Ok(folder.join(if profile == "dev" { "debug" } else { profile }))
 }
 

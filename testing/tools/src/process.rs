@@ -160,6 +160,18 @@ pub fn run_within(command: &mut Command, limit: Duration) -> Result<String> {
     Ok(finished.stdout)
 }
 
+/// Runs a command that must succeed, for as long as it takes. The user sees its output.
+///
+/// # Errors
+/// When it cannot be started, or exits with another code than 0.
+pub fn run_shown(command: &mut Command) -> Result<()> {
+    let program = command.get_program().display().to_string();
+    let status = command.status();
+    let status = status.with_context(|| format!("cannot run {program}"))?;
+    ensure!(status.success(), "{program} ended with {status}");
+    Ok(())
+}
+
 /// Whether the command runs and exits with 0; its output is dropped.
 pub fn succeeds(command: &mut Command) -> bool {
     let output: std::io::Result<Output> = command.stdin(Stdio::null()).output();

@@ -58,7 +58,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("tls", "api host"),
     // service
     ("cluster", "api block credentials daemon_process data_path disks event_log fencing host iscsi_name links logical_unit \
-        monitoring portals reactor reservation stonith volume_manager"),
+        monitoring portals reactor reservation stonith tls volume_manager"),
     ("credentials", "api host iscsi monitoring"),
     ("daemon", "api block buffers client cluster credentials daemon_process disks event_log fencing host iscsi iscsi_name portals links \
         logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls upkeep volume_manager"),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use tools::process::{Background, command, run, run_within, wait_paced};
+use tools::process::{Background, command, run, wait_paced};
 
 use crate::vm::network::portal;
 
@@ -31,16 +31,7 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Installs the programs if necessary, and returns their folder.
     pub fn install() -> Result<PathBuf> {
-        let prefix = tools::checkout::root().join(".cache/kubernetes-1.34");
-        if !prefix.join("bin/helm").exists() {
-            let mut create = command(
-                "micromamba",
-                ["create", "-q", "-y", "-c", "conda-forge", "-p"],
-            );
-            run_within(create.arg(&prefix).args(PACKAGES), PATIENCE)
-                .context("this step needs micromamba")?;
-        }
-        Ok(prefix.join("bin"))
+        tools::packages::conda::install("kubernetes-1.34", &PACKAGES, "helm")
     }
 
     /// The calling thread must be in the guests' network.

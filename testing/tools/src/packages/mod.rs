@@ -1,6 +1,7 @@
 //! The Debian packages that tests and tasks use: checked, and installed when run as root.
 
 mod apt;
+pub mod conda;
 mod unpack;
 
 use std::collections::BTreeMap;
@@ -32,7 +33,7 @@ pub fn ensure_installed(list: &str) -> Result<String> {
     let names = missing.concat().join(" ");
     ensure!(
         rustix::process::geteuid().is_root(),
-        "these Debian packages are missing or do not fit each other: {names}\nRun this command as root, and it installs them."
+        "Debian packages are missing or do not fit each other. Install them as root, and run this command again:\n\n    apt install {names}"
     );
     ensure!(
         !io::stdin().is_terminal() || agrees(&names, io::stdin().lock(), io::stderr())?,
