@@ -28,21 +28,37 @@ const ANSWER_READ_BYTES: u64 = 64 << 10;
 const ANSWER_SHOWN_CHARACTERS: usize = 300;
 const HEADERS_MAX_BYTES: usize = 8 << 10;
 const CA_MAX_BYTES: usize = 32 << 10;
+/// The beginning of the reason for an HTTP status that is no success.
+const REFUSES: &str = "the receiver answers with status";
 
 /// Why a message was not delivered.
 #[derive(Debug)]
 pub struct Undelivered {
-    /// The reason, without secrets.
+    /// The reason in our own words. It is stored, logged and shown to every role.
     pub why: String,
+    /// The reason with what the receiver or the program has said. That may be a secret, so only a test shows it.
+    pub in_full: Option<String>,
     /// How long the receiver asks to wait.
     pub retry_after: Option<Duration>,
 }
 
 impl From<String> for Undelivered {
     fn from(why: String) -> Self {
-        let retry_after = None;
-        Self { why, retry_after }
+        Self {
+            why,
+            in_full: None,
+            retry_after: None,
+        }
     }
+}
+
+/// A stored reason without the text of a receiver or a program, which versions up to 0.3.0 have quoted.
+pub fn without_quotation(why: &str) -> &str {
+    if why.starts_with(REFUSES) {
+        return why.split(':').next().unwrap_or(why);
+    }
+    let status = why.rfind("(exit status ").filter(|_| why.ends_with(')'));
+    status.map_or(why, |at| &why[at + 1..why.len() - 1])
 }
 
 /// Refuses an alert that can never be delivered.
@@ -149,7 +165,11 @@ pub fn deliver(alert: &Alert, message: &Message, machine: &str) -> Result<(), Un
         .map_err(|error| error.to_string())?;
     match ended {
         Some(ended) if ended.status.success() => Ok(()),
-        Some(ended) => Err(ended.reason().into()),
+        Some(ended) => Err(Undelivered {
+            why: format!("the program failed with {}", ended.status),
+            in_full: Some(ended.reason()),
+            retry_after: None,
+        }),
         None => Err(format!("it took longer than {} s", COMMAND_LIMIT.as_secs()).into()),
     }
 }
@@ -228,25 +248,19 @@ fn post(alert: &Alert, url: &str, body: Body) -> Result<(), Undelivered> {
     let said = alert.hide_secrets(&String::from_utf8_lossy(&said));
     let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
     let said: String = said.chars().take(ANSWER_SHOWN_CHARACTERS).collect();
-    let detail = match said.as_str() {
-        _ if status.is_redirection() => {
-            ": redirects are not followed; use the final address".into()
-        }
-        "" => String::new(),
-        said => format!(": {}", plain(said)),
-    };
     let is_guess = alert.format() == Format::Json && alert.template().is_none();
-    let detail = match status.as_u16() {
-        400 | 415 | 422 if is_guess => format!(
-            "{detail}; if it expects another body, add the alert with --format or --template"
-        ),
-        _ => detail,
+    let advice = match status.as_u16() {
+        300..400 => "; redirects are not followed, so use the final address",
+        400 | 415 | 422 if is_guess => {
+            "; if it expects another body, add the alert with --format or --template"
+        }
+        _ => "",
     };
+    let refuses = format!("{REFUSES} {}", status.as_u16());
     Err(Undelivered {
-        why: format!(
-            "the receiver answers with status {}{detail}",
-            status.as_u16()
-        ),
+        why: format!("{refuses}{advice}"),
+        in_full: (!said.is_empty() && !status.is_redirection())
+            .then(|| format!("{refuses}: {}{advice}", plain(&said))),
         retry_after: retry_after.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()),
     })
 }

@@ -103,7 +103,10 @@ impl Alerts {
         });
         for mut alert in alerts {
             // An older version may have quoted the address.
-            alert.problem = alert.problem.take().map(|why| alert.hide_secrets(&why));
+            alert.problem = alert
+                .problem
+                .take()
+                .map(|why| alert.hide_secrets(deliver::without_quotation(&why)));
             this.insert(&mut this.state.lock(), alert)?;
         }
         Ok(this)
@@ -161,7 +164,8 @@ impl Alerts {
         let alert = alert.ok_or_else(|| unknown(name))?;
         let result = deliver::deliver(&alert, &Message::Test, &self.machine);
         self.record(alert.number, &Message::Test, &result);
-        result.map_err(|Undelivered { why, .. }| {
+        result.map_err(|Undelivered { why, in_full, .. }| {
+            let why = in_full.unwrap_or(why);
             Failure::failed(format!("alert {name} cannot be delivered: {why}"))
                 .advise("fix the receiver, or remove the alert and add it again")
         })
@@ -311,7 +315,9 @@ impl Alerts {
         match result {
             Ok(()) => alert.sent(message, Instant::now()),
             Err(_) if *message == Message::Test => {}
-            Err(Undelivered { why, retry_after }) => {
+            Err(Undelivered {
+                why, retry_after, ..
+            }) => {
                 if alert.problem.as_ref() != Some(why) {
                     tracing::warn!(
                         alert = alert.name,

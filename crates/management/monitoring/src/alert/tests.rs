@@ -411,3 +411,20 @@ fn reminders_are_sent_however_busy_the_alert_is() {
     alert.start_timers(begin);
     assert_eq!(alert.due(begin), Ok(Work::Send(Message::Reminder)));
 }
+
+#[test]
+fn a_stored_reason_loses_what_an_older_version_has_quoted() {
+    for (stored, kept) in [
+        (
+            "the receiver answers with status 400: key=SECRET (exit status 1)",
+            "the receiver answers with status 400",
+        ),
+        (
+            "curl: https://h/SECRET (refused) (exit status 7)",
+            "exit status 7",
+        ),
+        ("no connection to h: refused", "no connection to h: refused"),
+    ] {
+        assert_eq!(super::deliver::without_quotation(stored), kept);
+    }
+}

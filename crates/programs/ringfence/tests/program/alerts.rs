@@ -460,3 +460,39 @@ fn fences_are_reported_to_those_who_subscribe() {
     });
     assert_eq!((subscribed.texts().len(), other.texts()), (2, Vec::new()));
 }
+
+#[test]
+fn only_a_test_shows_what_a_program_or_a_receiver_has_said() {
+    let daemon = Daemon::start();
+    let program = daemon.path("pager");
+    tools::process::write_program(
+        &program,
+        "#!/bin/sh\necho https://pager/UNKNOWN-SECRET >&2\nexit 7\n",
+    )
+    .unwrap();
+    let receiver = Receiver::with(None, |_| Err("UNKNOWN-SECRET".to_owned()));
+    daemon.json(&[
+        "alert",
+        "add",
+        "pager",
+        "--command",
+        program.to_str().unwrap(),
+    ]);
+    daemon.json(&[
+        "alert",
+        "add",
+        "chat",
+        "--webhook",
+        &format!("http://{}/", receiver.address),
+    ]);
+    for alert in ["pager", "chat"] {
+        assert!(
+            daemon
+                .fails(1, &["alert", "test", alert])
+                .contains("UNKNOWN-SECRET")
+        );
+    }
+    let support = String::from_utf8(daemon.run(&["support", "-"]).stdout).unwrap();
+    assert!(support.contains("exit status: 7") && support.contains("status 400"));
+    assert!(!support.contains("UNKNOWN-SECRET"));
+}
