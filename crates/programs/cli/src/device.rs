@@ -198,6 +198,9 @@ pub struct FailArgs {
     /// Fail the device even if volumes lose their only copy or the majority of their keys
     #[arg(long)]
     pub force: bool,
+    /// Accepted as by the commands that ask first. This one asks nothing
+    #[arg(long, short, hide = true)]
+    pub yes: bool,
 }
 
 /// `device online`.
@@ -334,7 +337,7 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
                 .inspect(|()| replace::warn_of_new_damage(context, &at_risk))
         }
         DeviceCommand::Replace(args) => replace::run(context, &args),
-        DeviceCommand::Fail(FailArgs { name, force }) => {
+        DeviceCommand::Fail(FailArgs { name, force, .. }) => {
             let device = fail(context, name, force)?;
             context.output.show(&device, |device| {
                 format!(

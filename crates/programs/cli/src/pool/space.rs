@@ -207,7 +207,7 @@ fn totals(space: &PoolSpace, details: bool) -> Vec<(&'static str, String)> {
             if details {
                 "  in slabs"
             } else {
-                "  for thin volumes"
+                "  set aside for thin"
             },
             space.free_in_slabs_bytes,
         ),

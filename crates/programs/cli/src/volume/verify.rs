@@ -164,6 +164,15 @@ fn verdict(found: &Verified, repair: bool, volume: Option<&Volume>) -> Result<()
             advice::command!("volume verify {} --repair", name)
         )));
     }
+    if found.mismatched_bytes == found.repaired_bytes {
+        return Err(Failure::failed(format!(
+            "a copy of the keys of volume {name} was not read, or is not current"
+        ))
+        .advise(format!(
+            "if its device is away, bring it back ('ringfence device list'); then run: {}",
+            advice::command!("volume verify {} --repair", name)
+        )));
+    }
     let advice = if found.undecided_bytes > 0 {
         format!(
             "there is no majority or checksum to decide which copy is correct, so these blocks were not changed. Find the faulty device ('ringfence device \

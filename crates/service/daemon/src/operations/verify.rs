@@ -364,7 +364,10 @@ impl VerifyOps {
             keys_stale: verified
                 .keys
                 .into_iter()
-                .map(|difference| format!("{} ({})", difference.device_name, difference.problem))
+                .map(|it| match it.device_name.as_str() {
+                    "" => format!("a missing device ({})", it.problem),
+                    name => format!("{name} ({})", it.problem),
+                })
                 .collect(),
         };
         if gap.is_none()

@@ -176,9 +176,26 @@ impl VolumeOps {
         operator: &Operator,
     ) -> Result<Vec<Job>, Failure> {
         let _changing = self.locks.change_volumes([name])?;
-        if self.domains.is_mailbox(&*lookup::volume(&self.pool, name)?) {
+        let volume = lookup::volume(&self.pool, name)?;
+        if self.domains.is_mailbox(&volume) {
             return Err(Failure::wrong_state(format!(
                 "volume {name} is the mailbox of a fence domain, which must stay thick"
+            )));
+        }
+        if let (
+            Convert::Thin {
+                chunk_bytes: Some(wanted),
+            },
+            Some(thin),
+        ) = (&kind, &volume.record().thin)
+            && u64::from(*wanted) != u64::from(thin.chunk_bytes)
+        {
+            return Err(Failure::wrong_state(format!(
+                "volume {name} is thin already, and keeps the size of its chunks"
+            ))
+            .advise(format!(
+                "first make it thick: {}",
+                advice::command!("volume migrate {} --thick", name)
             )));
         }
         self.begin_job(name, operator, move |pool, name| async move {

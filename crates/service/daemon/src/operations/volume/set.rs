@@ -80,7 +80,10 @@ impl Changes<'_> {
 
 impl VolumeOps {
     pub(in crate::operations) fn status_writes(&self) -> StatusWrites {
-        let volumes = self.pool.volumes();
+        let mut volumes = self.pool.volumes();
+        // A mailbox has no data of a guest.
+        let mailboxes = Vec::from_iter(self.domains.documents().iter().map(|it| it.mailbox));
+        volumes.retain(|it| !mailboxes.contains(&it.uuid()));
         let durable = |volume: &Arc<PoolVolume<Disk>>| {
             Writes::from(volume.record().writes) == Writes::Durable
         };
