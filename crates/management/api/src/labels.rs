@@ -1,11 +1,11 @@
-//! Labels of volumes: pairs of a key and a value that mean something only to the programs that set them.
+//! Labels of volumes: pairs of a key and a value that mean something only to those who set them.
 
 use std::collections::BTreeMap;
 
 /// The labels of a volume, by key.
 pub type Labels = BTreeMap<String, String>;
 
-/// The one label that the daemon reads. The CSI driver sets it on a volume whose claim is deleted, and which a snapshot keeps.
+/// The one label that means something to the daemon. The CSI driver sets it on a volume whose claim is deleted, and which a snapshot keeps.
 pub const CLAIM_DELETED: &str = "csi/deleted";
 
 /// The most labels of one volume.
@@ -56,6 +56,15 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
         .split_once('=')
         .ok_or("a label is written as KEY=VALUE")?;
     Ok((key(name)?, value.to_owned()))
+}
+
+/// Checks `KEY=VALUE` or `KEY`.
+///
+/// # Errors
+/// No volume can have such a label.
+pub fn check_selector(selector: &str) -> Result<(), String> {
+    let (name, value) = selector.split_once('=').unwrap_or((selector, ""));
+    check(&Labels::from([(name.to_owned(), value.to_owned())]))
 }
 
 /// Whether `labels` has the label `KEY=VALUE`, or any label with the key `KEY`.

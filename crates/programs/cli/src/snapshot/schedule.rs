@@ -2,10 +2,10 @@
 
 use api::commands;
 use api::failure::Failure;
-use api::model::{At, NewSchedule, Schedule, schedule_period};
+use api::model::{At, Matching, NewSchedule, Schedule, schedule_period};
 use api::names::{Grantee, owned_name};
 use api::time::Period;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use jiff::tz::TimeZone;
 use serde_json::json;
 
@@ -17,6 +17,9 @@ use crate::output::table;
 /// `snapshot schedule`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
+  ringfence snapshot schedule --all --every daily --keep 7
+  ringfence snapshot schedule 'web-*' --every daily --keep 7
+  ringfence snapshot schedule --label backup=yes --every 1h --keep 24
   ringfence snapshot schedule domain:web --every 1h --keep 24
   ringfence snapshot schedule db,log --every daily --at 02:00 --keep 7 --name nightly
   ringfence snapshot schedule db --every weekly --at 'Sun 03:00' --keep 4
@@ -24,11 +27,21 @@ use crate::output::table;
 
 The first snapshot is taken at once. The others are taken at the time of --at, or else at the start of each period in UTC. \
 They are named NAME-YYYYMMDD-HHMMSS, in UTC. \
-The same command with the same name changes a schedule.")]
+The same command with the same name changes a schedule.
+
+A list or a fence domain is captured at one instant, or not at all. With --all, a prefix or a label, later volumes count too. \
+Each is then captured on its own or with its fence domain, and one that fails is skipped.")]
+#[command(group = ArgGroup::new("subject").multiple(true).requires_all(["every", "keep"]))]
 pub struct ScheduleArgs {
-    /// VOLUME, VOLUME,VOLUME or domain:DOMAIN [default: list the schedules]
-    #[arg(value_name = "VOLUMES", value_parser = name::subject, requires_all = ["every", "keep"])]
-    pub subject: Option<Subject>,
+    /// VOLUME, VOLUME,VOLUME, domain:DOMAIN or 'PREFIX*' [default: list the schedules]
+    #[arg(value_name = "VOLUMES", value_parser = chosen, group = "subject")]
+    pub volumes: Option<Chosen>,
+    /// All volumes but those of tenants, like '*'. Those of a tenant are 'TENANT/*'
+    #[arg(long, group = "subject", conflicts_with = "volumes")]
+    pub all: bool,
+    /// The volumes with this label, or with any label that has this key
+    #[arg(long, value_name = "KEY[=VALUE]", group = "subject")]
+    pub label: Option<String>,
     /// The period, like 15m, 1h, daily, weekly or monthly
     #[arg(long, value_name = "TIME", value_parser = schedule_period, requires = "subject")]
     pub every: Option<Period>,
@@ -41,9 +54,25 @@ pub struct ScheduleArgs {
     /// How many of its snapshots each volume keeps, at most 200. Older ones are deleted
     #[arg(long, value_name = "COUNT", requires = "subject")]
     pub keep: Option<u16>,
-    /// The name of the schedule [default: the first volume or the domain, and the period, like web-1h]
+    /// The name of the schedule [default: what it is for, and the period, like web-1h]
     #[arg(long, value_parser = owned_name, requires = "subject")]
     pub name: Option<String>,
+}
+
+/// The volumes of a schedule, as the command line names them.
+#[derive(Clone, Debug)]
+pub enum Chosen {
+    /// A list or a fence domain.
+    Named(Subject),
+    /// What their names begin with.
+    Prefix(String),
+}
+
+fn chosen(text: &str) -> Result<Chosen, String> {
+    match text.trim().strip_suffix('*') {
+        Some(prefix) => Ok(Chosen::Prefix(prefix.to_owned())),
+        None => name::subject(text).map(Chosen::Named),
+    }
 }
 
 /// `snapshot unschedule`.
@@ -56,7 +85,9 @@ pub struct UnscheduleArgs {
 
 pub(super) fn set_or_list(context: &Context, args: ScheduleArgs) -> Result<(), Failure> {
     let ScheduleArgs {
-        subject: Some(Subject { volumes, domain }),
+        volumes,
+        all: _,
+        label,
         every: Some(every),
         keep: Some(keep),
         at,
@@ -70,10 +101,21 @@ pub(super) fn set_or_list(context: &Context, args: ScheduleArgs) -> Result<(), F
                 list(schedules)
             });
     };
+    let (volumes, domain, prefix) = match volumes {
+        Some(Chosen::Named(_)) if label.is_some() => {
+            return Err(Failure::usage(
+                "--label stands alone or with a prefix, and not with a list or a fence domain",
+            ));
+        }
+        Some(Chosen::Named(Subject { volumes, domain })) => (volumes, domain, None),
+        Some(Chosen::Prefix(prefix)) => (Vec::new(), None, Some(prefix)),
+        None => (Vec::new(), None, Some(String::new())),
+    };
     let schedule = NewSchedule {
         name,
         volumes,
         domain,
+        matching: prefix.map(|prefix| Matching { prefix, label }),
         every: every.to_string(),
         at: at.map(String::from),
         time_zone: time_zone.or_else(|| {
@@ -106,6 +148,9 @@ pub(super) fn remove(
 }
 
 fn subject(schedule: &Schedule) -> String {
+    if let Some(matching) = &schedule.matching {
+        return format!("{matching} ({} now)", schedule.volumes.len());
+    }
     match &schedule.domain {
         Some(domain) => Grantee::Domain(domain).to_string(),
         None if schedule.volumes.is_empty() => "(deleted)".to_owned(),
@@ -115,7 +160,7 @@ fn subject(schedule: &Schedule) -> String {
 
 fn list(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
-        return "no schedules; set one with: ringfence snapshot schedule VOLUME --every 1h --keep 24".to_owned();
+        return "no schedules; set one with: ringfence snapshot schedule --all --every daily --keep 7".to_owned();
     }
     let rows = schedules.iter().map(|it| {
         vec![

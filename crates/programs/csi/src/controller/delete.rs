@@ -74,7 +74,8 @@ impl Controller {
         let schedules = Vec::from_iter(
             schedules
                 .into_iter()
-                .filter(|it| it.volumes.contains(&volume.name))
+                // A volume stops matching when its claim is deleted.
+                .filter(|it| it.matching.is_some() || it.volumes.contains(&volume.name))
                 .map(|it| it.name),
         );
         let kept = snapshots.iter().find(|it| {

@@ -209,3 +209,82 @@ fn a_schedule_follows_a_new_name_and_is_in_the_backup() {
         !snapshots(&other, "data").is_empty()
     });
 }
+
+#[test]
+fn a_schedule_for_a_prefix_covers_later_volumes_and_skips_one_that_fails() {
+    let mut daemon = with_volumes();
+    for name in ["vm-1", "vm-full"] {
+        run(&daemon, &format!("volume create {name} --size 4M"));
+    }
+    let set = run(&daemon, "snapshot schedule vm-* --every 1s --keep 1");
+    assert_eq!(
+        (&set["name"], &set["volumes"]),
+        (&json!("vm-1s"), &json!(["vm-1", "vm-full"]))
+    );
+    run(&daemon, "volume create vm-2 --size 4M");
+    wait_until("the later volume has a snapshot", || {
+        !snapshots(&daemon, "vm-2").is_empty()
+    });
+    assert!(snapshots(&daemon, "db").is_empty());
+
+    // It gets as many snapshots as a volume can have.
+    run(&daemon, "snapshot unschedule vm-1s");
+    for number in snapshots(&daemon, "vm-full").len()..256 {
+        daemon.run(&["snapshot", "create", &format!("vm-full@mine{number}")]);
+    }
+    let full = snapshots(&daemon, "vm-full");
+    run(&daemon, "snapshot schedule vm-* --every 1s --keep 2");
+    for _ in 0..2 {
+        let before = snapshots(&daemon, "vm-1");
+        wait_until("the others get new snapshots", || {
+            let now = snapshots(&daemon, "vm-1");
+            now.len() == 2 && now.iter().all(|it| !before.contains(it))
+        });
+        wait_until("health names the volume", || {
+            String::from_utf8_lossy(&daemon.run(&["health"]).stdout).contains("it skips vm-full (")
+        });
+        assert_eq!(snapshots(&daemon, "vm-full"), full);
+        daemon.kill();
+        daemon.restart(&["--portal", "127.0.0.1:0"]);
+    }
+    run(&daemon, "volume delete vm-full --snapshots --yes");
+    wait_until("the warning ends", || {
+        !warns(&daemon, "snapshot-schedule:vm-1s")
+    });
+}
+
+#[test]
+fn a_schedule_for_all_volumes_takes_a_domain_together_and_is_in_the_backup() {
+    let daemon = with_volumes();
+    run(&daemon, "domain create web --volumes db,log");
+    run(&daemon, "volume create other --size 4M --label backup=yes");
+    let all = run(&daemon, "snapshot schedule --all --every 365d --keep 1");
+    assert_eq!(all["volumes"], json!(["db", "log", "other"]));
+    let labelled = run(
+        &daemon,
+        "snapshot schedule --label backup --every 365d --keep 1",
+    );
+    assert_eq!(labelled["volumes"], json!(["other"]));
+    wait_until("both have run", || snapshots(&daemon, "other").len() == 2);
+    wait_until("the domain has its snapshots", || {
+        snapshots(&daemon, "log").len() == 1
+    });
+    let group = |volume| daemon.json(&["snapshot", "list", volume])[0]["group"].clone();
+    assert!(group("db").is_string() && group("db") == group("log"));
+    assert_ne!(group("other"), group("db"));
+
+    run(&daemon, "snapshot schedule typo* --every 365d --keep 1");
+    assert!(warns(&daemon, "snapshot-schedule:typo-365d"));
+
+    let backup = run(&daemon, "pool backup -");
+    assert_eq!(backup["version"], 5);
+    assert_eq!(
+        backup["schedules"][1]["matching"],
+        json!({"prefix": "", "label": "backup"})
+    );
+    for wrong in ["db --label backup", "--all db", "v*m*", "--label =x"] {
+        let command = format!("snapshot schedule {wrong} --every 1h --keep 1");
+        let refused = daemon.run(&Vec::from_iter(command.split(' ')));
+        assert_eq!(refused.status.code(), Some(2), "{wrong}");
+    }
+}

@@ -117,7 +117,7 @@ impl TenantOps {
                 "take it out of the group, or remove the group".to_owned(),
             )
         } else if let Some(schedule) =
-            schedules.find(|it| it.volumes.iter().any(|volume| volume == name))
+            schedules.find(|it| it.matching.is_none() && it.volumes.iter().any(|it| it == name))
         {
             in_use(
                 format!("is in the schedule {}", schedule.name),

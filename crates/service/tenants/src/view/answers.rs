@@ -204,6 +204,8 @@ fn schedule(schedule: &mut api::model::Schedule) {
         .volumes
         .iter_mut()
         .chain(&mut schedule.domain)
+        .chain(&mut schedule.skipped)
+        .chain(schedule.matching.as_mut().map(|it| &mut it.prefix))
         .chain([&mut schedule.name])
         .for_each(shorten);
     schedule.failure = schedule

@@ -200,7 +200,10 @@ impl View<'_> {
             add(
                 format!("schedule:{}", schedule.name),
                 Level::Warning,
-                format!("schedule {} takes no snapshots", schedule.name),
+                match api::names::first_few(schedule.skipped.iter().map(String::as_str)).as_str() {
+                    "" => format!("schedule {} takes no snapshots", schedule.name),
+                    skipped => format!("schedule {} skips {skipped}", schedule.name),
+                },
                 "take one by hand to see why",
             );
         }

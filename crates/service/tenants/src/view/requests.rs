@@ -235,13 +235,18 @@ impl View<'_> {
             | R::SnapshotRollback(commands::SnapshotRollback {
                 volumes, domain, ..
             }) => self.own(volumes.iter_mut().chain(domain)),
-            R::ScheduleSet(commands::ScheduleSet { schedule }) => self.own(
-                schedule
-                    .volumes
-                    .iter_mut()
-                    .chain(&mut schedule.domain)
-                    .chain(&mut schedule.name),
-            ),
+            R::ScheduleSet(commands::ScheduleSet { schedule }) => {
+                if let Some(matching) = &mut schedule.matching {
+                    matching.prefix = tenant::join(Some(self.name), &matching.prefix);
+                }
+                self.own(
+                    schedule
+                        .volumes
+                        .iter_mut()
+                        .chain(&mut schedule.domain)
+                        .chain(&mut schedule.name),
+                )
+            }
             R::Grant(it) => {
                 self.own([&mut it.volume])
                     .and(self.grantee(&mut it.initiator))?;

@@ -305,7 +305,11 @@ commands! { $
         /// The schedule.
         schedule: model::NewSchedule,
     } -> model::Schedule,
-    route: POST "/schedules", role: Volumes, runs_on: Serving;
+    route: POST "/schedules", role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            if self.schedule.matching.is_some() { 5 } else { 1 }
+        }
+    };
 
     /// Lists the schedules.
     ScheduleList {} -> Vec<model::Schedule>,

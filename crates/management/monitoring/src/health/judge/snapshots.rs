@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use api::health::Level;
-use api::model::{JobKind, JobStatus, Origin, Schedule, Volume, VolumeHealth};
+use api::model::{JobKind, JobStatus, Matching, Origin, Schedule, Volume, VolumeHealth};
 use api::names::first_few;
+use api::names::tenant;
 use api::size::HumanSize;
 use jiff::Timestamp;
 use volume_manager::config::StoreKind;
@@ -185,6 +186,20 @@ pub(super) fn of_schedule(schedule: &Schedule, now: Timestamp) -> Option<Finding
             )),
         );
     }
+    let is_narrow = |it: &&Matching| !tenant::split(&it.prefix).1.is_empty() || it.label.is_some();
+    if let Some(matching) = schedule.matching.as_ref().filter(is_narrow)
+        && schedule.volumes.is_empty()
+    {
+        return Some(
+            warning(format!(
+                "schedule {name} takes no snapshots, because no volume matches {matching}"
+            ))
+            .advise(format!(
+                "compare it with 'ringfence volume list'; if it is wrong, run '{}'",
+                advice::command!("snapshot unschedule {}", name)
+            )),
+        );
+    }
     let is_late = !schedule.suspended && now.as_second() - schedule.next.as_second() > 2;
     is_late.then(|| {
         warning(format!("schedule {name} has not taken the snapshot that was due at {:.0}", schedule.next))
@@ -204,6 +219,8 @@ mod tests {
             suspended: false,
             name: "db-1h".into(),
             volumes: vec!["db".into()],
+            matching: None,
+            skipped: Vec::new(),
             domain: None,
             every_s: 3600,
             calendar: None,

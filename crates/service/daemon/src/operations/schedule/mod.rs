@@ -1,6 +1,7 @@
 //! Schedules of snapshots. The pool stores them, so they move with it to the server that serves.
 
 mod calendar;
+mod matching;
 mod rules;
 mod run;
 mod store;
@@ -18,7 +19,7 @@ use disks::disk::Disk;
 use jiff::Timestamp;
 use tenants::Tenants;
 use volume_manager::config::MAX_DOCUMENT_BYTES;
-use volume_manager::{Pool, VolumeRecord};
+use volume_manager::{Feature, Pool, VolumeRecord};
 
 use self::rules::{STAMP_BYTES, Schedules, Stored, Subject};
 use super::replica::ReplicaOps;
@@ -26,6 +27,7 @@ use super::snapshot::SnapshotOps;
 use super::{Operations, lock};
 use crate::audit::Audit;
 use crate::domains::Domains;
+use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
 use crate::threads::Threads;
@@ -58,9 +60,15 @@ pub(super) fn check(new: &NewSchedule) -> Result<(String, (NonZeroU32, Option<Ca
     if !(1..=MAX_KEEP).contains(&new.keep) {
         return Err(format!("a schedule keeps 1 to {MAX_KEEP} snapshots"));
     }
-    let ((Some(first), None) | (None, Some(first))) = (new.volumes.first(), new.domain.as_ref())
-    else {
-        return Err("a schedule is either for volumes or for a fence domain".to_owned());
+    let first = match (new.volumes.first(), &new.domain, &new.matching) {
+        (Some(first), None, None) | (None, Some(first), None) => first.clone(),
+        (None, None, Some(matching)) => matching.check().map(|()| matching.name())?,
+        _ => {
+            return Err(
+                "a schedule is either for volumes, for a fence domain, or for matching volumes"
+                    .to_owned(),
+            );
+        }
     };
     let name = new
         .name
@@ -76,6 +84,12 @@ pub(super) fn check(new: &NewSchedule) -> Result<(String, (NonZeroU32, Option<Ca
             .any(|of| api::names::tenant::of(of) != owner)
     {
         return Err("a tenant's schedule is only for what that tenant owns".to_owned());
+    }
+    if new.matching.is_some() && api::names::tenant::of(&first) != owner {
+        return Err(
+            "a schedule for a tenant's prefix must have a name of that tenant, like TENANT/nightly"
+                .to_owned(),
+        );
     }
     if short.len() > longest {
         return Err(format!(
@@ -202,6 +216,11 @@ impl ScheduleOps {
                     .find(|it| it.uuid == *uuid)
                     .map(|it| it.name.clone()),
             ),
+            Subject::Matching(matching) => {
+                let mut names = self.matching_groups(matching).concat();
+                names.sort();
+                (names, None)
+            }
         }
     }
 
@@ -213,12 +232,15 @@ impl ScheduleOps {
     fn absent_domain(&self, subject: &Subject) -> Option<String> {
         match subject {
             Subject::Domain(uuid) => self.replicas.absent_domain(*uuid),
-            Subject::Volumes(_) => None,
+            Subject::Volumes(_) | Subject::Matching(_) => None,
         }
     }
 
     /// Whether all volumes of a schedule are replicas. It continues when this site serves them.
     fn is_suspended(&self, subject: &Subject) -> bool {
+        if subject.matching().is_some() {
+            return false;
+        }
         let (volumes, _) = self.names_of(subject);
         self.absent_domain(subject).is_some()
             || !volumes.is_empty() && volumes.iter().all(|it| self.is_replica(it))
@@ -235,9 +257,18 @@ impl ScheduleOps {
             .map(|name| Ok(lookup::volume(&self.pool, name)?.uuid()))
             .collect::<Result<Vec<_>, Failure>>()?;
         uuids.sort();
-        let of = match &new.domain {
-            Some(name) => Subject::Domain(self.domains.find(name)?.domain().uuid),
-            None => Subject::Volumes(uuids),
+        let of = match (&new.domain, &new.matching) {
+            (Some(name), _) => Subject::Domain(self.domains.find(name)?.domain().uuid),
+            (None, Some(matching)) => {
+                self.pool
+                    .require(
+                        Feature::MatchingSchedules,
+                        "schedules for a prefix or a label",
+                    )
+                    .map_err(|error| explain(&error))?;
+                Subject::Matching(matching.clone())
+            }
+            (None, None) => Subject::Volumes(uuids),
         };
         Ok((
             name,
@@ -331,26 +362,29 @@ impl ScheduleOps {
 
     fn describe_schedule(&self, name: &str, stored: &Stored) -> Schedule {
         let (volumes, domain) = self.names_of(&stored.of);
+        let domain = domain.or_else(|| self.absent_domain(&stored.of));
         let suspended = self.is_suspended(&stored.of);
+        let failures = lock(&self.scheduler.failures);
+        let failed = failures.get(name).filter(|_| !suspended);
         Schedule {
             name: name.to_owned(),
             volumes,
-            domain: domain.or_else(|| self.absent_domain(&stored.of)),
+            matching: stored.of.matching().cloned(),
+            skipped: failed.map(|it| it.skipped.clone()).unwrap_or_default(),
+            domain,
             suspended,
             every_s: stored.every_s.get().into(),
             calendar: stored.calendar.clone(),
             keep: stored.keep,
             last: stored.last,
             next: stored.next(Timestamp::now()),
-            failure: lock(&self.scheduler.failures)
-                .get(name)
-                .filter(|_| !suspended)
+            failure: failed
                 .map(|failed| failed.reason.clone())
                 .or_else(|| calendar::trouble(stored.calendar.as_ref()?)),
         }
     }
 
-    /// The schedules that still have volumes or a domain. The volumes have the names of `records`, though one may be renamed by
+    /// The schedules that can still have volumes. The volumes have the names of `records`, though one may be renamed by
     /// now.
     pub(super) fn schedules_to_back_up(
         &self,
@@ -362,6 +396,7 @@ impl ScheduleOps {
                 name: Some(name.clone()),
                 volumes: records.iter().filter(is_its).map(|record| record.name.clone()).collect(),
                 domain: self.names_of(&stored.of).1,
+                matching: stored.of.matching().cloned(),
                 every: self.describe_schedule(&name, &stored).period().to_string(),
                 at: stored.calendar.as_ref().map(|it| it.at.to_string()),
                 time_zone: stored.calendar.map(|it| it.time_zone),
@@ -369,7 +404,7 @@ impl ScheduleOps {
             }
         });
         Ok(all
-            .filter(|it| it.domain.is_some() || !it.volumes.is_empty())
+            .filter(|it| it.domain.is_some() || it.matching.is_some() || !it.volumes.is_empty())
             .collect())
     }
 

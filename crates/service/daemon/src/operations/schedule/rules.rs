@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::model::Calendar;
+use api::model::{Calendar, Matching};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -17,13 +17,23 @@ pub(super) const STAMP_BYTES: usize = 16;
 /// The schedules of a pool, by name.
 pub(super) type Schedules = BTreeMap<String, Stored>;
 
-/// What a schedule takes snapshots of. It goes by identity, so it follows a new name.
+/// What a schedule takes snapshots of. Volumes and domains go by identity, so it follows a new name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Subject {
     /// Sorted.
     Volumes(Vec<Uuid>),
     Domain(Uuid),
+    Matching(Matching),
+}
+
+impl Subject {
+    pub(super) fn matching(&self) -> Option<&Matching> {
+        match self {
+            Subject::Matching(matching) => Some(matching),
+            Subject::Volumes(_) | Subject::Domain(_) => None,
+        }
+    }
 }
 
 /// A schedule as the pool stores it.
@@ -37,7 +47,7 @@ pub(super) struct Stored {
     pub(super) keep: u16,
     /// When it was created.
     pub(super) created: Timestamp,
-    /// When it last took a snapshot.
+    /// When it last took a snapshot of all its volumes.
     pub(super) last: Option<Timestamp>,
 }
 
@@ -64,6 +74,15 @@ impl Stored {
             Some(last) if self.period(last) > self.period(now) => start(self.period(now)),
             Some(last) => start(self.period(last) + 1),
         }
+    }
+
+    /// When the period after the present one begins.
+    pub(super) fn following(&self, now: Timestamp) -> Timestamp {
+        let done = Stored {
+            last: Some(now),
+            ..self.clone()
+        };
+        done.next(now)
     }
 
     /// Whether an interrupted attempt has already taken the snapshot of this period. A volume's good snapshots are given oldest

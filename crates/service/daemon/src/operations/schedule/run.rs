@@ -24,7 +24,15 @@ const RETRY: Duration = Duration::from_secs(60);
 /// The last attempt of a schedule.
 pub(super) struct Failed {
     pub(super) reason: String,
+    /// The matching volumes for which it failed. The others have their snapshots.
+    pub(super) skipped: Vec<String>,
     retry: Instant,
+}
+
+fn operator(schedule: &str) -> Operator {
+    Operator::Schedule {
+        schedule: schedule.to_owned(),
+    }
 }
 
 impl ScheduleOps {
@@ -73,18 +81,19 @@ impl ScheduleOps {
         {
             return;
         }
-        let (mut volumes, domain) = self.names_of(&stored.of);
-        volumes.retain(|name| !self.is_replica(name));
-        let volumes = self.snapshots.chosen(volumes, domain);
-        // A volume may grow for hours, and the other schedules must not wait for it. Health says when this one is late.
-        if !volumes
-            .iter()
-            .flatten()
-            .all(|volume| self.locks.is_idle(volume))
-        {
-            return;
-        }
-        let result = volumes.and_then(|volumes| self.take_and_expire(name, stored, &volumes, now));
+        let mut skipped = Vec::new();
+        let result = if let Some(matching) = stored.of.matching() {
+            self.take_matching(name, stored, matching, now, &mut skipped)
+        } else {
+            let (mut volumes, domain) = self.names_of(&stored.of);
+            volumes.retain(|name| !self.is_replica(name));
+            let volumes = self.snapshots.chosen(volumes, domain);
+            // A volume may grow for hours, and the other schedules must not wait for it. Health says when this one is late.
+            if volumes.as_ref().is_ok_and(|it| !self.are_idle(it)) {
+                return;
+            }
+            volumes.and_then(|volumes| self.take_and_expire(name, stored, &volumes, now))
+        };
         if self.timer.has_stopped() {
             return;
         }
@@ -99,12 +108,20 @@ impl ScheduleOps {
                     })
             }
             Err(failure) => {
-                let retry =
-                    Instant::now() + RETRY.min(Duration::from_secs(stored.every_s.get().into()));
+                // A volume that is skipped must not delay the next snapshots of the others.
+                let wait = match skipped.is_empty() {
+                    true => Duration::from_secs(stored.every_s.get().into()),
+                    false => {
+                        Duration::try_from(stored.following(now).duration_since(Timestamp::now()))
+                            .unwrap_or_default()
+                    }
+                };
+                let retry = Instant::now() + RETRY.min(wait);
                 let before = failures.insert(
                     name.to_owned(),
                     Failed {
                         reason: failure.message.clone(),
+                        skipped,
                         retry,
                     },
                 );
@@ -123,6 +140,10 @@ impl ScheduleOps {
         }
     }
 
+    pub(super) fn are_idle(&self, volumes: &[String]) -> bool {
+        volumes.iter().all(|volume| self.locks.is_idle(volume))
+    }
+
     /// Any step may have failed in an earlier attempt. Those that were done are not repeated.
     fn take_and_expire(
         &self,
@@ -134,14 +155,24 @@ impl ScheduleOps {
         if volumes.is_empty() {
             return Err(Failure::refused("it has no volumes"));
         }
-        let operator = Operator::Schedule {
-            schedule: name.to_owned(),
-        };
         // A volume may be at its limit of snapshots, and `keep` may have been lowered for that reason.
-        self.expire(name, stored.keep, volumes, &operator)?;
+        self.expire(name, stored.keep, volumes)?;
         if now < stored.next(now) {
             return Ok(());
         }
+        self.take(name, stored, volumes, now)?;
+        let keep = self.note_taken(name, stored, now)?;
+        keep.map_or(Ok(()), |keep| self.expire(name, keep, volumes))
+    }
+
+    /// Whether all the volumes have the snapshot of this period.
+    pub(super) fn are_taken(
+        &self,
+        name: &str,
+        stored: &Stored,
+        volumes: &[String],
+        now: Timestamp,
+    ) -> bool {
         let has_one = |volume: &String| {
             lookup::volume(&self.pool, volume).is_ok_and(|volume| {
                 let record = volume.record();
@@ -152,7 +183,18 @@ impl ScheduleOps {
                 )
             })
         };
-        if !volumes.iter().all(has_one) {
+        volumes.iter().all(has_one)
+    }
+
+    /// Takes the snapshots of this period at one instant, unless all the volumes have one.
+    pub(super) fn take(
+        &self,
+        name: &str,
+        stored: &Stored,
+        volumes: &[String],
+        now: Timestamp,
+    ) -> Result<(), Failure> {
+        if !self.are_taken(name, stored, volumes, now) {
             if api::names::tenant::of(name).is_some() {
                 self.tenants.check_room()?;
             }
@@ -166,10 +208,20 @@ impl ScheduleOps {
                 volumes.to_vec(),
                 free_name(name, now, exists),
                 false,
-                &operator,
+                &operator(name),
             )?;
         }
-        let keep = self.edit_schedules(|schedules| {
+        Ok(())
+    }
+
+    /// Stores that this period is done. Returns how many snapshots the schedule keeps by now, or `None` if it was removed.
+    pub(super) fn note_taken(
+        &self,
+        name: &str,
+        stored: &Stored,
+        now: Timestamp,
+    ) -> Result<Option<u16>, Failure> {
+        self.edit_schedules(|schedules| {
             Ok(schedules
                 .get_mut(name)
                 .filter(|it| it.of == stored.of)
@@ -177,17 +229,10 @@ impl ScheduleOps {
                     it.last = Some(now);
                     it.keep
                 }))
-        })?;
-        keep.map_or(Ok(()), |keep| self.expire(name, keep, volumes, &operator))
+        })
     }
 
-    fn expire(
-        &self,
-        name: &str,
-        keep: u16,
-        volumes: &[String],
-        operator: &Operator,
-    ) -> Result<(), Failure> {
+    pub(super) fn expire(&self, name: &str, keep: u16, volumes: &[String]) -> Result<(), Failure> {
         let mut old = BTreeMap::<String, Vec<String>>::new();
         for volume in volumes {
             let record = lookup::volume(&self.pool, volume)?.record();
@@ -210,7 +255,7 @@ impl ScheduleOps {
         let mut old = old.into_iter().take_while(|_| !self.timer.has_stopped());
         old.try_for_each(|(snapshot, volumes)| {
             self.snapshots
-                .snapshot_delete(volumes, snapshot, false, operator)
+                .snapshot_delete(volumes, snapshot, false, &operator(name))
         })
     }
 }

@@ -1,7 +1,8 @@
-//! The two documents of the pool that hold the schedules.
+//! The three documents of the pool that hold the schedules.
 //!
 //! An older server rewrites the first document after each snapshot, without the fields that it does not know. So the calendars
 //! are in a second one, which it leaves alone. It runs such a schedule by its period alone, until a newer server serves.
+//! It could not read a schedule for matching volumes at all, so those are in a third document.
 
 use std::num::NonZeroU32;
 
@@ -11,18 +12,19 @@ use disks::disk::Disk;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use volume_manager::Pool;
 use volume_manager::config::DocumentKind;
+use volume_manager::{Feature, Pool};
 
 use super::rules::{Schedules, Stored};
 use crate::explain::explain;
 
-/// Each document with its name. Both have the same kind.
+/// Each document with its name. All have the same kind.
 type Document<T> = (DocumentKind<T>, &'static str);
 const SCHEDULES: Document<Schedules> = (
     DocumentKind::new("schedules").removed_when(Schedules::is_empty),
     "schedules",
 );
+const MATCHING: Document<Schedules> = (SCHEDULES.0, "matching");
 const CALENDARS: Document<Vec<Entry>> = (
     DocumentKind::new("schedules").removed_when(Vec::is_empty),
     "calendars",
@@ -63,7 +65,8 @@ async fn write<T: Serialize + DeserializeOwned>(
 }
 
 pub(super) async fn load(pool: &Pool<Disk>) -> Result<Schedules, Failure> {
-    let mut schedules: Schedules = read(pool, SCHEDULES).await?;
+    let mut schedules: Schedules = read(pool, MATCHING).await?;
+    schedules.extend(read(pool, SCHEDULES).await?);
     for entry in read(pool, CALENDARS).await? {
         if let Some(stored) = schedules
             .get_mut(&entry.schedule)
@@ -94,6 +97,11 @@ pub(super) async fn save(pool: &Pool<Disk>, schedules: &Schedules) -> Result<(),
     });
     both.extend(new.iter().cloned());
     write(pool, CALENDARS, &both).await?;
-    write(pool, SCHEDULES, schedules).await?;
+    let all = schedules.clone().into_iter();
+    let (matching, others) = all.partition(|(_, it)| it.of.matching().is_some());
+    write(pool, MATCHING, &matching).await?;
+    let needed = pool.set_needed(Feature::MatchingSchedules, !Schedules::is_empty(&matching));
+    needed.await.map_err(|error| explain(&error))?;
+    write(pool, SCHEDULES, &others).await?;
     write(pool, CALENDARS, &new).await
 }

@@ -178,14 +178,26 @@ const periodFields = (old) => [
   amount("keep", "Snapshots to keep", { value: old?.keep ?? 24 }),
 ];
 
-/** @type {(form: Form, of: ReturnType<typeof subjectOf>, name?: string) => Words[]} */
+/** @typedef {{words: string[], fields: Pick<Api["NewSchedule"], "volumes" | "domain" | "matching">}} Scheduled */
+
+/** @type {(fields: Scheduled["fields"]) => Scheduled} */
+function scheduled({ volumes = [], domain, matching }) {
+  if (matching) return { words: [`${matching.prefix ?? ""}*`, ...(matching.label ? ["--label", matching.label] : [])], fields: { matching } };
+  return { words: [domain ? `domain:${domain}` : volumes.join(",")], fields: { domain, volumes } };
+}
+
+/** @param {Api["Matching"]} matching */
+export const describeMatching = ({ prefix, label }) =>
+  ["all volumes", prefix && ` whose names begin with ${prefix}`, label && ` with the label ${label}`].filter(Boolean).join("");
+
+/** @type {(form: Form, of: Scheduled, name?: string) => Words[]} */
 const scheduleCommands = (form, of, name) =>
   [[
-    "snapshot", "schedule", of.word, "--every", form.text("every"), option("--at", timeOf(form).at), option("--time-zone", timeOf(form).time_zone),
+    "snapshot", "schedule", ...of.words, "--every", form.text("every"), option("--at", timeOf(form).at), option("--time-zone", timeOf(form).time_zone),
     "--keep", form.text("keep"), option("--name", name),
   ]];
 
-/** @type {(form: Form, of: ReturnType<typeof subjectOf>, name?: string) => Promise<void>} */
+/** @type {(form: Form, of: Scheduled, name?: string) => Promise<void>} */
 const saveSchedule = (form, of, name) =>
   done(call("POST /schedules", { schedule: { ...of.fields, name, every: form.text("every"), ...timeOf(form), keep: form.number("keep") ?? 0 } }));
 
@@ -196,25 +208,53 @@ export const schedule = (subject) => ({
   says: ["The schedule takes a snapshot now and in each period, and deletes its oldest ones."],
   fields: [subjectField(subject), periodFields(), advanced(text("name", "Name", { optional: true, example: "hourly" }))],
   submit: "Save",
-  commands: (form) => scheduleCommands(form, subjectOf(subject, form), form.optional("name")),
-  run: async (form) => {
-    const [of, name] = [subjectOf(subject, form), form.optional("name")];
-    // The daemon would change the schedule that has the name, and delete the snapshots that it then no longer keeps.
-    const usual = `${of.fields.domain ?? of.fields.volumes[0]}-${form.parsed("every")?.texts[0]}`;
-    const same = (await call("GET /schedules", {})).find((it) => it.name === (name ?? usual));
-    if (same) throw new Error(`the schedule ${same.name} exists; change that one, or give this one another name under "More options"`);
-    await saveSchedule(form, of, name);
+  commands: (form) => scheduleCommands(form, scheduled(subjectOf(subject, form).fields), form.optional("name")),
+  run: (form) => {
+    const { fields } = subjectOf(subject, form);
+    return addSchedule(form, scheduled(fields), form.optional("name"), `${fields.domain ?? fields.volumes[0]}-${form.parsed("every")?.texts[0]}`);
   },
+});
+
+/**
+ * The daemon would change the schedule that has the name, and delete the snapshots that it then no longer keeps.
+ * @type {(form: Form, of: Scheduled, name?: string, usualName?: string) => Promise<void>}
+ */
+async function addSchedule(form, of, name, usualName) {
+  const same = (await call("GET /schedules", {})).find((it) => it.name === (name ?? usualName));
+  if (same) throw new Error(`the schedule ${same.name} exists; change that one, or give this one another name${usualName ? ' under "More options"' : ""}`);
+  await saveSchedule(form, of, name);
+}
+
+/** @param {Form} form */
+const matchingOf = (form) => scheduled({ matching: { prefix: (form.optional("prefix") ?? "").replace(/\*$/, ""), label: form.optional("label") } });
+
+/** @type {() => Action} */
+export const scheduleAll = () => ({
+  title: "Schedule snapshots of all volumes",
+  role: "volumes",
+  says: [
+    "The schedule also covers volumes that are created later, but not those of other tenants.",
+    "Each volume is captured on its own, or with its fence domain. A volume that fails is skipped, and health names it.",
+  ],
+  fields: [
+    text("name", "Name", { value: "all" }),
+    text("prefix", "Only names that begin with", { optional: true, example: "vm-" }),
+    text("label", "Only volumes with the label", { optional: true, example: "backup=yes" }),
+    periodFields(),
+  ],
+  submit: "Save",
+  commands: (form) => scheduleCommands(form, matchingOf(form), form.text("name")),
+  run: (form) => addSchedule(form, matchingOf(form), form.text("name")),
 });
 
 /** @type {(old: Api["Schedule"]) => Action} */
 export function changeSchedule(old) {
-  const of = { word: old.domain ? `domain:${old.domain}` : old.volumes.join(","), fields: { domain: old.domain ?? undefined, volumes: old.volumes } };
+  const of = scheduled({ volumes: old.volumes, domain: old.domain ?? undefined, matching: old.matching });
   return {
     title: `Change the schedule ${old.name}`,
     role: "volumes",
     says: [
-      `It is for ${old.domain ? `the domain ${old.domain}` : list(old.volumes)}. For other volumes, add another schedule.`,
+      `It is for ${old.matching ? describeMatching(old.matching) : old.domain ? `the domain ${old.domain}` : list(old.volumes)}. For other volumes, add another schedule.`,
       "If you keep fewer snapshots, the oldest ones are deleted.",
     ],
     fields: periodFields(old),

@@ -1,6 +1,6 @@
 // Snapshots and their schedules.
 
-import { changeSchedule, clone, hold, remove, removeLost, rename, rollBack, schedule, take, unschedule } from "../actions/snapshots.js";
+import { changeSchedule, clone, describeMatching, hold, remove, removeLost, rename, rollBack, schedule, scheduleAll, take, unschedule } from "../actions/snapshots.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, duration, list, moment, sentence, size } from "../format.js";
@@ -49,7 +49,7 @@ export const scheduleTable = (isWanted) => loaded(use("GET /schedules", {}), (al
   empty: "There are no schedules.",
   columns: [
     { title: "Name", cell: (it) => it.name, by: (it) => it.name },
-    { title: "Of", cell: (it) => (it.domain ? link(it.domain, "domains", it.domain) : list(it.volumes)) },
+    { title: "Of", cell: (it) => (it.matching ? `${describeMatching(it.matching)} (${it.volumes.length} now)` : it.domain ? link(it.domain, "domains", it.domain) : list(it.volumes)) },
     { title: "Every", cell: period, by: (it) => it.every_s },
     { title: "Keeps", cell: (it) => it.keep, by: (it) => it.keep, numeric: true },
     { title: "Next", cell: (it) => (it.failure ? badge(it.failure, "bad") : it.suspended && "Suspended while this site is the replica" || moment(it.next)), by: (it) => it.next },
@@ -60,6 +60,6 @@ export const scheduleTable = (isWanted) => loaded(use("GET /schedules", {}), (al
 export const snapshotsView = () => [
   heading("Snapshots", "A snapshot keeps the data of one instant. It is no backup, because it is on the same disks.",
     button("Add a schedule", () => schedule({})), button("Take a snapshot", () => take({}), "primary")),
-  card("Schedules", null, scheduleTable(() => true)),
+  card("Schedules", button("Schedule all volumes", scheduleAll), scheduleTable(() => true)),
   card("All snapshots", null, snapshotTable()),
 ];

@@ -1,0 +1,101 @@
+//! Schedules for all volumes that match a prefix or a label.
+//!
+//! Their volumes have nothing to do with each other, so one that fails is skipped. The period then stays due, also after a
+//! failover. The next attempt leaves out the volumes that have their snapshot.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::failure::Failure;
+use api::labels::CLAIM_DELETED;
+use api::model::Matching;
+use api::names::first_few;
+use jiff::Timestamp;
+use volume_manager::VolumeRecord;
+
+use super::ScheduleOps;
+use super::rules::Stored;
+
+/// How long one attempt waits for commands that change its volumes. Most are short, but a volume may grow for hours.
+const PATIENCE: Duration = Duration::from_secs(3);
+const LOOK: Duration = Duration::from_millis(50);
+
+/// Replicas, views and unfinished images can have no snapshots of their own. Kubernetes has deleted the claim of the last kind.
+fn takes_snapshots(record: &VolumeRecord) -> bool {
+    record.replica.is_none()
+        && !record.origin.as_ref().is_some_and(|it| it.is_view)
+        && !record.incomplete
+        && !record.labels.contains_key(CLAIM_DELETED)
+}
+
+impl ScheduleOps {
+    /// The names of the volumes that match now. Those of a fence domain are one group, and any other is a group of its own.
+    pub(super) fn matching_groups(&self, matching: &Matching) -> Vec<Vec<String>> {
+        let (domains, mut groups) = (self.domains.documents(), BTreeMap::<_, Vec<_>>::new());
+        for record in self.pool.volumes().iter().map(|it| it.record()) {
+            if matching.matches(&record.name, &record.labels)
+                && takes_snapshots(&record)
+                && domains.iter().all(|it| it.mailbox != record.uuid)
+            {
+                let domain = domains.iter().find(|it| it.volumes.contains(&record.uuid));
+                let group = groups.entry(domain.map_or(record.uuid, |it| it.uuid));
+                group.or_default().push(record.name.clone());
+            }
+        }
+        groups.into_values().collect()
+    }
+
+    /// Takes the snapshots of this period, and deletes the oldest. It fails if it has added any volume to `skipped`.
+    pub(super) fn take_matching(
+        &self,
+        name: &str,
+        stored: &Stored,
+        matching: &Matching,
+        now: Timestamp,
+        skipped: &mut Vec<String>,
+    ) -> Result<(), Failure> {
+        let (mut reasons, mut patience) = (BTreeMap::new(), PATIENCE);
+        for volumes in self.matching_groups(matching) {
+            // Thousands of volumes take long. The schedule may be changed or removed meanwhile.
+            if self.timer.has_stopped() || self.stored_schedules()?.get(name) != Some(stored) {
+                return Ok(());
+            }
+            if let Err(failure) = self.take_group(name, stored, &volumes, now, &mut patience) {
+                reasons.extend(volumes.into_iter().map(|it| (it, failure.message.clone())));
+            }
+        }
+        // A volume that was deleted meanwhile has not failed.
+        reasons.retain(|volume, _| self.pool.own_volume(volume).is_ok());
+        skipped.extend(reasons.keys().cloned());
+        match reasons.first_key_value() {
+            None => self.note_taken(name, stored, now).map(drop),
+            Some((first, reason)) => Err(Failure::failed(format!(
+                "it skips {} ({first}: {reason})",
+                first_few(skipped.iter().map(String::as_str))
+            ))),
+        }
+    }
+
+    fn take_group(
+        &self,
+        name: &str,
+        stored: &Stored,
+        volumes: &[String],
+        now: Timestamp,
+        patience: &mut Duration,
+    ) -> Result<(), Failure> {
+        while !self.are_idle(volumes) {
+            if self.are_taken(name, stored, volumes, now) {
+                return Ok(());
+            }
+            *patience = patience
+                .checked_sub(LOOK)
+                .ok_or_else(|| Failure::busy("another command is changing it"))?;
+            std::thread::sleep(LOOK);
+        }
+        // A volume may be at its limit of snapshots, and `keep` may have been lowered for that reason.
+        self.expire(name, stored.keep, volumes)?;
+        self.take(name, stored, volumes, now)?;
+        self.expire(name, stored.keep, volumes)
+    }
+}
