@@ -96,6 +96,7 @@ pub const STEPS: &[(&str, Step)] = &[
     }),
     ("heads-many", heads::run_many),
     ("platforms", servers::platforms::run),
+    ("clients", servers::platforms::clients::run),
     ("servers-many", servers::run_many),
     ("servers-upgrade", servers::run_upgrade),
     ("servers-downgrade", servers::run_downgrade),

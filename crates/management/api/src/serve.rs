@@ -180,7 +180,11 @@ fn http(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-fn network(text: &str) -> Result<IpNet, String> {
+/// Parses a network, or an address as a network of its own.
+///
+/// # Errors
+/// What to give instead.
+pub fn network(text: &str) -> Result<IpNet, String> {
     let text = text.trim();
     let network = text.parse().or_else(|_| {
         text.parse()

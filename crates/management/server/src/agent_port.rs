@@ -14,7 +14,6 @@ use host::connection_limit::{Close, ConnectionLimit, Slot};
 use host::listen::IfAbsent;
 use parking_lot::Mutex;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
-use tls::Identity;
 use tls::role::Client;
 use tls::validity::Certificate;
 
@@ -48,6 +47,7 @@ pub trait Guard: Send + Sync + 'static {
 /// The listener, bound.
 pub struct Server {
     address: SocketAddr,
+    listener: Arc<TcpListener>,
     config: Arc<Mutex<Arc<ServerConfig>>>,
     busy: Arc<AtomicUsize>,
     closing: Arc<AtomicBool>,
@@ -66,19 +66,20 @@ impl Server {
     /// Binds `address` and serves `handler` there to who has a certificate.
     ///
     /// # Errors
-    /// The address or a file of the identity cannot be used.
+    /// The address cannot be used.
     pub fn start(
         address: SocketAddr,
         if_absent: IfAbsent,
-        identity: &Identity,
+        config: Arc<ServerConfig>,
         handler: Arc<dyn Handler>,
         guard: Arc<dyn Guard>,
     ) -> Result<Self, Failure> {
-        let config = Arc::new(Mutex::new(identity.server()?));
+        let config = Arc::new(Mutex::new(config));
         let unusable = |error: io::Error| {
             Failure::failed(format!("the API cannot listen on {address}: {error}"))
         };
-        let listener = host::listen::bind(address, if_absent).map_err(unusable)?;
+        let listener = Arc::new(host::listen::bind(address, if_absent).map_err(unusable)?);
+        let accepting = Arc::clone(&listener);
         let address = listener.local_addr().map_err(unusable)?;
         let shared = Arc::new(Shared {
             config: Arc::clone(&config),
@@ -91,10 +92,11 @@ impl Server {
         let (busy, closing) = (Arc::clone(&shared.busy), Arc::clone(&shared.closing));
         thread::Builder::new()
             .name("api".to_owned())
-            .spawn(move || accept(&listener, &shared))
+            .spawn(move || accept(&accepting, &shared))
             .map_err(unusable)?;
         Ok(Self {
             address,
+            listener,
             config,
             busy,
             closing,
@@ -113,12 +115,11 @@ impl Server {
 
     /// Takes no more requests.
     pub fn close(&self) {
-        self.closing.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts; if that fails, the next client does.
-        drop(TcpStream::connect_timeout(
-            &self.address,
-            Duration::from_secs(1),
-        ));
+        self.closing.store(true, Ordering::SeqCst);
+        // That frees the port and wakes the thread that accepts, even if this server no longer has the address.
+        if let Err(error) = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both) {
+            tracing::debug!(%error, "the agent port is closed already");
+        }
     }
 
     /// Requests that are being carried out.
@@ -130,6 +131,7 @@ impl Server {
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
         let (stream, peer) = match listener.accept() {
+            _ if shared.closing.load(Ordering::SeqCst) => return,
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of descriptors, most likely: wait for others to close instead of spinning.
@@ -138,9 +140,6 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
                 continue;
             }
         };
-        if shared.closing.load(Ordering::Relaxed) {
-            return;
-        }
         let admitted = stream.try_clone().map(|closed| {
             // It fails only if the client has already gone.
             let close: Close = Arc::new(move || drop(closed.shutdown(Shutdown::Both)));
@@ -232,7 +231,9 @@ fn converse(
         let handler = shared.handler.as_ref();
         let admits = |_: &Request| {
             if shared.closing.load(Ordering::Relaxed) {
-                return Err(Failure::refused("the daemon is stopping"));
+                return Err(Failure::refused(
+                    "the daemon is stopping, or has closed this port",
+                ));
             }
             match &shown {
                 Some(certificate) => shared.guard.admit(certificate, peer),

@@ -20,6 +20,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::Identity;
+use super::pool_ca::{Pair, is_address};
 use super::role::Client;
 
 /// File of the authority's certificate.
@@ -41,7 +42,7 @@ pub enum Purpose {
     },
 }
 
-fn failed(error: &rcgen::Error) -> Failure {
+pub(crate) fn failed(error: &dyn std::fmt::Display) -> Failure {
     Failure::failed(format!("the certificate could not be made: {error}"))
 }
 
@@ -90,17 +91,23 @@ pub fn init(directory: &Path, days: u32) -> Result<(), Failure> {
     std::fs::create_dir_all(directory).map_err(|error| {
         Failure::failed(format!("{} cannot be made: {error}", directory.display()))
     })?;
+    let authority = new_authority("ringfence authority", days)?;
+    write_new(&directory.join(AUTHORITY_KEY), &authority.key, true)?;
+    write_new(&directory.join(AUTHORITY), &authority.certificate, false)
+}
+
+pub(crate) fn new_authority(name: &str, days: u32) -> Result<Pair, Failure> {
     let key = KeyPair::generate().map_err(|error| failed(&error))?;
     let mut params = CertificateParams::default();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "ringfence authority");
+    params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     lifetime(&mut params, days);
     let certificate = params.self_signed(&key).map_err(|error| failed(&error))?;
-    write_new(&directory.join(AUTHORITY_KEY), &key.serialize_pem(), true)?;
-    write_new(&directory.join(AUTHORITY), &certificate.pem(), false)
+    Ok(Pair {
+        certificate: certificate.pem(),
+        key: key.serialize_pem(),
+    })
 }
 
 /// Issues a certificate `NAME.pem` with its key `NAME.key`, both in the directory of the authority.
@@ -202,8 +209,22 @@ fn sign(
                 .advise(advice::command!("certificate init {}", directory.display()))
         })
     };
-    let authority_key = KeyPair::from_pem(&read(AUTHORITY_KEY)?).map_err(|error| failed(&error))?;
-    let issuer = Issuer::from_ca_cert_pem(&read(AUTHORITY)?, authority_key)
+    let authority = Pair {
+        key: read(AUTHORITY_KEY)?,
+        certificate: read(AUTHORITY)?,
+    };
+    sign_with(&authority, name, purpose, days, key)
+}
+
+pub(crate) fn sign_with(
+    authority: &Pair,
+    name: &str,
+    purpose: &Purpose,
+    days: u32,
+    key: &impl PublicKeyData,
+) -> Result<rcgen::Certificate, Failure> {
+    let authority_key = KeyPair::from_pem(&authority.key).map_err(|error| failed(&error))?;
+    let issuer = Issuer::from_ca_cert_pem(&authority.certificate, authority_key)
         .map_err(|error| failed(&error))?;
     let mut params = CertificateParams::default();
     params.serial_number = Some(new_serial()?);
@@ -228,8 +249,7 @@ fn sign(
                         "{address:?} is neither a host name nor an IP address"
                     ))
                 };
-                // By the rules that clients compare by.
-                if rustls::pki_types::ServerName::try_from(address.as_str()).is_err() {
+                if !is_address(address) {
                     return Err(no_name());
                 }
                 let entry = match address.parse::<IpAddr>() {

@@ -55,13 +55,9 @@ impl Identity {
     }
 
     fn roots(&self) -> Result<Arc<RootCertStore>, Failure> {
-        let mut roots = RootCertStore::empty();
-        for certificate in certificates("authority's certificate", &self.authority)? {
-            roots
-                .add(certificate)
-                .map_err(|error| wrong("authority's certificate", &self.authority, error))?;
-        }
-        Ok(Arc::new(roots))
+        let what = "authority's certificate";
+        roots_of(certificates(what, &self.authority)?)
+            .map_err(|error| wrong(what, &self.authority, error))
     }
 
     /// The server's end: a client without a certificate of the authority is refused.
@@ -69,17 +65,9 @@ impl Identity {
     /// # Errors
     /// A file that cannot be used, and why.
     pub fn server(&self) -> Result<Arc<ServerConfig>, Failure> {
-        let unusable = |error: rustls::Error| wrong("certificate", &self.certificate, error);
-        let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider())
-            .build()
-            .map_err(|error| wrong("authority's certificate", &self.authority, error))?;
-        let config = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(unusable)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(self.certificates()?, self.private_key()?)
-            .map_err(unusable)?;
-        Ok(Arc::new(config))
+        let roots = self.roots()?;
+        for_agents(self.certificates()?, self.private_key()?, roots)
+            .map_err(|error| wrong("certificate", &self.certificate, error))
     }
 
     /// The server's end for browsers and programs, which show no certificate themselves.
@@ -87,15 +75,8 @@ impl Identity {
     /// # Errors
     /// A file that cannot be used, and why.
     pub fn web(&self) -> Result<Arc<ServerConfig>, Failure> {
-        let unusable = |error: rustls::Error| wrong("certificate", &self.certificate, error);
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(unusable)?
-            .with_no_client_auth()
-            .with_single_cert(self.certificates()?, self.private_key()?)
-            .map_err(unusable)?;
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Arc::new(config))
+        for_web(self.certificates()?, self.private_key()?)
+            .map_err(|error| wrong("certificate", &self.certificate, error))
     }
 
     /// The client's end: a server without a certificate of the authority for its name or address is refused.
@@ -112,6 +93,43 @@ impl Identity {
             .map_err(unusable)?;
         Ok(Arc::new(config))
     }
+}
+
+pub(crate) fn roots_of(
+    certificates: Vec<CertificateDer<'static>>,
+) -> Result<Arc<RootCertStore>, rustls::Error> {
+    let mut roots = RootCertStore::empty();
+    certificates.into_iter().try_for_each(|it| roots.add(it))?;
+    Ok(Arc::new(roots))
+}
+
+/// A server that refuses each client without a certificate from `roots`.
+pub(crate) fn for_agents(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    roots: Arc<RootCertStore>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .build()
+        .map_err(|error| rustls::Error::General(error.to_string()))?;
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(chain, key)?;
+    Ok(Arc::new(config))
+}
+
+/// A server of HTTP that asks for no certificate.
+pub(crate) fn for_web(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
 }
 
 fn certificates(what: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {

@@ -5,6 +5,7 @@
 pub mod authorities;
 pub mod certificates;
 mod identity;
+pub mod pool_ca;
 pub mod role;
 pub mod validity;
 

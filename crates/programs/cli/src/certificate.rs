@@ -26,8 +26,8 @@ use super::output::table;
   ringfence certificate issue /etc/ringfence/tls storage1 --role server \\
       --address storage1.example --address 10.0.0.5
   ringfence certificate issue /etc/ringfence/tls vm1 --role fence --domain prod
-  ringfence serve --api 10.0.0.5 --tls-cert /etc/ringfence/tls/storage1.pem \\
-      --tls-key /etc/ringfence/tls/storage1.key --tls-ca /etc/ringfence/tls/ca.pem
+
+'ringfence pool https on' and 'ringfence client' need none of this. These commands are for a CA that you keep yourself.
 
 Each server and guest needs its own NAME.pem and NAME.key, and ca.pem. Keep ca.key on the computer that issues certificates.
 

@@ -16,7 +16,10 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ),
     ("Fencing", &["keys", "domain", "fence", "unfence", "node"]),
     ("Monitoring", &["top", "events", "alert", "support"]),
-    ("Who may manage", &["token", "certificate", "tenant"]),
+    (
+        "Who may manage",
+        &["token", "client", "certificate", "tenant"],
+    ),
 ];
 
 /// `command` with a help text that lists its commands under these headings.

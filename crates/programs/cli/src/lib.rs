@@ -4,6 +4,7 @@ pub mod alert;
 pub mod alias;
 pub mod certificate;
 pub mod chap;
+pub mod client_setup;
 mod confirm;
 pub mod demo;
 pub mod device;
@@ -80,6 +81,7 @@ Then open the web UI at http://localhost:3263, or continue here:
   ringfence device add disk1 /srv/disk1.img --size 100G
   ringfence volume create shared --size 20G
   ringfence grant shared iqn.2026-11.com.example:vm1 rw
+  ringfence pool status
 
 'ringfence COMMAND --help' explains a command, and -h only its usual options. The manual begins at docs/operators/start.md.
 
@@ -270,6 +272,9 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage the CHAP accounts that initiators log in with
     #[command(subcommand)]
     Chap(chap::ChapCommand),
+    /// Print what Proxmox, Kubernetes or a Pacemaker node needs
+    #[command(subcommand)]
+    Client(client_setup::ClientCommand),
     /// Manage the certificates of servers and fence agents
     #[command(subcommand)]
     Certificate(certificate::CertificateCommand),
@@ -466,6 +471,7 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         // It has an exit status of its own.
         Command::Health => Ok(()),
         Command::Status => status::run(context),
+        Command::Client(command) => client_setup::run(context, command),
         Command::Alert(command) => alert::run(context, command),
         Command::Pool(command) => pool::run(context, command),
         Command::Server(command) => server::run(context, command),

@@ -4,6 +4,7 @@ mod address;
 mod backup;
 mod check;
 mod discard_record;
+mod https;
 mod reclaim;
 mod recover;
 mod repair;
@@ -63,6 +64,9 @@ pub enum PoolCommand {
     /// Manage the pool's IP addresses, which move to the active server
     #[command(subcommand)]
     Address(address::AddressCommand),
+    /// Serve the web UI, the API and the agent port on the network, with the pool's own CA
+    #[command(subcommand)]
+    Https(https::HttpsCommand),
     /// Check the tables of thin volumes in a pool that is not served, and show who reads a sector
     Check(check::CheckArgs),
     /// Recover the pool from devices that have no majority, when the others are permanently lost
@@ -152,6 +156,7 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
         PoolCommand::Status => status::run(context),
         PoolCommand::Space(args) => space::run(context, &args),
         PoolCommand::Verify(args) => verify::run(context, &args),
+        PoolCommand::Https(command) => https::run(context, command),
         PoolCommand::Set(args) => set::run(context, args),
         PoolCommand::Repair(command) => repair::run(context, &command),
         PoolCommand::Protect(start) => {

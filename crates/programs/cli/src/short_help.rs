@@ -21,6 +21,7 @@ const USUAL_OPTIONS: &[(&str, &str)] = &[
     ("ringfence snapshot receive", "copies thin on"),
     ("ringfence snapshot restore", "from copies thin on"),
     ("ringfence snapshot rollback", "detach dry-run"),
+    ("ringfence snapshot schedule", "all label every at keep"),
     ("ringfence snapshot send", "since"),
     ("ringfence tenant create", "quota volumes iops rate"),
     ("ringfence tenant set", "quota volumes iops rate"),

@@ -315,6 +315,7 @@ fn commands_of_the_documentation_are_understood() {
             is_fenced ^= line.trim_start().starts_with("```");
             let is_code = is_fenced || line.starts_with("    ");
             let command = line.split(" #").next().unwrap_or_default();
+            let command = command.split(" > ").next().unwrap_or_default();
             let commands = command.split([';', '|', '&']).map(str::trim);
             for command in commands.filter(|text| is_code && text.starts_with("ringfence ")) {
                 count += 1;

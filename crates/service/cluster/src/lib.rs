@@ -34,6 +34,7 @@ pub mod by_disks;
 pub mod call;
 mod code;
 pub mod fences;
+pub mod https;
 pub mod listen;
 pub mod local_disks;
 pub mod logins;

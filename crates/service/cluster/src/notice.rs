@@ -42,6 +42,12 @@ pub struct Notice {
     pub connections: Vec<Connection>,
     /// Every server understands tunnels, so standbys forward their portals.
     pub takes_tunnels: bool,
+    /// HTTPS with the pool's own CA, if it was ever turned on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub https: Option<crate::https::Settings>,
+    /// The active server lacks the key of that CA, so a standby that has it sends it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_ca_key: bool,
 }
 
 /// The two ends of a TCP connection.

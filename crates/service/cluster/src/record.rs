@@ -42,6 +42,9 @@ pub struct Record {
     /// The server or the witness that an operator is about to stop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maintenance: Option<crate::maintenance::Stored>,
+    /// HTTPS with the pool's own CA, if it was ever turned on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub https: Option<crate::https::Settings>,
 }
 
 /// A guest without a path that moves with the pool.

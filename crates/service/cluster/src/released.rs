@@ -43,6 +43,11 @@ impl<'a> Request<'a> {
                     "the active server runs a version that knows no maintenance",
                 ));
             }
+            Topic::CaKey => {
+                return Err(Failure::refused(
+                    "the active server runs a version without a CA of the pool",
+                ));
+            }
             Topic::Events => {
                 return Err(Failure::refused(
                     "the active server runs a version that does not copy events",

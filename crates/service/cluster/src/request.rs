@@ -18,6 +18,8 @@ pub enum Topic {
     Events,
     /// The [maintenance](crate::maintenance) of a server.
     Maintenance,
+    /// The key of the [pool's CA](crate::https).
+    CaKey,
 }
 
 /// A request as it travels inside TLS: one line of JSON. The answer is one line with a `Result`.

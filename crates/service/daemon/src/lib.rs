@@ -9,6 +9,7 @@ mod certificates;
 mod credentials;
 mod displaced;
 mod domains;
+mod https;
 mod identity;
 mod listeners;
 mod locked_disks;

@@ -15,6 +15,7 @@ use server::health_socket::{HealthSocket, show_presence};
 use server::web;
 use tls::Identity;
 
+use crate::https::{Ports, Web};
 use crate::support::WithSupport;
 
 /// What is open, and who answers there.
@@ -25,6 +26,8 @@ pub struct Listeners {
     pub http: Option<web::server::Server>,
     /// Why it cannot.
     pub without_http: Option<Failure>,
+    /// HTTPS and the agent port under the pool's own CA.
+    pub https: Arc<Ports>,
     /// Health for other users of this server.
     health: Option<HealthSocket>,
     _presence: Option<std::fs::File>,
@@ -40,6 +43,7 @@ impl Listeners {
         identity: Option<&Identity>,
         tokens: &Arc<Tokens>,
         handler: Arc<dyn Handler>,
+        open_https: impl FnOnce(Web) -> Arc<Ports>,
     ) -> Result<Self, Failure> {
         // Every kind of daemon begins here, and the control socket is the first thing that needs room.
         if let Some(shortage) = room::keep(state) {
@@ -59,36 +63,42 @@ impl Listeners {
                 tracing::error!(%error, "the health socket cannot be opened: for other users, 'ringfence health' reports UNKNOWN");
             })
         });
+        let presence = show_presence(state);
         let mut http = args.http.clone();
         if identity.is_none() && Identity::of(args).is_some() {
             // Health reports the certificate.
             http.retain(|address| address.ip().is_loopback());
         }
-        let mut listeners = Self {
-            control,
-            _presence: show_presence(state),
-            health: health.and_then(Result::ok),
-            http: None,
-            without_http: None,
-            relay,
-        };
-        if http.is_empty() {
-            return Ok(listeners);
-        }
-        let tls = identity.map(Identity::web).transpose()?;
-        let routes = web::routes(
-            web::Daemon::new(handler, Arc::clone(tokens)),
-            args.public_url.clone(),
-        );
-        match web::server::Server::start(&http, if_absent, tls, routes) {
-            // Guests need their disks, whoever has the port.
-            Err(failure) if failure.kind == FailureKind::Failed => {
-                tracing::error!(%failure, "continuing without the HTTP server");
-                listeners.without_http = Some(failure);
+        let (mut server, mut without_http) = (None, None);
+        if !http.is_empty() {
+            let tls = identity.map(Identity::web).transpose()?;
+            let routes = web::routes(
+                web::Daemon::new(Arc::clone(&handler) as Arc<_>, Arc::clone(tokens)),
+                args.public_url.clone(),
+            );
+            match web::server::Server::start(&http, if_absent, tls, routes) {
+                // Guests need their disks, whoever has the port.
+                Err(failure) if failure.kind == FailureKind::Failed => {
+                    tracing::error!(%failure, "continuing without the HTTP server");
+                    without_http = Some(failure);
+                }
+                started => server = Some(started?),
             }
-            started => listeners.http = Some(started?),
         }
-        Ok(listeners)
+        Ok(Self {
+            control,
+            _presence: presence,
+            health: health.and_then(Result::ok),
+            http: server,
+            without_http,
+            // After the addresses that the operator has named, so that those get their ports.
+            https: open_https(Web {
+                handler,
+                tokens: Arc::clone(tokens),
+                public_url: args.public_url.clone(),
+            }),
+            relay,
+        })
     }
 
     /// Where a browser finds the web UI.
@@ -118,6 +128,7 @@ impl Listeners {
     pub fn close(self) -> Server {
         self.control.close();
         drop(self.health);
+        self.https.close();
         if let Some(http) = self.http {
             http.close();
         }

@@ -76,6 +76,9 @@ impl<'a> Running<'a> {
             }
             api => api?,
         };
+        listeners
+            .https
+            .admit_agents(Arc::clone(&operations.certificates) as Arc<_>);
         let (mark, after_crash) = last_run::Mark::set(this_server.state, open_pool::boot_id()?)
             .map_err(|error| this_server.unmarked(&error))?;
         if let Some(crash) = after_crash {
@@ -244,7 +247,13 @@ fn use_certificate(
     let start = |address| {
         let handler = Arc::clone(operations) as Arc<_>;
         let guard = Arc::clone(&operations.certificates) as Arc<_>;
-        ApiServer::start(address, this_server.if_absent(), identity, handler, guard)
+        ApiServer::start(
+            address,
+            this_server.if_absent(),
+            identity.server()?,
+            handler,
+            guard,
+        )
     };
     this_server.args.api.map(start).transpose()
 }

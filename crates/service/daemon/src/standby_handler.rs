@@ -46,6 +46,8 @@ pub struct StandbyHandler {
     pub log: EventLog,
     /// Its copy of the tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
+    /// Its copy of the settings for HTTPS, and the key of the pool's CA.
+    pub https: Arc<cluster::https::PoolHttps>,
     /// Its links to other servers.
     pub links: Arc<Links>,
     /// What the checks of the links have found.
@@ -324,6 +326,7 @@ impl StandbyHandler {
     fn leave(&self) -> Result<(), Failure> {
         if self.links.is_in_pool() {
             leave_local_disks(&self.state, &self.links, &self.probes)?;
+            self.https.forget();
             self.order("it has left its pool");
             return Ok(());
         }
@@ -335,6 +338,7 @@ impl StandbyHandler {
             .clear()
             .map_err(|error| disks::device_list::unwritten(&error))?;
         Membership::load(&self.state)?.set(None)?;
+        self.https.forget();
         self.order("it is no longer a standby");
         Ok(())
     }

@@ -9,6 +9,7 @@ use api::protocol::Handler;
 use api::serve::{IoEngine, ServeArgs};
 use client::agent_port::RemoteClient;
 use cluster::Membership;
+use cluster::https::PoolHttps;
 use cluster::local_disks::probe::Probes;
 use cluster::members::Requests;
 use credentials::Credentials;
@@ -27,6 +28,7 @@ use serde_json::json;
 use tls::Identity;
 use volume_manager::Server;
 
+use super::https::Ports;
 use super::identity;
 use super::listeners::Listeners;
 use super::threads::Threads;
@@ -65,6 +67,8 @@ pub struct ThisServer<'a> {
     pub alerts: Arc<Alerts>,
     /// Its tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
+    /// Its copy of the pool's settings for HTTPS, and the key of the pool's CA.
+    pub https: Arc<PoolHttps>,
     /// The control, background and heartbeat reactors.
     pub threads: Threads,
     // Last, so that a start that fails drops them after all that uses them.
@@ -180,6 +184,7 @@ impl<'a> ThisServer<'a> {
             },
             alerts: Arc::clone(&credentials.alerts),
             credentials: Arc::clone(credentials),
+            https: Arc::new(PoolHttps::load(state)),
             threads,
             runtimes,
             data,
@@ -224,6 +229,7 @@ impl<'a> ThisServer<'a> {
             identity,
             &self.credentials.tokens,
             handler,
+            |web| Ports::start(&self.name, &self.https, web),
         )
     }
 

@@ -75,6 +75,7 @@ impl ThisServer<'_> {
             orders: parking_lot::Mutex::new(signals.sender()),
             log: self.log.clone(),
             credentials: Arc::clone(&self.credentials),
+            https: Arc::clone(&self.https),
         });
         let listeners = self.open_listeners(Arc::clone(&handler) as Arc<_>)?;
         self.say_that_it_stands_by()?;
@@ -128,12 +129,14 @@ impl ThisServer<'_> {
             links: &self.links,
             control: self.control(),
             credentials: &self.credentials,
+            https: &self.https,
             log: self.log,
         }
     }
 
     /// A witness only lends its file. A machine that was removed from its pool waits here too, until it is told to leave.
     fn be_witness(&self, signals: &mut Inbox) -> Result<Ended, Failure> {
+        self.https.forget();
         let listeners = self.open_listeners(Arc::new(WitnessHandler {
             state: self.state.to_owned(),
             links: Arc::clone(&self.links),

@@ -97,8 +97,16 @@ const CREDENTIAL_GENERATIONS: &str = "credential-generations";
 /// A fence domain has `--fence-on-preempt`. An older reader cannot read that domain.
 const FENCE_ON_PREEMPT: &str = "fence-on-preempt";
 
+/// The pool serves HTTPS with its own CA. An older server would forget that CA, and lock the fence agents out.
+const POOL_HTTPS: &str = "pool-https";
+
+/// A schedule covers all volumes, a prefix or a label. An older server would silently take none of its snapshots.
+const MATCHING_SCHEDULES: &str = "matching-schedules";
+
 /// All names that are known.
 const KNOWN: &[&str] = &[
+    MATCHING_SCHEDULES,
+    POOL_HTTPS,
     FENCE_ON_PREEMPT,
     CREDENTIAL_GENERATIONS,
     PROTECTION,

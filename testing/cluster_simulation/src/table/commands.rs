@@ -453,6 +453,8 @@ mod tests {
          "No guest is served meanwhile."),
         ("pool-join head-fence-by head-take-over",
          "They are for shared disks, and the last two for fence agents, which are not simulated."),
+        ("pool-https-on pool-https-off client-add",
+         "They change no path of a guest. The step `clients` takes them through a power cut."),
         ("quorum",
          "A quorum server needs the agent port, which the simulated servers do not open."),
         ("keys-remove volume-cancel-sanitize",

@@ -101,7 +101,7 @@ pub(super) fn grow(context: &Context, tour: &Tour) -> Result<()> {
     tour.views("servers-begun", &["servers"])?;
     let file = format!("storage2:{}", tour.folder.join("disk2.img").display());
     first.cli_ok(&["device", "add", "disk2", &file, "--size", "512M"])?;
-    browser.act("//ol", "Protect all volumes", &[])?;
+    browser.act("//ol", "Mirror all volumes", &[])?;
     browser.click(DIALOG, "Close")?;
     browser.shows("Another server would take over")?;
     tour.views("servers", &["servers"])?;

@@ -63,7 +63,7 @@ pub fn run(context: &Context) -> Result<String> {
 
     let mut words = MANUAL
         .split_whitespace()
-        .skip_while(|word| *word != "--public-url");
+        .skip_while(|word| !word.ends_with("=--public-url"));
     let public = words.nth(1).context("the manual has no --public-url")?;
     let public = public.replace(NAME, &format!("{NAME}:{}", secure.port()));
     let mut daemon = daemon(&["--public-url", &public])?;

@@ -56,5 +56,21 @@ pub(super) fn fields_take_what_the_command_line_takes(
     let mut all = schedules.as_array().into_iter().flatten();
     ensure!(all.any(|it| it["calendar"] == calendar), "{schedules}");
     cli(daemon, "snapshot unschedule typed-1d")?;
-    Ok(())
+
+    browser.go("snapshots")?;
+    browser.act(MAIN, "Schedule all volumes", &[("prefix", "typed*")])?;
+    browser.shows("all volumes whose names begin with typed (1 now)")?;
+    cli(daemon, "snapshot unschedule all")?;
+    a_client_is_set_up(daemon, browser)
+}
+
+fn a_client_is_set_up(daemon: &Ringfence, browser: &Browser) -> Result<()> {
+    browser.go("access")?;
+    browser.act(MAIN, "Turn HTTPS on", &[("networks", "127.0.86.1")])?;
+    browser.act(MAIN, "Set up a client", &[("name", "san")])?;
+    browser.shows("pvesm add ringfence san --server 127.0.86.1 --password ringfence_")?;
+    browser.run("document.querySelector('dialog').close()")?;
+    browser.act(MAIN, "Turn off", &[])?;
+    ensure!(cli(daemon, "pool https show")?["on"] == false);
+    cli(daemon, "token remove san").map(drop)
 }

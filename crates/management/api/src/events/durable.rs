@@ -15,7 +15,14 @@ impl Event {
     /// The revision of the events that has added this kind: 0 up to version 0.2.0, 1 for 0.3.0, and 2 after it. A client gives up
     /// at a kind that it does not know, so it gets none of a later revision.
     pub fn revision(&self) -> u32 {
-        if matches!(self, Self::Service(ServiceEvent::VolumeDevicesSet { .. })) {
+        if matches!(
+            self,
+            Self::Service(
+                ServiceEvent::VolumeDevicesSet { .. }
+                    | ServiceEvent::CertificateIssued { .. }
+                    | ServiceEvent::HttpsSet { .. }
+            )
+        ) {
             return 2;
         }
         u32::from(match self {
@@ -113,6 +120,8 @@ impl Event {
                 event,
                 ServiceEvent::CertificateRefused { .. }
                     | ServiceEvent::CertificateAccepted { .. }
+                    | ServiceEvent::CertificateIssued { .. }
+                    | ServiceEvent::HttpsSet { .. }
                     | ServiceEvent::TenantCreated { .. }
                     | ServiceEvent::TenantChanged { .. }
                     | ServiceEvent::TenantDeleted { .. }

@@ -100,6 +100,34 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// The pool's CA has issued a certificate for a fence agent.
+    #[display(
+        "certificate {certificate} (serial {serial}) issued for fence domain {domain} by {by}"
+    )]
+    CertificateIssued {
+        /// Its name.
+        certificate: String,
+        /// Its serial number.
+        serial: String,
+        /// The only fence domain in which it is valid.
+        domain: String,
+        /// Who requested it.
+        by: Operator,
+    },
+    /// HTTPS and the agent port with the pool's own CA were turned on, changed, or turned off.
+    #[display(
+        "HTTPS turned {} by {by}{}",
+        if *on { "on" } else { "off" },
+        if *new_ca { ", with a new CA" } else { "" }
+    )]
+    HttpsSet {
+        /// Whether they are on now.
+        on: bool,
+        /// Whether a CA was created.
+        new_ca: bool,
+        /// Who requested it.
+        by: Operator,
+    },
     /// Labels of a volume were set or removed.
     #[display("{volume}: labels {keys} changed by {by}")]
     VolumeLabelsChanged {

@@ -11,6 +11,7 @@ mod domain;
 mod encryption;
 pub mod grant;
 mod head;
+mod https;
 mod job;
 mod keys;
 mod largest;
@@ -51,6 +52,7 @@ pub use domain::{
 pub use encryption::Encryption;
 pub use grant::{Alias, Grant, GrantInForce, Grants, KeyLeft};
 pub use head::{Head, HeadCause, HeadState, Maintenance, MaintenanceState};
+pub use https::{ClientKind, ClientSetup, Https, HttpsOptions, HttpsServer};
 use jiff::Timestamp;
 pub use job::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress};
 pub use keys::{
@@ -74,7 +76,7 @@ pub use replica::{
     Lack, LackLevel, PromotedSite, Promotion, RecoveryPoint, Rejoined, ReplicaGroup, ReplicaRole,
     Site, SiteInvitation, Sites, SuspendedGrant, replica_keep, replica_period, replica_rate,
 };
-pub use schedule::{At, Calendar, NewSchedule, Schedule, schedule_period, verify_period};
+pub use schedule::{At, Calendar, Matching, NewSchedule, Schedule, schedule_period, verify_period};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use server::{Failover, LocalDisks, Server, ServerState};

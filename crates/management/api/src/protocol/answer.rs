@@ -189,6 +189,10 @@ answers! {
     Metrics(String),
     /// Certificates, the daemon's own first.
     Certificates(Vec<CertificateInfo>),
+    /// HTTPS with the pool's own CA.
+    Https(crate::model::Https),
+    /// What a new client needs.
+    ClientSetup(crate::model::ClientSetup),
     /// A fence that is proven.
     Fence(Fence),
 }

@@ -19,7 +19,7 @@ pub const BACKUP_FORMAT: &str = "ringfence-pool-backup";
 
 /// The last version of [`Backup`] that this program reads. A backup is written with the lowest version that can hold it: see
 /// [`Backup::lowest_version`].
-pub const BACKUP_VERSION: u32 = 4;
+pub const BACKUP_VERSION: u32 = 5;
 
 /// The fields of version 1: of a backup, of a device, and of a volume. A program of that version refuses any other, so every
 /// newer field is left out while it has its default value.
@@ -120,6 +120,9 @@ pub struct Backup {
     /// The pool's addresses. A restore does not take them; it tells the commands that do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<PoolAddress>,
+    /// The options of `pool https on`, while that is on. The CA is in no backup, so a restore only tells the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https: Option<crate::model::HttpsOptions>,
     /// How much of each volume is on which device, by volume. Only a pool that is so full that a restore would not find the
     /// places by itself has it.
     #[serde(default, skip_serializing_if = "Plan::is_empty")]
@@ -165,7 +168,9 @@ impl Backup {
             || self.checksum_cache_bytes.is_some()
             || self.verify_every.is_some()
             || self.all_volumes().any(|volume| volume.checksums.is_some());
-        if self.give_up_snapshots.is_some()
+        if self.https.is_some() || self.schedules.iter().any(|it| it.matching.is_some()) {
+            5
+        } else if self.give_up_snapshots.is_some()
             || self.dirty_limit_bytes.is_some()
             || !self.protected.is_empty()
         {
@@ -303,7 +308,7 @@ mod tests {
         for (changed, why) in [
             (text.replace('}', ""), "not JSON"),
             ("{\"storage_objects\": []}".to_owned(), "not a pool backup"),
-            (text.replace("\"version\": 1", "\"version\": 5"), "newer"),
+            (text.replace("\"version\": 1", "\"version\": 6"), "newer"),
             (
                 text.replace("[]", "[{\"a\": 1, \"a\": 2}]"),
                 "\"a\" appears twice",

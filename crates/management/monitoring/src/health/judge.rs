@@ -97,6 +97,8 @@ pub struct Facts {
     pub crash: Option<(Timestamp, Crash)>,
     /// Why nothing is served over HTTP, though it was asked for.
     pub without_http: Option<String>,
+    /// What does not work on this server under the pool's own CA.
+    pub https_problems: Vec<String>,
     /// The last event that is later than the clock says it is now.
     pub event_ahead: Option<Timestamp>,
     /// The last time that the clock was set since the daemon started.
@@ -225,6 +227,16 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
         let finding = Finding::new("http", "", Level::Warning, why.clone());
         found.push(finding.advise(
             "free the port or name another one with 'serve --http', then restart the daemon",
+        ));
+    }
+    if !facts.https_problems.is_empty() {
+        let what = format!(
+            "HTTPS or the agent port fails on the active server: {}",
+            facts.https_problems.join("; ")
+        );
+        found.push(Finding::new("https", "", Level::Warning, what).advise(
+            "free a busy port, or choose another one with 'ringfence pool https on'; a missing key comes from any server that has it, \
+             and otherwise 'ringfence pool https on --new-ca' replaces the CA",
         ));
     }
     found.extend(clock(facts, now));
@@ -617,7 +629,7 @@ fn certificate(certificate: &CertificateInfo) -> Option<Finding> {
             format!("the certificate {name} expires in {days} days"),
         ),
     };
-    Some(finding.advise("make a new one: 'ringfence certificate renew --help'"))
+    Some(finding.advise("make a new one: see 'ringfence client pacemaker --help', or for a CA of your own 'ringfence certificate renew --help'"))
 }
 
 /// The advice for a missing file or block device.

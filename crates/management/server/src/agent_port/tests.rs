@@ -68,7 +68,7 @@ fn serve(identity: &Identity) -> (Server, String) {
     let server = Server::start(
         "127.0.0.1:0".parse().unwrap(),
         host::listen::IfAbsent::Fail,
-        identity,
+        identity.server().unwrap(),
         Arc::new(Fake),
         Arc::<Doorman>::default(),
     )
@@ -183,7 +183,7 @@ fn one_that_is_refused_asks_in_vain_and_one_of_strangers_is_heard_of() {
     let server = Server::start(
         any,
         host::listen::IfAbsent::Fail,
-        &head,
+        head.server().unwrap(),
         Arc::new(Fake),
         guard,
     )

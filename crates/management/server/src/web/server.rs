@@ -82,10 +82,34 @@ impl Server {
                 "HTTP at {open} requires a certificate, because other computers can reach that address"
             ))
             .advise(
-                "add --tls-cert, --tls-key and --tls-ca ('ringfence certificate' makes them), or serve it at 127.0.0.1 and connect \
-                 through ssh -L 3263:localhost:3263",
+                "serve it at 127.0.0.1, and then run 'ringfence pool https on'; or add --tls-cert, --tls-key and --tls-ca for a CA of your own",
             ));
         }
+        Self::listen(addresses, if_absent, tls, routes, |it| {
+            !it.ip().is_loopback()
+        })
+    }
+
+    /// Serves `routes` over TLS at an address of any kind, which this computer need not have yet.
+    ///
+    /// # Errors
+    /// The address cannot be used.
+    pub fn start_encrypted(
+        address: SocketAddr,
+        tls: Arc<ServerConfig>,
+        routes: Router,
+    ) -> Result<Self, Failure> {
+        Self::listen(&[address], IfAbsent::Wait, Some(tls), routes, |_| true)
+    }
+
+    fn listen(
+        addresses: &[SocketAddr],
+        if_absent: IfAbsent,
+        tls: Option<Arc<ServerConfig>>,
+        routes: Router,
+        is_encrypted: fn(&SocketAddr) -> bool,
+    ) -> Result<Self, Failure> {
+        let encrypted = Vec::from_iter(addresses.iter().map(is_encrypted));
         let listeners = addresses
             .iter()
             .map(|address| bind(*address, if_absent).map_err(|error| cannot_bind(*address, &error)))
@@ -109,6 +133,7 @@ impl Server {
             .name("http".to_owned())
             .spawn(move || {
                 give_way();
+                let listeners = listeners.into_iter().zip(encrypted).collect();
                 runtime.block_on(serve(listeners, shown, routes, stopped));
                 runtime.shutdown_background();
             })
@@ -165,8 +190,9 @@ fn give_way() {
     }
 }
 
+/// Each listener comes with whether it is encrypted.
 async fn serve(
-    listeners: Vec<Listener>,
+    listeners: Vec<(Listener, bool)>,
     identity: Identity,
     routes: Router,
     stopped: oneshot::Receiver<()>,
@@ -174,7 +200,7 @@ async fn serve(
     let connections = Arc::new(GracefulShutdown::new());
     let limit = ConnectionLimit::new(CONNECTIONS_MAX);
     let mut accepting = JoinSet::new();
-    for listener in listeners {
+    for (listener, is_encrypted) in listeners {
         match TcpListener::from_std(listener) {
             Ok(listener) => {
                 let door = Door {
@@ -183,7 +209,7 @@ async fn serve(
                     limit: Arc::clone(&limit),
                     connections: Arc::clone(&connections),
                 };
-                accepting.spawn(door.accept(listener));
+                accepting.spawn(door.accept(listener, is_encrypted));
             }
             Err(error) => tracing::error!(%error, "HTTP is not served"),
         }
@@ -210,19 +236,16 @@ struct Door {
 }
 
 impl Door {
-    async fn accept(self, listener: TcpListener) {
-        let is_open = listener
-            .local_addr()
-            .is_ok_and(|address| !address.ip().is_loopback());
+    async fn accept(self, listener: TcpListener, is_encrypted: bool) {
         loop {
             match listener.accept().await {
                 Ok((stream, address)) => {
                     let (slot, closed) = self.admit(address).await;
                     let peer = Peer {
                         address,
-                        is_encrypted: is_open,
+                        is_encrypted,
                     };
-                    let tls = self.identity.lock().clone().filter(|_| is_open);
+                    let tls = self.identity.lock().clone().filter(|_| is_encrypted);
                     let (routes, watcher) = (self.routes.clone(), self.connections.watcher());
                     let served = converse(stream, peer, tls, routes, watcher, Arc::new(slot));
                     tokio::spawn(future::or(async move { closed.notified().await }, served));

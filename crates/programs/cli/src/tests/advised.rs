@@ -14,7 +14,9 @@ use crate::Cli;
 const SAMPLES: &str = "x 1G 2 1h v@s iqn.2026-11.com.example:x 10.0.0.1 10.0.0.1:1 rw read on 200% resync ceph repair 0xa1";
 
 /// Texts in which the program's name begins no advice.
-const NOT_ADVICE: [&str; 4] = [
+const NOT_ADVICE: [&str; 6] = [
+    "pvesm add ringfence",
+    "kubectl -n ringfence",
     "[OPTIONS]",
     "ringfence COMMAND --help",
     "ringfence serve ${PREFIX}",

@@ -29,6 +29,7 @@ mod heads_setup;
 mod health;
 mod http;
 mod http_programs;
+mod https;
 mod hung_volume;
 mod imports;
 mod initiators;

@@ -3,6 +3,7 @@
 mod addresses;
 mod admit;
 pub mod credentials;
+mod https;
 mod list;
 mod maintenance;
 mod parts;
@@ -67,6 +68,7 @@ pub struct ActiveServer {
     links: Arc<Links>,
     probes: Arc<Probes>,
     credentials: Arc<Credentials>,
+    https: Arc<crate::https::PoolHttps>,
     pool: Arc<Pool<Disk>>,
     pool_lock: Arc<PoolLock>,
     target: Arc<Target<Disk>>,
@@ -97,6 +99,8 @@ pub struct ActiveServer {
     record_problem: Mutex<Option<String>>,
     /// Held while the record is changed.
     changing: Mutex<()>,
+    /// Held from the creation of a CA until the record has it.
+    changing_https: Mutex<()>,
     /// The addresses of the pool that this server has.
     addresses: Addresses,
     /// Why it does not have all of them.
@@ -134,6 +138,7 @@ impl ActiveServer {
             links: parts.links,
             probes: parts.probes,
             credentials: parts.credentials,
+            https: parts.https,
             pool: parts.pool,
             pool_lock: parts.pool_lock,
             target: parts.target,
@@ -155,6 +160,7 @@ impl ActiveServer {
             listening,
             record_problem: Mutex::default(),
             changing: Mutex::default(),
+            changing_https: Mutex::default(),
             detours: Mutex::default(),
             heard: Mutex::default(),
             handshakes: host::connection_limit::ConnectionLimit::new(paths::HANDSHAKES_MAX),
@@ -271,6 +277,7 @@ impl ActiveServer {
             // The first standby may have just joined.
             self.timer.wake(daemon_process::timer::Task::Carrier);
         }
+        let https = self.follow_https();
         let devices = self.device_states()?;
         let unreserved = servers::unreserved(&self.pool);
         let connections = self.connections_to_pool();
@@ -296,6 +303,8 @@ impl ActiveServer {
             removed: self.record.lock().removed.clone(),
             connections,
             takes_tunnels: self.takes_tunnels(),
+            lacks_ca_key: https.is_some() && self.https.ca().is_none(),
+            https,
         };
         let pool = Arc::clone(&self.pool);
         // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.

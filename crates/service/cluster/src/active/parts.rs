@@ -45,6 +45,8 @@ pub struct Parts {
     pub probes: Arc<Probes>,
     /// Tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
+    /// This server's copy of the settings for HTTPS, and the key of the pool's CA.
+    pub https: Arc<crate::https::PoolHttps>,
     /// The pool.
     pub pool: Arc<Pool<Disk>>,
     /// Keeps changes away while the pool is imported, exported or joined.

@@ -103,6 +103,7 @@ impl Handler for Members {
             Topic::Events => typed(request, |theirs| self.active.exchange_events(&theirs)),
             Topic::Credentials => typed(request, |offer| self.active.answer_credentials(&offer)),
             Topic::Maintenance => typed(request, |request| self.active.maintenance(request)),
+            Topic::CaKey => typed(request, |theirs| self.active.exchange_ca_key(theirs)),
             Topic::Servers => {
                 let now = self.recent_heartbeats()?;
                 typed(request, |request| {
@@ -113,10 +114,21 @@ impl Handler for Members {
     }
 }
 
+/// Answers at the portals, where only the secret of the notice is checked.
+struct AtPortal(Arc<Members>);
+
+impl Handler for AtPortal {
+    fn handle(&self, topic: Topic, request: Value) -> Option<serde_json::Result<Value>> {
+        // The witness has a copy of the notice. Servers with local disks ask over their links, which refuse a witness.
+        let is_refused = topic == Topic::CaKey && self.0.links.is_in_pool();
+        (!is_refused).then(|| self.0.handle(topic, request))?
+    }
+}
+
 impl HeadRequests for Members {
     fn accept(self: Arc<Self>) -> HeadConnection {
-        let mut connection = Connection::default();
-        Box::new(move |bytes| connection.receive(bytes, self.active.responder(), &*self))
+        let (mut connection, handler) = (Connection::default(), AtPortal(self));
+        Box::new(move |bytes| connection.receive(bytes, handler.0.active.responder(), &handler))
     }
 
     fn accept_tunnel(self: Arc<Self>, socket: std::net::TcpStream) {

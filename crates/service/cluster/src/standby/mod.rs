@@ -4,6 +4,7 @@
 //! active server that it could take over. What follows from what it reads is decided by [`Watch`]. What takes long (a target
 //! that does not answer) is done by threads beside it.
 
+mod copy_ca_key;
 mod copy_credentials;
 mod copy_events;
 pub mod counters;
@@ -23,6 +24,7 @@ use api::failure::Failure;
 use api::head_line::VALID;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Disconnected};
+use copy_ca_key::KeyCopier;
 use copy_events::EventCopier;
 use daemon_process::signals::{Inbox, Order};
 pub use devices::PoolOpener;
@@ -101,6 +103,8 @@ pub struct Daemon<'a> {
     pub control: &'a Handle,
     /// Its tokens, webhooks and CHAP accounts.
     pub credentials: &'a Arc<credentials::Credentials>,
+    /// Its copy of the settings for HTTPS, and the key of the pool's CA.
+    pub https: &'a Arc<crate::https::PoolHttps>,
     /// Its event log.
     pub log: &'a EventLog,
 }
@@ -144,6 +148,7 @@ pub struct Standby {
     reach: crate::addresses::Reach,
     log: EventLog,
     events: EventCopier,
+    ca_key: KeyCopier,
     /// Why the last takeover failed.
     failed: Option<String>,
     /// The log says why no server is active.
@@ -206,6 +211,7 @@ impl Standby {
             reach: Default::default(),
             log: daemon.log.clone(),
             events: EventCopier::new(Copies::new(daemon.log, daemon.name, daemon.key)),
+            ca_key: KeyCopier::new(daemon.https, daemon.key),
             failed: None,
             has_explained: false,
         }
@@ -231,6 +237,9 @@ impl Standby {
             is_takeover |= self.sees_heartbeat();
             self.count_voters()?;
             self.follow_votes();
+            if self.is_removed() {
+                self.ca_key.https.forget();
+            }
             if let Some(notice) = &self.notice {
                 let route = Route::to(notice, &self.links);
                 self.credentials.see(
@@ -239,6 +248,7 @@ impl Standby {
                 );
                 if self.is_served(STILL) {
                     self.events.follow(notice, &self.links);
+                    self.ca_key.follow(notice, &self.links);
                 }
             }
             self.try_fences();

@@ -183,6 +183,8 @@ impl Standby {
             }
         }
         proof.notes.extend(self.portals.note());
+        proof.notes.extend(self.ca_key.https.problems());
+        proof.https = self.ca_key.https.served();
         let attempts = proof.pool_addresses.iter();
         proof
             .notes

@@ -228,6 +228,9 @@ impl BackupOps {
             aliases: self.access.alias_list()?,
             refused_certificates: self.certificates.refused().map_err(Failure::failed)?,
             addresses: self.servers.address_list(),
+            https: Some(self.servers.https_show())
+                .filter(|it| it.on)
+                .map(|it| it.options),
             protected: records
                 .iter()
                 .filter(|it| it.protected)

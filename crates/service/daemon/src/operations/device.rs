@@ -772,6 +772,7 @@ fn ends_with_pool(document: &DocumentRecord) -> bool {
         Feature::PoolCredentials,
         Feature::CredentialGenerations,
         Feature::FenceOnPreempt,
+        Feature::PoolHttps,
         Feature::RequiredEncryption,
     ];
     kinds.contains(&document.kind.as_str()) || features.iter().any(|it| it.is_needed_by(document))

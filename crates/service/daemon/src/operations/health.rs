@@ -440,6 +440,7 @@ impl HealthOps {
             alerts: self.credentials.facts(),
             crash: self.watch.crash.get().copied(),
             without_http: self.watch.without_http.get().cloned(),
+            https_problems: self.servers.https_problems(),
             event_ahead: self.watch.last_event.filter(|event| *event > now),
             // Both clocks are read at the same moment. The fields above may have waited for the pool.
             clock_set: lock(&self.watch.clock).note(Timestamp::now(), since_boot()),

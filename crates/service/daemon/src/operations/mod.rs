@@ -9,6 +9,7 @@ mod access;
 mod backup;
 mod checksums;
 mod chores;
+mod clients;
 mod device;
 mod disk_health;
 mod dispatch;

@@ -1,4 +1,4 @@
-//! The commands on servers, the witness and pool addresses. The crate `cluster` carries them out.
+//! The commands on servers, the witness, pool addresses and HTTPS. The crate `cluster` carries them out.
 
 use api::failure::Failure;
 use cluster::active::WantedAddress;
@@ -21,6 +21,9 @@ api::handles! { Operations (self, operator, sink):
     },
     PoolAddressList {} => Ok(self.servers.address_list()),
     PoolAddressRemove { address } => self.servers.address_remove(address),
+    PoolHttpsShow {} => Ok(self.servers.https_show()),
+    PoolHttpsOn(request) => self.servers.https_on(request, operator),
+    PoolHttpsOff {} => self.servers.https_off(operator),
     HeadList {} => self.servers.server_list(),
     HeadFenceBy { head, methods } => self.servers.set_fence_methods(&head, methods, operator),
     MaintenanceShow { server, accept_pause } => self.servers.maintain(server, Action::Show, names_in(accept_pause.as_deref()), None, operator),

@@ -95,6 +95,7 @@ impl Operations {
             links: Arc::clone(links),
             probes: Arc::clone(&this_server.probes),
             credentials: Arc::clone(credentials),
+            https: Arc::clone(&this_server.https),
             pool: Arc::clone(&pool),
             pool_lock,
             target: Arc::clone(&target),

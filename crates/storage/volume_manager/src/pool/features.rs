@@ -107,6 +107,10 @@ features! {
     CredentialGenerations: "credential-generations", "forgetting removed credentials";
     /// Fence domains that decide their members' preempts.
     FenceOnPreempt: "fence-on-preempt", "--fence-on-preempt";
+    /// Schedules of snapshots for all volumes that match a prefix or a label.
+    MatchingSchedules: "matching-schedules", "schedules for a prefix or a label";
+    /// The settings for HTTPS and the agent port, with the certificate of the pool's own CA.
+    PoolHttps: "pool-https", "HTTPS with the pool's own CA";
 }
 
 impl Feature {

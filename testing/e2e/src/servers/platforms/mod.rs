@@ -1,5 +1,6 @@
 //! The drivers of the platforms at the pool of `docs/operators/start.md`, over TLS and with a second site.
 
+pub mod clients;
 mod driver;
 mod plugin;
 
@@ -25,7 +26,8 @@ const NETWORKS: [&str; 2] = ["front", "san"];
 struct Rig {
     lab: Lab,
     disks: Vec<LoopDevice>,
-    tls: PathBuf,
+    /// The folder of the operator's own CA. `None` if the daemons have only the options of the package.
+    tls: Option<PathBuf>,
     /// The number of the active server.
     active: usize,
 }
@@ -35,12 +37,8 @@ struct Rig {
 /// # Errors
 /// One of them fails.
 pub fn run(context: &Context) -> Result<String> {
-    let mut rig = Rig {
-        lab: Lab::switched_off(context, "pool")?,
-        disks: Vec::new(),
-        tls: context.folder("certificates")?.join("tls"),
-        active: 0,
-    };
+    let tls = context.folder("certificates")?.join("tls");
+    let mut rig = Rig::new(context, Some(tls))?;
     rig.set_up().with_context(|| rig.lab.logs())?;
     driver::run(&mut rig).with_context(|| format!("the CSI driver\n{}", rig.lab.logs()))?;
     plugin::run(&mut rig).with_context(|| format!("the Proxmox plugin\n{}", rig.lab.logs()))?;
@@ -59,6 +57,15 @@ fn token(daemon: &Ringfence, name: &str) -> Result<String> {
 }
 
 impl Rig {
+    fn new(context: &Context, tls: Option<PathBuf>) -> Result<Self> {
+        Ok(Self {
+            lab: Lab::switched_off(context, "pool")?,
+            disks: Vec::new(),
+            tls,
+            active: 0,
+        })
+    }
+
     fn active(&self) -> &Ringfence {
         &self.lab.machines[self.active]
     }
@@ -68,24 +75,17 @@ impl Rig {
     }
 
     fn ca_file(&self) -> PathBuf {
-        self.tls.join("ca.pem")
+        self.tls.clone().unwrap_or_default().join("ca.pem")
     }
 
-    /// Follows the page up to its first volume, and adds the second site.
-    fn set_up(&mut self) -> Result<()> {
+    /// Follows the page up to its first volume. `after` is called with each command that has run.
+    fn follow_page(&mut self, after: impl Fn(&Self, &str) -> Result<()>) -> Result<()> {
         for (computer, host) in [HUB].into_iter().chain(NAMES).zip(10..) {
             let address = format!("10.0.1.{host}/24");
             self.lab
                 .network
                 .ip(computer, &["address", "add", &address, "dev", "front"])?;
         }
-        let tls = self.tls.display().to_string();
-        self.active().cli_ok(&["certificate", "init", &tls])?;
-        let mut issue = vec!["certificate", "issue", &tls, "server", "--role", "server"];
-        for address in [POOL_ADDRESS, "10.0.1.11", "10.0.1.12", SITE_ADDRESS] {
-            issue.extend(["--address", address]);
-        }
-        self.active().cli_ok(&issue)?;
         let mut reader = Reader::default();
         for (name, server) in SERVERS.iter().zip(&self.lab.machines[..2]) {
             let disk = LoopDevice::create(&server.path("disk.img"), 2048)?;
@@ -99,8 +99,23 @@ impl Rig {
             .flat_map(|step| step.lines);
         let lines = lines.take_while(|line| !line.command.contains("volume create"));
         for line in lines.filter(|line| SERVERS.contains(&line.computer)) {
+            let command = line.command.to_owned();
             reader.follow(self, line)?;
+            after(self, &command)?;
         }
+        Ok(())
+    }
+
+    /// Follows the page with the operator's own CA, and adds the second site.
+    fn set_up(&mut self) -> Result<()> {
+        let tls = self.tls.as_ref().context("a CA")?.display().to_string();
+        self.active().cli_ok(&["certificate", "init", &tls])?;
+        let mut issue = vec!["certificate", "issue", &tls, "server", "--role", "server"];
+        for address in [POOL_ADDRESS, "10.0.1.11", "10.0.1.12", SITE_ADDRESS] {
+            issue.extend(["--address", address]);
+        }
+        self.active().cli_ok(&issue)?;
+        self.follow_page(|_, _| Ok(()))?;
         self.start(SITE)?;
         self.site().add_device("disk", "2G")?;
         let printed = cli(
@@ -119,19 +134,27 @@ impl Rig {
         .map(drop)
     }
 
-    /// Starts a daemon as the package does, but with its API on the network.
+    /// Starts a daemon as the package does, and with the lines of the manual for the operator's own CA.
     fn start(&mut self, machine: usize) -> Result<()> {
         let lines = PACKAGED.lines().filter(|line| !line.starts_with('#'));
         let mut variables = Vec::from_iter(lines.filter_map(|line| line.split_once('=')));
-        variables.push(("RINGFENCE_HTTP", "0.0.0.0"));
+        let files = self.tls.iter().flat_map(|tls| {
+            [
+                ("RINGFENCE_TLS_CERT", "server.pem"),
+                ("RINGFENCE_TLS_KEY", "server.key"),
+                ("RINGFENCE_TLS_CA", "ca.pem"),
+            ]
+            .map(|(variable, file)| (variable, tls.join(file).display().to_string()))
+        });
+        let files = Vec::from_iter(files);
+        variables.extend(
+            files
+                .iter()
+                .map(|(variable, file)| (*variable, file.as_str())),
+        );
+        variables.extend(self.tls.as_ref().map(|_| ("RINGFENCE_HTTP", "0.0.0.0")));
         variables.extend((machine == SITE).then_some(("RINGFENCE_PORTAL", SITE_ADDRESS)));
-        let options = [
-            ("cert", "server.pem"),
-            ("key", "server.key"),
-            ("ca", "ca.pem"),
-        ]
-        .map(|(option, file)| format!("--tls-{option}={}", self.tls.join(file).display()));
-        self.lab.machines[machine].start_with(&options.each_ref().map(String::as_str), &variables)
+        self.lab.machines[machine].start_with(&[], &variables)
     }
 
     /// The active server falls silent, and closes no connection. This does not wait for the takeover.

@@ -122,4 +122,65 @@ commands! { $
         refuse: bool,
     } -> Vec<model::CertificateInfo>,
     route: POST "/certificates/{certificate}", role: Operate, runs_on: Serving;
+
+    /// Shows whether and where the pool serves HTTPS and the agent port with its own CA.
+    PoolHttpsShow {} -> model::Https,
+    route: GET "/pool/https", role: Read, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            5
+        }
+    };
+
+    /// Opens HTTPS and the agent port on all servers, with certificates from the pool's own CA. What is left out keeps its value.
+    /// It waits up to 10 s for the servers, and the reply has their problems.
+    PoolHttpsOn {
+        /// The TCP port of the web UI and the API.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        port: Option<u16>,
+        /// The TCP port for fence agents.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        agent_port: Option<u16>,
+        /// Further host names and addresses for the certificates, at most 32.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        names: Option<Vec<String>>,
+        /// The networks in which the servers listen, at most 32. An empty list means all their addresses.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        networks: Option<Vec<String>>,
+        /// Replace the CA. All clients then need the new one, and fence agents new certificates.
+        #[serde(default)]
+        new_ca: bool,
+    } -> model::Https,
+    route: POST "/pool/https", role: Admin, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            5
+        }
+    };
+
+    /// Closes those ports on all servers, within a few seconds. The CA stays.
+    PoolHttpsOff {} -> model::Https,
+    route: DELETE "/pool/https", role: Admin, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            5
+        }
+    };
+
+    /// Creates a token or a certificate for a client, and the commands that set it up.
+    ClientAdd {
+        /// What it is.
+        kind: model::ClientKind,
+        /// The name of the token, which is also that of a Proxmox storage. For Pacemaker, a member of `domain`.
+        name: String,
+        /// For Pacemaker: the only fence domain in which the certificate is valid.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        domain: Option<String>,
+        /// The addresses or host names that the client connects to. The default is the first pool address, or the only address
+        /// of the only server.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        addresses: Vec<String>,
+    } -> model::ClientSetup,
+    route: POST "/clients", role: Admin, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            5
+        }
+    };
 }

@@ -134,6 +134,16 @@ impl BackupOps {
         let is_there = |address: &&PoolAddress| there.iter().any(|a| a.address == address.address);
         let missing = backup.addresses.iter().filter(|address| !is_there(address));
         warnings.extend(missing.map(address_left_out));
+        if let Some(https) = backup
+            .https
+            .as_ref()
+            .filter(|_| !self.servers.https_show().on)
+        {
+            warnings.push(format!(
+                "HTTPS is not restored, because no backup has the pool's CA. Turn it on, and set the clients up again: {}",
+                https.command()
+            ));
+        }
         let volumes = backup.volumes.iter().map(|volume| volume.name.clone());
         let domains = backup.domains.iter().map(|domain| domain.name.clone());
         Ok(Restore {
@@ -157,7 +167,7 @@ impl BackupOps {
             return Err(Failure::refused(format!(
                 "the pool has volume {name}{others}: a backup can be restored only to empty devices"
             ))
-            .advise("delete the volumes, or start a separate daemon with another --state"));
+            .advise("to get one volume back, see \"Restore a volume\" in docs/operators/backup.md; for a whole pool, use other devices and another --state"));
         }
         match lookup::logged_in(&self.service).as_slice() {
             [] => Ok(()),

@@ -108,7 +108,7 @@ const REMEDIES = [
   [/^repair-/, () => linkButton("Show jobs", "jobs")],
   [/^heads-address$/, () => button("Add an address", addAddress)],
   [/^machines-votes$/, () => [toServers(), addVotes()]],
-  [/^machine-loss$/, (name) => [toServers(), wouldCopiesHelp(name) && button("Protect all volumes", protect)]],
+  [/^machine-loss$/, (name) => [toServers(), wouldCopiesHelp(name) && button("Mirror all volumes", protect)]],
   [/^(machine-removed|witness-file)$/, () => button("Leave the pool", leave, "risky")],
   [/^(head|machine|pool-|nvme$)/, toServers],
   [/^(open-to-tenants|no-logins)$/, () => button("Add a CHAP account", addAccount)],
@@ -116,7 +116,7 @@ const REMEDIES = [
   [/^nvme-unauthenticated$/, () => linkButton("Show sessions", "sessions")],
   [/^(grant-literal|over-quota)$/, () => linkButton("Show volumes", "volumes")],
   [/^alert/, (name) => button("Send a test", () => testAlert(name))],
-  [/^(certificate|credentials-|state-file)/, () => linkButton("Show access", "access")],
+  [/^(certificate|https|credentials-|state-file)/, () => linkButton("Show access", "access")],
   [/./, () => linkButton("Show events", "events")],
 ];
 

@@ -159,10 +159,10 @@ export const takeOver = (heads) => ({
 
 /** @type {() => Action} */
 export const protect = () => ({
-  title: "Protect all volumes",
+  title: "Mirror all volumes",
   says: ["Each volume that is on only one server gets a copy on another, while guests keep running."],
   fields: rateField(),
-  submit: "Protect",
+  submit: "Add the copies",
   commands: (form) => [["pool", "protect", option("--rate", form.sizeWord("rate"))]],
   run: async (form) => started(await call("POST /pool/protect", rateOf(form))),
 });

@@ -1,13 +1,14 @@
 // Tenants, access, alerts and the settings of the pool.
 
 import * as accounts from "../actions/accounts.js";
+import * as clients from "../actions/clients.js";
 import * as actions from "../actions/pool.js";
 import { askForToken, button, may } from "../dialog.js";
 import { h } from "../dom.js";
-import { count, duration, moment, sentence, size } from "../format.js";
+import { count, duration, list, moment, sentence, size } from "../format.js";
 import { startAgain, tenant, use } from "../store.js";
 import { table } from "../table.js";
-import { badge, card, facts, heading, loaded, meter, nothing, quiet, stateOf } from "../widgets.js";
+import { badge, card, copyable, facts, heading, loaded, meter, nothing, quiet, stateOf } from "../widgets.js";
 import { limits } from "./volume.js";
 
 export const tenantsView = () => [
@@ -88,10 +89,19 @@ const certificates = () => loaded(use("GET /certificates", {}), (rows) => table(
   actions: (it) => it.refused && button("Accept again", () => accounts.judgeCertificate(false, it)),
 }));
 
+const https = () => loaded(use("GET /pool/https", {}, { everyMs: 5000 }), (now) => (now.on
+  ? card("HTTPS and fence agents",
+    [button("Set up a client", clients.addClient), button("Change", () => clients.turnHttpsOn(now)), button("Turn off", clients.turnHttpsOff, "risky")],
+    facts(Object.fromEntries(now.servers.map((it) => [it.server, [list(it.addresses ?? []), " ", it.problems?.map((what) => badge(what, "bad"))]]))),
+    h("details", {}, h("summary", {}, "The certificate of the pool's CA"), copyable(now.ca ?? "")))
+  : card("HTTPS and fence agents", button("Turn HTTPS on", () => clients.turnHttpsOn(now)),
+    h("p", {}, "Proxmox, Kubernetes and fence_ringfence reach the pool over the network. The pool can make their certificates itself."))));
+
 export const accessView = () => [
   heading("Access", "Tokens admit people and programs. CHAP accounts admit guests."),
   card("Tokens", button("Create a token", accounts.addToken), forAdmin(tokens)),
   card("CHAP accounts", button("Add an account", accounts.addAccount), forAdmin(chap)),
+  !tenant() && https(),
   !tenant() && card("Certificates", button("Refuse a certificate", () => accounts.judgeCertificate(true)), certificates()),
 ];
 

@@ -192,7 +192,7 @@ function failoverSteps({ machines, heads, devices }, addresses) {
       title: "Protect the volumes",
       about: "Existing volumes get a copy on the other server.",
       done: hasDisks && (state.volumes.size === 0 || machines.every((it) => it.survives_loss || it.state === "unreachable")),
-      action: hasDisks && button("Protect all volumes", actions.protect, "primary"),
+      action: hasDisks && button("Mirror all volumes", actions.protect, "primary"),
     },
   ];
   return !all.every((step) => step.done) && machines.every((it) => it.state !== "unreachable") && card("Set up failover", null, steps(all));
@@ -210,7 +210,7 @@ export function serversView(summary) {
   return [
     heading("Servers", "What the pool is made of, and what the failure of each part would do.",
       summary.devices.length === 0 && button("Join a pool", actions.join),
-      summary.machines.length > 1 && [button("Invite a server", () => actions.invite(false)), button("Protect all volumes", actions.protect)],
+      summary.machines.length > 1 && [button("Invite a server", () => actions.invite(false)), button("Mirror all volumes", actions.protect)],
       summary.heads.length > 0 && button("Leave the pool", actions.leave, "risky")),
     h("div", { class: "card" }, picture(all, volumes(), who, ifDeviceFailed)),
     addresses.data && failoverSteps(summary, addresses.data),

@@ -44,7 +44,7 @@ const usedBar = (space) => bar([
   ["thin", space.shared_bytes > 0 ? "Thin volumes, not shared" : "Thin volumes", space.thin_bytes - space.shared_bytes],
   ["shared", "Shared by thin volumes", space.shared_bytes],
   ["overhead", "Metadata and running jobs", space.overhead_bytes],
-  ["slabs", "Free for thin volumes", space.free_in_slabs_bytes],
+  ["slabs", "Free, set aside for thin volumes", space.free_in_slabs_bytes],
   ["free", "Free", space.free_bytes - space.free_in_slabs_bytes],
 ], Math.max(space.size_bytes, space.used_bytes),
 tenant() || space.thin_volumes === 0 ? [] : [[`Warning at ${space.warn_at_percent}%`, (space.size_bytes * space.warn_at_percent) / 100]]);

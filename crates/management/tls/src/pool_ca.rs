@@ -1,0 +1,117 @@
+//! The CA that a pool keeps for itself. Its certificates are made in memory, and have no files.
+
+use std::sync::Arc;
+
+use api::failure::Failure;
+use rcgen::{KeyPair, PublicKeyData};
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::certificates::{Purpose, failed, new_authority, sign_with};
+use crate::identity::{for_agents, for_web, roots_of};
+
+/// Replacing a CA means setting up every client again, so it outlasts the pool.
+const CA_DAYS: u32 = 30 * 365;
+
+/// A certificate and its private key, both in PEM form.
+#[derive(Clone)]
+pub struct Pair {
+    /// The certificate.
+    pub certificate: String,
+    /// The key.
+    pub key: String,
+}
+
+/// What a server shows at its two ports.
+#[derive(Clone)]
+pub struct Configs {
+    /// For HTTPS, which asks for no certificate.
+    pub web: Arc<ServerConfig>,
+    /// For the agent port, which requires a certificate of the same CA.
+    pub agents: Arc<ServerConfig>,
+}
+
+impl Pair {
+    /// A new CA. Its name is unique, because browsers confuse two CAs of one name.
+    ///
+    /// # Errors
+    /// The computer has no random numbers.
+    pub fn new_ca() -> Result<Self, Failure> {
+        let number = hex::encode(host::random_bytes::random_bytes::<4>()?);
+        new_authority(&format!("ringfence CA {number}"), CA_DAYS)
+    }
+
+    /// A certificate from this CA, for a new key.
+    ///
+    /// # Errors
+    /// An address of `purpose` is no host name and no IP address.
+    pub fn issue(&self, name: &str, purpose: &Purpose, days: u32) -> Result<Pair, Failure> {
+        let key = KeyPair::generate().map_err(|error| failed(&error))?;
+        Ok(Pair {
+            certificate: sign_with(self, name, purpose, days, &key)?.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+
+    /// The settings of a server that has a new certificate from this CA for `addresses`.
+    ///
+    /// # Errors
+    /// As for [`Pair::issue`].
+    pub fn for_server(
+        &self,
+        name: &str,
+        addresses: Vec<String>,
+        days: u32,
+    ) -> Result<Configs, Failure> {
+        let own = self.issue(name, &Purpose::Head(addresses), days)?;
+        let configs = || -> Result<Configs, Box<dyn std::error::Error>> {
+            let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes());
+            let chain = vec![der(&own.certificate)?];
+            let key = PrivateKeyDer::from_pem_slice(own.key.as_bytes())?;
+            let roots = roots_of(vec![der(&self.certificate)?])?;
+            Ok(Configs {
+                web: for_web(chain.clone(), key.clone_key())?,
+                agents: for_agents(chain, key, roots)?,
+            })
+        };
+        configs().map_err(|error| failed(&error))
+    }
+
+    /// The serial number of the certificate.
+    pub fn serial(&self) -> Option<String> {
+        let der = CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok()?;
+        Some(crate::validity::Certificate::of(&der)?.serial)
+    }
+}
+
+/// Whether `key` is the private key of `certificate`. Both are in PEM form.
+pub fn is_key_of(key: &str, certificate: &str) -> bool {
+    let (Ok(key), Ok(der)) = (
+        KeyPair::from_pem(key),
+        CertificateDer::from_pem_slice(certificate.as_bytes()),
+    ) else {
+        return false;
+    };
+    X509Certificate::from_der(&der)
+        .is_ok_and(|(_, it)| it.public_key().raw == key.subject_public_key_info())
+}
+
+/// Whether a certificate can cover this host name or IP address.
+pub fn is_address(text: &str) -> bool {
+    rustls::pki_types::ServerName::try_from(text).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_belongs_only_to_its_own_certificate() {
+        let [one, other] = [(); 2].map(|()| Pair::new_ca().unwrap());
+        assert!(is_key_of(&one.key, &one.certificate));
+        assert!(!is_key_of(&other.key, &one.certificate));
+        assert!(!is_key_of("", &one.certificate) && !is_key_of(&one.key, ""));
+    }
+}

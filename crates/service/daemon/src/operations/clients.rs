@@ -1,0 +1,324 @@
+//! `client add`: the token or the certificate of a new client, and the commands that set it up.
+
+use std::sync::Arc;
+
+use advice::shell_word;
+use api::commands::{ClientAdd, TokenAdd};
+use api::defaults::{DEFAULT_API_PORT, DEFAULT_HTTP_PORT};
+use api::events::{Event, Operator, ServiceEvent};
+use api::failure::Failure;
+use api::model::{ClientKind, ClientSetup, Https, TokenRole};
+use api::names::{first_few, object_name, tenant};
+use api::protocol::command::CertificateRole;
+use api::protocol::{Call, Handle, Sink};
+use tls::certificates::Purpose;
+
+use super::Operations;
+
+/// As for `certificate issue`.
+const CERTIFICATE_DAYS: u32 = 825;
+
+api::handles! { Operations (self, operator, sink):
+    ClientAdd(add) => self.client_add(&add, operator, sink),
+}
+
+impl Operations {
+    fn client_add(
+        &self,
+        add: &ClientAdd,
+        operator: &Operator,
+        sink: &mut dyn Sink,
+    ) -> Result<ClientSetup, Failure> {
+        object_name(&add.name).map_err(Failure::usage)?;
+        if (add.kind == ClientKind::Pacemaker) != add.domain.is_some() {
+            return Err(Failure::usage(
+                "a Pacemaker node needs a fence domain, and no other client takes one",
+            ));
+        }
+        let https = self.servers.https_show();
+        if !https.on {
+            return Err(Failure::refused(
+                "the pool does not serve HTTPS and the agent port with its own CA",
+            )
+            .advise("run 'ringfence pool https on' first"));
+        }
+        let ca = self.servers.pool_ca()?;
+        let of_pool = self.servers.address_list();
+        let of_pool = Vec::from_iter(of_pool.iter().map(|it| it.address.to_string()));
+        let mut setup = ClientSetup {
+            commands: String::new(),
+            afterwards: None,
+            addresses: addresses(&https, of_pool, &add.addresses)?,
+            ca: ca.certificate.clone(),
+            token: None,
+            certificate: None,
+            key: None,
+        };
+        if let Some(domain) = &add.domain {
+            let members = self.members_with(domain, &add.name)?;
+            let purpose = Purpose::Client {
+                role: CertificateRole::Fence,
+                domain: Some(domain.clone()),
+            };
+            let issued = ca.issue(&add.name, &purpose, CERTIFICATE_DAYS)?;
+            self.audit
+                .log()
+                .record(Event::Service(ServiceEvent::CertificateIssued {
+                    certificate: add.name.clone(),
+                    serial: issued.serial().unwrap_or_default(),
+                    domain: domain.clone(),
+                    by: operator.clone(),
+                }));
+            let files = Files::of(domain);
+            setup.commands =
+                files.install(&add.name, [&issued.certificate, &issued.key, &setup.ca]);
+            setup.afterwards = Some(files.pcs(
+                domain,
+                &members,
+                &hosts(&setup, https.options.agent_port, DEFAULT_API_PORT),
+            ));
+            (setup.certificate, setup.key) = (Some(issued.certificate), Some(issued.key));
+            return Ok(setup);
+        }
+        if add.kind == ClientKind::Proxmox {
+            check_storage_id(&add.name)?;
+        }
+        let pool = Arc::clone(&self.pool);
+        let pool = self
+            .threads
+            .run(move || async move { pool.uuid().await })?
+            .unwrap_or_default();
+        let new = TokenAdd {
+            name: add.name.clone(),
+            role: TokenRole::Volumes,
+            lifetime_s: None,
+        };
+        setup.token = self.carry_out(new, Call { operator, sink })?.token;
+        setup.commands = match add.kind {
+            ClientKind::Proxmox => for_proxmox(&add.name, &setup, https.options.port),
+            _ => for_kubernetes(&setup, https.options.port, &pool.to_string()),
+        };
+        Ok(setup)
+    }
+
+    /// The members of a fence domain, which must include `member`.
+    fn members_with(&self, domain: &str, member: &str) -> Result<Vec<String>, Failure> {
+        let found = self
+            .fence_domains
+            .domain_list()?
+            .into_iter()
+            .find(|it| it.name == domain);
+        let found = found.ok_or_else(|| {
+            Failure::not_found(format!("there is no fence domain {domain}"))
+                .advise("'ringfence domain list' shows them")
+        })?;
+        let members = Vec::from_iter(found.members.into_iter().map(|it| it.member));
+        match members.iter().any(|it| it == member) {
+            true => Ok(members),
+            false => Err(Failure::not_found(format!(
+                "fence domain {domain} has no member {member}"
+            ))
+            .advise(format!(
+                "name one of its members: {}",
+                first_few(members.iter().map(String::as_str))
+            ))),
+        }
+    }
+}
+
+/// Where the client connects to: the `given` addresses, or else one that stays valid through a failover.
+fn addresses(
+    https: &Https,
+    of_pool: Vec<String>,
+    given: &[String],
+) -> Result<Vec<String>, Failure> {
+    let listening = https
+        .servers
+        .iter()
+        .flat_map(|it| &it.addresses)
+        .map(ToString::to_string);
+    let mut covered = Vec::from_iter(listening.chain(https.options.names.iter().cloned()));
+    covered.sort();
+    covered.dedup();
+    let choice = first_few(covered.iter().map(String::as_str));
+    let is_server = |name: &String| https.servers.iter().any(|it| it.server == *name);
+    if let Some(other) = given
+        .iter()
+        .find(|it| !covered.contains(it) && !is_server(it))
+    {
+        return Err(
+            Failure::usage(format!("no server's certificate covers {other:?}")).advise(format!(
+                "give one of {choice}, or add the name with 'ringfence pool https on --name'"
+            )),
+        );
+    }
+    match of_pool.into_iter().next() {
+        _ if !given.is_empty() => Ok(given.to_vec()),
+        Some(address) => Ok(vec![address]),
+        None if https.servers.len() == 1 && covered.len() == 1 => Ok(covered),
+        None => Err(Failure::usage(
+            "the pool has no pool address, so it is not clear where the client connects to",
+        )
+        .advise(format!(
+            "give --address once for each server; the servers have {choice}"
+        ))),
+    }
+}
+
+/// The addresses as the fence agent and the CSI driver take them.
+fn hosts(setup: &ClientSetup, port: u16, usual_port: u16) -> String {
+    let each = setup.addresses.iter().map(|host| match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false if port != usual_port => format!("{host}:{port}"),
+        false => host.clone(),
+    });
+    Vec::from_iter(each).join(",")
+}
+
+fn write_file(path: &str, pem: &str) -> String {
+    format!("cat > {path} <<'END'\n{}\nEND\n", pem.trim_end())
+}
+
+/// Proxmox would refuse the name only after the token was made.
+fn check_storage_id(name: &str) -> Result<(), Failure> {
+    let is_valid = name.len() > 1
+        && name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.ends_with(|c: char| c.is_ascii_alphanumeric());
+    is_valid.then_some(()).ok_or_else(|| {
+        Failure::usage("the name of a Proxmox storage has at least two characters, begins with a letter, and ends with a letter or digit")
+    })
+}
+
+fn for_proxmox(name: &str, setup: &ClientSetup, port: u16) -> String {
+    let (file, token) = (
+        format!("/etc/pve/ringfence-{name}.pem"),
+        setup.token.as_deref().unwrap_or_default(),
+    );
+    let mut add = format!("pvesm add ringfence {name} --server {}", setup.addresses[0]);
+    if let [_, others @ ..] = &*setup.addresses
+        && !others.is_empty()
+    {
+        // Only the node's multipath follows a failover without a pool address.
+        add += &format!(" --more-servers {} --attach iscsi", others.join(","));
+    }
+    if port != DEFAULT_HTTP_PORT {
+        add += &format!(" --port {port}");
+    }
+    format!(
+        "# Install ringfence-pve on every Proxmox node. Then run this as root on one of them.\n\
+         {}{add} --password {token} --ca-file {file} --volume-thin 1\n",
+        write_file(&file, &setup.ca)
+    )
+}
+
+fn for_kubernetes(setup: &ClientSetup, port: u16, pool: &str) -> String {
+    // Only the node's multipath follows a failover without a pool address.
+    let classes = ["ringfence", "ringfence-shared"]
+        .iter()
+        .filter(|_| setup.addresses.len() > 1);
+    let values =
+        classes.map(|it| format!(" --set-string storageClasses.{it}.parameters.multipath=true"));
+    let values = String::from_iter(values);
+    format!(
+        "# Import the image on every node. Then run this in the folder that has the chart.\n\
+         kubectl create namespace ringfence\n\
+         kubectl label namespace ringfence pod-security.kubernetes.io/enforce=privileged\n\
+         kubectl -n ringfence create secret generic ringfence --from-literal {} --from-literal token={} \\\n    \
+         --from-literal pool={pool} --from-literal {}\n\
+         helm install ringfence ringfence-csi-*.tgz -n ringfence{values}\n",
+        shell_word(&format!("host={}", hosts(setup, port, DEFAULT_HTTP_PORT))),
+        setup.token.as_deref().unwrap_or_default(),
+        shell_word(&format!("ca.pem={}", setup.ca)),
+    )
+}
+
+/// The files of a Pacemaker node. They have the same names on all nodes, because one resource names them.
+struct Files {
+    /// The domain, as a part of a name.
+    word: String,
+    /// The certificate, its key, and the CA.
+    paths: [String; 3],
+}
+
+impl Files {
+    const FOLDER: &str = "/etc/ringfence/tls";
+
+    fn of(domain: &str) -> Self {
+        let (owner, short) = tenant::split(domain);
+        let word = Vec::from_iter(owner.into_iter().chain([short])).join("-");
+        let paths =
+            ["node.pem", "node.key", "ca.pem"].map(|it| format!("{}/{word}-{it}", Self::FOLDER));
+        Self { word, paths }
+    }
+
+    fn install(&self, node: &str, contents: [&str; 3]) -> String {
+        let files = self
+            .paths
+            .iter()
+            .zip(contents)
+            .map(|(path, pem)| write_file(path, pem));
+        format!(
+            "# Install ringfence-node on {node}. Then run this there as root.\n\
+             mkdir -p {}\ninstall -m 600 /dev/null {}\n{}",
+            Self::FOLDER,
+            self.paths[1],
+            String::from_iter(files)
+        )
+    }
+
+    fn pcs(&self, domain: &str, members: &[String], hosts: &str) -> String {
+        let [certificate, key, ca] = &self.paths;
+        // In a split of two nodes, the first request wins.
+        let delay = match members {
+            [first, second] => format!(" pcmk_delay_base=\"{first}:30s;{second}:0s\""),
+            _ => String::new(),
+        };
+        format!(
+            "pcs stonith create ringfence-{} fence_ringfence domain={domain} {} tls_cert={certificate} tls_key={key} tls_ca={ca} \
+             pcmk_host_list=\"{}\"{delay} pcmk_monitor_timeout=120s meta provides=unfencing",
+            self.word,
+            shell_word(&format!("ip={hosts}")),
+            members.join(" ")
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::model::HttpsServer;
+
+    use super::*;
+
+    #[test]
+    fn a_client_gets_only_addresses_that_are_covered_and_none_that_is_guessed() {
+        let chosen = |servers: &[&[&str]], of_pool: &[&str], given: &[&str]| {
+            let server = |addresses: &&[&str]| HttpsServer {
+                addresses: addresses.iter().map(|it| it.parse().unwrap()).collect(),
+                ..HttpsServer::default()
+            };
+            let https = Https {
+                on: true,
+                options: Default::default(),
+                ca: None,
+                servers: servers.iter().map(server).collect(),
+            };
+            let owned = |all: &[&str]| Vec::from_iter(all.iter().map(ToString::to_string));
+            addresses(&https, owned(of_pool), &owned(given))
+                .ok()
+                .map(|it| it.join(","))
+        };
+        let (a, b, pool) = ("10.0.1.11", "10.0.1.12", "10.0.1.100");
+        assert_eq!(chosen(&[&[a]], &[], &[]).unwrap(), a);
+        assert_eq!(
+            chosen(&[&[a, pool], &[b, pool]], &[pool], &[]).unwrap(),
+            pool
+        );
+        assert_eq!(
+            chosen(&[&[a], &[b]], &[], &[b, a]).unwrap(),
+            format!("{b},{a}")
+        );
+        assert_eq!(chosen(&[&[a, b]], &[], &[]), None);
+        assert_eq!(chosen(&[&[a], &[]], &[], &[]), None);
+        assert_eq!(chosen(&[&[a]], &[], &["$(reboot)"]), None);
+    }
+}
