@@ -55,6 +55,8 @@ pub(super) fn is_booting(uptime: &str) -> bool {
 pub(super) struct Machine {
     /// The name of its iSCSI initiator, and its host NQN.
     pub(super) initiators: Vec<String>,
+    /// The name in its certificate. It names the member if no initiator name does.
+    pub(super) certificate: Option<String>,
     /// What the kernel calls this boot.
     pub(super) boot: Option<Uuid>,
     /// `fence_scsi` or `fence_mpath` has unfenced it since it has booted, or other software has had the time to.
@@ -63,8 +65,9 @@ pub(super) struct Machine {
 
 impl Machine {
     /// This one. What it does not tell is not known, which the head warns of; nobody stays unfenced for it.
-    pub(super) fn this() -> Self {
+    pub(super) fn this(certificate: Option<String>) -> Self {
         Self {
+            certificate,
             initiators: node::own_names(),
             boot: node::boot_id().ok(),
             has_joined: node::StockAgent::in_use(Path::new("/")).is_some()
@@ -74,8 +77,18 @@ impl Machine {
 
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
-        let mut members = heads.iter().flatten();
-        let is_it = members.any(|one| one.member == plug && self.is(one));
+        // A daemon that lists no initiators is too old to take a boot.
+        let members = || {
+            heads
+                .iter()
+                .flatten()
+                .filter(|one| !one.initiators.is_empty())
+        };
+        let is_own = |one: &DomainMember| match members().any(|it| self.is(it)) {
+            true => self.is(one),
+            false => self.certificate.as_ref() == Some(&one.member),
+        };
+        let is_it = members().any(|one| one.member == plug && is_own(one));
         self.boot.filter(|_| is_it)
     }
 

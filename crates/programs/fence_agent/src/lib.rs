@@ -75,6 +75,7 @@ fn run() -> Result<actions::Outcome, String> {
         return Ok(actions::Outcome::said(metadata::xml()));
     }
     let mut heads: Vec<Box<dyn Head>> = Vec::new();
+    let mut certificate = None;
     if options.heads.is_empty() {
         heads.push(Box::new(Local::new(&options.state)));
     } else {
@@ -82,6 +83,9 @@ fn run() -> Result<actions::Outcome, String> {
         for address in &options.heads {
             heads.push(Box::new(Remote::new(address, &identity)?));
         }
+        let chain =
+            tls::validity::Certificate::read(&identity.certificate).map_err(|it| it.to_string())?;
+        certificate = chain.into_iter().next().map(|it| it.name);
     }
-    actions::carry_out(&options, &Machine::this(), &mut heads)
+    actions::carry_out(&options, &Machine::this(certificate), &mut heads)
 }

@@ -157,7 +157,7 @@ impl Options {
                 key: key.clone(),
                 authority: authority.clone(),
             }),
-            _ => Err("the option ip requires the options tls_cert, tls_key and tls_ca (PEM files); to create the files, run 'ringfence certificate issue DIR NAME --role fence' on a server".into()),
+            _ => Err("the option ip requires the options tls_cert, tls_key and tls_ca (PEM files); to create the files, run 'ringfence client pacemaker NODE --domain DOMAIN' or 'ringfence certificate issue DIR NAME --role fence' on a server".into()),
         }
     }
 }

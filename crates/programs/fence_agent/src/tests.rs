@@ -282,14 +282,16 @@ fn an_action_counts_before_its_old_name() {
 #[test]
 fn a_machine_names_its_boot_when_it_asks_for_itself() {
     let boot = Some(Uuid::from_u128(7));
-    for (initiator, old, named) in [
-        (Some("iqn.x:a"), false, boot),
-        (Some("iqn.X:A"), false, boot),
-        (Some("iqn.x:b"), false, None),
-        (None, false, None),
-        (Some("iqn.x:a"), true, None),
+    for (initiator, certificate, old, named) in [
+        (Some("iqn.x:a"), "other", false, boot),
+        (Some("iqn.X:A"), "b", false, boot),
+        (Some("iqn.x:b"), "a", false, None),
+        (None, "other", false, None),
+        (None, "a", false, boot),
+        (Some("iqn.x:a"), "a", true, None),
     ] {
         let machine = Machine {
+            certificate: Some(certificate.to_owned()),
             has_joined: false,
             initiators: ["nqn.x:other"]
                 .into_iter()
@@ -303,7 +305,11 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
             ..Fake::default()
         };
         act_on(&machine, "action=on\ndomain=prod\nplug=a", &[&head]).unwrap();
-        assert_eq!(*head.boots.lock().unwrap(), [named], "{initiator:?} {old}");
+        assert_eq!(
+            *head.boots.lock().unwrap(),
+            [named],
+            "{initiator:?} {certificate} {old}"
+        );
     }
 }
 
@@ -312,6 +318,7 @@ fn a_member_that_is_fenced_in_one_pool_fences_the_winner_in_none() {
     let (first, second) = (Fake::default(), Fake::default());
     let fence = |from: &str, plug: &str, pools: &[&Fake]| {
         let machine = Machine {
+            certificate: None,
             has_joined: false,
             initiators: vec![format!("iqn.x:{from}")],
             boot: None,
@@ -332,6 +339,7 @@ fn a_member_that_is_fenced_in_one_pool_fences_the_winner_in_none() {
 #[test]
 fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
     let machine = Machine {
+        certificate: None,
         has_joined: false,
         initiators: vec!["iqn.x:a".into()],
         boot: None,
@@ -521,6 +529,7 @@ fn readmit_lifts_only_the_fence_of_this_computer_and_only_before_it_has_joined()
         ("iqn.x:c", false, false, false),
     ] {
         let machine = Machine {
+            certificate: None,
             initiators: vec![initiator.into()],
             boot: Some(Uuid::from_u128(7)),
             has_joined,

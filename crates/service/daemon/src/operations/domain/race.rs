@@ -118,6 +118,11 @@ impl DomainOps {
             .asked_by
             .iter()
             .find_map(|it| domain.member_of(&api::names::fold(it)));
+        // A guest whose initiator is the hypervisor's knows no initiator name.
+        let by = by.or(match operator {
+            Operator::Remote { certificate, .. } => Some(certificate.as_str()),
+            _ => None,
+        });
         let input = Input::Fence {
             id,
             member: member.to_owned(),
