@@ -317,7 +317,8 @@ fn encryption_row(pool: &Pool) -> (&'static str, String) {
 
 fn describe(pool: &Pool, verified: Option<&PoolVerification>) -> String {
     if pool.uuid.is_none() {
-        return "no pool; create one with: ringfence device add NAME PATH, or import one with: ringfence pool import PATH..."
+        return "no pool; create one with: ringfence device add NAME PATH, or import one with: ringfence pool import PATH...\n\
+                A reinstalled server joins its pool again instead; on the active server, run: ringfence server invite --replace NAME"
             .to_owned();
     }
     let mut rows = vec![

@@ -67,7 +67,8 @@ pub fn way_out(error: &PoolError) -> Option<String> {
         return None;
     };
     Some(format!(
-        "bring the missing devices back; only if they are permanently lost: {}",
+        "bring the missing devices back. If they are in other servers that still run, join those again: run \
+         'ringfence server invite --replace NAME' there, with this server's old name. Only if they are permanently lost: {}",
         advice::command!("pool recover")
             .with_values(devices)
             .with_flag("--dry-run", true)
