@@ -1,4 +1,4 @@
-//! What the project's developers run: `cargo xtask check`, `test`, `generate`, `sim`, `vm`, `fuzz`, `bench`, `package` and `release`.
+//! The developers' tasks: `cargo xtask check`, `test`, `generate`, `sim`, `vm`, `fuzz`, `bench`, `package` and `release`.
 
 mod budget;
 mod cargo_test;

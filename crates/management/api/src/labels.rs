@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 /// The labels of a volume, by key.
 pub type Labels = BTreeMap<String, String>;
 
-/// The one label that means something to the daemon. The CSI driver sets it on a volume whose claim is deleted, and which a snapshot keeps.
+/// The one label that means something to the daemon. The CSI driver sets it on a volume whose claim is deleted, and which a
+/// snapshot keeps.
 pub const CLAIM_DELETED: &str = "csi/deleted";
 
 /// The most labels of one volume.

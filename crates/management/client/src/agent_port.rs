@@ -54,8 +54,8 @@ impl RemoteClient {
                     format!("no answer from {address}: {error}"),
                 )
                 .with_code(if is_refused { Code::NotPermitted } else { Code::Other })
-                .advise("check that the daemon there runs with --api, that its certificate is for this name and from the same authority, \
-                     and that the network allows the connection")
+                .advise("check that the daemon there has its agent port open ('ringfence pool https show', or --api), that its \
+                     certificate is for this name and from the same authority, and that the network allows the connection")
             })?
     }
 

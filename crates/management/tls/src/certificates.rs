@@ -20,7 +20,6 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::Identity;
-use super::pool_ca::{Pair, is_address};
 use super::role::Client;
 
 /// File of the authority's certificate.
@@ -81,6 +80,20 @@ fn lifetime(params: &mut CertificateParams, days: u32) {
     // Clocks of other machines may be a little behind.
     params.not_before = (now - Duration::from_secs(3600)).into();
     params.not_after = (now + Duration::from_secs(u64::from(days) * 86_400)).into();
+}
+
+/// A certificate and its private key, both in PEM form.
+#[derive(Clone)]
+pub struct Pair {
+    /// The certificate.
+    pub certificate: String,
+    /// The key.
+    pub key: String,
+}
+
+/// Whether a certificate can cover this host name or IP address.
+pub fn is_address(text: &str) -> bool {
+    rustls::pki_types::ServerName::try_from(text).is_ok()
 }
 
 /// Makes an authority in the directory: its certificate and its key.

@@ -9,20 +9,11 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::certificates::{Purpose, failed, new_authority, sign_with};
+use crate::certificates::{Pair, Purpose, failed, new_authority, sign_with};
 use crate::identity::{for_agents, for_web, roots_of};
 
 /// Replacing a CA means setting up every client again, so it outlasts the pool.
 const CA_DAYS: u32 = 30 * 365;
-
-/// A certificate and its private key, both in PEM form.
-#[derive(Clone)]
-pub struct Pair {
-    /// The certificate.
-    pub certificate: String,
-    /// The key.
-    pub key: String,
-}
 
 /// What a server shows at its two ports.
 #[derive(Clone)]
@@ -96,11 +87,6 @@ pub fn is_key_of(key: &str, certificate: &str) -> bool {
     };
     X509Certificate::from_der(&der)
         .is_ok_and(|(_, it)| it.public_key().raw == key.subject_public_key_info())
-}
-
-/// Whether a certificate can cover this host name or IP address.
-pub fn is_address(text: &str) -> bool {
-    rustls::pki_types::ServerName::try_from(text).is_ok()
 }
 
 #[cfg(test)]

@@ -14,7 +14,8 @@ use host::state_file::StateFile;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tls::pool_ca::{Pair, is_key_of};
+use tls::certificates::Pair;
+use tls::pool_ca::is_key_of;
 
 const FILE: StateFile<Stored> =
     StateFile::new("https.json").advice("another server of the pool supplies its content again");
@@ -32,7 +33,7 @@ pub struct Settings {
     pub options: HttpsOptions,
     /// The certificate of the CA in PEM form.
     pub ca: String,
-    /// Counts how often HTTPS was turned on. So a report from before the ports were closed does not confirm that they are open again.
+    /// Counts how often HTTPS was turned on, so that a server's earlier report confirms nothing.
     pub revision: u64,
 }
 
@@ -200,7 +201,7 @@ impl PoolHttps {
         }
     }
 
-    /// Deletes the key and closes the ports, until the daemon starts again. For a computer that is no server of its pool any more.
+    /// Deletes the key and closes the ports, until the daemon starts again. For a server that has left its pool.
     pub fn forget(&self) {
         if self.stored.lock().take().is_none() {
             return;
@@ -213,6 +214,13 @@ impl PoolHttps {
         }
         self.changed();
     }
+}
+
+/// The TCP ports of a server's own `portals` and of the pool addresses. A standby must leave them free for a takeover.
+pub fn guest_ports(portals: &[u16], addresses: &[PoolAddress]) -> Vec<u16> {
+    let nvme = addresses.iter().filter_map(|it| Some(it.nvme?.tcp_port));
+    let iscsi = addresses.iter().map(|it| it.tcp_port);
+    iscsi.chain(nvme).chain(portals.iter().copied()).collect()
 }
 
 impl Wanted {

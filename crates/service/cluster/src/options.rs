@@ -21,6 +21,8 @@ pub struct Options {
     pub api: bool,
     /// The addresses of `--link`, `--http` and `--api`, each with its option.
     pub listeners: Vec<(&'static str, SocketAddr)>,
+    /// The TCP ports of `--portal` and `--nvme`.
+    pub portal_ports: Vec<u16>,
     /// Why the daemon has started without its certificate.
     pub without_certificate: Option<String>,
     /// What decides a login.

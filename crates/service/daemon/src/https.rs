@@ -13,13 +13,14 @@ use api::failure::Failure;
 use api::model::HttpsServer;
 use api::protocol::Handler;
 use api::web_address::WebAddress;
-use cluster::https::{PoolHttps, Served, Wanted};
+use cluster::https::{PoolHttps, Served, Wanted, guest_ports};
 use host::listen::IfAbsent;
 use host::token::Tokens;
 use parking_lot::{Condvar, Mutex};
 use server::agent_port::{self, Guard};
 use server::web;
-use tls::pool_ca::{Configs, Pair, is_address};
+use tls::certificates::{Pair, is_address};
+use tls::pool_ca::Configs;
 
 /// How often the addresses of this server are listed, and a port that was busy is tried again.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -87,6 +88,7 @@ struct Orders {
 pub struct Ports {
     name: String,
     https: Arc<PoolHttps>,
+    portal_ports: Vec<u16>,
     web: Web,
     orders: Mutex<Orders>,
     news: Condvar,
@@ -95,10 +97,11 @@ pub struct Ports {
 
 impl Ports {
     /// Follows `https` from now on. It has no thread until HTTPS is turned on.
-    pub fn start(name: &str, https: &Arc<PoolHttps>, web: Web) -> Arc<Self> {
+    pub fn start(name: &str, https: &Arc<PoolHttps>, portal_ports: &[u16], web: Web) -> Arc<Self> {
         let ports = Arc::new(Self {
             name: name.to_owned(),
             https: Arc::clone(https),
+            portal_ports: portal_ports.to_vec(),
             web,
             orders: Mutex::default(),
             news: Condvar::new(),
@@ -178,7 +181,16 @@ impl Ports {
             ));
             ips.truncate(MOST_ADDRESSES);
         }
-        let at = |port| Vec::from_iter(ips.iter().map(|ip| SocketAddr::new(*ip, port)));
+        let of_guests = guest_ports(&self.portal_ports, &wanted.addresses);
+        let mut at = |port| {
+            if of_guests.contains(&port) {
+                problems.push(format!(
+                    "port {port} stays closed, because guests connect to it"
+                ));
+                return Vec::new();
+            }
+            Vec::from_iter(ips.iter().map(|ip| SocketAddr::new(*ip, port)))
+        };
         let (web, agents) = (at(options.port), at(options.agent_port));
         match self.certificate(open, wanted, &ips) {
             Ok(configs) => {

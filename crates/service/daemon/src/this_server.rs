@@ -175,6 +175,9 @@ impl<'a> ThisServer<'a> {
                 target_name: args.target_name.clone(),
                 api: args.api.is_some(),
                 listeners: listeners.collect(),
+                portal_ports: Vec::from_iter(
+                    args.portals.iter().chain(&args.nvme).map(|it| it.port()),
+                ),
                 without_certificate,
                 logins: cluster::logins::Logins {
                     has_chap_file: args.chap_file.is_some(),
@@ -229,7 +232,7 @@ impl<'a> ThisServer<'a> {
             identity,
             &self.credentials.tokens,
             handler,
-            |web| Ports::start(&self.name, &self.https, web),
+            |web| Ports::start(&self.name, &self.https, &self.options.portal_ports, web),
         )
     }
 

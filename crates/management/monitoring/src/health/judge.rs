@@ -234,10 +234,9 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
             "HTTPS or the agent port fails on the active server: {}",
             facts.https_problems.join("; ")
         );
-        found.push(Finding::new("https", "", Level::Warning, what).advise(
-            "free a busy port, or choose another one with 'ringfence pool https on'; a missing key comes from any server that has it, \
-             and otherwise 'ringfence pool https on --new-ca' replaces the CA",
-        ));
+        let advice =
+            "'ringfence pool https show' shows each server; see docs/operators/certificates.md";
+        found.push(Finding::new("https", "", Level::Warning, what).advise(advice));
     }
     found.extend(clock(facts, now));
     found

@@ -36,7 +36,7 @@ pub struct OnArgs {
     /// Listen only at addresses in this network and at the pool addresses, repeatable. 'any' means all addresses [default: any]
     #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
     pub networks: Vec<String>,
-    /// A further host name or address for the certificates, repeatable. 'none' removes them all
+    /// A further host name or address for the certificates, repeatable. It replaces the earlier names, and 'none' removes them
     #[arg(long = "name", value_name = "NAME", value_delimiter = ',')]
     pub names: Vec<String>,
     /// The port of the web UI and the API [default: 3263]

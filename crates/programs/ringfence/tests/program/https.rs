@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use api::commands::DomainShow;
+use api::commands::{DomainShow, Fence};
 use client::agent_port::RemoteClient;
 use serde_json::{Value, json};
 use tls::Identity;
@@ -32,6 +32,15 @@ fn turn_on(daemon: &Daemon) -> [String; 2] {
 fn saved(daemon: &Daemon, name: &str, content: &Value) -> std::path::PathBuf {
     std::fs::write(daemon.path(name), content.as_str().unwrap()).unwrap();
     daemon.path(name)
+}
+
+/// The files of a node, from the reply to `client pacemaker`.
+fn identity(daemon: &Daemon, node: &Value) -> Identity {
+    Identity {
+        certificate: saved(daemon, "node.pem", &node["certificate"]),
+        key: saved(daemon, "node.key", &node["key"]),
+        authority: saved(daemon, "ca.pem", &node["ca"]),
+    }
 }
 
 /// A pool with the fence domain `prod`, whose member is `n1`.
@@ -72,11 +81,7 @@ fn clients_keep_working_until_the_ca_is_replaced() {
         await_events(&daemon, "certificate-issued", 1)[0]["domain"],
         "prod"
     );
-    let identity = Identity {
-        certificate: saved(&daemon, "n1.pem", &node["certificate"]),
-        key: saved(&daemon, "n1.key", &node["key"]),
-        authority: saved(&daemon, "ca.pem", &node["ca"]),
-    };
+    let identity = identity(&daemon, &node);
     let over_https = |daemon: &Daemon, token: &Value, command: &str| {
         let mut cli = daemon.cli(&[
             "--host",
@@ -133,6 +138,60 @@ fn clients_keep_working_until_the_ca_is_replaced() {
         works(&daemon),
         [true, false],
         "the node's certificate is of the old CA"
+    );
+}
+
+#[test]
+fn a_node_without_an_initiator_name_is_known_by_its_certificate() {
+    let daemon = Daemon::start();
+    daemon.add_device("d1", "128M");
+    with_domain(&daemon);
+    run(
+        &daemon,
+        "domain member add prod n2 --initiator iqn.2026-11.com.example:n2",
+    );
+    let [_, agents] = turn_on(&daemon);
+    let fence = |node: &str, member: &str| {
+        let identity = identity(
+            &daemon,
+            &run(&daemon, &format!("client pacemaker {node} --domain prod")),
+        );
+        let request = Fence {
+            domain: "prod".to_owned(),
+            member: member.to_owned(),
+            methods: Vec::new(),
+            wait_ms: 20_000,
+            asked_by: Vec::new(),
+        };
+        let agent = RemoteClient::new(&identity).unwrap();
+        agent.ask(&agents, request.into(), Duration::from_secs(30))
+    };
+    fence("n1", "n2").unwrap();
+    let refused = fence("n2", "n1").unwrap_err();
+    assert!(refused.message.contains("n2 is fenced"), "{refused}");
+
+    run(&daemon, "certificate refuse n2");
+    daemon.fails(6, &["client", "pacemaker", "n2", "--domain", "prod"]);
+}
+
+#[test]
+fn a_port_of_the_guests_is_never_taken() {
+    let mut daemon = Daemon::start();
+    daemon.add_device("d1", "64M");
+    let [web, _] = turn_on(&daemon);
+    // At another address, as on a standby whose portal is not open yet.
+    let port = web.rsplit(':').next().unwrap();
+    daemon.kill();
+    daemon.restart(&["--portal", &format!("127.0.0.2:{port}")]);
+    wait_until("the server names the port", || {
+        let problems = &run(&daemon, "pool https show")["servers"][0]["problems"];
+        problems.to_string().contains("guests connect")
+    });
+    TcpStream::connect(&web).unwrap_err();
+    assert!(
+        daemon
+            .fails(6, &["pool", "https", "on"])
+            .contains("guests connect")
     );
 }
 

@@ -8,11 +8,11 @@ use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::model::{Https, HttpsOptions, HttpsServer};
 use disks::explain::explain;
-use tls::pool_ca::{Pair, is_address};
+use tls::certificates::{Pair, is_address};
 use volume_manager::Feature;
 
 use super::{ActiveServer, LOOK_AGAIN, SILENT};
-use crate::https::{KeyExchange, Served, Settings};
+use crate::https::{KeyExchange, Served, Settings, guest_ports};
 
 /// How long the command waits for the servers to open their ports.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -185,9 +185,14 @@ impl ActiveServer {
         Ok(self.https_show())
     }
 
-    /// Refuses a port that this server serves with a certificate of the operator's.
+    /// Refuses a port of the guests, and one that this server serves with a certificate of the operator's.
     fn check_ports_are_free(&self, options: &HttpsOptions) -> Result<(), Failure> {
         let ports = [options.port, options.agent_port];
+        let of_guests = guest_ports(&self.options.portal_ports, &self.address_list());
+        if let Some(port) = ports.iter().find(|it| of_guests.contains(it)) {
+            return Err(Failure::refused(format!("guests connect to port {port}"))
+                .advise("choose other ports with --port and --agent-port"));
+        }
         let mut listeners = self.options.listeners.iter();
         match listeners.find(|(_, at)| !at.ip().is_loopback() && ports.contains(&at.port())) {
             Some((option, at)) => Err(Failure::refused(format!(

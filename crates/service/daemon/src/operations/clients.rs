@@ -56,6 +56,14 @@ impl Operations {
         };
         if let Some(domain) = &add.domain {
             let members = self.members_with(domain, &add.name)?;
+            let refused = self.certificates.refused().map_err(Failure::refused)?;
+            if refused.contains(&add.name) {
+                let message = format!("the pool refuses all certificates of {}", add.name);
+                return Err(Failure::refused(message).advise(format!(
+                    "refuse the old certificate by its serial number instead, and then run: {}",
+                    advice::command!("certificate accept {}", &add.name)
+                )));
+            }
             let purpose = Purpose::Client {
                 role: CertificateRole::Fence,
                 domain: Some(domain.clone()),
@@ -148,7 +156,7 @@ fn addresses(
     {
         return Err(
             Failure::usage(format!("no server's certificate covers {other:?}")).advise(format!(
-                "give one of {choice}, or add the name with 'ringfence pool https on --name'"
+                "give one of {choice}, or run 'ringfence pool https on --name' with this name and all that 'ringfence pool https show' lists"
             )),
         );
     }
