@@ -240,8 +240,14 @@ fn a_schedule_for_a_prefix_covers_later_volumes_and_skips_one_that_fails() {
             let now = snapshots(&daemon, "vm-1");
             now.len() == 2 && now.iter().all(|it| !before.contains(it))
         });
+        let mut shown = String::new();
         wait_until("health names the volume", || {
-            String::from_utf8_lossy(&daemon.run(&["health"]).stdout).contains("it skips vm-full (")
+            let health = String::from_utf8_lossy(&daemon.run(&["health"]).stdout).into_owned();
+            if health != shown {
+                eprintln!("{health}");
+                shown = health;
+            }
+            shown.contains("it skips vm-full (")
         });
         assert_eq!(snapshots(&daemon, "vm-full"), full);
         daemon.kill();
