@@ -33,13 +33,16 @@ fn snapshots(daemon: &Daemon, volume: &str) -> Vec<String> {
         .collect()
 }
 
-fn warns(daemon: &Daemon, id: &str) -> bool {
+/// The text of a problem. Plain `health` shows only the oldest of the worst, which may be the warning about a crash.
+fn problem(daemon: &Daemon, id: &str) -> Option<String> {
     let health: Value = serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
-    health["problems"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .any(|it| it["id"] == id)
+    let mut problems = health["problems"].as_array().unwrap().iter();
+    let found = problems.find(|it| it["id"] == id)?;
+    Some(found["what"].as_str().unwrap().to_owned())
+}
+
+fn warns(daemon: &Daemon, id: &str) -> bool {
+    problem(daemon, id).is_some()
 }
 
 #[test]
@@ -240,14 +243,9 @@ fn a_schedule_for_a_prefix_covers_later_volumes_and_skips_one_that_fails() {
             let now = snapshots(&daemon, "vm-1");
             now.len() == 2 && now.iter().all(|it| !before.contains(it))
         });
-        let mut shown = String::new();
         wait_until("health names the volume", || {
-            let health = String::from_utf8_lossy(&daemon.run(&["health"]).stdout).into_owned();
-            if health != shown {
-                eprintln!("{health}");
-                shown = health;
-            }
-            shown.contains("it skips vm-full (")
+            problem(&daemon, "snapshot-schedule:vm-1s")
+                .is_some_and(|it| it.contains("it skips vm-full ("))
         });
         assert_eq!(snapshots(&daemon, "vm-full"), full);
         daemon.kill();
