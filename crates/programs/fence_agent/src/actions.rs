@@ -78,21 +78,28 @@ impl Machine {
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
         // A daemon that lists no initiators is too old to take a boot.
-        let members = || {
-            heads
-                .iter()
-                .flatten()
-                .filter(|one| !one.initiators.is_empty())
-        };
-        let is_own = |one: &DomainMember| match members().any(|it| self.is(it)) {
-            true => self.is(one),
-            false => self.certificate.as_ref() == Some(&one.member),
-        };
-        let is_it = members().any(|one| one.member == plug && is_own(one));
+        let is_it = self
+            .own(heads)
+            .any(|one| one.member == plug && !one.initiators.is_empty());
         self.boot.filter(|_| is_it)
     }
 
+    /// Its members in these pools: those that have one of its initiator names, or else those that its certificate names.
+    fn own<'a>(&'a self, pools: &'a [Vec<DomainMember>]) -> impl Iterator<Item = &'a DomainMember> {
+        let by_initiator = pools.iter().flatten().any(|one| self.is(one));
+        pools
+            .iter()
+            .flatten()
+            .filter(move |one| match by_initiator {
+                true => self.is(one),
+                false => self.certificate.as_ref() == Some(&one.member),
+            })
+    }
+
     /// The name of its member, which must be the same in all pools.
+    ///
+    /// The certificate does not count here. Each node readmits itself when it boots, so one with a copy of another node's
+    /// certificate would lift that node's fence.
     fn member_in(&self, domain: &str, pools: &[Vec<DomainMember>]) -> Result<String, String> {
         let mut own = Vec::from_iter(
             pools
@@ -134,9 +141,12 @@ fn refuse_if_fenced(
         let Ok(Answer::Members(members)) = answer else {
             continue;
         };
-        let fenced = || members.iter().filter(|one| one.fence.is_some());
-        if let Some(own) = fenced().find(|one| machine.is(one))
-            && !fenced().any(|one| one.member == plug)
+        if let Some(own) = machine
+            .own(std::slice::from_ref(&members))
+            .find(|one| one.fence.is_some())
+            && !members
+                .iter()
+                .any(|one| one.member == plug && one.fence.is_some())
         {
             return Err(format!(
                 "this computer is the fenced member {}, so it may not fence {plug}",

@@ -315,25 +315,27 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
 
 #[test]
 fn a_member_that_is_fenced_in_one_pool_fences_the_winner_in_none() {
-    let (first, second) = (Fake::default(), Fake::default());
-    let fence = |from: &str, plug: &str, pools: &[&Fake]| {
-        let machine = Machine {
-            certificate: None,
-            has_joined: false,
-            initiators: vec![format!("iqn.x:{from}")],
-            boot: None,
+    for by_certificate in [false, true] {
+        let (first, second) = (Fake::default(), Fake::default());
+        let fence = |from: &str, plug: &str, pools: &[&Fake]| {
+            let machine = Machine {
+                certificate: by_certificate.then(|| from.to_owned()),
+                has_joined: false,
+                initiators: Vec::from_iter((!by_certificate).then(|| format!("iqn.x:{from}"))),
+                boot: None,
+            };
+            let text = format!("action=reboot\ndomain=prod\nplug={plug}");
+            act_on(&machine, &text, pools)
         };
-        let text = format!("action=reboot\ndomain=prod\nplug={plug}");
-        act_on(&machine, &text, pools)
-    };
-    fence("a", "b", &[&second]).unwrap();
-    let error = fence("b", "a", &[&first, &second]).unwrap_err();
-    assert!(error.contains("the fenced member b"), "{error}");
-    assert_eq!(*first.fenced.lock().unwrap(), []);
-    assert_eq!(*second.fenced.lock().unwrap(), [("b".to_owned(), true)]);
-    // A cluster whose members are all fenced must be able to start with one of them.
-    fence("operator", "a", &[&second]).unwrap();
-    fence("b", "a", &[&second]).unwrap();
+        fence("a", "b", &[&second]).unwrap();
+        let error = fence("b", "a", &[&first, &second]).unwrap_err();
+        assert!(error.contains("the fenced member b"), "{error}");
+        assert_eq!(*first.fenced.lock().unwrap(), []);
+        assert_eq!(*second.fenced.lock().unwrap(), [("b".to_owned(), true)]);
+        // A cluster whose members are all fenced must be able to start with one of them.
+        fence("operator", "a", &[&second]).unwrap();
+        fence("b", "a", &[&second]).unwrap();
+    }
 }
 
 #[test]
