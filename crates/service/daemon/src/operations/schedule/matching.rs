@@ -57,7 +57,7 @@ impl ScheduleOps {
         let (mut reasons, mut patience) = (BTreeMap::new(), PATIENCE);
         for volumes in self.matching_groups(matching) {
             // Thousands of volumes take long. The schedule may be changed or removed meanwhile.
-            if self.timer.has_stopped() || self.stored_schedules()?.get(name) != Some(stored) {
+            if self.timer.has_stopped() || !self.is_unchanged(name, stored)? {
                 return Ok(());
             }
             if let Err(failure) = self.take_group(name, stored, &volumes, now, &mut patience) {
@@ -96,6 +96,10 @@ impl ScheduleOps {
         // A volume may be at its limit of snapshots, and `keep` may have been lowered for that reason.
         self.expire(name, stored.keep, volumes)?;
         self.take(name, stored, volumes, now)?;
-        self.expire(name, stored.keep, volumes)
+        // `keep` may have been raised while the snapshot was taken.
+        match self.is_unchanged(name, stored)? {
+            true => self.expire(name, stored.keep, volumes),
+            false => Ok(()),
+        }
     }
 }

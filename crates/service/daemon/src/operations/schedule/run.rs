@@ -75,10 +75,7 @@ impl ScheduleOps {
             return;
         }
         // It may have been changed or removed while the schedules before it ran.
-        if !self
-            .stored_schedules()
-            .is_ok_and(|all| all.get(name) == Some(stored))
-        {
+        if !self.is_unchanged(name, stored).unwrap_or(false) {
             return;
         }
         let mut skipped = Vec::new();
@@ -138,6 +135,10 @@ impl ScheduleOps {
             ));
             self.timer.wake(Task::Health);
         }
+    }
+
+    pub(super) fn is_unchanged(&self, name: &str, stored: &Stored) -> Result<bool, Failure> {
+        Ok(self.stored_schedules()?.get(name) == Some(stored))
     }
 
     pub(super) fn are_idle(&self, volumes: &[String]) -> bool {
