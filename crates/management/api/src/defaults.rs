@@ -32,3 +32,6 @@ pub const DEFAULT_SITE_PORT: u16 = 3265;
 
 /// The folder of the state directory with the event logs of tenants.
 pub const TENANT_LOGS: &str = "tenants";
+
+/// How long a client's certificate is valid, and a server's that `certificate issue` makes.
+pub const DEFAULT_CERTIFICATE_DAYS: u32 = 825;

@@ -4,6 +4,7 @@ use api::names::owned_name;
 use std::path::PathBuf;
 
 use api::commands;
+use api::defaults::DEFAULT_CERTIFICATE_DAYS;
 use api::failure::Failure;
 use api::model::CertificateInfo;
 use api::names::object_name;
@@ -60,7 +61,7 @@ pub struct RenewArgs {
     #[arg(value_parser = object_name)]
     pub name: String,
     /// How long it is valid from now on, in days
-    #[arg(long, value_name = "DAYS", default_value_t = 825, value_parser = clap::value_parser!(u32).range(1..=36500))]
+    #[arg(long, value_name = "DAYS", default_value_t = DEFAULT_CERTIFICATE_DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     pub days: u32,
 }
 
@@ -122,7 +123,7 @@ pub struct IssueArgs {
     #[arg(long, value_name = "DOMAIN", value_parser = owned_name)]
     pub domain: Option<String>,
     /// How long it is valid, in days
-    #[arg(long, value_name = "DAYS", default_value_t = 825, value_parser = clap::value_parser!(u32).range(1..=36500))]
+    #[arg(long, value_name = "DAYS", default_value_t = DEFAULT_CERTIFICATE_DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
     pub days: u32,
 }
 

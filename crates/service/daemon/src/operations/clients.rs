@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use advice::shell_word;
 use api::commands::{ClientAdd, TokenAdd};
-use api::defaults::{DEFAULT_API_PORT, DEFAULT_HTTP_PORT};
+use api::defaults::{DEFAULT_API_PORT, DEFAULT_CERTIFICATE_DAYS, DEFAULT_HTTP_PORT};
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
 use api::model::{ClientKind, ClientSetup, Https, TokenRole};
@@ -14,9 +14,6 @@ use api::protocol::{Call, Handle, Sink};
 use tls::certificates::Purpose;
 
 use super::Operations;
-
-/// As for `certificate issue`.
-const CERTIFICATE_DAYS: u32 = 825;
 
 api::handles! { Operations (self, operator, sink):
     ClientAdd(add) => self.client_add(&add, operator, sink),
@@ -68,7 +65,7 @@ impl Operations {
                 role: CertificateRole::Fence,
                 domain: Some(domain.clone()),
             };
-            let issued = ca.issue(&add.name, &purpose, CERTIFICATE_DAYS)?;
+            let issued = ca.issue(&add.name, &purpose, DEFAULT_CERTIFICATE_DAYS)?;
             self.audit
                 .log()
                 .record(Event::Service(ServiceEvent::CertificateIssued {
@@ -111,15 +108,7 @@ impl Operations {
 
     /// The members of a fence domain, which must include `member`.
     fn members_with(&self, domain: &str, member: &str) -> Result<Vec<String>, Failure> {
-        let found = self
-            .fence_domains
-            .domain_list()?
-            .into_iter()
-            .find(|it| it.name == domain);
-        let found = found.ok_or_else(|| {
-            Failure::not_found(format!("there is no fence domain {domain}"))
-                .advise("'ringfence domain list' shows them")
-        })?;
+        let found = self.fence_domains.domain_show(domain)?;
         let members = Vec::from_iter(found.members.into_iter().map(|it| it.member));
         match members.iter().any(|it| it == member) {
             true => Ok(members),
