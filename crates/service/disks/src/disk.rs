@@ -106,6 +106,14 @@ impl Disk {
         }
     }
 
+    /// The file or block device, if this server has opened it for itself.
+    pub fn as_file(&self) -> Option<&FileDevice> {
+        match &self.medium {
+            Medium::File(file) => Some(file),
+            Medium::Iscsi(_) | Medium::Rbd(_) | Medium::Lent(_) => None,
+        }
+    }
+
     /// See [`LentDisk::is_reconnecting`].
     pub fn is_reconnecting(&self) -> bool {
         matches!(&self.medium, Medium::Lent(disk) if disk.is_reconnecting())

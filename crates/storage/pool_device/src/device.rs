@@ -183,9 +183,14 @@ impl<D: BlockDevice> Device<D> {
         self.name.store(Arc::new(name.to_owned()));
     }
 
-    /// Where it was opened last.
+    /// Where it was opened last, or where it has moved to since.
     pub fn path(&self) -> String {
         String::clone(&self.path.load())
+    }
+
+    /// Gives it the path that the pool's configuration has for it.
+    pub fn set_path(&self, path: &str) {
+        self.path.store(Arc::new(path.to_owned()));
     }
 
     /// Size in bytes.

@@ -27,7 +27,8 @@ const STAT_BLOCK_BYTES: u64 = 512;
 
 pub(super) async fn condition(device: &FileDevice) -> io::Result<Condition> {
     let fd = device.file.hold()?;
-    let (path, kind) = (device.path.clone(), device.kind);
+    let (moved_to, kind) = (device.moved_to.load_full(), device.kind);
+    let path = moved_to.as_deref().unwrap_or(&device.path).clone();
     core()?; // no more than the others does this work outside of a reactor
     let work = move || look(fd.as_fd(), &path, kind);
     let looked = device.threads.run_if_wanted(work).await;

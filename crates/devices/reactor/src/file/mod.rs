@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use arc_swap::ArcSwapOption;
 use block::{Allocation, Batched, BlockDevice, Condition, GroupFlush, Written};
 use bytes::{Bytes, BytesMut};
 
@@ -123,6 +124,8 @@ enum Work {
 pub struct FileDevice {
     file: HeldFile,
     path: PathBuf,
+    /// See [`FileDevice::expect_at`].
+    moved_to: ArcSwapOption<PathBuf>,
     kind: Kind,
     caching: Caching,
     /// It may grow.
@@ -220,6 +223,11 @@ impl FileDevice {
     /// The path it was opened by.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Makes [`BlockDevice::condition`] look for it at `path` from now on.
+    pub fn expect_at(&self, path: &Path) {
+        self.moved_to.store(Some(Arc::new(path.to_owned())));
     }
 
     /// The numbers of the file system, the inode and the device of what was opened. The path may lead elsewhere by now.

@@ -104,6 +104,7 @@ pub(super) fn open(
     Ok(FileDevice {
         file: HeldFile::new(DeviceFd::new(fd, slow_to_close).with_second(second)),
         path: path.to_owned(),
+        moved_to: Default::default(),
         kind,
         caching: options.caching,
         size_bytes: AtomicU64::new(size_bytes),

@@ -127,6 +127,32 @@ fn a_file_that_was_moved_is_found_and_can_be_put_back() {
 }
 
 #[test]
+fn the_new_path_of_a_file_in_use_is_stored_and_that_of_a_copy_is_refused() {
+    let mut daemon = with_data(&["d1"]);
+    let [path, away, copy] = ["d1.img", "away.img", "copy.img"].map(|it| daemon.path(it));
+    fs::rename(&path, &away).unwrap();
+    fs::copy(&away, &copy).unwrap();
+    let device = wait_for_state(&daemon, "d1", "moved");
+    let advice = format!("device online d1 --path {}", away.display());
+    assert!(device["reason"].as_str().unwrap().contains(&advice));
+    let refused = daemon.run(&["device", "online", "d1", "--path", text(&copy)]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("does not lead to it"));
+    let device = daemon.json(&["device", "online", "d1", "--path", text(&away)]);
+    assert_eq!(
+        (device["state"].as_str(), device["path"].as_str()),
+        (Some("online"), Some(text(&away)))
+    );
+    check(&daemon);
+    // The old path is wrong now.
+    fs::rename(&away, &path).unwrap();
+    wait_for_state(&daemon, "d1", "moved");
+    fs::rename(&path, &away).unwrap();
+    daemon.kill();
+    daemon.restart(&PORTAL);
+    check(&daemon);
+}
+
+#[test]
 fn a_device_that_comes_late_is_taken_back_by_itself() {
     let mut daemon = with_data(&["d1", "d2", "d3"]);
     assert_eq!(daemon.terminate(), 0);

@@ -610,7 +610,10 @@ impl DeviceOps {
         let path = self.place_of(&mut list, &info, path)?;
         place::check(&path)?;
         let devices = lookup::device_infos(&self.pool, &self.threads)?;
-        if path != before || !info.online {
+        if info.online && path != before {
+            return self.store_new_path(&mut list, &info, path);
+        }
+        if !info.online {
             refuse_twice(&list, &devices, &path)?;
         } else {
             drop(list);
@@ -724,15 +727,20 @@ fn describe_loss(loss: &Loss) -> DeviceLoss {
 
 /// Whether two paths lead to one file or block device.
 fn is_same(one: &Path, other: &Path) -> bool {
-    let identity = |path: &Path| {
-        let metadata = std::fs::metadata(path).ok()?;
-        // A block device is itself whatever its node: by its number, a file by its inode.
-        Some(match metadata.rdev() {
-            0 => (metadata.dev(), metadata.ino(), 0),
-            rdev => (0, 0, rdev),
-        })
-    };
-    one == other || identity(one).is_some_and(|one| Some(one) == identity(other))
+    one == other || identity_at(one).is_some_and(|one| Some(one) == identity_at(other))
+}
+
+fn identity_at(path: &Path) -> Option<[u64; 3]> {
+    let metadata = std::fs::metadata(path).ok()?;
+    Some(identity([metadata.dev(), metadata.ino(), metadata.rdev()]))
+}
+
+/// A block device is known by its number, whatever its node. A file is known by its file system and its inode.
+fn identity([file_system, inode, block_device]: [u64; 3]) -> [u64; 3] {
+    match block_device {
+        0 => [file_system, inode, 0],
+        _ => [0, 0, block_device],
+    }
 }
 
 /// The device that is in use at `path`.

@@ -7,13 +7,14 @@ use api::failure::Failure;
 use cluster::call::Search;
 use disks::device_list::known::{Known, KnownDevice};
 use disks::device_list::{DeviceList, Entry, unwritten};
-use disks::disk::{Address, address, lent};
+use disks::disk::{Address, Disk, address, lent};
 use disks::find_disk;
 use disks::opener::Opener;
 use volume_manager::DeviceInfo;
 use volume_manager::pool::devices;
 
 use super::DeviceOps;
+use crate::explain::explain;
 use crate::lookup;
 
 impl DeviceOps {
@@ -112,6 +113,56 @@ impl DeviceOps {
             self.opener.note(path, Some(&failure));
         }
         is_named
+    }
+
+    /// Stores the new path of a device that is in use. It stays open, so guests notice nothing.
+    pub(super) fn store_new_path(
+        &self,
+        list: &mut DeviceList,
+        info: &DeviceInfo,
+        path: PathBuf,
+    ) -> Result<(), Failure> {
+        let (name, before) = (&info.name, PathBuf::from(&info.path));
+        let refusal = |why: String| {
+            Failure::wrong_state(format!("device {name} is in use, and {why}")).advise(format!(
+                "move it back; or, if the pool can do without it for a moment, run '{}' and repeat this command",
+                advice::command!("device fail {}", name)
+            ))
+        };
+        if !before.is_absolute() {
+            return Err(refusal(
+                "a device on another server or on the network keeps its path until it is opened again".to_owned(),
+            ));
+        }
+        let shown = path.display().to_string();
+        let elsewhere = || refusal(format!("{shown} does not lead to it"));
+        let there = super::identity_at(&path).ok_or_else(elsewhere)?;
+        if list.get(&path).is_some_and(|it| !it.unsettled) {
+            return Err(refusal(format!("{shown} is the path of another device")));
+        }
+        // After a crash, the next start finds the device through one of the two entries.
+        let entry = Entry {
+            path: path.clone(),
+            unsettled: true,
+            ..list.get(&before).cloned().unwrap_or_default()
+        };
+        list.put(entry).map_err(|error| unwritten(&error))?;
+        let (pool, owned) = (Arc::clone(&self.pool), (name.clone(), shown.clone()));
+        let stored = self.threads.run(move || async move {
+            let is_there = |disk: &Disk| {
+                let node = disk.as_file().and_then(|file| file.node().ok());
+                node.map(super::identity) == Some(there)
+            };
+            devices::set_path(&pool, &owned.0, &owned.1, is_there).await
+        })?;
+        let disk = stored.map_err(|error| explain(&error))?;
+        let Some(file) = disk.as_deref().and_then(Disk::as_file) else {
+            list.remove(&path).map_err(|error| unwritten(&error))?;
+            return Err(elsewhere());
+        };
+        file.expect_at(&path);
+        list.settle(&path).map_err(|error| unwritten(&error))?;
+        list.remove(&before).map_err(|error| unwritten(&error))
     }
 
     /// Where to open a device that is to come online: at the path that was `given`, or else where its label is.

@@ -73,10 +73,17 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
             "it has been unreachable for {} s ({why}): its I/O waits, and continues when it is back",
             since.as_secs()
         )),
-        Place::Moved(Some(now)) => Some(format!(
-            "its file has moved to {now}, and the next start will not find it: move it back with {}",
-            move_back(now, path)
-        )),
+        Place::Moved(Some(now)) => {
+            let keep = Path::new(path).is_absolute().then(|| {
+                let command = advice::command!("device online {} --path {}", name, now);
+                format!(", or store the new path with {}", command.set_off())
+            });
+            Some(format!(
+                "its file has moved to {now}, and the next start will not find it: move it back with {}{}",
+                move_back(now, path),
+                keep.unwrap_or_default()
+            ))
+        }
         Place::Moved(None) => Some(format!(
             "{path} is missing or is now something else, so the next start will not find the device: fix the path, or move its data to a \
              new device: 'ringfence device add NEW PATH', then '{}'",

@@ -58,7 +58,7 @@ pub use fail::{Loss, can_do_without, fail, fail_forced, losses_without};
 pub use online::{online, release, wait_until_idle};
 pub(super) use places::{Secured, take, take_space_of_logs};
 pub use places::{conditions, secure_places};
-pub use rename::rename;
+pub use rename::{rename, set_path};
 pub(super) use rollback::{distrust_at_open, not_served, review_rollback};
 pub use signature::{Ends, PROBE_BYTES, recognise};
 pub use states::{DeviceState, DeviceUsage, states, unreadable, usage};

@@ -1,7 +1,9 @@
-//! Giving a device another name.
+//! Giving a device another name or path.
 //!
 //! The name is written to the label first, and then to the configuration. After a crash in between, the configuration's name
 //! counts. The label's name identifies the disk only while its pool is not open.
+
+use std::sync::Arc;
 
 use block::BlockDevice;
 use pool_config::Change;
@@ -40,6 +42,32 @@ pub async fn rename<D: BlockDevice>(pool: &Pool<D>, old: &str, new: &str) -> Res
     inner.commit(changes).await?;
     device.set_name(new);
     Ok(())
+}
+
+/// Stores the new path of a device that stays open. `is_there` says whether the path leads to the open device.
+/// Returns that device, or `None` if it is not online or not there. Nothing has changed then.
+///
+/// # Errors
+/// [`PoolError::NoSuchDevice`], or a failed commit.
+pub async fn set_path<D: BlockDevice>(
+    pool: &Pool<D>,
+    name: &str,
+    path: &str,
+    is_there: impl FnOnce(&D) -> bool,
+) -> Result<Option<Arc<D>>, PoolError> {
+    let uuid = super::record(pool, name).await?.uuid;
+    let mut inner = pool.settled().await?;
+    let record = inner.config()?.devices.get(&uuid).cloned();
+    let (Some(mut record), Some(device)) = (record, inner.devices.get(&uuid).cloned()) else {
+        return Ok(None);
+    };
+    let Some(open) = device.bare().filter(|it| is_there(it)) else {
+        return Ok(None);
+    };
+    path.clone_into(&mut record.path);
+    inner.commit(vec![Change::Device(record)]).await?;
+    device.set_path(path);
+    Ok(Some(open))
 }
 
 fn check_name_is_free<D: BlockDevice>(
