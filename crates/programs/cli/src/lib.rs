@@ -2,6 +2,7 @@
 
 pub mod alert;
 pub mod alias;
+mod backup_file;
 pub mod certificate;
 pub mod chap;
 pub mod client_setup;

@@ -93,7 +93,7 @@ pub(crate) fn chunk_size(text: &str) -> Result<u32, String> {
 }
 
 /// The settings that any new volume can be given.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct NewVolumeArgs {
     /// How it is laid out.
     #[command(flatten)]
@@ -137,6 +137,19 @@ pub struct NewVolumeArgs {
     /// Its rate limits.
     #[command(flatten)]
     pub limits: crate::limits::LimitArgs,
+}
+
+/// A further line for a new volume that has only one copy. It is empty for any other.
+pub fn one_copy_note(volume: &api::model::Volume) -> String {
+    // A tenant sees no copies, and cannot add one.
+    let is_tenant = volume.keys_on.is_empty();
+    if volume.mirrors > 1 || is_tenant {
+        return String::new();
+    }
+    format!(
+        "\nit has one copy, which does not survive the loss of its device; add one on another device with: {}",
+        advice::command!("volume add-copy {}", volume.name)
+    )
 }
 
 impl NewVolumeArgs {

@@ -12,7 +12,6 @@ use api::protocol::{Backup, DomainCreate, LayoutName, OPTIONS_LEFT_OUT, VolumeCr
 use api::size::HumanSize;
 use clap::Args;
 use host::saved_text;
-use host::saved_text::BACKUP_MAX_BYTES;
 use serde_json::json;
 
 use super::super::Context;
@@ -127,9 +126,9 @@ pub(super) fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failu
     })
 }
 
+/// Reads a backup that must fit into one request.
 fn read(path: &Path) -> Result<Backup, Failure> {
-    let text = saved_text::read(path, BACKUP_MAX_BYTES)?;
-    let backup = Backup::read(&text).map_err(|failure| failure.about(&saved_text::shown(path)))?;
+    let backup = crate::backup_file::read(path)?;
     // The request is one line, with a few bytes around the backup.
     let length = serde_json::to_vec(&backup).map_or(0, |bytes| bytes.len() as u64);
     if length + 1024 > LINE_MAX_BYTES {

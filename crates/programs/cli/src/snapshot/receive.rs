@@ -20,7 +20,7 @@ use serde_json::json;
 use self::empty::Empty;
 use super::backup::hold::keep_for_next_increment;
 use crate::Context;
-use crate::new_volume::NewVolumeArgs;
+use crate::new_volume::{NewVolumeArgs, one_copy_note};
 use crate::transfer::{Copy, Destination, path_argument, unreadable};
 
 /// `snapshot receive`.
@@ -246,9 +246,14 @@ pub(super) fn receive(
     keep_for_next_increment(context, volume, &snapshot.name, None);
     let is_new = into == Destination::New;
     let received = json!({ "received": { "volume": volume, "snapshot": snapshot.name, "uuid": snapshot.uuid, "created": is_new } });
+    let mut note = String::new();
+    if is_new && new.shape.mirrors.is_none() {
+        let name = volume.to_owned();
+        note = one_copy_note(&context.ask(commands::VolumeShow { name })?);
+    }
     context.output.line(&received, || match is_new {
         true => format!(
-            "volume {volume} created, with the snapshot {}",
+            "volume {volume} created, with the snapshot {}{note}",
             snapshot.name
         ),
         false => format!(

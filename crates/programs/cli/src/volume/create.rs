@@ -13,7 +13,7 @@ use clap::Args;
 
 use super::import::{self, Format};
 use crate::Context;
-use crate::new_volume::NewVolumeArgs;
+use crate::new_volume::{NewVolumeArgs, one_copy_note};
 use crate::snapshot::name::{self, One};
 
 /// `volume create`.
@@ -176,13 +176,8 @@ fn in_words(volume: &Volume, are_copies_chosen: bool) -> String {
         false => String::new(),
     };
     let mut notes = notes(volume);
-    // A tenant sees no copies, and cannot add one.
-    let is_tenant = volume.keys_on.is_empty();
-    if volume.mirrors == 1 && !(is_view || is_tenant || are_copies_chosen) {
-        notes += &format!(
-            "\nit has one copy, which does not survive the loss of its device; add one on another device with: {}",
-            advice::command!("volume add-copy {}", name)
-        );
+    if !(is_view || are_copies_chosen) {
+        notes += &one_copy_note(volume);
     }
     let access = if is_view { "ro" } else { "rw" };
     let grant = advice::command!("grant {} INITIATOR {}", name, access);

@@ -158,6 +158,51 @@ fn initiators_find_their_disks_again() {
 }
 
 #[test]
+fn deleted_volumes_return_with_their_settings_beside_the_others() {
+    let daemon = Daemon::start();
+    furnished(&daemon);
+    let line = |line: &str| {
+        let line = line.replace("DIR", text(&daemon.path("images")));
+        daemon.run(&Vec::from_iter(line.split(' ')))
+    };
+    let run = |command: &str| {
+        let output = line(command);
+        assert!(output.status.success(), "{command}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let refusal = |command: &str| String::from_utf8(line(command).stderr).unwrap();
+    std::fs::create_dir(daemon.path("images")).unwrap();
+    run("grant data iqn.2026-11.com.example:other* ro");
+    run("volume set log --protected on");
+    let before = (made_of(&daemon), seen(&daemon));
+    run("pool backup DIR/pool.json");
+    run("volume set log --protected off");
+    run("domain volume remove web data");
+    for name in ["data", "log"] {
+        run(&format!("snapshot create {name}@monday"));
+        run(&format!("snapshot send {name}@monday DIR"));
+        run(&format!("volume delete {name} --snapshots --yes"));
+    }
+    assert!(refusal("pool restore DIR/pool.json --yes").contains("--settings FILE"));
+
+    // Without the backup, the operator learns that a copy is missing.
+    assert!(run("snapshot restore data DIR").contains("it has one copy"));
+    let restore = "snapshot restore data,log DIR --settings DIR/pool.json";
+    assert!(refusal(restore).contains("has another identity"));
+    run("volume delete data --snapshots --yes");
+    assert!(refusal(&format!("{restore} --copies 3")).contains("edit a copy of the file"));
+
+    for _ in 0..2 {
+        run(restore);
+        let after = made_of(&daemon);
+        for part in ["volumes", "domains", "protected"] {
+            assert_eq!(after[part], before.0[part], "{part}");
+        }
+        assert_eq!(seen(&daemon), before.1);
+    }
+}
+
+#[test]
 fn nothing_is_made_when_not_all_can_be() {
     let old = Daemon::start();
     old.add_device("d1", "128M");

@@ -157,6 +157,7 @@ commands! { $
     route: POST "/volumes/{name}/grow", role: Volumes, runs_on: Serving;
 
     /// Changes the settings of a volume. Settings that are left out do not change.
+    #[derive(Default)]
     VolumeSet {
         /// Its name.
         name: String,

@@ -2,6 +2,7 @@
 
 pub(super) mod hold;
 mod restore;
+mod settings;
 mod verify;
 
 use std::path::Path;

@@ -13,6 +13,7 @@ use clap::Args;
 use images::sent::{Catalog, Entry};
 use serde_json::json;
 
+use super::settings::Settings;
 use super::{catalog_of, lacks_base};
 use crate::Context;
 use crate::new_volume::NewVolumeArgs;
@@ -28,6 +29,7 @@ use crate::transfer::unreadable;
   ringfence snapshot restore db@monday /backup
   ringfence snapshot restore domain:web /backup          all volumes of the fence domain, to one snapshot
   ringfence snapshot restore test /backup --from db      the images of db, into the volume test
+  ringfence snapshot restore db /backup --settings pool.json      a deleted volume, with its identity, copies and grants
 
 A volume is created if it does not exist. One that exists must be empty, as after 'ringfence pool restore', or be unchanged since \
 a snapshot of the chain. So no data is overwritten, and you can repeat the command to continue after a failure. Images are found \
@@ -41,6 +43,9 @@ pub struct RestoreArgs {
     /// The name that the volume had when the images were sent, if it was another
     #[arg(long, value_name = "VOLUME", value_parser = owned_name)]
     pub from: Option<String>,
+    /// Take the identity, LUN, copies, fence domain and grants of each volume from this file of 'ringfence pool backup'
+    #[arg(long, value_name = "FILE", conflicts_with = "from")]
+    pub settings: Option<PathBuf>,
     /// Keep a snapshot for every image of the chain, and not only for the last
     #[arg(long)]
     pub keep_snapshots: bool,
@@ -291,15 +296,37 @@ pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         );
     }
     let new = args.new.request(String::new(), 0, 512);
+    let backup = args
+        .settings
+        .as_deref()
+        .map(crate::backup_file::read)
+        .transpose()?;
+    let mut settings = Vec::new();
+    if let Some((backup, file)) = backup.as_ref().zip(args.settings.as_deref()) {
+        if new != NewVolumeArgs::default().request(String::new(), 0, 512) {
+            return Err(Failure::usage(
+                "--settings takes the place of the options for a new volume",
+            )
+            .advise("omit them; to change a setting, edit a copy of the file"));
+        }
+        for volume in &volumes {
+            settings.push(Settings::find(context, backup, file, volume)?);
+        }
+    }
     let has_steps = plans.len() > 1 || plans.iter().any(|it| it.chain.len() > 1);
     plans
         .iter()
-        .try_for_each(|plan| carry_out(context, plan, &new, args.keep_snapshots))
+        .enumerate()
+        .try_for_each(|(number, plan)| {
+            let saved = settings.get(number).map(Settings::request);
+            carry_out(context, plan, saved.as_ref().unwrap_or(&new), args.keep_snapshots)
+        })
         .map_err(|failure| match has_steps {
             true => Failure {
                 message: format!("{}. The restore is not complete: keep the guests off, remove the cause, and repeat the command", failure.message),
                 ..failure
             },
             false => failure,
-        })
+        })?;
+    settings.iter().try_for_each(|it| it.finish(context))
 }

@@ -167,7 +167,7 @@ impl BackupOps {
             return Err(Failure::refused(format!(
                 "the pool has volume {name}{others}: a backup can be restored only to empty devices"
             ))
-            .advise("to get one volume back, see \"Restore a volume\" in docs/operators/backup.md; for a whole pool, use other devices and another --state"));
+            .advise("to get one volume back, run 'ringfence snapshot restore VOLUME DIRECTORY --settings FILE' with its images and this file; for a whole pool, use other devices and another --state"));
         }
         match lookup::logged_in(&self.service).as_slice() {
             [] => Ok(()),

@@ -1,0 +1,129 @@
+//! `snapshot restore --settings`: gives a deleted volume the identity, layout and grants that a backup of the pool has for it.
+//!
+//! The grants come last, so that no guest sees the old identity with incomplete data.
+
+use std::cmp::Reverse;
+use std::path::Path;
+
+use api::commands;
+use api::failure::{Code, Failure};
+use api::names::Grantee;
+use api::plain::plain;
+use api::protocol::{Backup, VolumeCreate};
+use host::saved_text;
+
+use crate::Context;
+
+/// What a backup has for one volume.
+pub(super) struct Settings<'a> {
+    saved: &'a VolumeCreate,
+    domain: Option<&'a str>,
+    is_protected: bool,
+}
+
+impl<'a> Settings<'a> {
+    /// Finds the settings of `volume` in the backup from `file`.
+    ///
+    /// # Errors
+    /// The backup lacks the volume, or the pool has another volume with that name.
+    pub(super) fn find(
+        context: &Context,
+        backup: &'a Backup,
+        file: &Path,
+        volume: &str,
+    ) -> Result<Self, Failure> {
+        let file = saved_text::shown(file);
+        let saved = backup.volumes.iter().find(|it| it.name == volume);
+        let saved = saved.ok_or_else(|| {
+            Failure::not_found(format!("{file} has no volume {volume}"))
+                .advise("give a backup from before the volume was deleted, or omit --settings")
+        })?;
+        let name = volume.to_owned();
+        let is_other = match context.ask(commands::VolumeShow { name }) {
+            Ok(known) => saved.identity.as_ref().is_none_or(|it| it.naa != known.naa),
+            Err(failure) if failure.code == Code::NotFound => false,
+            Err(failure) => return Err(failure),
+        };
+        if is_other {
+            return Err(Failure::exists(format!(
+                "volume {volume} exists, and has another identity than the one in {file}"
+            ))
+            .advise("rename or delete that volume, or omit --settings"));
+        }
+        let mut domains = backup.domains.iter();
+        let domain = domains.find(|it| it.volumes.contains(&saved.name));
+        Ok(Self {
+            saved,
+            domain: domain.map(|it| it.name.as_str()),
+            is_protected: backup.protected.contains(&saved.name),
+        })
+    }
+
+    /// The volume without its grants.
+    pub(super) fn request(&self) -> VolumeCreate {
+        VolumeCreate {
+            grants: Default::default(),
+            prefix_grants: Default::default(),
+            // A backup leaves this out for a volume without checksums, unless `verify_every` implies them.
+            checksums: (self.saved.checksums).or(self
+                .saved
+                .verify_every
+                .is_none()
+                .then_some(false)),
+            ..self.saved.clone()
+        }
+    }
+
+    /// Adds the filled volume to its fence domain, and then grants access. Each step can be repeated.
+    pub(super) fn finish(&self, context: &Context) -> Result<(), Failure> {
+        let volume = &self.saved.name;
+        if self.is_protected {
+            context.ask(commands::VolumeSet {
+                name: volume.clone(),
+                protected: Some(true),
+                ..Default::default()
+            })?;
+        }
+        let known = context.ask(commands::VolumeShow {
+            name: volume.clone(),
+        })?;
+        // Outside its domain, a fenced member could write to it.
+        if let Some(domain) = self.domain.filter(|_| known.domain.is_none()) {
+            let added = context.ask(commands::DomainVolumeAdd {
+                domain: domain.to_owned(),
+                volume: volume.clone(),
+            });
+            added.map_err(|failure| {
+                failure
+                    .about(&format!("volume {volume} has its data, but no grants"))
+                    .advise(format!(
+                        "repeat the command when it can join the fence domain {}, or grant access yourself",
+                        plain(domain)
+                    ))
+            })?;
+        }
+        // The more specific grant comes first, because it may be an exception from a wider one.
+        let mut grants = Vec::from_iter(self.saved.grants.iter().chain(&self.saved.prefix_grants));
+        grants.sort_by_key(|(name, _)| match Grantee::parse(name) {
+            Grantee::Initiator(_) | Grantee::InvalidPattern(_) => (0, Reverse(0)),
+            Grantee::Domain(_) => (1, Reverse(0)),
+            Grantee::Prefix(prefix) => (2, Reverse(prefix.len())),
+            Grantee::Everyone => (3, Reverse(0)),
+        });
+        for (initiator, access) in grants {
+            context.ask(commands::Grant {
+                volume: volume.clone(),
+                initiator: initiator.clone(),
+                access: *access,
+                only: false,
+            })?;
+        }
+        if !context.output.json {
+            eprintln!(
+                "volume {volume} has its old settings and grants, but no keys; check them with: {}",
+                advice::command!("grants {}", volume)
+            );
+        }
+        Ok(())
+    }
+}
