@@ -84,7 +84,12 @@ impl Sample {
                     work,
                 }));
             }
-            volumes.push(VolumeLoad { volume, work });
+            let rate_limited = earlier.is_some_and(|earlier| usage.limited > earlier.limited);
+            volumes.push(VolumeLoad {
+                volume,
+                rate_limited,
+                work,
+            });
         }
         let devices = self.devices.iter().filter_map(|device| {
             let earlier = before.devices.iter().find(|old| old.uuid == device.uuid);

@@ -24,6 +24,9 @@ pub struct Load {
 pub struct VolumeLoad {
     /// The volume.
     pub volume: String,
+    /// Commands have waited for the volume's own limit of operations or bytes per second.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rate_limited: bool,
     /// The operations.
     #[serde(flatten)]
     pub work: Work,

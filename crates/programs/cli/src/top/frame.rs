@@ -102,8 +102,10 @@ pub fn frame(load: &Load, width: usize, height: usize) -> String {
         lines
     };
 
-    // The sum is a line, and the cursor needs one.
-    let room = height.saturating_sub(2);
+    let head = [Some(sum(load)), limited(load)].into_iter().flatten();
+    let head = Vec::from_iter(head.map(|line| beginning(&line, width)));
+    // The cursor needs a line too.
+    let room = height.saturating_sub(head.len() + 1);
     let for_devices = match room < ROOM_FOR_DEVICES {
         true => 0,
         false => (devices.len() + LIST_LINES).min(room / 3),
@@ -116,8 +118,7 @@ pub fn frame(load: &Load, width: usize, height: usize) -> String {
         _ => room - initiators.len(),
     };
     let devices = list("DEVICE".into(), devices, for_devices);
-    let sum = beginning(&sum(load), width);
-    [vec![sum], initiators, devices].concat().join("\n")
+    [head, initiators, devices].concat().join("\n")
 }
 
 /// The columns that there is room for beside names of this width.
@@ -143,6 +144,12 @@ fn sum(load: &Load) -> String {
         bytes(volumes().map(|work| work.read.bytes_per_second).sum()),
         bytes(volumes().map(|work| work.write.bytes_per_second).sum()),
     )
+}
+
+fn limited(load: &Load) -> Option<String> {
+    let limited = load.volumes.iter().filter(|row| row.rate_limited);
+    let names = api::names::first_few(limited.map(|row| row.volume.as_str()));
+    (!names.is_empty()).then(|| format!("slowed down by their rate limits: {}", plain(&names)))
 }
 
 fn number(number: f64) -> String {
@@ -244,6 +251,7 @@ mod tests {
             seconds: 1.0,
             volumes: vec![VolumeLoad {
                 volume: "shared".into(),
+                rate_limited: false,
                 work: work(13.0),
             }],
             initiators: vec![
@@ -268,6 +276,18 @@ mod tests {
                 assert!(widest.unwrap() <= width.max(11), "{width}:\n{picture}");
             }
         }
+    }
+
+    #[test]
+    fn a_rate_limit_is_named_as_the_cause_of_a_wait() {
+        let mut load = load();
+        load.volumes[0].rate_limited = true;
+        let picture = frame(&load, 80, 8);
+        assert_eq!(
+            picture.lines().nth(1),
+            Some("slowed down by their rate limits: shared")
+        );
+        assert!(picture.lines().count() < 8, "{picture}");
     }
 
     #[test]
