@@ -9,6 +9,8 @@ const STEP: Duration = Duration::from_secs(10);
 const WINDOWS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(3600)];
 /// No later time is predicted.
 const HORIZON_S: u64 = 365 * 86_400;
+/// The same until the samples span the short window. The first writes to a new volume say little about the next hours.
+const EARLY_HORIZON_S: u64 = 1800;
 
 /// The recent values of a figure in bytes.
 #[derive(Clone, Debug, Default)]
@@ -31,13 +33,17 @@ impl Growth {
 
     /// In how many seconds `free_bytes` will be used up, at the faster of the two rates. `None` if the figure does not grow.
     pub(super) fn full_in_s(&self, now: Duration, used_bytes: u64, free_bytes: u64) -> Option<u64> {
+        let horizon_s = match now >= self.samples.front()?.0 + WINDOWS[0] {
+            true => HORIZON_S,
+            false => EARLY_HORIZON_S,
+        };
         let at_rate_of = |window: &Duration| {
             let (then, before) = self.samples.iter().find(|(at, _)| now <= *at + *window)?;
             let time = now.checked_sub(*then).filter(|time| *time >= STEP)?;
             let grown_bytes = u128::from(used_bytes.checked_sub(*before)?);
             let seconds =
                 (u128::from(free_bytes) * time.as_millis()).checked_div(grown_bytes * 1000)?;
-            u64::try_from(seconds).ok().filter(|it| *it <= HORIZON_S)
+            u64::try_from(seconds).ok().filter(|it| *it <= horizon_s)
         };
         WINDOWS.iter().filter_map(at_rate_of).min()
     }
@@ -66,7 +72,7 @@ mod tests {
     #[test]
     fn a_steady_writer_fills_the_pool_at_the_time_that_was_predicted() {
         for rate in [100_000, 7_000_000, 90_000_000] {
-            for seconds in [10, 125, 4000, 9000] {
+            for seconds in [300, 425, 4000, 9000] {
                 let left = estimate(seconds, |second| second * rate).unwrap();
                 let used_then = |more| (seconds + left + more) * rate;
                 assert!(
@@ -75,6 +81,12 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn the_first_minutes_predict_only_the_next_minutes() {
+        assert_eq!(estimate(295, |second| second << 25), None);
+        assert_eq!(estimate(10, |second| second << 32), Some(246));
     }
 
     #[test]

@@ -56,10 +56,12 @@ pub fn writable(space: &PoolSpace) -> Vec<(&'static str, String)> {
             HumanSize(least.free_bytes),
             groups().map(|it| it.free_bytes).max(),
         );
-        let full = if least.level == SpaceLevel::Full {
-            " (FULL)"
-        } else {
-            ""
+        let full = match least.level {
+            SpaceLevel::Full if space.free_out_of_use_bytes > 0 => {
+                " (FULL while a device is out of use)"
+            }
+            SpaceLevel::Full => " (FULL)",
+            SpaceLevel::Good | SpaceLevel::Low => "",
         };
         lines.push(match most.filter(|most| *most > least.free_bytes) {
             Some(most) => format!(
@@ -74,7 +76,8 @@ pub fn writable(space: &PoolSpace) -> Vec<(&'static str, String)> {
         .room
         .iter()
         .filter(|it| it.size_bytes > 0 && it.copies >= space.default_copies);
-    let rooms = rooms.take(2).map(|it| {
+    let lacks_devices = space.free_out_of_use_bytes > 0 || rooms.clone().next().is_none();
+    let rooms = rooms.take(2).filter(|it| it.thick_bytes > 0).map(|it| {
         format!(
             "{} with {}",
             HumanSize(it.thick_bytes),
@@ -82,7 +85,10 @@ pub fn writable(space: &PoolSpace) -> Vec<(&'static str, String)> {
         )
     });
     lines.push(match Vec::from_iter(rooms).join(", or ") {
-        sizes if sizes.is_empty() => "no new volume, because too few devices work".to_owned(),
+        sizes if sizes.is_empty() && lacks_devices => {
+            "no new thick volume, because too few devices work".to_owned()
+        }
+        sizes if sizes.is_empty() => "no new thick volume".to_owned(),
         sizes => format!("a new thick volume of {sizes}"),
     });
     under("Can be written", lines)
@@ -392,6 +398,23 @@ mod tests {
             assert!(text.contains(words), "{text}");
         }
         assert!(!text.contains("good"), "{text}");
+    }
+
+    #[test]
+    fn a_missing_device_is_named_as_the_reason_why_nothing_can_be_written() {
+        let space = PoolSpace {
+            free_out_of_use_bytes: 200 << 20,
+            groups: vec![ThinGroup {
+                volumes: 1,
+                level: SpaceLevel::Full,
+                ..ThinGroup::default()
+            }],
+            ..PoolSpace::default()
+        };
+        insta::assert_snapshot!(fields(&writable(&space)), @r"
+        Can be written  0 B to thin volumes (FULL while a device is out of use)
+                        no new thick volume, because too few devices work
+        ");
     }
 
     #[test]
