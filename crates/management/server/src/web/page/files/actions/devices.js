@@ -43,6 +43,18 @@ function freeNames(wanted, head) {
 }
 
 /**
+ * Free names for the replacement of a device, as the command line chooses them: `b1.2` for `b1`, and `b1.3` for `b1.2`.
+ * @param {string} old
+ * @param {number} wanted
+ */
+function successors(old, wanted) {
+  const [, stem = old, number = "1"] = /^(.*)\.(\d{1,4})$/.exec(old) ?? [];
+  const taken = state.summary?.devices.map((device) => device.name) ?? [];
+  const all = Array.from({ length: taken.length + wanted }, (_, position) => `${stem}.${Number(number) + position + 1}`);
+  return all.filter((name) => !taken.includes(name)).slice(0, wanted);
+}
+
+/**
  * What the failure of a device takes away, in sentences.
  * @param {Api["Impact"]} impact
  */
@@ -111,7 +123,7 @@ export async function replace(name) {
   for (const disk of disks) if (!disk.content) choices.push([disk.path, describe(disk)]);
   for (const device of inPool) choices.push([device.name, `${device.name}, in the pool, ${size(device.free_bytes)} free`]);
   if (choices.length === 0) throw new Error(`there is no disk to replace ${name} with; install an empty one in the server`);
-  const fresh = freeNames(choices.length, head);
+  const fresh = successors(name, choices.length);
   /** @type {Map<string, string>} The names of disks that were added before something failed, by path. They are not added again. */
   const added = new Map();
   /** @param {Form} form */
