@@ -113,6 +113,8 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
             && [
                 "net::ERR_CONNECTION_",
                 "net::ERR_EMPTY_RESPONSE",
+                // The daemon was killed between the connection and the request.
+                "net::ERR_SOCKET_NOT_CONNECTED",
                 "status of 401",
                 "status of 404",
                 "status of 409",
