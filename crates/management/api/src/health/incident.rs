@@ -74,11 +74,16 @@ fn objects<'a>(problems: impl IntoIterator<Item = &'a &'a Problem>) -> Vec<&'a s
 pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
     let mut all = cause.clone();
     for (kind, words) in VOLUME_EFFECTS {
-        let names = objects(
+        let mut names = objects(
             effects
                 .iter()
                 .filter(|it| kind_and_object(&it.id).0 == kind),
         );
+        // Stores and slabs, like `db:snapshots`, are in no list of volumes. They are named only if nothing else is.
+        let is_listed = |name: &&str| !name.contains(':');
+        if names.iter().any(is_listed) {
+            names.retain(is_listed);
+        }
         if !names.is_empty() {
             all.what += &format!("; {} {words} ({})", volumes(names.len()), some(&names));
         }

@@ -30,6 +30,10 @@ pub struct Volume {
     /// data.
     #[serde(default)]
     pub rolled_back: bool,
+    /// The volume is not served until an operator chooses its keys with `keys recover`, because the pool was recovered or a
+    /// device went back to an older state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keys_doubtful: bool,
     /// It is `rolled_back` because a slab with its chunks was given up, or was accepted with older data. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub chunks_lost: bool,

@@ -42,6 +42,7 @@ impl Failure<'_> {
         &self,
         problem: &Problem,
         heads: &[Head],
+        machines: &[Machine],
         volumes: &BTreeMap<&str, &Volume>,
     ) -> bool {
         let (kind, object) = kind_and_object(&problem.id);
@@ -50,13 +51,18 @@ impl Failure<'_> {
             _ if is_device_fault(&problem.id) => self.machine.is_some() && self.takes(object),
             _ if is_volume_effect(&problem.id) => volumes.get(object).is_some_and(|volume| {
                 let mut devices = volume.devices.iter().chain(&volume.keys_on);
-                volume.missing_copies > 0 || devices.any(|device| self.takes(device))
+                let waits_for_operator = volume.keys_doubtful && kind == "volume-not-served";
+                !waits_for_operator
+                    && (volume.missing_copies > 0 || devices.any(|device| self.takes(device)))
             }),
             "head-silent" | "head-fenced" => self.machine == Some(object),
             "head-standby" => {
                 let standby = heads.iter().filter(|head| head.head == object);
                 let mut unusable = standby.flat_map(|head| &head.unusable_devices);
-                self.machine == Some(object) || is_new && unusable.any(|device| self.takes(device))
+                let mut own = machines.iter().filter(|it| it.name == object);
+                let lacks_it = unusable.any(|device| self.takes(device))
+                    || own.any(|it| it.devices.iter().any(|device| self.takes(device)));
+                self.machine == Some(object) || is_new && lacks_it
             }
             _ => is_new && POOL_EFFECTS.contains(&kind),
         }
@@ -97,7 +103,7 @@ pub fn causes(
     let cause_of = |problem: &Problem| {
         let possible = failures
             .iter()
-            .filter(|it| it.explains(problem, heads, &volumes));
+            .filter(|it| it.explains(problem, heads, machines, &volumes));
         // Of two failures, the later one made it worse.
         let cause = possible.max_by_key(|it| it.problem.since)?;
         Some((problem.id.clone(), cause.problem.id.clone()))
@@ -156,6 +162,7 @@ mod tests {
                 "name": format!("v{number}"), "lun": 0, "uuid": "", "naa": "", "state": "online", "reason": null, "size_bytes": 1,
                 "block_size_bytes": 512, "layout": "linear", "columns": 1, "stripe_unit_bytes": null, "mirrors": 2, "health": "degraded",
                 "persist": "aptpl", "devices": ["a1", "b1"], "keys_on": [], "sessions": 0, "plexes": [], "job": null,
+                "keys_doubtful": number == 7,
             }))
             .unwrap()
         };
@@ -165,8 +172,7 @@ mod tests {
         }));
         let volumes: Vec<Volume> = (0..1000).map(volume).collect();
         let standby = serde_json::from_value(json!({
-            "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "unusable_devices": ["b1"],
-            "cause": "no-majority",
+            "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "cause": "no-majority",
         }));
         let causes = causes(
             &problems,
@@ -258,6 +264,35 @@ mod tests {
             problem("head-standby:b", Warning, 100),
         ];
         assert_eq!(incidents(problems).0.len(), 4);
+    }
+
+    #[test]
+    fn keys_that_wait_for_an_operator_are_not_blamed_on_a_device() {
+        let problems = vec![
+            problem("device-failed:b1", Warning, 100),
+            problem("volume-not-served:v6", Critical, 100),
+            problem("volume-not-served:v7", Critical, 100),
+        ];
+        assert_eq!(
+            incidents(problems).0,
+            [
+                "CRITICAL device-failed:b1 +1",
+                "CRITICAL volume-not-served:v7 +0"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_store_is_not_counted_beside_the_volumes() {
+        let [cause, volume, store] = [
+            "device-failed:b1",
+            "volume-degraded:db",
+            "volume-degraded:db:snapshots",
+        ]
+        .map(|id| problem(id, Warning, 0));
+        let text = |effects: &[&Problem]| api::health::incident::with_effects(&cause, effects).what;
+        assert!(text(&[&volume, &store]).ends_with("; 1 volume degraded (db)"));
+        assert!(text(&[&store]).ends_with("; 1 volume degraded (db:snapshots)"));
     }
 
     #[test]

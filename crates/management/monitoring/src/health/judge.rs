@@ -398,8 +398,9 @@ fn device(device: &Device) -> Vec<Finding> {
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     found.extend(match device.state {
         DeviceStatus::Failed => Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
-            "run '{}' if it works again; otherwise replace it: '{}'",
+            "run '{}' if it works again; otherwise replace it{}: '{}'",
             advice::command!("device online {}", name),
+            whereabouts(device),
             advice::command!("device replace {} --path PATH", name)
         ))),
         DeviceStatus::Missing if device.locked => Some(encryption::locked(device)),
@@ -484,6 +485,10 @@ fn volume(volume: &Volume) -> Option<Finding> {
                  '{}': it keeps a copy that was not reverted, or else discards later writes",
                 advice::command!("volume accept-older-data {}", name)
             )),
+        ),
+        VolumeHealth::NotServed if volume.keys_doubtful => Some(
+            one("volume-not-served", Level::Critical, format!("volume {name} is not served{}", reason()))
+                .advise(format!("'{}' shows the copies of its keys", advice::command!("keys recover {}", name))),
         ),
         VolumeHealth::NotServed => Some(
             one("volume-not-served", Level::Critical, format!("volume {name} is not served{}", reason()))
@@ -629,6 +634,19 @@ fn certificate(certificate: &CertificateInfo) -> Option<Finding> {
         ),
     };
     Some(finding.advise("make a new one: see 'ringfence client pacemaker --help', or for a CA of your own 'ringfence certificate renew --help'"))
+}
+
+/// What an administrator needs to pull the right disk, in parentheses.
+fn whereabouts(device: &Device) -> String {
+    let server = device.head.as_ref().map(|it| format!(" on {it}"));
+    let mut parts = vec![format!(
+        "{}{}",
+        device.path.display(),
+        server.unwrap_or_default()
+    )];
+    let serials = device.disks.iter().filter_map(|it| it.serial.as_ref());
+    parts.extend(serials.map(|it| format!("serial number {it}")));
+    format!(" ({})", parts.join(", "))
 }
 
 /// The advice for a missing file or block device.

@@ -8,7 +8,7 @@ use api::health::Health;
 use api::model::space::percent_of;
 use api::model::{
     Device, DeviceRole, DeviceStatus, MachineRole, Pool, PoolVerification, ReplicaGroup, Server,
-    ServerState, Summary, VolumeSummary,
+    ServerState, Summary, VolumeHealth, VolumeSummary,
 };
 use api::size::HumanSize;
 use serde_json::json;
@@ -50,7 +50,7 @@ pub fn run(context: &Context) -> Result<(), Failure> {
         "replicas": groups,
     });
     context.output.show(&all, |_| {
-        describe(&summary, &copies, verified.as_ref(), &groups)
+        describe(&summary, &overview.volumes, verified.as_ref(), &groups)
     })
 }
 
@@ -69,7 +69,7 @@ fn by_copies(volumes: &[VolumeSummary]) -> Copies {
 
 fn describe(
     summary: &Summary,
-    copies: &Copies,
+    volumes: &[VolumeSummary],
     verified: Option<&PoolVerification>,
     groups: &[ReplicaGroup],
 ) -> String {
@@ -88,7 +88,7 @@ fn describe(
         "Pool",
         format!("{}, health {}", pool.state, summary.health.level),
     )];
-    rows.extend(under("Volumes", redundancy(pool, copies)));
+    rows.extend(under("Volumes", redundancy(pool, volumes)));
     if let Some(space) = &pool.space {
         rows.extend(space::writable(space));
         let (used, size) = (space.used_bytes, space.size_bytes);
@@ -117,8 +117,8 @@ fn describe(
     parts.join("\n\n")
 }
 
-fn redundancy(pool: &Pool, copies: &Copies) -> Vec<String> {
-    let mut lines = Vec::from_iter(copies.iter().map(|(&(good, wanted), count)| {
+fn redundancy(pool: &Pool, volumes: &[VolumeSummary]) -> Vec<String> {
+    let mut lines = Vec::from_iter(by_copies(volumes).iter().map(|(&(good, wanted), count)| {
         let all = counted(wanted, "copy", "copies");
         match good.filter(|good| *good < wanted) {
             Some(good) => format!("{count} with only {good} of {all}"),
@@ -126,6 +126,16 @@ fn redundancy(pool: &Pool, copies: &Copies) -> Vec<String> {
             None => format!("{count} with {all}"),
         }
     }));
+    let has_all_data = |it: &&VolumeSummary| {
+        it.health == VolumeHealth::Degraded && it.good_copies == Some(it.mirrors)
+    };
+    // Usually a copy of their keys is missing, as without the witness.
+    match volumes.iter().filter(has_all_data).count() {
+        0 => {}
+        count => lines.push(format!(
+            "{count} degraded, although the data has all its copies"
+        )),
+    }
     for (state, names) in [
         ("NOT SERVED", &pool.volumes_not_served),
         ("FAILED", &pool.volumes_failed),
@@ -337,12 +347,13 @@ mod tests {
             heads: Vec::new(),
             machines: Vec::new(),
         };
-        let text = describe(
-            &summary,
-            &Copies::from([((Some(1), 2), 2000)]),
-            Some(&PoolVerification::default()),
-            &[],
-        );
+        let volume = json!({
+            "name": "vm", "lun": 0, "size_bytes": 1, "health": "degraded", "mirrors": 2, "good_copies": 1, "devices": [],
+            "snapshots": 0, "users": 0, "registered": 0,
+        });
+        let mut volumes: Vec<VolumeSummary> = vec![serde_json::from_value(volume).unwrap(); 2001];
+        volumes[0].good_copies = Some(2);
+        let text = describe(&summary, &volumes, Some(&PoolVerification::default()), &[]);
         let lines: usize = text
             .lines()
             .map(|line| line.len().div_ceil(80).max(1))
@@ -350,6 +361,7 @@ mod tests {
         assert!(lines <= 24, "{text}");
         for words in [
             "2000 with only 1 of 2 copies",
+            "1 degraded, although the data has all its copies",
             "d7: replace, running, 25%",
             "59 devices",
             "replace the disk",

@@ -462,9 +462,14 @@ fn well(facts: &Facts) -> String {
         1 => format!("1 {what}"),
         number => format!("{number} {what}s"),
     };
+    let no_pool = facts
+        .devices
+        .is_empty()
+        .then_some("; this server has no pool yet: see 'ringfence pool status'");
     format!(
-        "{}, {}",
+        "{}, {}{}",
         count(facts.devices.len(), "device"),
-        count(facts.pool.as_ref().map_or(0, |pool| pool.volumes), "volume")
+        count(facts.pool.as_ref().map_or(0, |pool| pool.volumes), "volume"),
+        no_pool.unwrap_or_default()
     )
 }

@@ -602,11 +602,25 @@ impl VolumeOps {
             .advise("a volume can only grow; +SIZE grows it by SIZE"));
         }
         let pool = Arc::clone(&self.pool);
-        let owned = name.to_owned();
-        let zeroed_first = self
+        let (owned, record) = (name.to_owned(), volume.record());
+        let grown = self
             .threads
-            .run(move || async move { filling::grow(&pool, &owned, size_bytes).await })?
-            .map_err(|error| explain(&error))?;
+            .run(move || async move { filling::grow(&pool, &owned, size_bytes).await })?;
+        if let Err(PoolError::NoSpace { .. }) = grown {
+            let is_needed = |device| {
+                let mut plexes = record.plexes.iter();
+                plexes.any(|plex| plex.is_attached() && plex.is_on(device))
+            };
+            let devices = lookup::device_infos(&self.pool, &self.threads)?;
+            if let Some(out) = devices.iter().find(|it| !it.online && is_needed(it.uuid)) {
+                return Err(Failure::wrong_state(format!(
+                    "volume {name} cannot grow, because its device {} is out of use",
+                    out.name
+                ))
+                .advise("if the volume has another copy, repeat the command in a few seconds; otherwise bring the device back"));
+            }
+        }
+        let zeroed_first = grown.map_err(|error| explain(&error))?;
         // It may have been reopened meanwhile.
         let volume = lookup::volume(&self.pool, name)?;
         if let Err(failure) = self.serving.bring_in_line(&volume) {

@@ -116,6 +116,7 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
                     Level::Warning,
                     format!("server {name} stands by, and {problems}"),
                 )
+                .advise("'ringfence server list' shows whether it would take over, and 'ringfence device list' shows the devices")
                 .after(if head.automatic {
                     FOLLOWING
                 } else {

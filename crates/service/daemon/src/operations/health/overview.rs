@@ -17,6 +17,8 @@ use crate::operations::Operations;
 
 /// How long a request waits for another one, which may wait for a device.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// The same for a first request, such as that of `pool status`, whose client has no earlier answer to show.
+const FIRST_PATIENCE: Duration = Duration::from_secs(20);
 
 /// How many volumes are described at once.
 const BATCH: usize = 128;
@@ -51,7 +53,8 @@ impl HealthOps {
 
     fn overview(&self, cursor: Option<&str>) -> Result<Overview, Failure> {
         let busy = || Failure::refused("the pool is slow to respond").with_code(Code::TryAgain);
-        let mut watched = self.watched.try_lock_for(PATIENCE).ok_or_else(busy)?;
+        let patience = cursor.map_or(FIRST_PATIENCE, |_| PATIENCE);
+        let mut watched = self.watched.try_lock_for(patience).ok_or_else(busy)?;
         let watched = watched.get_or_insert_with(|| Watched {
             feed: Feed::default(),
             changed: (self.pool.watch_volumes(), self.target.watch_units()),

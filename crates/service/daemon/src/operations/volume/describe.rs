@@ -338,6 +338,7 @@ impl VolumeOps {
                 .or(halted)
                 .or(missing),
             rolled_back: record.rolled_back.is_some(),
+            keys_doubtful: record.keys_doubtful,
             chunks_lost: record
                 .rolled_back
                 .as_ref()
