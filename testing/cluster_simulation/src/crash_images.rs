@@ -1,6 +1,19 @@
 //! Crash images: what a power cut of a whole site would leave on its disks at some moment. The history itself continues.
 //!
 //! The daemons have written those disks. The storage code opens them in this process, which is much faster than a restart.
+//!
+//! An image is taken during a disk operation, or right after an acknowledgement. The crate `pool_image` opens it with the code of
+//! this checkout. Either server takes over, and every second start lacks a computer or a disk. What must hold:
+//!
+//! - Each volume that guests are using has its acknowledged writes, keys, reservation, grants and fences. One of its newest
+//!   snapshots may be read too.
+//! - With all disks, each volume is served. A failed device, a rollback and an unfilled clone excuse a refusal, but never a wrong
+//!   answer. Such an image is *partial*, and `--images` does not count it.
+//! - One image in 20 loses power twice more while it recovers. Data and keys that were read once must stay the same. After some
+//!   of those starts, the copies of small thick volumes are compared. The result counts those comparisons, and those that did not
+//!   complete.
+//! - A domain's fence must be in its document at once. The member's key must be gone once a guest has read the keys, because a
+//!   volume that is not served keeps it until then.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,4 +1,12 @@
 //! A random history: guests and operators work through rounds of faults, and then everything must return to normal.
+//!
+//! In a round, up to three faults, switches or maintenances overlap. Each is aimed at a disk write or a fence. What must hold:
+//!
+//! - Always: no read has wrong data, no fenced guest writes, keys and identifiers are right on each path, and no daemon panics.
+//! - When the faults pause, the guests are served within 180 s. If `server list` or `server maintenance` says that a computer can
+//!   go, the guests are served without it. They are strict during that check.
+//! - When the faults end, each path works, each job ends, all copies agree, and snapshots have the data of their instant.
+//!   `health` has no unexplained problem, and deleted volumes return their space.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -4,6 +4,14 @@
 //! task has waited for 0.5 ms. The order of tasks would then depend on the speed of the computer. So a program that links this
 //! crate has a `clock_gettime` of its own, which the linker prefers to that of the C library. While a `SimWorld` runs, it shows
 //! that world's time. A test program links it with `use repeatable_clock as _;`.
+//!
+//! A `SimWorld` panics without this crate, and the daemon never links it. Under `block::simulation::block_on` the clock stands
+//! still.
+//!
+//! All other chance comes from the seed of the `SimWorld`: latencies, the order of tasks, what a crash leaves, and new UUIDs.
+//! Outside of `SimWorld::run`, UUIDs come from a fixed sequence of the thread that made the world. Each simulation has a test
+//! that runs one seed twice. It compares the time, the place and the written data of every disk operation, or every event of a
+//! fence domain.
 
 use block::simulation::thread_time;
 

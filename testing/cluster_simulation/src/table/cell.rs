@@ -1,4 +1,8 @@
 //! One cell: the commands of a row meet a fault. Then the active server dies, and their effect is checked on the survivor.
+//!
+//! Guests write to a thick and a thin volume, and fence each other. One disk of each server is full. At one commit of the row's
+//! commands, a computer, a disk or a cable is lost. Other cells have a slow standby, or no second site. The operator repeats a
+//! command that has failed. A sound pool must keep forecasting its survival.
 
 use std::fmt;
 use std::rc::Rc;

@@ -1,4 +1,11 @@
 //! Chooses the silent faults, and enters each into the ledger. They hit only records that have checksums.
+//!
+//! - A bit flips on the disk, in data, leaves, the directory, the dirty page or the lists of the log. One time in six it hits the
+//!   same place of every copy.
+//! - A bit flips in one read of data, a leaf or the directory.
+//! - A write is lost. That hits data, zeroes, leaves, the missed list, and one of the two stored copies of the directory, the
+//!   dirty page and the active list. Repairs and resyncs lose writes too.
+//! - One of the same writes lands elsewhere. It replaces other data or a leaf, also those of another volume.
 
 use std::rc::Rc;
 

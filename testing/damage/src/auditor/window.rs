@@ -1,4 +1,12 @@
 //! The window: where damage may pass unnoticed.
+//!
+//! A block is in the window in these cases:
+//!
+//! - Its region was dirty at an opening, and is not settled yet. A block that the new server remembers from its time as a standby
+//!   is excepted, whether it was written or not.
+//! - Its volume, store or slab has no checksums, or is computing them. A block whose copies differed then stays in the window
+//!   until the volume has all checksums.
+//! - Its range was reported as unprotected, and the volume does not have all checksums again.
 
 use std::ops::Range;
 use std::time::Duration;

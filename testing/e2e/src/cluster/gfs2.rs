@@ -1,5 +1,7 @@
 //! GFS2 on a shared volume, mounted on all nodes under Pacemaker: the others replay a fenced node's journal and go on, with every
 //! file that was durable.
+//!
+//! At the end, `fsck.gfs2 -n` must find the file system clean.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! What every cluster must go through: a node is cut off from the others, one is killed, one is paused and goes on. The
 //! others fence it, and not one of its writes lands after they have been told so.
+//!
+//! All guests continuously write numbered records with checksums. A loser's records are read three times: when the event log
+//! reports its loss, when the other guests are told, and at the end. They must be the same each time. A node that resumes rejoins
+//! the others' membership, and its I/O must be refused many times.
 
 use anyhow::{Context as _, Result, ensure};
 

@@ -1,4 +1,8 @@
 //! Disks with a volatile write cache, and the power loss that empties it.
+//!
+//! In the step `servers-many`, the disks and the witness's file are in a FUSE file system. Before a power loss, their flushes
+//! hang for up to 0.1 s. Then they lose every write that was not flushed, and the step prints how many writes that were. The rest
+//! of the state directory keeps its unflushed writes. So do all files in the step `servers`.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};

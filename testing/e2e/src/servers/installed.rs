@@ -1,5 +1,8 @@
 //! Debian computers with systemd run the commands of `docs/operators/start.md` as they stand there. The witness is also the first
 //! guest. Another step compares the same computers with DRBD under LIO.
+//!
+//! The computers install the package of this checkout, or the one in `RINGFENCE_PACKAGE`. One server is stopped, and later the
+//! other loses power.
 
 mod client;
 mod drbd;

@@ -1,4 +1,18 @@
 //! What happens around every fault: the checks, and the measurements.
+//!
+//! A guest holds a reservation, and writes at the pool address all the time. It writes at full speed when a round begins, and
+//! otherwise rests 0.1 s after each write. In long runs it never rests. It reconnects after 2 s without an answer. While a server
+//! is away, a second initiator writes to another volume and is fenced.
+//!
+//! After each round, all of this must hold:
+//!
+//! - Health returns to OK on all servers without a command. Only the warning of a crash may remain after a kill.
+//! - Every acknowledged write is there, and QEMU reads what it wrote before the first round.
+//! - Keys, reservations and generations are unchanged, and the fenced initiator cannot write.
+//! - The guest has seen no I/O error, unless a server had only stale copies.
+//! - Each volume has a copy on each server, and its keys on the witness too.
+//!
+//! `volume verify` must find no difference: in the step `servers` after a pool's last round, and in `servers-many` after each.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! One history: a while in which things go wrong, then a partition that stays and everything else in order, until all is
 //! decided.
+//!
+//! A group with more than half of the votes must then have won, and the result must not change. Fenced members that return during
+//! the partition must not race again.
 
 use std::fmt;
 

@@ -3,6 +3,9 @@
 //! The state is the real [`Coordinator`] with what is durable, who is denied at the volumes, what the quorum device remembers and
 //! what is on its way. Messages on their way end in any order, or fail; the quorum device's answers get lost before or after it
 //! has granted; the head crashes at any moment, with a commit of unknown fate durable or not.
+//!
+//! The checker runs the real state machine, because a specification in another language would verify the specification and not
+//! the program.
 
 use std::collections::BTreeSet;
 

@@ -2,7 +2,24 @@
 //!
 //! A guest writes a rising counter across all volumes, wherever they are served. Operators send points, switch, promote and
 //! rejoin. The network loses requests and replies, and delivers some late. Either site loses its power. At random moments a copy
-//! of the history crashes at both sites, and is opened and checked. `docs/simulation.md` lists what must hold.
+//! of the history crashes at both sites, and is opened and checked.
+//!
+//! The group has one to three thick or thin volumes, with or without a fence domain. The guest also zeroes, grows, registers and
+//! fences. Operators also cancel, and delete the primary's points. A request can be up to two minutes late.
+//!
+//! What must hold:
+//!
+//! - Every recovery point is a prefix of the writes across all volumes, and is the same at both sites and at all times. It may
+//!   have a part of the one write that was under way, as a disk may after a power cut.
+//! - Without force, at most one site serves. A site serves all volumes of the group or none.
+//! - After a switch, the other site has exactly the data, the keys and the fences that the first had.
+//! - After a forced promotion, the site has one point or its own data. All keys are marked as recovered, and all members but the
+//!   named ones are fenced.
+//! - A site that becomes the replica has its last data in a snapshot. If the other site has served exactly that data after a
+//!   switch, a later point may replace it.
+//! - A site keeps its first point, although the wall clocks jump by years. No primary is reported to have gone back in time.
+//! - Once the network works and operators follow the advice of `health`, one site serves, and its last write arrives at the
+//!   other.
 
 mod check;
 mod guest;

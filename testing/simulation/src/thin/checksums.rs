@@ -1,4 +1,27 @@
 //! Histories with checksums and silent faults. They have the guests, operators and crashes of the other histories in this module.
+//!
+//! Two volumes in three are thick. Volumes have one to three copies, and blocks of 512 or 4,096 bytes. Operators also turn
+//! checksums on and off, verify, add and remove copies, and evacuate disks. Guests leave some regions alone, so that they are
+//! clean at a crash. The cache of checksums is emptied again and again. The crate `damage` has the faults and their oracle, and
+//! explains the *window* and *exposed* damage.
+//!
+//! What must hold:
+//!
+//! - Every read returns what the shadow copy allows. The only excuse is a sector with exactly the bytes of exposed damage, in the
+//!   place of exactly the bytes that this damage replaced. That applies to snapshots and clones too, and to the text of a block
+//!   that was lost before.
+//! - A request fails only with a medium error, and only after the pool has met a block that no readable copy has intact. While a
+//!   disk does not answer, it may also fail as an outage.
+//! - A block that the pool marks as the copy of a damaged one counts against no device. Its text reaches no guest outside the
+//!   window.
+//! - A finding, or a device's count of errors, names only a block that is damaged on that copy.
+//! - Checksums are reported as lost only after a fault has hit their leaf or their directory.
+//! - A flipped bit of a thick volume is never written to any copy while a current copy has the block intact.
+//! - At the end, a verification leaves no flipped bit in a thick volume beside an intact copy, and all regions become clean.
+//! - A history without silent faults has no finding at all.
+//!
+//! A run of at least 1,000 crash points fails if it has hardly any faults of some kind, or hardly any blocks that were caught,
+//! repaired, refused or excused.
 
 use volume_manager::volume::checksums::probes::Rule;
 

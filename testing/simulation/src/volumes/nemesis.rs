@@ -1,4 +1,10 @@
 //! Disks in trouble: one at a time, until everything is whole again.
+//!
+//! A faulty disk fails, hangs, is slow, or loses writes that were not yet durable. It loses them in one of two ways:
+//!
+//! - The disk alone loses power, and has to be opened again.
+//! - The kernel drops the writes, and reports that once, with a failed flush. That flush may hang until nothing waits for it any
+//!   more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

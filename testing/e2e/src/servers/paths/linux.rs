@@ -1,5 +1,7 @@
 //! Linux guests behind a router, set up as `docs/operators/multipath.md` says. During each fault one writes over iSCSI, and the
 //! other over NVMe. At the end the second one fences the first with `fence_mpath`.
+//!
+//! Both guests must prefer the direct path after each failover.
 
 use anyhow::{Context as _, Result, ensure};
 use tools::guest_image::Image;

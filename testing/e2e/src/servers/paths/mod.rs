@@ -1,4 +1,7 @@
 //! Two servers without a pool address, whose guests have a path to each. Their witness has no open port.
+//!
+//! Each server loses power, is frozen, cut off, killed, shut down and maintained. The client reads each block before it writes
+//! that block again. After each round, a fence through one path must close both.
 
 mod client;
 pub(super) mod linux;

@@ -1,4 +1,6 @@
 //! Databases and cluster software in Debian 13 guests, on the pool of `docs/operators/start.md` with a path to each server.
+//!
+//! The steps read their commands from the guides. In each failover, the active server loses power and its write cache.
 
 pub mod check;
 pub mod conformance;

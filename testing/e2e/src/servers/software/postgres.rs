@@ -1,4 +1,6 @@
 //! The worked example, `docs/operators/postgresql.md`. pgbench runs while each guest is fenced and each server loses power.
+//!
+//! The database, a clone and the second site must have every acknowledged transaction, and `pg_amcheck` must find nothing.
 
 use anyhow::{Context as _, Result, ensure};
 

@@ -1,5 +1,8 @@
 //! From the last release to this version and back, with the commands of `docs/operators/upgrade.md`. Nothing prepares the way
 //! back, so this fails if the present version stores anything unasked that the release cannot open.
+//!
+//! A guest writes throughout. Both versions create and write to thick and thin volumes with snapshots and clones, and to volumes
+//! of 128 GiB. Settings, grants and a fenced member must stay.
 
 use std::path::Path;
 
