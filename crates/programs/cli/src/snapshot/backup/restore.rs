@@ -29,7 +29,7 @@ use crate::transfer::unreadable;
   ringfence snapshot restore db@monday /backup
   ringfence snapshot restore domain:web /backup          all volumes of the fence domain, to one snapshot
   ringfence snapshot restore test /backup --from db      the images of db, into the volume test
-  ringfence snapshot restore db /backup --settings pool.json      a deleted volume, with its identity, copies and grants
+  ringfence snapshot restore db /backup --settings FILE  a deleted volume, with its identity, copies and grants
 
 A volume is created if it does not exist. One that exists must be empty, as after 'ringfence pool restore', or be unchanged since \
 a snapshot of the chain. So no data is overwritten, and you can repeat the command to continue after a failure. Images are found \
