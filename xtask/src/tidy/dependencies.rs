@@ -64,7 +64,7 @@ const ALLOWED: &[(&str, &str)] = &[
         logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls upkeep volume_manager"),
     ("daemon_process", "api host reactor"),
     ("data_path", "disks links portals reactor"),
-    ("disks", "api block daemon_process host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
+    ("disks", "api block host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("portals", "api block buffers host iscsi iscsi_name links logical_unit nvme reactor reservation scsi volume_manager"),
     ("links", "api block buffers host reactor"),
     ("receipts", "api"),

@@ -13,7 +13,7 @@ pub enum TaskAttribute {
     Ordered = 2,
     /// 3.
     HeadOfQueue = 3,
-    /// 4: auto contingent shared_pool; allowed only while an ACA condition exists.
+    /// 4: auto contingent allegiance; allowed only while an ACA condition exists.
     Aca = 4,
 }
 
@@ -40,7 +40,7 @@ pub enum TaskManagementFunction {
     AbortTask = 1,
     /// 2: abort every task of this nexus on the logical unit.
     AbortTaskSet = 2,
-    /// 3: clear the auto contingent shared_pool condition.
+    /// 3: clear the auto contingent allegiance condition.
     ClearAca = 3,
     /// 4: abort every task in the task set.
     ClearTaskSet = 4,

@@ -16,7 +16,7 @@ pub enum Status {
     ReservationConflict = 0x18,
     /// 28h: no resources to take the command into the task set.
     TaskSetFull = 0x28,
-    /// 30h: an auto contingent shared_pool condition exists.
+    /// 30h: an auto contingent allegiance condition exists.
     AcaActive = 0x30,
     /// 40h: the command was aborted by another nexus and TAS is one.
     TaskAborted = 0x40,

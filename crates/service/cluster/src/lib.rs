@@ -21,6 +21,7 @@
 //!
 //! # Where things are
 //!
+//! - `role`: the state machine that says whether this server stands by, takes over, is active, hands over or is fenced.
 //! - `standby`: watching the devices, proving that a takeover would work, and taking over.
 //! - `active`: the record and the notice, the verdicts on proofs, switches, maintenance and pool addresses.
 //! - `members`: joining, removal and requests; handing the pool over when the network fails.
@@ -51,6 +52,7 @@ mod released;
 mod released_names;
 pub mod request;
 pub mod responder;
+pub mod role;
 pub mod route;
 pub mod standby;
 pub mod standby_view;

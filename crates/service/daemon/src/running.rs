@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::events::Event;
 use api::failure::Failure;
+use cluster::role;
 use daemon_process::signals::{Inbox, Order};
 use daemon_process::{last_run, notify, restart};
 use disks::disk::Disk;
@@ -198,6 +199,7 @@ impl<'a> Running<'a> {
     /// Leaves the pool to the server with the key `heir`; gives the control socket, which may have answers under way.
     fn stop(self, reason: &str, heir: u64) -> Result<Server, Failure> {
         let (this_server, operations) = (self.this_server, &self.operations);
+        role::handle(role::Input::Leave);
         tracing::info!(reason, "stopping");
         servers::leave_to(&operations.pool, heir);
 

@@ -8,12 +8,12 @@ use api::failure::Failure;
 use api::protocol::Handler;
 use api::serve::{IoEngine, ServeArgs};
 use client::agent_port::RemoteClient;
-use cluster::Membership;
 use cluster::https::PoolHttps;
 use cluster::local_disks::probe::Probes;
 use cluster::members::Requests;
+use cluster::{Membership, role};
 use credentials::Credentials;
-use daemon_process::{patience, restart};
+use daemon_process::patience;
 use disks::device_list::DeviceList;
 use disks::opener::Opener;
 use event_log::writer::EventLog;
@@ -108,7 +108,7 @@ impl<'a> ThisServer<'a> {
             listen: args.links.clone(),
             reactors: data.reactors(),
             open_file: disks::opener::open_to_lend,
-            on_fenced: || restart::start_again("another server has fenced this server"),
+            on_fenced: || role::fenced("another server has fenced this server"),
         })?;
         let is_shared = links.is_in_pool() || membership.pool.is_some();
         let identity = Identity::of(args);
@@ -163,7 +163,10 @@ impl<'a> ThisServer<'a> {
             log,
             identity,
             remote,
-            opener: Arc::new(Opener::new(data.reactors(), &server).with_links(Arc::clone(&links))),
+            opener: Arc::new(
+                Opener::new(data.reactors(), &server)
+                    .in_cluster(Arc::clone(&links), role::device_lost),
+            ),
             probes,
             links,
             requests,

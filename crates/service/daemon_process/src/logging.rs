@@ -168,7 +168,7 @@ mod tests {
         assert!(one.would_enable("cluster::talk", &Level::TRACE));
         assert!(!one.would_enable("daemon", &Level::ERROR));
         let module = filter("standby=debug").unwrap();
-        assert!(module.would_enable("cluster::standby::speak", &Level::DEBUG));
+        assert!(module.would_enable("cluster::standby::prove", &Level::DEBUG));
         assert!(!module.would_enable("daemon::domains", &Level::ERROR));
         assert!(filter("heads=loud").is_err());
     }

@@ -6,10 +6,10 @@ mod protection;
 mod remote;
 pub mod threads;
 
-use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use api::failure::Failure;
 use block::{
@@ -23,7 +23,6 @@ use reactor::FileDevice;
 use rustix::io::Errno;
 
 pub use self::remote::{Address, address, lent};
-use crate::shared_pool::SharedPool;
 
 /// What the kernel says of a write that meets a reservation of somebody else (EBADE).
 const CONFLICT: i32 = Errno::BADE.raw_os_error();
@@ -41,12 +40,14 @@ enum Medium {
     Lent(Box<LentDisk>),
 }
 
+/// Is called with a device that another server has taken. If it returns, the operation fails with its error.
+pub type OnTaken = fn(&dyn fmt::Display);
+
 /// A storage device.
 #[derive(Debug)]
 pub struct Disk {
     medium: Medium,
-    /// Who is told when another head has taken it.
-    shared_pool: Arc<SharedPool>,
+    on_taken: OnTaken,
 }
 
 /// The same call on whichever it is.
@@ -75,34 +76,34 @@ macro_rules! transfer {
 
 impl Disk {
     /// A file or block device.
-    pub fn file(file: FileDevice, shared_pool: Arc<SharedPool>) -> Self {
+    pub fn file(file: FileDevice, on_taken: OnTaken) -> Self {
         Self {
             medium: Medium::File(file),
-            shared_pool,
+            on_taken,
         }
     }
 
     /// A logical unit of an iSCSI target.
-    pub fn iscsi(disk: IscsiDisk, shared_pool: Arc<SharedPool>) -> Self {
+    pub fn iscsi(disk: IscsiDisk, on_taken: OnTaken) -> Self {
         Self {
             medium: Medium::Iscsi(Box::new(disk)),
-            shared_pool,
+            on_taken,
         }
     }
 
     /// An image of a Ceph cluster.
-    pub fn rbd(disk: RbdDisk, shared_pool: Arc<SharedPool>) -> Self {
+    pub fn rbd(disk: RbdDisk, on_taken: OnTaken) -> Self {
         Self {
             medium: Medium::Rbd(Box::new(disk)),
-            shared_pool,
+            on_taken,
         }
     }
 
     /// A local disk of one of the pool's machines.
-    pub fn lent(disk: LentDisk, shared_pool: Arc<SharedPool>) -> Self {
+    pub fn lent(disk: LentDisk, on_taken: OnTaken) -> Self {
         Self {
             medium: Medium::Lent(Box::new(disk)),
-            shared_pool,
+            on_taken,
         }
     }
 
@@ -119,12 +120,12 @@ impl Disk {
         matches!(&self.medium, Medium::Lent(disk) if disk.is_reconnecting())
     }
 
-    /// What became of an operation. When another head has the device, nobody is told that it failed: this one falls silent.
+    /// Passes the result of an operation on. If another server has taken the device, [`OnTaken`] comes first.
     fn told<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
             && (Taken::is_cause_of(error) || error.raw_os_error() == Some(CONFLICT))
         {
-            self.shared_pool.lost(self);
+            (self.on_taken)(self);
         }
         result
     }

@@ -13,6 +13,5 @@ pub mod on_reactor;
 pub mod opener;
 pub mod place;
 pub mod readings;
-pub mod shared_pool;
 pub mod smartctl;
 pub mod stack;

@@ -16,9 +16,9 @@ use volume_manager::Server;
 
 use super::device_list::Entry;
 use super::{ceph_errors, place};
+use crate::disk::OnTaken;
 use crate::disk::{Address, Disk, address};
 use crate::on_reactor::on_reactor;
-use crate::shared_pool::SharedPool;
 
 /// Where the name of this machine as an initiator is kept by open-iscsi.
 const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
@@ -34,8 +34,7 @@ pub struct Opener {
     initiator_name: String,
     /// Tells this daemon from others of the machine.
     port: String,
-    /// Who is told when another head has taken a device.
-    shared_pool: Arc<SharedPool>,
+    on_taken: OnTaken,
     /// Why paths could not be opened at their last attempt, the oldest first.
     failures: Mutex<VecDeque<(PathBuf, Failure)>>,
     /// Only a daemon has them.
@@ -49,23 +48,19 @@ impl Opener {
             reactors,
             initiator_name: initiator_name(&server.machine),
             port: server.daemon.to_string(),
-            shared_pool: Arc::default(),
+            on_taken: |_| (),
             failures: Mutex::default(),
             links: None,
         }
     }
 
-    /// Opens the disks of the pool's machines too.
-    pub fn with_links(self, links: Arc<Links>) -> Self {
+    /// The opener of a daemon: it also opens the disks of the other servers, and reports a device that one of them has taken.
+    pub fn in_cluster(self, links: Arc<Links>, on_taken: OnTaken) -> Self {
         Self {
             links: Some(links),
+            on_taken,
             ..self
         }
-    }
-
-    /// Whether this daemon is a head, and its devices may be taken by another one.
-    pub fn shared_pool(&self) -> &Arc<SharedPool> {
-        &self.shared_pool
     }
 
     /// The name under which it logs in to iSCSI targets.
@@ -180,7 +175,7 @@ impl Opener {
             IscsiDisk::open(there, options, &reactor).await
         })?;
         opened
-            .map(|disk| Disk::iscsi(disk, Arc::clone(&self.shared_pool)))
+            .map(|disk| Disk::iscsi(disk, self.on_taken))
             .map_err(|error| self.explain(&address, &error))
     }
 
@@ -195,7 +190,7 @@ impl Opener {
             )));
         }
         RbdDisk::open(address.clone(), &self.port)
-            .map(|disk| Disk::rbd(disk, Arc::clone(&self.shared_pool)))
+            .map(|disk| Disk::rbd(disk, self.on_taken))
             .map_err(|error| ceph_errors::explain(&address, &error))
     }
 
@@ -204,10 +199,7 @@ impl Opener {
             Failure::usage(format!("{address} can be opened only by a daemon"))
                 .advise("name the path of a disk in this server")
         })?;
-        Ok(Disk::lent(
-            links.open(address)?,
-            Arc::clone(&self.shared_pool),
-        ))
+        Ok(Disk::lent(links.open(address)?, self.on_taken))
     }
 
     fn open_file(
@@ -221,7 +213,7 @@ impl Opener {
             Caching::PageCache
         };
         open(path, OpenOptions { caching })
-            .map(|file| Disk::file(file, Arc::clone(&self.shared_pool)))
+            .map(|file| Disk::file(file, self.on_taken))
             .map_err(|error| explain(path, &error))
     }
 

@@ -4,7 +4,8 @@ pub(super) mod local_guests;
 mod moving;
 mod networks;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use api::defaults::NVME_PORTALS_MAX;
 use api::failure::{Code, Failure};
@@ -12,12 +13,14 @@ use api::health::Level;
 use api::model::{NvmeAddress, PoolAddress};
 use disks::explain::explain;
 use monitoring::health::Finding;
+use parking_lot::Mutex;
 use portals::PortalInfo;
 use volume_manager::Feature;
 
 use crate::active::ActiveServer;
 use crate::addresses;
-use crate::addresses::prefix_for;
+use crate::addresses::{Addresses, prefix_for};
+use crate::listen::Listening;
 use crate::notice::Connection;
 
 /// The first target port of addresses that were no portal before. Portals are numbered from 1.
@@ -40,7 +43,42 @@ pub struct WantedAddress {
     pub nvme_port: Option<u16>,
 }
 
+/// Where this server can be reached.
+pub(super) struct OwnAddresses {
+    /// Keeps the pool addresses on this server's interfaces.
+    held: Addresses,
+    /// Why it does not have all of them.
+    missing: Mutex<Vec<String>>,
+    /// Binds the portals.
+    pub(super) listening: Arc<Listening>,
+    /// Where it answers the standbys while a pool address has no carrier.
+    detours: Mutex<Vec<SocketAddr>>,
+    /// At which portals the guests were seen.
+    paths: Mutex<local_guests::PathMemory>,
+}
+
+impl OwnAddresses {
+    pub(super) fn new(held: Addresses, listening: Arc<Listening>) -> Self {
+        Self {
+            held,
+            missing: Mutex::default(),
+            listening,
+            detours: Mutex::default(),
+            paths: Mutex::default(),
+        }
+    }
+}
+
 impl ActiveServer {
+    /// Where this server answers the others while a pool address has no carrier.
+    pub(crate) fn detours(&self) -> Vec<SocketAddr> {
+        self.addresses.detours.lock().clone()
+    }
+
+    pub(crate) fn set_detours(&self, detours: Vec<SocketAddr>) {
+        *self.addresses.detours.lock() = detours;
+    }
+
     /// All addresses of the pool.
     pub fn address_list(&self) -> Vec<PoolAddress> {
         self.record.lock().addresses.clone()
@@ -52,12 +90,12 @@ impl ActiveServer {
         wanted: WantedAddress,
         force: bool,
     ) -> Result<Vec<PoolAddress>, Failure> {
-        let _shared = self.pool_lock.shared()?;
+        let _shared = self.parts.pool_lock.shared()?;
         if self.device_infos()?.is_empty() {
             return Err(Failure::refused("there is no pool to add the address to")
                 .advise("add a device first: 'ringfence device add'"));
         }
-        if let Some(problem) = self.record_problem.lock().clone() {
+        if let Some(problem) = self.record.problem() {
             return Err(Failure::failed(problem).advise(crate::record::Unreadable::ADVICE));
         }
         let ip = wanted.address;
@@ -67,7 +105,7 @@ impl ActiveServer {
                 wanted.tcp_port
             )));
         }
-        let mut doubted = self.listening.changing();
+        let mut doubted = self.addresses.listening.changing();
         let record = self.record.lock().clone();
         if force && doubted.remove(&ip) {
             drop(doubted);
@@ -89,8 +127,8 @@ impl ActiveServer {
             return Err(Failure::exists(format!("{ip} already belongs to the pool"))
                 .advise("'ringfence pool address list' shows its addresses"));
         }
-        let portals = self.service.portals();
-        let portal = std::net::SocketAddr::new(ip, wanted.tcp_port);
+        let portals = self.parts.service.portals();
+        let portal = SocketAddr::new(ip, wanted.tcp_port);
         let as_before = portals.iter().find(|known| known.address == portal);
         let is_used = |port: u16| {
             let mut of_pool = record.addresses.iter();
@@ -98,6 +136,7 @@ impl ActiveServer {
             of_pool.any(|known| known.target_port == port)
                 || others.any(|known| known.target_port == port)
                 || self
+                    .parts
                     .service
                     .forwarding()
                     .of(links::tunnel::Protocol::Iscsi)
@@ -139,7 +178,7 @@ impl ActiveServer {
             self.check_unused(&address, force)?;
         }
         if let Some(before) = as_before.filter(|before| before.target_port != target_port) {
-            self.service.close_portal(before.target_port);
+            self.parts.service.close_portal(before.target_port);
         }
         self.open_address(&address)?;
         let added = self.open_nvme(&address).and_then(|()| {
@@ -157,7 +196,8 @@ impl ActiveServer {
 
     /// A new NVMe portal with a free port identifier.
     fn nvme_address(&self, tcp_port: u16, known: &[PoolAddress]) -> Result<NvmeAddress, Failure> {
-        self.pool
+        self.parts
+            .pool
             .require(Feature::Nvme, "NVMe")
             .map_err(|error| explain(&error))?;
         if tcp_port == 0 {
@@ -195,21 +235,22 @@ impl ActiveServer {
         let Some((nvme, portal)) = address.nvme.zip(address.nvme_portal()) else {
             return Ok(());
         };
-        let open = self.service.nvme_portals();
+        let open = self.parts.service.nvme_portals();
         if open.iter().all(|open| open.id != nvme.port_id) {
             // What was a portal of this computer moves with the pool now.
             open.iter()
                 .filter(|own| own.address == portal)
-                .for_each(|own| self.service.close_nvme_portal(own.id));
-            self.service
-                .open_nvme_portal(self.listening.bind_nvme(portal, nvme.port_id)?);
+                .for_each(|own| self.parts.service.close_nvme_portal(own.id));
+            self.parts
+                .service
+                .open_nvme_portal(self.addresses.listening.bind_nvme(portal, nvme.port_id)?);
         }
         Ok(())
     }
 
     fn close_nvme(&self, address: &PoolAddress) {
         if let Some(nvme) = address.nvme {
-            self.service.close_nvme_portal(nvme.port_id);
+            self.parts.service.close_nvme_portal(nvme.port_id);
         }
     }
 
@@ -239,8 +280,8 @@ impl ActiveServer {
 
     /// Removes an address from the pool, and closes its portals.
     pub fn address_remove(&self, ip: IpAddr) -> Result<Vec<PoolAddress>, Failure> {
-        let _shared = self.pool_lock.shared()?;
-        let mut doubted = self.listening.changing();
+        let _shared = self.parts.pool_lock.shared()?;
+        let mut doubted = self.addresses.listening.changing();
         let mut record = self.record.lock().clone();
         let at = record
             .addresses
@@ -270,43 +311,47 @@ impl ActiveServer {
                 && own.address.is_ipv4() == wanted.is_ipv4()
                 && own.address.port() == wanted.port()
         };
-        if let Some(own) = self.service.portals().into_iter().find(covers) {
+        if let Some(own) = self.parts.service.portals().into_iter().find(covers) {
             return Err(Failure::busy(format!(
                 "the portal {wanted} cannot be opened, because this daemon has that port on all addresses (--portal {})",
                 own.address
             ))
             .advise("restart it with this server's own address in --portal, or give the pool address another --tcp-port"));
         }
-        self.addresses.take(address)?;
+        self.addresses.held.take(address)?;
         let is_open = |portal: &PortalInfo| {
             portal.address == address.portal() && portal.target_port == address.target_port
         };
-        self.service.give_to_pool(address.target_port);
-        if self.service.portals().iter().any(is_open) {
+        self.parts.service.give_to_pool(address.target_port);
+        if self.parts.service.portals().iter().any(is_open) {
             return Ok(());
         }
-        match self.listening.bind(address.portal(), address.target_port) {
+        match self
+            .addresses
+            .listening
+            .bind(address.portal(), address.target_port)
+        {
             Ok(portal) => {
-                self.service.open_portal(portal);
+                self.parts.service.open_portal(portal);
                 Ok(())
             }
             Err(failure) => {
-                self.addresses.give_up(address.address);
+                self.addresses.held.give_up(address.address);
                 Err(failure)
             }
         }
     }
 
     fn close_address(&self, address: &PoolAddress) {
-        self.service.close_portal(address.target_port);
+        self.parts.service.close_portal(address.target_port);
         self.close_nvme(address);
-        self.addresses.give_up(address.address);
+        self.addresses.held.give_up(address.address);
     }
 
     /// Has all addresses of the pool. One that cannot be had is tried again with the chores, and is a problem until then.
     pub fn open_addresses(&self) {
-        let mut doubted = self.listening.changing();
-        let portals = self.service.portals();
+        let mut doubted = self.addresses.listening.changing();
+        let portals = self.parts.service.portals();
         let mut problems = Vec::new();
         for address in self.address_list() {
             let ip = address.address;
@@ -336,13 +381,14 @@ impl ActiveServer {
                 doubted.remove(&ip);
             }
         }
-        *self.without_address.lock() = problems;
+        *self.addresses.missing.lock() = problems;
     }
 
     /// The connections of initiators to them, or else to the portals that standbys try.
     pub(crate) fn connections_to_pool(&self) -> Vec<Connection> {
         let (addresses, own) = (self.address_list(), self.guest_portals());
         let sessions = self
+            .parts
             .service
             .sessions()
             .into_iter()
@@ -370,8 +416,14 @@ impl ActiveServer {
         if !of_pool.is_empty() || !self.is_shared() {
             return addresses::link_problems(&of_pool);
         }
-        let iscsi = Vec::from_iter(self.service.portals().iter().map(|it| it.address));
-        let nvme = Vec::from_iter(self.service.nvme_portals().iter().map(|it| it.address));
+        let iscsi = Vec::from_iter(self.parts.service.portals().iter().map(|it| it.address));
+        let nvme = Vec::from_iter(
+            self.parts
+                .service
+                .nvme_portals()
+                .iter()
+                .map(|it| it.address),
+        );
         [
             addresses::portal_problems(&iscsi),
             addresses::portal_problems(&nvme),
@@ -383,7 +435,7 @@ impl ActiveServer {
     pub(crate) fn without_address(&self) -> Vec<String> {
         let links = self.carrier_problems();
         match links.is_empty() {
-            true => self.without_address.lock().clone(),
+            true => self.addresses.missing.lock().clone(),
             false => links,
         }
     }
@@ -414,6 +466,6 @@ impl ActiveServer {
 
     /// Another server is to have them.
     pub fn give_up_addresses(&self) {
-        self.addresses.give_up_all();
+        self.addresses.held.give_up_all();
     }
 }

@@ -38,7 +38,7 @@ impl ActiveServer {
         let missing = missing_features(&joining.features);
         let mut withheld = self.record.lock().withheld(self.key());
         withheld.extend(&missing);
-        self.pool.withhold(withheld);
+        self.parts.pool.withhold(withheld);
         let in_use = self.features_in_use()?;
         if missing.is_disjoint(&in_use) {
             return Ok(());
@@ -52,7 +52,7 @@ impl ActiveServer {
 
     /// The features that a server must understand to serve the pool as it is now.
     pub(crate) fn features_in_use(&self) -> Result<BTreeSet<Feature>, Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         let mut features = self.run(move || async move { pool.features_in_use().await })?;
         features.extend(self.uses_nvme().then_some(Feature::Nvme));
         Ok(features)
@@ -60,13 +60,14 @@ impl ActiveServer {
 
     /// Whether a server without NVMe would leave hosts without their disks, or would refuse a volume or a domain.
     fn uses_nvme(&self) -> bool {
-        let units = self.target.logical_units();
+        let units = self.parts.target.logical_units();
         let registrants = units
             .iter()
             .filter_map(|unit| unit.registered_initiators())
             .flatten();
-        !self.service.nvme_portals().is_empty()
+        !self.parts.service.nvme_portals().is_empty()
             || self
+                .parts
                 .domains
                 .initiators()
                 .into_iter()
@@ -85,7 +86,7 @@ impl ActiveServer {
         let known = servers
             .into_iter()
             .map(|server| (server.name, server.initiator));
-        let own = (self.name.clone(), Some(self.initiator.clone()));
+        let own = (self.me.name.clone(), Some(self.me.initiator.clone()));
         let twin = std::iter::once(own).chain(known).find(|(_, other)| {
             let other = other.as_ref();
             other.is_some_and(|other| other.collides(theirs, says.has_foreign_luns))
@@ -93,7 +94,7 @@ impl ActiveServer {
         let Some((twin, _)) = twin else {
             return Ok(None);
         };
-        let unreserved = servers::unreserved(&self.pool);
+        let unreserved = servers::unreserved(&self.parts.pool);
         let matters = self.device_states()?.iter().any(|device| {
             let is_lun = matches!(
                 address(Path::new(&device.path)),
@@ -111,7 +112,7 @@ impl ActiveServer {
 
     /// Refuses a file that only this computer reaches as a new device of a shared pool, unless it is forced.
     pub fn check_shared_device(&self, path: &Path, force: bool) -> Result<(), Failure> {
-        if force || !self.is_shared() || self.links.is_in_pool() || !is_local_file(path) {
+        if force || !self.is_shared() || self.parts.links.is_in_pool() || !is_local_file(path) {
             return Ok(());
         }
         Err(Failure::refused(format!(

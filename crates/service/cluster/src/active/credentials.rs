@@ -23,7 +23,7 @@ impl ActiveServer {
     /// Puts the pool's credentials in force, before anybody may log in. It writes nothing to the pool.
     pub fn read_credentials(&self) -> Result<(), Failure> {
         let (pool, stored) = self.stored_credentials()?;
-        if let Err(failure) = self.credentials.serve(pool, stored) {
+        if let Err(failure) = self.parts.credentials.serve(pool, stored) {
             tracing::error!(%failure, "no token is accepted, and CHAP is required");
         }
         Ok(())
@@ -32,12 +32,12 @@ impl ActiveServer {
     /// Puts the credentials of an imported pool in force. Sessions that logged in without CHAP end if the pool requires it.
     pub fn import_credentials(&self) -> Result<(), Failure> {
         self.read_credentials()?;
-        if self.credentials.chap().is_some() {
-            let sessions = self.service.sessions().into_iter();
+        if self.parts.credentials.chap().is_some() {
+            let sessions = self.parts.service.sessions().into_iter();
             for session in sessions
                 .filter(|session| session.auth == SessionAuth::None && session.tenant.is_none())
             {
-                self.service.drop_session(session.id);
+                self.parts.service.drop_session(session.id);
             }
         }
         Ok(())
@@ -47,7 +47,7 @@ impl ActiveServer {
     fn stored_credentials(
         &self,
     ) -> Result<(Option<uuid::Uuid>, serde_json::Result<Option<Document>>), Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         self.run(move || async move {
             let document = pool.documents_of(KIND).load(NAME).await;
             (pool.uuid().await, document)
@@ -56,18 +56,21 @@ impl ActiveServer {
 
     /// Merges this server's copy and the pool's document, in both directions.
     pub fn share_credentials(&self) -> Result<Sharing, Failure> {
-        let _storing = self.credentials.storing.lock();
-        let _shared = self.pool_lock.shared()?;
+        let _storing = self.parts.credentials.storing.lock();
+        let _shared = self.parts.pool_lock.shared()?;
         let (uuid, stored) = self.stored_credentials()?;
         let is_stored = matches!(stored, Ok(Some(_)));
-        let in_pool = self.credentials.serve(uuid, stored)?;
-        let differs = is_stored && in_pool != self.credentials.document();
+        let in_pool = self.parts.credentials.serve(uuid, stored)?;
+        let differs = is_stored && in_pool != self.parts.credentials.document();
         let result = if uuid.is_none() {
             Ok(Sharing::NoPool)
-        } else if !self.pool.may_write(Feature::PoolCredentials) {
+        } else if !self.parts.pool.may_write(Feature::PoolCredentials) {
             Ok(Sharing::Withheld)
         } else {
-            let (pool, mut document) = (Arc::clone(&self.pool), self.credentials.publish());
+            let (pool, mut document) = (
+                Arc::clone(&self.parts.pool),
+                self.parts.credentials.publish(),
+            );
             if pool.may_write(Feature::CredentialGenerations) {
                 document.forget_removals_if_many();
             }
@@ -90,7 +93,7 @@ impl ActiveServer {
                     .map(|()| document)
             })?;
             if let Ok(stored) = &kept {
-                self.credentials.merge(stored);
+                self.parts.credentials.merge(stored);
             }
             kept.map(|_| Sharing::Stored)
                 .map_err(|error| explain(&error))
@@ -98,7 +101,8 @@ impl ActiveServer {
         // Before the pool has a document, each server has its own credentials, as in older versions.
         let is_behind = result == Ok(Sharing::Withheld) && differs;
         let older = is_behind.then(older_server);
-        self.credentials
+        self.parts
+            .credentials
             .note_sharing(result.as_ref().err().or(older.as_ref()));
         result
     }
@@ -114,8 +118,8 @@ impl ActiveServer {
 
     /// What the notice says of the credentials; `None` while a server does not know them.
     pub(super) fn credentials_digests(&self) -> Option<Digests> {
-        let is_shared = self.pool.may_write(Feature::PoolCredentials);
-        is_shared.then(|| self.credentials.digests())
+        let is_shared = self.parts.pool.may_write(Feature::PoolCredentials);
+        is_shared.then(|| self.parts.credentials.digests())
     }
 
     /// Answers a standby that exchanges credentials.
@@ -124,14 +128,18 @@ impl ActiveServer {
         let Some(server) = servers.into_iter().find(|server| server.key == offer.key) else {
             return Err(Failure::refused("the pool does not know this server"));
         };
-        if !self.pool.may_write(Feature::PoolCredentials) {
+        if !self.parts.pool.may_write(Feature::PoolCredentials) {
             return Err(older_server());
         }
-        still_serves(&self.pool)?;
-        let changes = self.credentials.merge(&offer.document);
-        record_changes(&self.log, &changes, &Operator::Head { head: server.name });
+        still_serves(&self.parts.pool)?;
+        let changes = self.parts.credentials.merge(&offer.document);
+        record_changes(
+            &self.parts.log,
+            &changes,
+            &Operator::Head { head: server.name },
+        );
         self.share_and_tell()?;
-        Ok(self.credentials.document())
+        Ok(self.parts.credentials.document())
     }
 
     /// Restores the credentials of a backup, or only checks them. Returns warnings.
@@ -144,14 +152,18 @@ impl ActiveServer {
         let Some(saved) = saved else {
             return Ok(Vec::new());
         };
-        if !saved.chap.is_empty() && !self.pool.may_write(Feature::PoolCredentials) {
+        if !saved.chap.is_empty() && !self.parts.pool.may_write(Feature::PoolCredentials) {
             return Err(older_server().about("the backup has CHAP accounts"));
         }
         // The pool may be so new that this server still has the CHAP accounts of the one before.
         self.read_credentials()?;
-        let (change, warnings) = self.credentials.plan_restore(saved, by)?;
+        let (change, warnings) = self.parts.credentials.plan_restore(saved, by)?;
         if !dry_run {
-            record_changes(&self.log, &self.credentials.restore(&change), by);
+            record_changes(
+                &self.parts.log,
+                &self.parts.credentials.restore(&change),
+                by,
+            );
             self.share_and_tell()?;
         }
         Ok(warnings)

@@ -55,7 +55,9 @@ impl ActiveServer {
     pub(super) fn follow_https(&self) -> Option<Settings> {
         // Under the lock, so that an older record is not followed after a newer one.
         let record = self.record.lock();
-        self.https.follow(record.https.as_ref(), &record.addresses);
+        self.parts
+            .https
+            .follow(record.https.as_ref(), &record.addresses);
         record.https.clone()
     }
 
@@ -69,10 +71,10 @@ impl ActiveServer {
             return Err(Failure::refused("the pool does not know this server"));
         }
         if theirs.ca_key.is_some() {
-            self.https.receive_key(theirs.ca_key)?;
+            self.parts.https.receive_key(theirs.ca_key)?;
             return self.write_notice().map(|()| None);
         }
-        Ok(self.https.ca().map(|it| it.key))
+        Ok(self.parts.https.ca().map(|it| it.key))
     }
 
     /// The pool's CA.
@@ -80,7 +82,7 @@ impl ActiveServer {
     /// # Errors
     /// This server lacks its key.
     pub fn pool_ca(&self) -> Result<Pair, Failure> {
-        self.https.ca().ok_or_else(|| {
+        self.parts.https.ca().ok_or_else(|| {
             Failure::refused("this server lacks the key of the pool's CA").advise(
                 "start a server that has it; if none has, run 'ringfence pool https on --new-ca', and update the clients as docs/operators/certificates.md says",
             )
@@ -89,21 +91,24 @@ impl ActiveServer {
 
     /// What does not work on this server.
     pub fn https_problems(&self) -> Vec<String> {
-        self.https.problems()
+        self.parts.https.problems()
     }
 
     /// The latest word of each server, this one first. It is `None` for a server that is silent.
     fn https_reports(&self) -> Vec<(String, Option<Served>)> {
-        let (reports, own) = (self.reports(), self.https.served().unwrap_or_default());
+        let (reports, own) = (
+            self.reports(),
+            self.parts.https.served().unwrap_or_default(),
+        );
         let others = self.known_servers().into_iter();
-        let others = others.filter(|it| it.name != self.name).map(|server| {
+        let others = others.filter(|it| it.name != self.me.name).map(|server| {
             let heard = reports
                 .get(&server.name)
                 .filter(|it| it.at.elapsed() < SILENT);
             let served = heard.map(|it| it.says.proof.clone().and_then(|it| it.https));
             (server.name, served.map(Option::unwrap_or_default))
         });
-        [(self.name.clone(), Some(own))]
+        [(self.me.name.clone(), Some(own))]
             .into_iter()
             .chain(others)
             .collect()
@@ -139,11 +144,12 @@ impl ActiveServer {
     /// Opens both ports on all servers, and waits until those that run have done so.
     pub fn https_on(&self, request: PoolHttpsOn, by: &Operator) -> Result<Https, Failure> {
         let settings = {
-            let (_staying, _turn) = (self.pool_lock.shared()?, self.changing_https.lock());
+            let (_staying, _turn) = (self.parts.pool_lock.shared()?, self.changing_https.lock());
             if self.device_states()?.is_empty() {
                 return Err(Failure::refused("there is no pool yet").advise("add a device first"));
             }
-            self.pool
+            self.parts
+                .pool
                 .require(Feature::PoolHttps, "HTTPS with the pool's own CA")
                 .map_err(|error| explain(&error))?;
             let old = self.https_settings();
@@ -156,7 +162,7 @@ impl ActiveServer {
             } else {
                 self.pool_ca()?
             };
-            self.https.keep_key(ca.key)?;
+            self.parts.https.keep_key(ca.key)?;
             self.set_https_needed(true)?;
             let settings = Settings {
                 on: true,
@@ -166,11 +172,13 @@ impl ActiveServer {
             };
             self.change_record(|record| record.https = Some(settings.clone()))?;
             let by = by.clone();
-            self.log.record(Event::Service(ServiceEvent::HttpsSet {
-                on: true,
-                new_ca,
-                by,
-            }));
+            self.parts
+                .log
+                .record(Event::Service(ServiceEvent::HttpsSet {
+                    on: true,
+                    new_ca,
+                    by,
+                }));
             settings
         };
         let (digest, deadline) = (settings.digest(), Instant::now() + PATIENCE);
@@ -188,12 +196,12 @@ impl ActiveServer {
     /// Refuses a port of the guests, and one that this server serves with a certificate of the operator's.
     fn check_ports_are_free(&self, options: &HttpsOptions) -> Result<(), Failure> {
         let ports = [options.port, options.agent_port];
-        let of_guests = guest_ports(&self.options.portal_ports, &self.address_list());
+        let of_guests = guest_ports(&self.me.options.portal_ports, &self.address_list());
         if let Some(port) = ports.iter().find(|it| of_guests.contains(it)) {
             return Err(Failure::refused(format!("guests connect to port {port}"))
                 .advise("choose other ports with --port and --agent-port"));
         }
-        let mut listeners = self.options.listeners.iter();
+        let mut listeners = self.me.options.listeners.iter();
         match listeners.find(|(_, at)| !at.ip().is_loopback() && ports.contains(&at.port())) {
             Some((option, at)) => Err(Failure::refused(format!(
                 "this server already listens at {at}, because of its option {option}"
@@ -205,7 +213,7 @@ impl ActiveServer {
 
     /// Closes both ports on all servers, within a few seconds.
     pub fn https_off(&self, by: &Operator) -> Result<Https, Failure> {
-        let (_staying, _turn) = (self.pool_lock.shared()?, self.changing_https.lock());
+        let (_staying, _turn) = (self.parts.pool_lock.shared()?, self.changing_https.lock());
         if let Some(settings) = self.https_settings().filter(|it| it.on) {
             self.change_record(|record| {
                 record.https = Some(Settings {
@@ -214,7 +222,8 @@ impl ActiveServer {
                 })
             })?;
             let (on, new_ca, by) = (false, false, by.clone());
-            self.log
+            self.parts
+                .log
                 .record(Event::Service(ServiceEvent::HttpsSet { on, new_ca, by }));
         }
         self.set_https_needed(false)?;
@@ -223,7 +232,7 @@ impl ActiveServer {
 
     /// An older version would drop the settings from the record, and lock the fence agents out. So it must not open the pool.
     fn set_https_needed(&self, is_needed: bool) -> Result<(), Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         self.run(move || async move { pool.set_needed(Feature::PoolHttps, is_needed).await })?
             .map_err(|error| explain(&error))
     }

@@ -32,13 +32,13 @@ pub(crate) fn unknown(server: &str) -> Failure {
 impl ActiveServer {
     fn by_disks(&self, devices: &[DeviceState]) -> ByDisks {
         let paths = devices.iter().map(|info| info.path.as_str());
-        ByDisks::of(paths, !servers::unreserved(&self.pool).is_empty())
+        ByDisks::of(paths, !servers::unreserved(&self.parts.pool).is_empty())
     }
 
     /// What the proofs of standbys are judged against.
     pub(crate) fn serving_facts(&self) -> Result<Serving, Failure> {
         let (devices, secret) = (self.device_states()?, self.secret());
-        let (lease, now) = (servers::lease(&self.pool), reactor::now());
+        let (lease, now) = (servers::lease(&self.parts.pool), reactor::now());
         let signed = devices.iter().map(|device| device.uuid);
         let lacks_any = !self.record.lock().withheld(self.key()).is_empty();
         Ok(Serving {
@@ -47,7 +47,7 @@ impl ActiveServer {
             paused: Vec::new(),
             options: self.digests(&secret),
             lacks_carrier: !self.carrier_problems().is_empty(),
-            target_name: target_name_digest(&secret, &self.target_name),
+            target_name: target_name_digest(&secret, &self.parts.target_name),
             in_use: match lacks_any {
                 true => self.features_in_use()?,
                 // It matters only to a server that lacks a feature.
@@ -66,7 +66,7 @@ impl ActiveServer {
     ) -> Result<Verdict, Failure> {
         let reached = proof::reached(says, serving, checked);
         let (pool, asked, paused) = (
-            Arc::clone(&self.pool),
+            Arc::clone(&self.parts.pool),
             reached.clone(),
             serving.paused.clone(),
         );
@@ -78,7 +78,7 @@ impl ActiveServer {
             verdict.problems.insert(0, collision);
         }
         let (ours, theirs) = (
-            &self.options.logins,
+            &self.me.options.logins,
             says.proof.as_ref().and_then(|it| it.logins.as_ref()),
         );
         if let Some(theirs) = theirs.filter(|it| *it != ours) {
@@ -91,13 +91,14 @@ impl ActiveServer {
 
     /// What the guests that are logged in rely on. Tenants have their own accounts and addresses.
     fn present_guests(&self) -> Guests {
-        let users = self.credentials.chap_users();
+        let users = self.parts.credentials.chap_users();
         let is_in_pool = |user: &str| {
             users
                 .iter()
                 .any(|it| it.user == user && it.source == ChapSource::Pool)
         };
         let sessions = self
+            .parts
             .service
             .sessions()
             .into_iter()
@@ -115,7 +116,7 @@ impl ActiveServer {
                 .filter(|it| it.nvme.is_none())
                 .map(|it| it.peer.ip().to_canonical())
                 .collect(),
-            keep_alive_ms: self.service.longest_keep_alive_ms(),
+            keep_alive_ms: self.parts.service.longest_keep_alive_ms(),
         }
     }
 
@@ -127,7 +128,7 @@ impl ActiveServer {
         serving: &Serving,
     ) -> Result<Verdict, Failure> {
         let is_own = |device: &DeviceState| {
-            lent(device.path.as_ref()).is_some_and(|it| it.machine == self.name)
+            lent(device.path.as_ref()).is_some_and(|it| it.machine == self.me.name)
         };
         let (mut says, mut serving) = (says.clone(), serving.clone());
         for own in serving.devices.extract_if(.., |device| is_own(device)) {
@@ -146,7 +147,7 @@ impl ActiveServer {
         }
         Ok(Sharing {
             heads: self.known_servers().len(),
-            devices: if self.links.is_in_pool() {
+            devices: if self.parts.links.is_in_pool() {
                 0
             } else {
                 self.device_states()?.len()
@@ -172,7 +173,7 @@ impl ActiveServer {
             ..self.serving_facts()?
         };
         let by_disks = self.by_disks(&facts.devices);
-        let heard = self.heard.lock().clone();
+        let heard = self.reports();
         let me = self.me();
         let mut servers = Vec::new();
         for server in self
@@ -214,7 +215,7 @@ impl ActiveServer {
         let tried = tried.filter_map(|heard| {
             Some(heard.says.tried_seconds? * 1000 + heard.at.elapsed().as_millis() as u64) // of a run
         });
-        let serving = servers::lease(&self.pool).is_in_force(reactor::now());
+        let serving = servers::lease(&self.parts.pool).is_in_force(reactor::now());
         let problems = match serving {
             true => self.without_address(),
             false => vec![CUT_OFF.to_owned()],
@@ -246,16 +247,16 @@ impl ActiveServer {
 
     /// The computers by name; none unless the pool is made of local disks.
     pub fn computer_list(&self) -> Result<Vec<Machine>, Failure> {
-        let Some(roster) = self.links.roster() else {
+        let Some(roster) = self.parts.links.roster() else {
             return Ok(Vec::new());
         };
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         let states = self.run(move || async move { servers::states(&pool).await })?;
         let has_standby = self
             .server_list()?
             .iter()
             .any(|server| !server.serving && server.automatic);
-        let (me, probes) = (self.name(), &self.probes);
+        let (me, probes) = (self.name(), &self.parts.probes);
         let mut all =
             crate::local_disks::describe::computers(&roster, me, &states, probes, has_standby);
         for computer in all.iter_mut().filter(|it| it.survives_loss) {
@@ -292,11 +293,13 @@ impl ActiveServer {
         server.methods = methods;
         let public = self.by_disks(&self.device_states()?).public_methods(server);
         self.know(server)?;
-        self.log.record(Event::Head(HeadEvent::HeadMethodsSet {
-            head: name.to_owned(),
-            methods: public,
-            by: operator.clone(),
-        }));
+        self.parts
+            .log
+            .record(Event::Head(HeadEvent::HeadMethodsSet {
+                head: name.to_owned(),
+                methods: public,
+                by: operator.clone(),
+            }));
         self.server_list()
     }
 }

@@ -63,7 +63,7 @@ impl ActiveServer {
             timeout_ms,
         }: Request,
     ) -> Result<Maintenance, Failure> {
-        still_serves(&self.pool).map_err(|failure| failure.with_code(Code::TryAgain))?;
+        still_serves(&self.parts.pool).map_err(|failure| failure.with_code(Code::TryAgain))?;
         if !self.is_shared() {
             return Err(Failure::refused(
                 "this is the only server of its pool, so its guests pause while it is stopped",
@@ -148,7 +148,8 @@ impl ActiveServer {
     }
 
     fn is_member(&self, server: &str) -> bool {
-        self.known_servers().iter().any(|it| it.name == server) || self.links.peer(server).is_ok()
+        self.known_servers().iter().any(|it| it.name == server)
+            || self.parts.links.peer(server).is_ok()
     }
 
     fn begin_maintenance(
@@ -230,16 +231,17 @@ impl ActiveServer {
     }
 
     fn record_maintenance(&self, event: HeadEvent) {
-        self.log.record(Event::Head(event));
-        self.timer.wake(Task::Health);
-        self.timer.wake(Task::Maintenance);
+        self.parts.log.record(Event::Head(event));
+        self.parts.timer.wake(Task::Health);
+        self.parts.timer.wake(Task::Maintenance);
     }
 
     /// Which run of its daemon a computer has; `None` while it does not answer.
     fn process_of(&self, server: &str) -> Option<String> {
-        match self.links.peer(server) {
+        match self.parts.links.peer(server) {
             _ if server == self.name() => crate::maintenance::process(),
             Ok(peer) if peer.is_witness => self
+                .parts
                 .links
                 .call(&peer)
                 .and_then(|mut it| it.ask(server, &Call::Process))
@@ -259,6 +261,7 @@ impl ActiveServer {
         self.hold_repair(self.in_maintenance().as_ref())?;
         let (this, mut back_since) = (Arc::clone(self), None);
         let started = self
+            .parts
             .timer
             .add(Task::Maintenance, Next::After(LOOK_EVERY), move |_| {
                 this.follow_maintenance(&mut back_since)
@@ -284,7 +287,7 @@ impl ActiveServer {
                 .zip(stored)
                 .is_some_and(|(at, it)| at.machine == it.server)
         });
-        repair::wait_for_maintenance(&self.pool, devices.iter().map(|it| it.uuid).collect());
+        repair::wait_for_maintenance(&self.parts.pool, devices.iter().map(|it| it.uuid).collect());
         Ok(devices.iter().all(|it| it.present))
     }
 

@@ -8,47 +8,38 @@ mod list;
 mod maintenance;
 mod parts;
 mod paths;
+mod record;
 mod reports;
 mod switch;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use ::credentials::Credentials;
 use api::failure::Failure;
 use api::model::Writes;
 use daemon_process::signals::Order;
-use daemon_process::timer::Timer;
 use disks::disk::Disk;
 use disks::explain::explain;
 use disks::on_reactor::on_reactor;
-use disks::opener::Opener;
-use event_log::writer::EventLog;
 use fencing::Method;
-use links::{Links, Roster};
-use logical_unit::Target;
+use host::connection_limit::ConnectionLimit;
 use parking_lot::Mutex;
-use portals::Service;
-use reactor::Handle;
 use uuid::Uuid;
 use volume_manager::pool::{DeviceState, devices, servers};
 use volume_manager::{DeviceInfo, Pool};
 
+use self::addresses::OwnAddresses;
 pub use self::addresses::WantedAddress;
 pub(crate) use self::list::unknown;
 pub use self::parts::{FenceDomains, Parts, Start};
-pub(crate) use self::reports::Heard;
-use crate::addresses::Addresses;
-use crate::listen::Listening;
-use crate::local_disks::probe::Probes;
+use self::record::StoredRecord;
+use self::reports::Reports;
 use crate::notice::{KnownServer, NoticeDevice};
 use crate::options::Digests;
-use crate::pool_lock::PoolLock;
 use crate::proof::{Initiator, own_features};
-use crate::record::Record;
 use crate::responder::Responder;
+use crate::role::{self, Action, Input};
 use crate::{Membership, Notice, Options};
 
 /// A server that has not been heard of for so long is silent; each reports every second.
@@ -59,113 +50,52 @@ pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// The server that has the pool open. A single server is one too.
 pub struct ActiveServer {
-    // See `Parts` for these.
-    target_name: String,
-    background: Handle,
-    control: Handle,
-    heartbeat: Handle,
-    opener: Arc<Opener>,
-    links: Arc<Links>,
-    probes: Arc<Probes>,
-    credentials: Arc<Credentials>,
-    https: Arc<crate::https::PoolHttps>,
-    pool: Arc<Pool<Disk>>,
-    pool_lock: Arc<PoolLock>,
-    target: Arc<Target<Disk>>,
-    service: Arc<Service<Disk>>,
-    domains: Arc<dyn FenceDomains>,
-    log: EventLog,
-    timer: Timer,
-
-    /// This one's name.
-    name: String,
-    initiator: Initiator,
-    /// Since when it collects the reports of the others.
-    since: Mutex<Instant>,
-    membership: Mutex<Membership>,
+    /// The other parts of the daemon.
+    parts: Parts,
+    me: Me,
+    /// The server that was active before this one.
+    before: Option<KnownServer>,
+    /// Where it asks for the restart of the daemon.
+    orders: mpsc::Sender<Order>,
+    record: StoredRecord,
+    reports: Reports,
+    addresses: OwnAddresses,
     /// The certificate and the secret with which the other servers ask this one.
     responder: Responder,
-    /// What the other servers must have too.
-    options: Options,
-    /// Where the end of this daemon is asked for.
-    orders: mpsc::Sender<Order>,
-    /// It exists from the first exchange of events with a standby on.
-    event_copies: std::sync::OnceLock<event_log::copies::Copies>,
-    /// Who served before this one, and what it takes devices with.
-    before: Option<KnownServer>,
-    /// What the pool knows.
-    record: Mutex<Record>,
-    /// Why the stored record cannot be read.
-    record_problem: Mutex<Option<String>>,
-    /// Held while the record is changed.
-    changing: Mutex<()>,
+    /// The tunnels that arrive at the portals, until they have shown the secret.
+    handshakes: Arc<ConnectionLimit>,
     /// Held from the creation of a CA until the record has it.
     changing_https: Mutex<()>,
-    /// The addresses of the pool that this server has.
-    addresses: Addresses,
-    /// Why it does not have all of them.
-    without_address: Mutex<Vec<String>>,
-    listening: Arc<Listening>,
-    /// Where it answers servers while a pool address has no carrier.
-    detours: Mutex<Vec<SocketAddr>>,
-    /// By name.
-    heard: Mutex<BTreeMap<String, Heard>>,
-    /// The tunnels that arrive at the portals, until they have shown the secret.
-    handshakes: Arc<host::connection_limit::ConnectionLimit>,
-    paths: Mutex<addresses::local_guests::PathMemory>,
+}
+
+/// This server. See [`Start`] for the fields.
+struct Me {
+    name: String,
+    initiator: Initiator,
+    membership: Mutex<Membership>,
+    options: Options,
 }
 
 impl ActiveServer {
-    /// Builds it. It does nothing until [`Members::start`](crate::members::Members::start).
+    /// Makes this server the active one. It does nothing else until [`Members::start`](crate::members::Members::start).
     pub fn new(parts: Parts, start: Start) -> Result<Arc<Self>, Failure> {
-        let Start {
-            name,
-            initiator,
-            membership,
-            orders,
-            before,
-            options,
-            record,
-            addresses,
-            listening,
-        } = start;
+        role::handle(Input::Opened);
         Ok(Arc::new(Self {
-            target_name: parts.target_name,
-            background: parts.background,
-            control: parts.control,
-            heartbeat: parts.heartbeat,
-            opener: parts.opener,
-            links: parts.links,
-            probes: parts.probes,
-            credentials: parts.credentials,
-            https: parts.https,
-            pool: parts.pool,
-            pool_lock: parts.pool_lock,
-            target: parts.target,
-            service: parts.service,
-            domains: parts.domains,
-            log: parts.log,
-            timer: parts.timer,
-            name,
-            initiator,
-            since: Mutex::new(Instant::now()),
-            membership: Mutex::new(membership),
+            parts,
+            me: Me {
+                name: start.name,
+                initiator: start.initiator,
+                membership: Mutex::new(start.membership),
+                options: start.options,
+            },
+            before: start.before,
+            orders: start.orders,
+            record: StoredRecord::new(start.record),
+            reports: Reports::new(),
+            addresses: OwnAddresses::new(start.addresses, start.listening),
             responder: Responder::new()?,
-            options,
-            orders,
-            before,
-            record: Mutex::new(record),
-            addresses,
-            without_address: Mutex::default(),
-            listening,
-            record_problem: Mutex::default(),
-            changing: Mutex::default(),
+            handshakes: ConnectionLimit::new(paths::HANDSHAKES_MAX),
             changing_https: Mutex::default(),
-            detours: Mutex::default(),
-            heard: Mutex::default(),
-            handshakes: host::connection_limit::ConnectionLimit::new(paths::HANDSHAKES_MAX),
-            paths: Mutex::default(),
-            event_copies: std::sync::OnceLock::new(),
         }))
     }
 
@@ -176,34 +106,34 @@ impl ActiveServer {
 
     /// Whether other servers may serve the pool.
     pub fn is_shared(&self) -> bool {
-        self.membership.lock().pool.is_some()
+        self.me.membership.lock().pool.is_some()
     }
 
     /// The name of this server.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.me.name
     }
 
     /// The key with which this server takes devices.
     pub(crate) fn key(&self) -> u64 {
-        self.membership.lock().key
+        self.me.membership.lock().key
     }
 
     /// The name with which this server logs in to its devices.
     pub(crate) fn initiator(&self) -> Initiator {
-        self.initiator.clone()
+        self.me.initiator.clone()
     }
 
     /// This server, as the pool should know it.
     pub(crate) fn me(&self) -> KnownServer {
         let (key, record) = (self.key(), self.record.lock().clone());
         KnownServer {
-            name: self.name.clone(),
+            name: self.me.name.clone(),
             key,
             addresses: crate::addresses::of_this_computer(&record.addresses),
             methods: methods_of(&record.servers, key),
             features: own_features(),
-            initiator: Some(self.initiator.clone()),
+            initiator: Some(self.me.initiator.clone()),
         }
     }
 
@@ -214,13 +144,13 @@ impl ActiveServer {
         (before.name != self.name()).then(|| before.name.clone())
     }
 
-    /// Asks for the end or the restart of this daemon.
-    pub(crate) fn order(&self, order: Order) {
-        if let Order::StartAgain { heir, .. } = &order {
-            daemon_process::restart::announce(*heir == self.key());
+    /// Closes the pool for the server with the key `heir`, or for any server if that is 0, and restarts the daemon.
+    pub(crate) fn leave(&self, reason: String, heir: u64) {
+        if role::handle(Input::Leave) == Some(Action::Close) {
+            daemon_process::restart::announce(heir == self.key());
+            // The daemon may be ending already.
+            let _ = self.orders.send(Order::StartAgain { reason, heir });
         }
-        // The daemon ends already.
-        let _ = self.orders.send(order);
     }
 
     /// What authenticates the requests of other servers.
@@ -228,19 +158,9 @@ impl ActiveServer {
         &self.responder
     }
 
-    /// The roster in the pool's record.
-    pub(crate) fn stored_roster(&self) -> Option<Roster> {
-        self.record.lock().roster.clone()
-    }
-
-    /// See [`Record::moved_for_network`].
-    pub(crate) fn has_moved_for_network(&self) -> bool {
-        self.record.lock().moved_for_network
-    }
-
     /// Records for the next start which pool this server shares with others.
     pub(crate) fn set_shared_pool(&self, pool: Option<Uuid>) -> Result<(), Failure> {
-        self.membership.lock().set(pool)
+        self.me.membership.lock().set(pool)
     }
 
     /// Records for the next start that this server is alone with its local disks.
@@ -248,41 +168,36 @@ impl ActiveServer {
         &self,
         list: &mut disks::device_list::DeviceList,
     ) -> Result<(), Failure> {
-        crate::local_disks::member::become_single(&self.links, list, &mut self.membership.lock())
+        crate::local_disks::member::become_single(
+            &self.parts.links,
+            list,
+            &mut self.me.membership.lock(),
+        )
     }
 
-    /// Where this server answers the others while a pool address has no carrier.
-    pub(crate) fn detours(&self) -> Vec<SocketAddr> {
-        self.detours.lock().clone()
-    }
-
-    pub(crate) fn set_detours(&self, detours: Vec<SocketAddr>) {
-        *self.detours.lock() = detours;
-    }
-
-    /// Opens the pool anew when others are not kept from a device any more: arrays lose reservations with their power, if they
-    /// cannot store them.
+    /// Restarts this server if a device no longer keeps the others out. An array that cannot store reservations loses them with its
+    /// power.
     pub fn look_whose_devices(&self) -> Result<(), Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         let lost = self.run(move || async move { servers::not_taken_any_more(&pool).await })?;
         if !lost.is_empty() {
-            self.opener.shared_pool().lost(&lost.join(", "));
+            role::device_lost(&lost.join(", "));
         }
         Ok(())
     }
 
-    /// Writes for the others what they have to know; with the chores too, since devices come and go.
+    /// Writes the notice for the standbys. The periodic work calls this too, because devices come and go.
     pub fn write_notice(&self) -> Result<(), Failure> {
         if self.is_shared() {
             // The first standby may have just joined.
-            self.timer.wake(daemon_process::timer::Task::Carrier);
+            self.parts.timer.wake(daemon_process::timer::Task::Carrier);
         }
         let https = self.follow_https();
         let devices = self.device_states()?;
-        let unreserved = servers::unreserved(&self.pool);
+        let unreserved = servers::unreserved(&self.parts.pool);
         let connections = self.connections_to_pool();
         let notice = Notice {
-            server: self.name.clone(),
+            server: self.me.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             portals: self.portals_for_standbys(),
             secret: self.secret(),
@@ -303,20 +218,20 @@ impl ActiveServer {
             removed: self.record.lock().removed.clone(),
             connections,
             takes_tunnels: self.takes_tunnels(),
-            lacks_ca_key: https.is_some() && self.https.ca().is_none(),
+            lacks_ca_key: https.is_some() && self.parts.https.ca().is_none(),
             https,
         };
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.
         let telling = move || async move { servers::tell_heads(&pool, notice.encode()).await };
-        let told = on_reactor(&self.heartbeat, telling)?;
+        let told = on_reactor(&self.parts.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
     }
 
     /// Where other servers can connect to this one, in the order in which they try.
     fn portals_for_standbys(&self) -> Vec<SocketAddr> {
-        let mut all = self.detours.lock().clone();
-        for portal in self.service.portals() {
+        let mut all = self.detours();
+        for portal in self.parts.service.portals() {
             let (ip, port) = (portal.address.ip(), portal.address.port());
             if ip.is_unspecified() {
                 let own = crate::addresses::connected(&self.address_list()).into_iter();
@@ -330,49 +245,10 @@ impl ActiveServer {
         all
     }
 
-    /// Has the pool know a server; durable when it returns.
-    pub(crate) fn know(&self, server: &KnownServer) -> Result<(), Failure> {
-        self.change_record(|record| {
-            // A report that was under way when its server was removed does not bring it back.
-            if !record.removed.contains(&server.key) {
-                record.put(server);
-            }
-        })
-    }
-
-    /// Changes what the pool knows of its servers, and tells them. Changes are made one after the other.
-    pub(crate) fn change_record(&self, change: impl FnOnce(&mut Record)) -> Result<(), Failure> {
-        let _changing = self.changing.lock();
-        let mut record = self.record.lock().clone();
-        change(&mut record);
-        // A feature is withheld before the record names a server that lacks it, and allowed only after the record is durable.
-        self.withhold_features(Some(&record));
-        let (pool, kept) = (Arc::clone(&self.pool), record.clone());
-        self.run(move || async move { kept.keep(&pool).await })?
-            .map_err(|error| Failure::failed(format!("the pool cannot be changed: {error}")))?;
-        *self.record.lock() = record;
-        self.withhold_features(None);
-        self.write_notice()
-    }
-
-    /// Tells the pool which features some server does not understand, of its record or of the `next` one.
-    pub(crate) fn withhold_features(&self, next: Option<&Record>) {
-        let (key, is_shared) = (self.key(), self.is_shared());
-        let mut withheld = self.record.lock().withheld(key);
-        withheld.extend(next.into_iter().flat_map(|next| next.withheld(key)));
-        withheld.retain(|_| is_shared);
-        self.pool.withhold(withheld);
-    }
-
-    /// The servers in the pool's record.
-    pub fn known_servers(&self) -> Vec<KnownServer> {
-        self.record.lock().servers.clone()
-    }
-
-    /// Who is to serve when this daemon stops, by its key; 0 for whoever comes first. Where only one that was named may open the
-    /// pool without switching this computer off, one is named.
+    /// The key of the server that is to take over when this daemon stops, or 0 for any server. One is named if a device has no
+    /// reservations, because only a named server may then open the pool without powering this one off.
     pub fn heir(&self) -> u64 {
-        if !self.is_shared() || servers::unreserved(&self.pool).is_empty() {
+        if !self.is_shared() || servers::unreserved(&self.parts.pool).is_empty() {
             return 0;
         }
         let listed = self.server_list().unwrap_or_default();
@@ -386,8 +262,9 @@ impl ActiveServer {
 
     /// What the other servers are to have in common with this one.
     pub(crate) fn digests(&self, secret: &str) -> Digests {
-        self.options
-            .digests(secret, &self.credentials.alerts.list())
+        self.me
+            .options
+            .digests(secret, &self.parts.credentials.alerts.list())
     }
 
     /// With several servers, an acknowledged write must survive the loss of one.
@@ -409,25 +286,25 @@ impl ActiveServer {
         F: Future + 'static,
         F::Output: Send + 'static,
     {
-        on_reactor(&self.background, make)
+        on_reactor(&self.parts.background, make)
     }
 
     /// The devices, with their volumes.
     pub(crate) fn device_infos(&self) -> Result<Vec<DeviceInfo>, Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         self.run(move || async move { devices::list(&pool).await })
     }
 
     pub(crate) fn device_info(&self, name: &str) -> Result<DeviceInfo, Failure> {
-        let (pool, name) = (Arc::clone(&self.pool), name.to_owned());
+        let (pool, name) = (Arc::clone(&self.parts.pool), name.to_owned());
         self.run(move || async move { devices::get(&pool, &name).await })?
             .map_err(|error| explain(&error))
     }
 
     /// How the devices stand. It costs the same however many volumes there are.
     pub(crate) fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
-        let pool = Arc::clone(&self.pool);
-        on_reactor(&self.control, move || async move {
+        let pool = Arc::clone(&self.parts.pool);
+        on_reactor(&self.parts.control, move || async move {
             devices::states(&pool).await
         })
     }
@@ -439,8 +316,8 @@ pub(crate) fn methods_of(servers: &[KnownServer], key: u64) -> Vec<Method> {
     known.map_or_else(Vec::new, |server| server.methods.clone())
 }
 
-/// Whether what this server knows may be answered: another one may serve by now, and have unfenced whom this one takes for
-/// fenced.
+/// Refuses to answer without a lease. Another server may be active by now, and may have unfenced a member that this one still
+/// lists as fenced.
 pub fn still_serves(pool: &Pool<Disk>) -> Result<(), Failure> {
     let (lease, limit) = (servers::lease(pool), Instant::now() + ANSWER_PATIENCE);
     while !lease.is_in_force(reactor::now()) {

@@ -43,7 +43,7 @@ impl ActiveServer {
         if !self.takes_tunnels() || !self.address_list().is_empty() {
             return Vec::new();
         }
-        let forwarding = self.service.forwarding();
+        let forwarding = self.parts.service.forwarding();
         self.own_portals()
             .into_iter()
             .map(|(portal, number)| (for_guests(portal, &forwarding.own_hosts), number))
@@ -53,23 +53,25 @@ impl ActiveServer {
 
     /// Whether standbys may forward their portals.
     pub(super) fn takes_tunnels(&self) -> bool {
-        self.is_shared() && self.pool.may_write(Feature::Paths)
+        self.is_shared() && self.parts.pool.may_write(Feature::Paths)
     }
 
     /// This server's portals that are no addresses of the pool, with their numbers.
     fn own_offer(&self) -> Vec<(Offered, u16)> {
-        let first = self.service.portals().first().map(|it| it.address);
+        let first = self.parts.service.portals().first().map(|it| it.address);
         let iscsi = self
             .own_portals()
             .into_iter()
             .map(|(address, port)| (Protocol::Iscsi, address, port));
         let nvme = self
+            .parts
             .service
             .nvme_portals()
             .into_iter()
             .filter(|it| !it.is_of_pool());
         let offer = |(protocol, address, number)| {
             let advertised = self
+                .parts
                 .service
                 .advertised_for(address, first == Some(address))
                 .map(str::to_owned);
@@ -92,10 +94,10 @@ impl ActiveServer {
     /// it.
     pub fn follow_paths(&self) -> Result<(), Failure> {
         if !self.takes_tunnels() {
-            self.service.set_forwarding(Forwarding::default());
+            self.parts.service.set_forwarding(Forwarding::default());
             return Ok(());
         }
-        let _changing = self.listening.changing();
+        let _changing = self.addresses.listening.changing();
         let (servers, of_pool) = (self.known_servers(), listen::of_pool(&self.address_list()));
         let members = Vec::from_iter(servers.iter().map(|server| server.name.clone()));
         let stored = self.target_ports()?;
@@ -115,7 +117,7 @@ impl ActiveServer {
         if ports != stored {
             self.keep_target_ports(ports)?;
         }
-        let (roster, addresses) = (self.links.roster(), self.address_list());
+        let (roster, addresses) = (self.parts.links.roster(), self.address_list());
         let hosts = |name: &str| {
             let [mut own, others] = [true, false].map(|is_own| {
                 let chosen = servers.iter().filter(|it| (it.name == name) == is_own);
@@ -147,7 +149,7 @@ impl ActiveServer {
                 advertised: portal.advertised,
             },
         );
-        self.service.set_forwarding(Forwarding {
+        self.parts.service.set_forwarding(Forwarding {
             portals: portals.collect(),
             own_hosts: hosts(self.name()),
         });
@@ -157,7 +159,7 @@ impl ActiveServer {
     /// The portals of each server, by name. It is empty unless a standby has portals that serve. Loopback portals are listed only
     /// if there are no others.
     pub fn server_paths(&self) -> Vec<ServerPath> {
-        let forwarding = self.service.forwarding();
+        let forwarding = self.parts.service.forwarding();
         if forwarding.portals.is_empty() {
             return Vec::new();
         }
@@ -251,6 +253,7 @@ impl ActiveServer {
 impl Entrance for ActiveServer {
     fn enter(&self, mut channel: Channel, Opening { secret, origin }: Opening) -> io::Result<()> {
         let number = self
+            .parts
             .service
             .forwarding()
             .portal_of(&origin)
@@ -259,14 +262,14 @@ impl Entrance for ActiveServer {
             _ if !self.responder().is_secret(&secret) => {
                 "the active server has a newer secret".to_owned()
             }
-            _ if self.service.is_stopping() => "the active server is stopping".to_owned(),
+            _ if self.parts.service.is_stopping() => "the active server is stopping".to_owned(),
             Some(number) => {
                 data_path::serve_forwarded(
-                    &self.service,
+                    &self.parts.service,
                     Opened::accept(channel)?,
                     origin,
                     number,
-                    self.listening.reactors(),
+                    self.addresses.listening.reactors(),
                 );
                 return Ok(());
             }

@@ -1,10 +1,12 @@
 //! What the standbys report to the active server: their state and their events.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::Instant;
 
 use api::failure::Failure;
 use event_log::copies::{Copies, Message};
+use parking_lot::Mutex;
 
 use super::ActiveServer;
 use crate::proof::Sender;
@@ -18,44 +20,73 @@ pub(crate) struct Heard {
     pub counter: u64,
 }
 
+/// The reports of all standbys.
+pub(super) struct Reports {
+    /// By name.
+    heard: Mutex<BTreeMap<String, Heard>>,
+    /// Since when they are collected.
+    since: Mutex<Instant>,
+    /// It exists from the first exchange of events with a standby on.
+    events: OnceLock<Copies>,
+}
+
+impl Reports {
+    pub(super) fn new() -> Self {
+        Self {
+            heard: Mutex::default(),
+            since: Mutex::new(Instant::now()),
+            events: OnceLock::new(),
+        }
+    }
+
+    /// The last report of one standby.
+    pub(super) fn of(&self, name: &str) -> Option<Heard> {
+        self.heard.lock().get(name).cloned()
+    }
+}
+
 impl ActiveServer {
     /// The last report of each standby, by name.
     pub(crate) fn reports(&self) -> BTreeMap<String, Heard> {
-        self.heard.lock().clone()
+        self.reports.heard.lock().clone()
     }
 
     /// When this standby has reported last.
     pub(crate) fn reported_at(&self, name: &str) -> Option<Instant> {
-        self.heard.lock().get(name).map(|heard| heard.at)
+        self.reports.heard.lock().get(name).map(|heard| heard.at)
     }
 
     /// Since when reports are collected.
     pub(crate) fn reports_since(&self) -> Instant {
-        *self.since.lock()
+        *self.reports.since.lock()
     }
 
     pub(crate) fn note_report(&self, says: Sender, counter: u64) {
         let (name, at) = (says.name.clone(), Instant::now());
-        self.heard.lock().insert(name, Heard { says, at, counter });
+        self.reports
+            .heard
+            .lock()
+            .insert(name, Heard { says, at, counter });
     }
 
     pub(crate) fn forget_report(&self, name: &str) {
-        self.heard.lock().remove(name);
+        self.reports.heard.lock().remove(name);
     }
 
     /// Changes the secret of the servers. The reports are forgotten, because their digests were made with the old one. The
     /// standbys report again within a second.
     pub(crate) fn set_secret(&self, secret: String) {
         self.responder.set_secret(secret);
-        self.heard.lock().clear();
-        *self.since.lock() = Instant::now();
+        self.reports.heard.lock().clear();
+        *self.reports.since.lock() = Instant::now();
     }
 
     /// Copies the new events of a standby, and answers with those that it lacks.
     pub(crate) fn exchange_events(&self, theirs: &Message) -> Result<Message, Failure> {
         let copies = self
-            .event_copies
-            .get_or_init(|| Copies::new(&self.log, self.name(), self.key()));
+            .reports
+            .events
+            .get_or_init(|| Copies::new(&self.parts.log, self.name(), self.key()));
         let answer = copies
             .receive(theirs)
             .and_then(|()| copies.message(Some(theirs)));

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::Failure;
 use api::model::{Head, HeadState};
-use daemon_process::signals::Order;
 use volume_manager::pool::servers;
 
 use super::LOOK_AGAIN;
@@ -19,7 +18,7 @@ const PROOF_PATIENCE: Duration = Duration::from_secs(10);
 const FAULT_PATIENCE: Duration = Duration::from_secs(3);
 
 impl ActiveServer {
-    /// Has another server serve, once it has proven that it can.
+    /// Hands the pool over to another server, once that has proven that it can take over.
     pub fn switch_to(&self, to: &str, operator: &Operator) -> Result<Vec<Head>, Failure> {
         let servers = self.server_list()?;
         let Some(server) = servers.iter().find(|server| server.head == to) else {
@@ -48,7 +47,7 @@ impl ActiveServer {
         if let Err(failure) = self.record_local_guests() {
             tracing::warn!(%failure, "the next server may not report the guests that lose their disks");
         }
-        self.log.record(Event::Head(HeadEvent::HeadSwitched {
+        self.parts.log.record(Event::Head(HeadEvent::HeadSwitched {
             head: to.to_owned(),
             by: operator.clone(),
         }));
@@ -58,20 +57,18 @@ impl ActiveServer {
 
     /// Leaves the pool to the server with this name and key, and stands by.
     pub(crate) fn hand_over(&self, to: &str, heir: u64) {
-        let reason = format!("{to} is to serve");
-        self.order(Order::StartAgain { reason, heir });
+        self.leave(format!("{to} is to serve"), heir);
     }
 
     /// Restarts a daemon that shares its pool with no other server.
     pub fn start_again(&self, reason: &str) {
-        let reason = reason.to_owned();
-        self.order(Order::StartAgain { reason, heir: 0 });
+        self.leave(reason.to_owned(), 0);
     }
 
     /// Waits for a good proof that the standby makes after this call: one that names a later heartbeat. Gives the standby's key,
     /// or why it cannot serve.
     fn await_proof(&self, name: &str) -> Result<Result<u64, String>, Failure> {
-        let ((_, next_counter), begun) = (servers::last_sign(&self.pool), Instant::now());
+        let ((_, next_counter), begun) = (servers::last_sign(&self.parts.pool), Instant::now());
         let mut judged = None;
         let mut why = format!(
             "it has sent no new proof for {} s",
@@ -80,7 +77,7 @@ impl ActiveServer {
         let mut patience = PROOF_PATIENCE;
         while begun.elapsed() < patience {
             std::thread::sleep(LOOK_AGAIN);
-            let heard = self.heard.lock().get(name).cloned();
+            let heard = self.reports.of(name);
             let Some(heard) = heard.filter(|heard| heard.at > begun && Some(heard.at) != judged)
             else {
                 continue;

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use api::events::{Event, HeadEvent};
 use api::failure::{Failure, FailureKind};
-use daemon_process::restart;
 use event_log::writer::EventLog;
 use links::{Links, Peer, Roster};
 use parking_lot::Mutex;
@@ -274,9 +273,7 @@ impl Probes {
         let is_disowned = is_disowned || self.links.is_disowned() == Some(true);
         self.links.set_disowned(is_disowned);
         if is_disowned && self.links.term().is_some() {
-            restart::start_again(
-                "another server says that this computer was removed from the pool",
-            );
+            crate::role::fenced("another server says that this computer was removed from the pool");
         }
     }
 

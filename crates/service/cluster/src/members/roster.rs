@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use api::events::Event;
 use api::failure::Failure;
-use daemon_process::restart;
 use daemon_process::timer::{Next, Task};
 use disks::device_list::Entry;
 use disks::disk::lent;
@@ -83,7 +82,7 @@ impl Members {
             while !timer.has_stopped() {
                 let loss = lease.next_loss();
                 if lease.has_ended() {
-                    restart::start_again(
+                    crate::role::fenced(
                         "it has lost the connection to a majority of the servers and witnesses",
                     );
                 }

@@ -1,9 +1,13 @@
-//! The devices of a standby: opening them, and what each has shown lately.
+//! The devices of a standby, and all that it learns from them. This file opens and closes them.
 
 mod label_check;
 mod lent;
+mod marks;
 mod new_path;
+mod plan;
+mod remembered;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -17,15 +21,17 @@ use disks::encryption::locks::Locks;
 use disks::find_disk;
 use disks::on_reactor::on_reactor;
 use disks::opener::Opener;
+use links::Links;
 use reactor::Handle;
 use uuid::Uuid;
 use volume_manager::label::{Label, LabelError};
 use volume_manager::mark::Mark;
-use volume_manager::standby::{self, PROMPT, STILL};
+use volume_manager::standby::{self, PROMPT, STILL, Watch};
 
 use self::label_check::LabelCheck;
-pub(crate) use self::new_path::Offer;
-use crate::standby::Standby;
+use self::new_path::Offer;
+use self::remembered::Remembered;
+use super::Daemon;
 use crate::{Notice, addresses};
 
 /// Between two attempts to open a device.
@@ -35,8 +41,35 @@ const OPEN_LENT_EVERY: Duration = Duration::from_millis(250);
 /// A device that has answered only with errors for this long is closed and opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(5);
 
+/// The devices of the pool, as a standby sees them.
+pub(super) struct Devices {
+    /// This server's state directory, name and key.
+    state: PathBuf,
+    name: String,
+    key: u64,
+    started: Instant,
+    links: Arc<Links>,
+    pub(super) opener: PoolOpener,
+
+    open: Vec<OpenDevice>,
+    away: BTreeMap<PathBuf, Away>,
+    /// The devices whose new paths an operator has named.
+    offers: mpsc::Receiver<Offer>,
+    /// Decides from the marks when a takeover is due.
+    pub(super) watch: Watch,
+    remembered: Remembered,
+
+    notice: Option<Notice>,
+    /// The opening of the pool in which the notice was written, and its number.
+    notice_of: (u64, u64),
+    /// This server has seen the heartbeat of the one that wrote the notice.
+    is_notice_current: bool,
+    /// The newest mark of the latest look that found one.
+    last_mark: Option<Mark>,
+}
+
 /// What a device answered when its mark was read.
-pub(crate) enum Reading {
+enum Reading {
     /// The mark, if it has one.
     Mark(Option<Mark>),
     /// An error.
@@ -48,18 +81,18 @@ pub(crate) enum Reading {
 }
 
 /// A device that is open for reading.
-pub(crate) struct OpenDevice {
-    pub(crate) uuid: Uuid,
-    pub(crate) label: Label,
-    pub(crate) label_check: LabelCheck,
-    pub(crate) entry: Entry,
-    pub(crate) disk: Arc<Disk>,
+struct OpenDevice {
+    uuid: Uuid,
+    label: Label,
+    label_check: LabelCheck,
+    entry: Entry,
+    disk: Arc<Disk>,
     /// The latest reading succeeded.
-    pub(crate) is_answering: bool,
+    is_answering: bool,
     /// Its target says that this computer may only read it.
-    pub(crate) is_write_protected: bool,
+    is_write_protected: bool,
     /// Why this computer cannot take it with a reservation, if it cannot.
-    pub(crate) without_reservations: Option<String>,
+    without_reservations: Option<String>,
     /// The latest mark that was read.
     read: Option<Option<Mark>>,
     /// When the mark was last seen to change.
@@ -71,7 +104,7 @@ pub(crate) struct OpenDevice {
 }
 
 impl OpenDevice {
-    pub(crate) fn note(&mut self, reading: &Reading) {
+    fn note(&mut self, reading: &Reading) {
         let now = Instant::now();
         self.is_answering = matches!(reading, Reading::Mark(_));
         match reading {
@@ -92,12 +125,12 @@ impl OpenDevice {
     }
 
     /// Whether its mark has changed lately.
-    pub(crate) fn has_heartbeat(&self) -> bool {
+    fn has_heartbeat(&self) -> bool {
         self.moved.is_some_and(|moved| moved.elapsed() < STILL)
     }
 
     /// The error of the latest read that was answered.
-    pub(crate) fn error(&self) -> Option<String> {
+    fn error(&self) -> Option<String> {
         self.failing.as_ref().map(|(_, error)| error.clone())
     }
 }
@@ -105,16 +138,16 @@ impl OpenDevice {
 type Opening = JoinHandle<Result<OpenDevice, Failure>>;
 
 /// A device that is not open.
-pub(crate) struct Away {
+struct Away {
     entry: Entry,
     tried: Option<Instant>,
     opening: Option<Opening>,
-    pub(crate) why: String,
+    why: String,
 }
 
 impl Away {
-    /// One that is to be opened.
-    pub(crate) fn new(entry: Entry) -> Self {
+    /// A device that is to be opened.
+    fn new(entry: Entry) -> Self {
         Self {
             entry,
             tried: None,
@@ -131,8 +164,8 @@ pub struct PoolOpener {
     pub opener: Arc<Opener>,
     /// The reactor that reads the devices.
     pub control: Handle,
-    pub(crate) pool: Uuid,
-    pub(crate) offers: mpsc::Sender<Offer>,
+    pub(super) pool: Uuid,
+    offers: mpsc::Sender<Offer>,
 }
 
 impl PoolOpener {
@@ -200,8 +233,8 @@ impl PoolOpener {
             // A device that is listed already is open, and a second opening would be refused or end its session.
             if known != Some(&entry) {
                 let about = entry.path.display().to_string();
-                let member = self.open(&entry).map_err(|failure| failure.about(&about))?;
-                member.disk.close();
+                let open = self.open(&entry).map_err(|failure| failure.about(&about))?;
+                open.disk.close();
                 entries.push(entry);
             }
         }
@@ -210,9 +243,37 @@ impl PoolOpener {
     }
 }
 
-impl Standby {
-    /// Opens what is not open, without waiting for it.
-    pub(crate) fn open_devices(&mut self) {
+impl Devices {
+    /// The devices `entries` of the pool `pool`. None is open yet.
+    pub(super) fn new(daemon: &Daemon<'_>, entries: &[Entry], pool: Uuid) -> Self {
+        let away = |entry: &Entry| (entry.path.clone(), Away::new(entry.clone()));
+        let (offering, offers) = mpsc::channel();
+        Self {
+            state: daemon.state.to_owned(),
+            name: daemon.name.to_owned(),
+            key: daemon.key,
+            started: Instant::now(),
+            links: Arc::clone(daemon.links),
+            opener: PoolOpener {
+                opener: Arc::clone(daemon.opener),
+                control: daemon.control.clone(),
+                pool,
+                offers: offering,
+            },
+            open: Vec::new(),
+            away: entries.iter().map(away).collect(),
+            offers,
+            watch: Watch::new(daemon.server.clone(), daemon.key),
+            remembered: Remembered::new(daemon.state),
+            notice: None,
+            notice_of: (0, 0),
+            is_notice_current: false,
+            last_mark: None,
+        }
+    }
+
+    /// Begins to open the devices that are not open, and takes those whose opening has ended. It waits for none.
+    pub(super) fn open_missing(&mut self) {
         self.close_failing();
         self.accept_offers();
         let (is_wanted, mut searches) = (self.lacks(), self.searches());
@@ -220,8 +281,8 @@ impl Standby {
         for (path, away) in &mut self.away {
             if let Some(opening) = away.opening.take_if(|opening| opening.is_finished()) {
                 match opening.join() {
-                    Ok(Ok(member)) => {
-                        opened.push((path.clone(), member));
+                    Ok(Ok(open)) => {
+                        opened.push((path.clone(), open));
                         continue;
                     }
                     Ok(Err(failure)) => away.why = failure.to_string(),
@@ -236,7 +297,7 @@ impl Standby {
             let rests = away.tried.is_some_and(|tried| tried.elapsed() < pause);
             if away.opening.is_none() && !rests {
                 away.tried = Some(Instant::now());
-                let (devices, entry) = (self.devices.clone(), away.entry.clone());
+                let (devices, entry) = (self.opener.clone(), away.entry.clone());
                 let thread = std::thread::Builder::new().name("open-device".to_owned());
                 let is_wanted = is_wanted.clone();
                 // A disk of this computer may have another name now, or here.
@@ -256,15 +317,15 @@ impl Standby {
             }
         }
         let mut has_moved = false;
-        for (path, member) in opened {
+        for (path, open) in opened {
             // Two searches may have found the same disk. One of them looks again.
-            if self.links.is_in_pool() && self.members.iter().any(|it| it.uuid == member.uuid) {
-                member.disk.close();
+            if self.links.is_in_pool() && self.open.iter().any(|it| it.uuid == open.uuid) {
+                open.disk.close();
                 continue;
             }
-            has_moved |= member.entry.path != path;
+            has_moved |= open.entry.path != path;
             self.away.remove(&path);
-            self.members.push(member);
+            self.open.push(open);
         }
         if has_moved {
             self.record_devices();
@@ -273,7 +334,7 @@ impl Standby {
 
     /// Tells whether a device is one that this server has not opened, and that the active server has as one of its own disks.
     fn lacks(&self) -> impl Fn(Uuid) -> bool + Clone + Send + use<> {
-        let open: Vec<Uuid> = self.members.iter().map(|member| member.uuid).collect();
+        let open: Vec<Uuid> = self.open.iter().map(|open| open.uuid).collect();
         let listed: Option<Vec<Uuid>> = self.notice.as_ref().map(|notice| {
             let local = notice.devices.iter().filter(|it| it.path.is_absolute());
             local.map(|device| device.uuid).collect()
@@ -285,24 +346,24 @@ impl Standby {
 
     /// Closes the devices that only fail. An opening may succeed where an old session or file handle never recovers.
     fn close_failing(&mut self) {
-        for member in std::mem::take(&mut self.members) {
-            match member.failing {
-                Some((since, why)) if member.is_disconnected || since.elapsed() >= REOPEN_AFTER => {
-                    member.disk.close();
-                    self.watch.silent(member.uuid);
-                    let path = member.entry.path.clone();
-                    let away = Away::new(member.entry);
+        for open in std::mem::take(&mut self.open) {
+            match open.failing {
+                Some((since, why)) if open.is_disconnected || since.elapsed() >= REOPEN_AFTER => {
+                    open.disk.close();
+                    self.watch.silent(open.uuid);
+                    let path = open.entry.path.clone();
+                    let away = Away::new(open.entry);
                     self.away.insert(path, Away { why, ..away });
                 }
-                _ => self.members.push(member),
+                _ => self.open.push(open),
             }
         }
     }
 
     /// Follows a new notice: looks for new devices where the active server has them, and forgets those that have left.
-    pub(crate) fn follow(&mut self, notice: &Notice) {
+    fn follow(&mut self, notice: &Notice) {
         for device in &notice.devices {
-            let is_open = self.members.iter().any(|member| member.uuid == device.uuid);
+            let is_open = self.open.iter().any(|open| open.uuid == device.uuid);
             // A notice from before the first join has the paths of the other server. Here they would lead to other disks.
             let is_elsewhere = device.path.is_absolute() && self.links.is_in_pool();
             if !is_open && !is_elsewhere && !self.away.contains_key(&device.path) {
@@ -315,44 +376,40 @@ impl Standby {
             notice.addresses.iter().for_each(addresses::give_up);
         }
         // One that has left the pool is not waited for. What the notice does not have yet may also be new.
-        let belongs = |member: &OpenDevice| {
+        let belongs = |open: &OpenDevice| {
             // A new disk may have taken the place of a dead one.
             let mut there = notice
                 .devices
                 .iter()
-                .filter(|it| it.path == member.entry.path);
-            notice
-                .devices
-                .iter()
-                .any(|device| device.uuid == member.uuid)
-                && there.all(|device| device.uuid == member.uuid)
+                .filter(|it| it.path == open.entry.path);
+            notice.devices.iter().any(|device| device.uuid == open.uuid)
+                && there.all(|device| device.uuid == open.uuid)
         };
-        let (known, unknown): (Vec<OpenDevice>, Vec<OpenDevice>) =
-            std::mem::take(&mut self.members)
-                .into_iter()
-                .partition(belongs);
-        self.members = known;
-        for member in unknown {
-            let path = member.entry.path.display().to_string();
-            let disk = Arc::clone(&member.disk);
-            let label = on_reactor(&self.devices.control, move || async move {
+        let (known, unknown): (Vec<OpenDevice>, Vec<OpenDevice>) = std::mem::take(&mut self.open)
+            .into_iter()
+            .partition(belongs);
+        self.open = known;
+        for open in unknown {
+            let path = open.entry.path.display().to_string();
+            let disk = Arc::clone(&open.disk);
+            let label = on_reactor(&self.opener.control, move || async move {
                 reactor::timeout(PROMPT, standby::identify(path, disk, reactor::clock())).await
             });
             // Removing a device erases its label.
             let has_left = match label {
-                Ok(Ok(Ok(label))) => label.pool != self.devices.pool || label.device != member.uuid,
+                Ok(Ok(Ok(label))) => label.pool != self.opener.pool || label.device != open.uuid,
                 Ok(Ok(Err(LabelError::Device(_)))) | Ok(Err(_)) | Err(_) => false,
                 Ok(Ok(Err(_))) => true,
             };
             if has_left {
-                member.disk.close();
-                self.watch.silent(member.uuid);
+                open.disk.close();
+                self.watch.silent(open.uuid);
             } else {
-                self.members.push(member);
+                self.open.push(open);
             }
         }
         let is_open = |path: &PathBuf| notice.devices.iter().any(|device| device.path == *path);
-        if self.members.len() == notice.devices.len() {
+        if self.open.len() == notice.devices.len() {
             self.away.retain(|away, _| is_open(away));
         }
         self.record_devices_with(Some(notice));
@@ -372,7 +429,7 @@ impl Standby {
 
     /// Records the devices. Nobody names them to a server of a pool of local disks, and the next start may not reach a notice.
     fn list_devices(&self, notice: Option<&Notice>) -> Result<(), Failure> {
-        let open = self.members.iter().map(|member| &member.entry);
+        let open = self.open.iter().map(|open| &open.entry);
         let mut entries: Vec<Entry> = open
             .chain(self.away.values().map(|away| &away.entry))
             .cloned()
@@ -384,7 +441,7 @@ impl Standby {
             list.replace_all(entries)
                 .map_err(|error| unwritten(&error))?;
         }
-        let known = notice.map(|notice| lent::known(self.devices.pool, notice));
+        let known = notice.map(|notice| lent::known(self.opener.pool, notice));
         known.map_or(Ok(()), |known| {
             list.know(known).map_err(|error| unwritten(&error))
         })

@@ -139,24 +139,19 @@ impl Portals {
 impl Standby {
     /// Listens at this server's portals if the pool allows that, and decides where new guests go.
     pub(super) fn follow_portals(&mut self) {
-        let has_left = self.last_mark.as_ref().is_some_and(|mark| !mark.serving);
-        let has_answered = self
-            .conversation
-            .servers
-            .as_ref()
-            .is_some_and(|(_, at)| at.elapsed() < QUIET);
-        let is_served = self.is_served(QUIET) || has_answered && !has_left;
-        let notice = self
-            .notice
-            .as_ref()
-            .filter(|notice| notice.takes_tunnels && !self.is_removed());
+        let devices = &self.devices;
+        let has_answered = self.prover.servers_within(QUIET).is_some();
+        let is_served = devices.is_served(QUIET) || has_answered && !devices.is_closed();
+        let notice = devices
+            .notice()
+            .filter(|notice| notice.takes_tunnels && !devices.is_removed());
         let portals = &mut self.portals;
         portals.wanted = notice.map(|notice| portals.own(&notice.addresses));
         portals.problems = portals
             .forwarder
             .listen(portals.wanted.as_deref().unwrap_or_default());
         // The notice of the server that this one was before its restart leads nowhere.
-        let course = match notice.filter(|notice| is_served && notice.server != self.name) {
+        let course = match notice.filter(|notice| is_served && notice.server != self.me.name) {
             Some(notice) => {
                 portals.served = Instant::now();
                 let route = Route::to(notice, &self.links);
@@ -167,7 +162,7 @@ impl Standby {
         };
         portals.forwarder.set_course(course);
         // The course does not show that the stop is over: it also changes when a heartbeat is late.
-        if std::mem::replace(&mut portals.opening, self.notice_of.0) != self.notice_of.0 {
+        if std::mem::replace(&mut portals.opening, devices.opening()) != devices.opening() {
             portals.forwarder.forget_stop();
         }
     }

@@ -1,159 +1,142 @@
-//! Taking the pool over: who served before is kept from the devices first.
+//! Carrying out a takeover. The [role](crate::role) decides when each step is due.
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::events::Event;
 use api::failure::Failure;
 use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
+use volume_manager::lease::LEASE;
 use volume_manager::mark::Mark;
 use volume_manager::pool::servers;
-use volume_manager::standby::Takeover;
-use volume_manager::{DeviceSource, Head as PoolHead, Pool};
+use volume_manager::{Head as PoolHead, Pool};
 
-use crate::fences::Progress;
+use crate::fences::{Fences, Progress};
 use crate::notice::KnownServer;
 use crate::record::{Record, Unreadable};
+use crate::role::{self, Action, Due, Input};
 use crate::standby::Standby;
 
-/// How much longer each server waits than the one before it when they have to switch each other off.
-const AFTER_RIVAL: Duration = Duration::from_secs(60);
-/// How long a server that would not serve every volume leaves the takeover to one that would.
-const AFTER_BETTER: Duration = Duration::from_secs(5);
-/// How long a server that has read no notice yet tries to, before it takes over without one.
-const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
+/// What this server has achieved since it last saw an active one.
+#[derive(Default)]
+pub(super) struct Takeover {
+    /// Keeps the other servers from the devices.
+    fences: Fences,
+    /// Why the last attempt failed.
+    failure: Option<String>,
+}
+
+impl Takeover {
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failure.clone()
+    }
+}
+
+/// The result of one round of a takeover.
+pub(super) enum Outcome {
+    /// None is due, or it must wait.
+    Waits,
+    /// The pool could not be opened.
+    Failed,
+    /// This server has the pool. The other value is the server that had it before.
+    Opened(Arc<Pool<Disk>>, Option<KnownServer>),
+}
 
 impl Standby {
-    /// Who served last, when it was another server.
-    pub(crate) fn before(&self) -> Option<KnownServer> {
-        let last = self.watch.last().filter(|mark| mark.key != self.key)?;
-        let known = self.notice.iter().flat_map(|notice| &notice.servers);
-        let named = known.clone().find(|server| server.key == last.key).cloned();
-        Some(named.unwrap_or_else(|| KnownServer {
-            name: last.server.machine.clone(),
-            key: last.key,
-            ..KnownServer::default()
-        }))
+    /// Forgets the last takeover if a server is active again.
+    pub(super) fn forget_takeover_if_served(&mut self) {
+        if self.devices.is_served(LEASE) {
+            role::handle(Input::ServerSeen);
+            self.takeover.failure = None;
+            self.takeover.fences.forget();
+        }
     }
 
-    /// The other servers that may write to the devices, and whether all of these know reservations.
-    pub(crate) fn others(&self) -> (Vec<KnownServer>, bool) {
-        let notice = self.notice.as_ref();
-        let servers = notice.iter().flat_map(|notice| &notice.servers);
-        let mut others: Vec<KnownServer> = servers
-            .filter(|server| server.key != self.key)
-            .cloned()
-            .collect();
-        others.extend(
-            self.before()
-                .filter(|before| others.iter().all(|other| other.key != before.key)),
-        );
-        let unreserved =
-            notice.is_some_and(|notice| notice.devices.iter().any(|device| device.unreserved));
-        (others, !unreserved)
+    /// Takes as many steps of a takeover as are possible now.
+    pub(super) fn try_takeover(&mut self) -> Result<Outcome, Failure> {
+        let due = self.devices.watch.takes_over(reactor::now());
+        let Some(due) = due.filter(|_| !self.devices.is_removed()) else {
+            role::handle(Input::NotDue);
+            return Ok(Outcome::Waits);
+        };
+        let mut action = role::handle(Input::Due(self.situation(due.alone)));
+        if action == Some(Action::FenceOthers) {
+            action = self.fence_others().and_then(role::handle);
+        }
+        match action {
+            Some(Action::Open { alone }) => self.open_pool(due.still, alone),
+            _ => Ok(Outcome::Waits),
+        }
     }
 
-    /// Sees to it that no other server writes to the devices when the pool is opened; `None` when that is not so yet. What it
-    /// gives is whether it holds without reservations.
-    pub(crate) fn is_safe(&mut self, takeover: &Takeover) -> Option<bool> {
-        // A pool that was recovered without this computer must not be served a second time, so the other servers are asked first.
-        if self.links.is_in_pool() && self.links.is_disowned() != Some(false) {
-            return None;
+    fn situation(&self, alone: bool) -> Due {
+        let last = self.devices.watch.last();
+        let servers = self
+            .prover
+            .servers_within(Duration::MAX)
+            .unwrap_or_default();
+        let fit = || servers.iter().filter(|it| it.automatic && !it.serving);
+        let (others, reserved) = self.devices.others();
+        // The standbys go in the order of their names.
+        let is_rival =
+            |it: &&KnownServer| Some(it.key) != last.map(|mark| mark.key) && it.name < self.me.name;
+        Due {
+            may_be_removed: self.links.is_in_pool() && self.links.is_disowned() != Some(false),
+            alone,
+            lacks_notice: self.devices.notice().is_none()
+                && last.is_some_and(|mark| mark.notice != 0),
+            has_better_standby: fit().count() > 0 && fit().all(|it| it.head != self.me.name),
+            rivals: match reserved {
+                true => 0,
+                false => others.iter().filter(is_rival).count() as u32, // a few servers
+            },
+            has_late_device: self.devices.has_late_device(),
         }
-        if takeover.alone {
-            return Some(true);
-        }
-        if self.awaits_notice() || self.gives_way() {
-            return None;
-        }
-        let (others, reserved) = self.others();
-        if !reserved && !self.is_first(&others) {
-            return None;
-        }
-        let dead = self.view.lock().dead.clone();
-        let progress = self.fences.go_on(&others, reserved, &dead);
-        for event in self.fences.events() {
+    }
+
+    /// Continues to fence the other servers. Returns the input for the role once none of them can write.
+    fn fence_others(&mut self) -> Option<Input> {
+        let (others, reserved) = self.devices.others();
+        let dead = self.status.declared_dead();
+        let progress = self.takeover.fences.go_on(&others, reserved, &dead);
+        for event in self.takeover.fences.events() {
             self.log.record(Event::Head(event));
         }
         match progress {
             Progress::Done { alone } => {
                 if alone {
-                    self.watch.others_are_off();
+                    self.devices.watch.others_are_off();
                 }
-                Some(alone)
+                Some(Input::OthersFenced { alone })
             }
             Progress::UnderWay => None,
             Progress::Failed(problem) => {
-                self.failed = Some(problem);
+                self.takeover.failure = Some(problem);
                 None
             }
         }
     }
 
-    /// Whether this server still tries to read the notice, which may say that it was removed. A torn notice never becomes
-    /// readable.
-    fn awaits_notice(&mut self) -> bool {
-        let since = *self.turn_since.get_or_insert_with(Instant::now);
-        let is_named = self.watch.last().is_some_and(|mark| mark.notice != 0);
-        self.notice.is_none() && is_named && since.elapsed() < NOTICE_PATIENCE
-    }
-
-    /// Whether this server still waits for a standby that was last judged fit to take over while it was not.
-    fn gives_way(&mut self) -> bool {
-        let servers = self
-            .conversation
-            .servers
-            .iter()
-            .flat_map(|(servers, _)| servers);
-        let fit: Vec<_> = servers
-            .filter(|server| server.automatic && !server.serving)
-            .collect();
-        let since = *self.turn_since.get_or_insert_with(Instant::now);
-        !fit.is_empty()
-            && fit.iter().all(|server| server.head != self.name)
-            && since.elapsed() < AFTER_BETTER
-    }
-
-    /// Whether this server is the one to switch the others off. Of several that stand by all would do it, and each other too:
-    /// they begin one after the other, by name.
-    fn is_first(&mut self, others: &[KnownServer]) -> bool {
-        let last = self.watch.last().map(|mark| mark.key);
-        let rivals = others.iter().filter(|server| Some(server.key) != last);
-        let before = rivals.filter(|server| server.name < self.name).count() as u32; // a few servers
-        let since = *self.turn_since.get_or_insert_with(Instant::now);
-        since.elapsed() >= AFTER_RIVAL * before
-    }
-
-    /// Takes the devices and opens the pool; `None` when that cannot be done now.
-    pub(crate) fn take_over(
-        &mut self,
-        sources: Vec<DeviceSource<Disk>>,
-        still: Vec<Mark>,
-        alone: bool,
-    ) -> Result<Option<Arc<Pool<Disk>>>, Failure> {
-        if self.failed.is_none() {
+    /// Takes the devices, and opens the pool. `still` has the marks whose lease is over.
+    fn open_pool(&mut self, still: Vec<Mark>, alone: bool) -> Result<Outcome, Failure> {
+        let (sources, before) = (self.devices.sources(), self.devices.before());
+        self.portals.hold();
+        if self.takeover.failure.is_none() {
             tracing::info!(devices = sources.len(), "taking the pool over");
         }
         if self.links.is_in_pool()
-            && let Err(failure) = self.links.begin_term(self.key)
+            && let Err(failure) = self.links.begin_term(self.me.key)
         {
             return Ok(self.not_taken_over(&failure));
         }
-        // From here on it writes, and learns when another server takes the devices.
-        self.devices.opener.shared_pool().set(true);
-        let (server, claim) = (
-            self.server.clone(),
-            PoolHead {
-                key: self.key,
-                still,
-                alone,
-            },
-        );
-        let counters = self.remembered.follower.counters().clone();
-        let opened = on_reactor(&self.devices.control, move || async move {
-            let key = claim.key;
+        // From here on this server writes, so it must stop when another one takes the devices.
+        role::handle(Input::Shared(true));
+        let key = self.me.key;
+        let claim = PoolHead { key, still, alone };
+        let (server, counters) = (self.me.server.clone(), self.devices.counters());
+        let opened = on_reactor(&self.devices.opener.control, move || async move {
             let opened =
                 Pool::open_knowing(sources, server, Some(claim), counters, reactor::clock()).await;
             let pool = opened.map_err(|error| error.to_string())?;
@@ -169,28 +152,28 @@ impl Standby {
                 }
             }
         })?;
-        match opened {
-            Ok(pool) => Ok(Some(Arc::new(pool))),
-            Err(error) => Ok(self.not_taken_over(&error)),
-        }
+        Ok(match opened {
+            Ok(pool) => Outcome::Opened(Arc::new(pool), before),
+            Err(error) => self.not_taken_over(&error),
+        })
     }
 
-    fn not_taken_over(&mut self, error: &dyn Display) -> Option<Arc<Pool<Disk>>> {
-        let failed = Some(format!("it could not take the pool over: {error}"));
-        if self.failed != failed {
+    fn not_taken_over(&mut self, error: &dyn Display) -> Outcome {
+        let failure = Some(format!("it could not take the pool over: {error}"));
+        if self.takeover.failure != failure {
             tracing::warn!(%error, "the pool was not taken over; this server keeps trying");
         }
         self.links.end_term();
-        self.failed = failed;
-        self.watch.failed(reactor::now(), pause());
-        None
+        self.takeover.failure = failure;
+        self.devices.watch.failed(reactor::now(), pause());
+        Outcome::Failed
     }
 }
 
-/// By chance, so that two servers do not disturb each other for ever.
+/// A random time, so that two servers do not block each other forever.
 fn pause() -> Duration {
     let mut byte = [0];
-    // Without chance they are told apart by what they do.
+    // Without random numbers, the servers still differ in the time that their attempts take.
     let _ = getrandom::fill(&mut byte);
     Duration::from_millis(200 + 10 * u64::from(byte[0]))
 }

@@ -97,7 +97,7 @@ impl ActiveServer {
     pub(crate) fn local_guests(&self, server: &str) -> Vec<String> {
         let record = self.record.lock().clone();
         let is_other = |name: &String| name != self.name();
-        let has_other_server = match self.links.roster() {
+        let has_other_server = match self.parts.links.roster() {
             Some(roster) => roster
                 .machines
                 .iter()
@@ -108,11 +108,12 @@ impl ActiveServer {
             return Vec::new();
         }
         let (staying, mut surviving) = self.sessions_by_loss_of(server);
-        let silent = self.service.silent_sessions();
+        let silent = self.parts.service.silent_sessions();
         surviving.retain(|it| !silent.contains(&it.id));
         let surviving: BTreeSet<String> = surviving.iter().map(name_of).collect();
         // QEMU has no multipath: each of its sessions is another disk.
-        let of_qemu = BTreeSet::from_iter(self.service.sessions_of_qemu().iter().map(|it| it.id));
+        let of_qemu =
+            BTreeSet::from_iter(self.parts.service.sessions_of_qemu().iter().map(|it| it.id));
         let is_local =
             |it: &&SessionInfo| of_qemu.contains(&it.id) || !surviving.contains(&name_of(it));
         let local: BTreeSet<String> = staying.iter().filter(is_local).map(name_of).collect();
@@ -121,7 +122,7 @@ impl ActiveServer {
             self.reported_at(&it.name)
                 .is_some_and(|at| at.elapsed() < SILENT)
         });
-        let mut paths = self.paths.lock();
+        let mut paths = self.addresses.paths.lock();
         paths.note_alone(server, local.iter().filter(|_| are_running), Instant::now());
         let seen = &mut paths.seen_only_at;
         seen.retain(|(at, name), since| {
@@ -142,7 +143,8 @@ impl ActiveServer {
         server: &str,
         counts: &dyn Fn(&str) -> bool,
     ) -> bool {
-        self.paths
+        self.addresses
+            .paths
             .lock()
             .stays_alone(server, counts, Instant::now())
     }
@@ -157,7 +159,7 @@ impl ActiveServer {
             session.via.as_deref().unwrap_or(self.name()) == server
                 && !addresses.iter().any(is_portal)
         };
-        let sessions = self.service.sessions().into_iter();
+        let sessions = self.parts.service.sessions().into_iter();
         sessions.filter(|it| !it.discovery).partition(is_lost)
     }
 
@@ -171,8 +173,8 @@ impl ActiveServer {
     pub(crate) fn fenced_guests(&self) -> BTreeSet<String> {
         let is_fenced = |session: &&SessionInfo| {
             let (tenant, name) = (session.tenant.as_deref(), &session.initiator);
-            self.domains.is_fenced(tenant, name)
-                && self.target.logical_units().iter().all(|unit| {
+            self.parts.domains.is_fenced(tenant, name)
+                && self.parts.target.logical_units().iter().all(|unit| {
                     let policy = unit.policy();
                     policy.fenced.contains(name)
                         || policy.windows.is_some()
@@ -182,7 +184,8 @@ impl ActiveServer {
                             .is_none_or(|access| access == Access::None)
                 })
         };
-        self.service
+        self.parts
+            .service
             .sessions()
             .iter()
             .filter(is_fenced)
@@ -195,11 +198,11 @@ impl ActiveServer {
         let (lost, others) = self.sessions_by_loss_of(server);
         let hosts = lost.iter().filter(|it| it.nvme.is_some()).map(name_of);
         let mut hosts = BTreeSet::from_iter(hosts.filter(|it| counts(it)));
-        let checks = &mut self.paths.lock().keep_alive_checks;
+        let checks = &mut self.addresses.paths.lock().keep_alive_checks;
         checks.retain(|_, (_, missed)| missed.elapsed() < KEEP_ALIVE_CHECK);
         let now = Instant::now();
         let (begun, missed) = checks.entry(server.to_owned()).or_insert((now, now));
-        let alive = self.service.kept_alive(*begun);
+        let alive = self.parts.service.kept_alive(*begun);
         for path in others.iter().filter(|it| alive.contains(&it.id)) {
             hosts.remove(&name_of(path));
         }
@@ -230,7 +233,7 @@ impl ActiveServer {
         let mut missed = BTreeSet::from_iter(missed.map(|it| it.name));
         let (lost, mut others) = self.sessions_by_loss_of(server);
         let lost = BTreeSet::from_iter(lost.iter().map(name_of));
-        let seen = Vec::from_iter(self.paths.lock().seen_only_at.clone());
+        let seen = Vec::from_iter(self.addresses.paths.lock().seen_only_at.clone());
         let is_away =
             |name: &String| !lost.contains(name) && others.iter().all(|it| name_of(it) != *name);
         let seen = seen.into_iter().filter(|((at, name), since)| {
@@ -240,6 +243,7 @@ impl ActiveServer {
 
         others.retain(|it| lost.contains(&name_of(it)));
         let unanswered = self
+            .parts
             .service
             .unanswered(&others.iter().map(|it| it.id).collect());
         let mut silent = BTreeSet::from_iter(others.iter().map(name_of));
@@ -283,7 +287,7 @@ impl ActiveServer {
         if lost.is_empty() {
             return names;
         }
-        for unit in self.target.logical_units() {
+        for unit in self.parts.target.logical_units() {
             let Some(state) = unit
                 .reservations()
                 .map(|it| it.persistent)
@@ -315,6 +319,7 @@ impl ActiveServer {
         missed.retain(|guest| guest.server != self.name());
         if !missed.is_empty() {
             let sessions = self
+                .parts
                 .service
                 .sessions()
                 .into_iter()
@@ -341,7 +346,7 @@ impl ActiveServer {
         let missed = self.missed_guests(Timestamp::now());
         let guests: Vec<LocalGuest> = local.chain(missed).take(STORED_MAX).collect();
         // A daemon that stops has ended the sessions itself.
-        if self.service.is_stopping() || self.record.lock().local_guests == guests {
+        if self.parts.service.is_stopping() || self.record.lock().local_guests == guests {
             return Ok(());
         }
         self.change_record(|record| record.local_guests = guests)
@@ -349,7 +354,7 @@ impl ActiveServer {
 
     /// The guests that would get reservation conflicts after the loss of one of these servers.
     fn registration_findings<'a>(&self, servers: impl Iterator<Item = &'a str>) -> Vec<Finding> {
-        let registered_at = self.paths.lock().registered_at;
+        let registered_at = self.addresses.paths.lock().registered_at;
         if !self.takes_tunnels()
             || registered_at.is_some_and(|at| at.elapsed() < REGISTRATIONS_EVERY)
         {
@@ -368,7 +373,7 @@ impl ActiveServer {
             })
         };
         let found = Vec::from_iter(servers.filter_map(finding));
-        self.paths.lock().registered_at = found.is_empty().then(Instant::now);
+        self.addresses.paths.lock().registered_at = found.is_empty().then(Instant::now);
         found
     }
 

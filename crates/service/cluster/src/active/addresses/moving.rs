@@ -4,19 +4,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::failure::Failure;
-use api::health::Level;
-use monitoring::health::Finding;
 
 use crate::active::ActiveServer;
 use crate::listen;
-use crate::record::{Record, Unreadable};
 use crate::target_ports::{Numbered, TargetPorts};
 
 impl ActiveServer {
     /// The portals of this computer that are no addresses of the pool, in the order of the command line.
     pub(in crate::active) fn own_portals(&self) -> Vec<Numbered> {
         let of_pool = self.address_list();
-        let portals = self.service.portals().into_iter();
+        let portals = self.parts.service.portals().into_iter();
         portals
             .filter(|portal| of_pool.iter().all(|it| it.portal() != portal.address))
             .map(|portal| (portal.address, portal.target_port))
@@ -24,12 +21,12 @@ impl ActiveServer {
     }
 
     pub(in crate::active) fn target_ports(&self) -> Result<TargetPorts, Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         self.run(move || async move { TargetPorts::load(&pool).await })?
     }
 
     pub(in crate::active) fn keep_target_ports(&self, ports: TargetPorts) -> Result<(), Failure> {
-        let pool = Arc::clone(&self.pool);
+        let pool = Arc::clone(&self.parts.pool);
         self.run(move || async move { ports.keep(&pool).await })?
             .map_err(Failure::failed)
     }
@@ -37,8 +34,8 @@ impl ActiveServer {
     /// Stores the target ports of this computer's portals in the pool, unless it has them.
     pub fn remember_target_ports(&self) -> Result<(), Failure> {
         // The portals have the numbers of an imported pool only when the import has ended.
-        let _shared = self.pool_lock.shared()?;
-        let _changing = self.listening.changing();
+        let _shared = self.parts.pool_lock.shared()?;
+        let _changing = self.addresses.listening.changing();
         let mut ports = self.target_ports()?;
         match ports.note(self.name(), &self.own_portals()) {
             true => self.keep_target_ports(ports),
@@ -48,19 +45,18 @@ impl ActiveServer {
 
     /// Gives up the addresses of a pool that was exported.
     pub fn let_addresses_go(&self) {
-        let mut doubted = self.listening.changing();
-        let record = std::mem::take(&mut *self.record.lock());
+        let mut doubted = self.addresses.listening.changing();
+        let record = self.record.take();
         for address in &record.addresses {
             self.close_address(address);
         }
         doubted.clear();
-        *self.record_problem.lock() = None;
-        self.without_address.lock().clear();
+        self.addresses.missing.lock().clear();
     }
 
     /// Gives the portals the target ports that an imported pool knows them by. No volume may be served before.
     pub fn renumber_portals(&self) -> Result<(), Failure> {
-        let _changing = self.listening.changing();
+        let _changing = self.addresses.listening.changing();
         let before = self.own_portals();
         let wanted: Vec<SocketAddr> = before.iter().map(|(address, _)| *address).collect();
         let of_pool = listen::of_pool(&self.stored_record()?.addresses);
@@ -69,10 +65,10 @@ impl ActiveServer {
         let mut after = self.target_ports()?.number(self.name(), &own, &of_pool);
         after.extend(of_pool.iter().filter(|it| wanted.contains(&it.0)));
         for (_, target_port) in before.iter().filter(|it| !after.contains(it)) {
-            self.service.close_portal(*target_port);
+            self.parts.service.close_portal(*target_port);
         }
         for (address, target_port) in after.iter().filter(|it| !before.contains(it)) {
-            self.listening.bind(*address, *target_port)?;
+            self.addresses.listening.bind(*address, *target_port)?;
         }
         Ok(())
     }
@@ -80,32 +76,11 @@ impl ActiveServer {
     /// Takes the addresses of an imported pool.
     pub fn take_addresses(&self) -> Result<(), Failure> {
         let record = self.stored_record()?;
-        let mut doubted = self.listening.changing();
+        let mut doubted = self.addresses.listening.changing();
         *doubted = record.addresses.iter().map(|it| it.address).collect();
         *self.record.lock() = record;
         drop(doubted);
         self.open_addresses();
         Ok(())
-    }
-
-    fn stored_record(&self) -> Result<Record, Failure> {
-        let pool = Arc::clone(&self.pool);
-        let record = self.run(move || async move { Record::load(&pool).await })?;
-        // An unreadable record is never overwritten, and health reports it.
-        *self.record_problem.lock() = record.as_ref().err().map(Unreadable::to_string);
-        Ok(record.unwrap_or_default())
-    }
-
-    /// Reads the pool's record at the start, for [`ActiveServer::record_finding`].
-    pub(crate) fn check_record(&self) -> Result<(), Failure> {
-        self.stored_record().map(drop)
-    }
-
-    /// The problem of a pool whose record of servers and addresses cannot be read.
-    pub fn record_finding(&self) -> Option<Finding> {
-        let problem = self.record_problem.lock().clone()?;
-        Some(
-            Finding::new("servers-record", "", Level::Critical, problem).advise(Unreadable::ADVICE),
-        )
     }
 }

@@ -10,11 +10,12 @@ impl ActiveServer {
     /// The portals, links and ports that do not work yet.
     pub(super) fn listener_findings(&self) -> Vec<Finding> {
         let portals = self
+            .addresses
             .listening
             .unbound()
             .into_iter()
             .map(|(at, failure)| (at, failure.message));
-        let others = absent_listeners(&self.options.listeners, &self.address_list());
+        let others = absent_listeners(&self.me.options.listeners, &self.address_list());
         let advice = "it begins to work when the server has that address ('ip address') and the port is free; if the address \
                       is wrong, correct it and restart the daemon";
         let found = portals.chain(others).map(|(at, why)| {
@@ -26,14 +27,26 @@ impl ActiveServer {
 
     /// Whether one cable of this server would stop all guests.
     pub(super) fn one_network_finding(&self) -> Option<Finding> {
-        let (roster, me) = (self.links.roster()?, self.links.me()?);
+        let (roster, me) = (self.parts.links.roster()?, self.parts.links.me()?);
         let (witnesses, servers): (Vec<_>, Vec<_>) =
             roster.machines.into_iter().partition(|it| it.is_witness);
         if servers.len() < 2 || !me.links_are_named {
             return None;
         }
-        let mut portals = Vec::from_iter(self.service.portals().iter().map(|it| it.address.ip()));
-        portals.extend(self.service.nvme_portals().iter().map(|it| it.address.ip()));
+        let mut portals = Vec::from_iter(
+            self.parts
+                .service
+                .portals()
+                .iter()
+                .map(|it| it.address.ip()),
+        );
+        portals.extend(
+            self.parts
+                .service
+                .nvme_portals()
+                .iter()
+                .map(|it| it.address.ip()),
+        );
         let layout = Layout {
             portals,
             links: me.links,

@@ -44,7 +44,10 @@ impl ActiveServer {
         let counts = |name: &str| {
             !fenced.contains(name) && !accepted.iter().any(|it| it.eq_ignore_ascii_case(name))
         };
-        let (sessions, silent) = (self.service.sessions(), self.service.silent_sessions());
+        let (sessions, silent) = (
+            self.parts.service.sessions(),
+            self.parts.service.silent_sessions(),
+        );
         plan.guests = sessions
             .iter()
             .filter(|it| !it.discovery && !silent.contains(&it.id))
@@ -82,10 +85,10 @@ impl ActiveServer {
         accepted: &[String],
         plan: &mut Plan,
     ) -> Result<(), Failure> {
-        if let Some(roster) = self.links.roster() {
+        if let Some(roster) = self.parts.links.roster() {
             // This is read first. A device that returns afterwards must not make a missing copy look final.
             let has_all_devices = self.device_states()?.iter().all(|it| it.unusable.is_none());
-            let (pool, paused) = (Arc::clone(&self.pool), accepted.to_vec());
+            let (pool, paused) = (Arc::clone(&self.parts.pool), accepted.to_vec());
             let states =
                 self.run(move || async move { servers::states_except(&pool, &paused).await })?;
             let state = states.iter().find(|it| it.name == server);
@@ -98,7 +101,7 @@ impl ActiveServer {
                 &roster,
                 self.name(),
                 &states,
-                &self.probes,
+                &self.parts.probes,
                 true,
             );
             if let Some(risk) = all

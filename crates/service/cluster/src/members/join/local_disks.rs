@@ -6,7 +6,6 @@ use api::events::{Event, HeadEvent, Operator};
 use api::failure::Failure;
 use api::model::{self, Machine};
 use api::names::object_name;
-use daemon_process::signals::Order;
 use disks::disk::{Address, address, lent};
 use jiff::Timestamp;
 use links::{Peer, Roster};
@@ -185,10 +184,7 @@ impl Members {
         reply(joined);
         if restarts {
             let reason = "its disks are lent to other servers from now on".to_owned();
-            self.active.order(Order::StartAgain {
-                reason,
-                heir: self.active.key(),
-            });
+            self.active.leave(reason, self.active.key());
         }
     }
 

@@ -8,7 +8,6 @@ use api::events::{Event, HeadEvent};
 use api::failure::Failure;
 use api::model::Head;
 use block::BlockDevice;
-use daemon_process::signals::Order;
 use disks::device_list::{Entry, unwritten};
 use disks::disk::{Address, Disk, address, kept_form};
 use disks::explain::explain;
@@ -20,6 +19,7 @@ use crate::active::SILENT;
 use crate::members::Members;
 use crate::notice::KnownServer;
 use crate::proof::Sender;
+use crate::role;
 use crate::route::Route;
 use crate::talk::{Ask, Request};
 use crate::{Notice, addresses, talk};
@@ -188,10 +188,10 @@ impl Members {
         });
         // Last, because the restart waits only briefly for the reply to be sent.
         if needs_restart {
-            self.active.order(Order::StartAgain {
-                reason: "its disks bypass the page cache from now on".to_owned(),
-                heir: self.active.key(),
-            });
+            self.active.leave(
+                "its disks bypass the page cache from now on".to_owned(),
+                self.active.key(),
+            );
         }
         reply
     }
@@ -225,7 +225,7 @@ impl Members {
             self.active.withhold_features(None);
             return Err(failure);
         }
-        self.opener.shared_pool().set(true);
+        role::handle(role::Input::Shared(true));
         self.active.set_shared_pool(Some(uuid))?;
         self.storage.make_durable_for(&with.name)?;
         self.storage.bypass_the_cache()

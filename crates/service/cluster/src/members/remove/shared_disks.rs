@@ -13,6 +13,7 @@ use crate::active::unknown;
 use crate::fences::{Fences, Progress};
 use crate::members::Members;
 use crate::notice::KnownServer;
+use crate::role;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
@@ -64,7 +65,7 @@ impl Members {
         }
         self.active.change_record(|record| record.servers.clear())?;
         let pool = Arc::clone(&self.pool);
-        self.opener.shared_pool().set(false);
+        role::handle(role::Input::Shared(false));
         self.active
             .run(move || async move { servers::share_no_more(&pool).await })?;
         self.active.set_shared_pool(None)

@@ -13,11 +13,11 @@ const EVERY: Duration = Duration::from_secs(20);
 const AFTER_PROBLEM: Duration = Duration::from_secs(2);
 
 /// The checks of one device.
-pub(crate) struct LabelCheck {
+pub(super) struct LabelCheck {
     due: Instant,
     running: Option<mpsc::Receiver<Option<String>>>,
     /// What the latest check found wrong.
-    pub(crate) problem: Option<String>,
+    pub(super) problem: Option<String>,
 }
 
 impl LabelCheck {
@@ -38,7 +38,7 @@ impl LabelCheck {
 
 impl OpenDevice {
     /// Starts a check that is due, or takes its result. It never waits for the device.
-    pub(crate) fn check_label(&mut self, control: &Handle) {
+    pub(super) fn check_label(&mut self, control: &Handle) {
         let check = &mut self.label_check;
         if let Some(running) = &check.running {
             if let Ok(problem) = running.try_recv() {

@@ -12,10 +12,9 @@ use links::{Address, Links};
 use uuid::Uuid;
 use volume_manager::standby::STILL;
 
-use super::{OpenDevice, PoolOpener};
+use super::{Devices, OpenDevice, PoolOpener};
 use crate::Notice;
 use crate::call::Search;
-use crate::standby::Standby;
 use crate::standby_view::{ComputerSeen, Votes};
 
 /// The devices of a notice, as the state directory records them.
@@ -41,9 +40,9 @@ impl PoolOpener {
         search: Search,
     ) -> Result<OpenDevice, Failure> {
         let failure = match self.open(&Entry::shared(address.clone().into())) {
-            Ok(member) if !search.except.contains(&member.uuid) => return Ok(member),
-            Ok(member) => {
-                member.disk.close();
+            Ok(open) if !search.except.contains(&open.uuid) => return Ok(open),
+            Ok(open) => {
+                open.disk.close();
                 Failure::not_found(format!("{address} is another device now"))
             }
             Err(failure) if failure.kind == FailureKind::Unreachable => return Err(failure),
@@ -56,11 +55,11 @@ impl PoolOpener {
     }
 }
 
-impl Standby {
+impl Devices {
     /// The devices of the pool. After a power cut there is no notice until a device was found.
     pub(super) fn known_devices(&self) -> Option<Known> {
         match &self.notice {
-            Some(notice) => Some(known(self.devices.pool, notice)),
+            Some(notice) => Some(known(self.opener.pool, notice)),
             None => Known::load(&self.state),
         }
     }
@@ -79,20 +78,20 @@ impl Standby {
             let there: Vec<Uuid> = there.map(|it| it.uuid).collect();
             let search = Search {
                 among: (!there.is_empty()).then_some(there),
-                except: self.members.iter().map(|member| member.uuid).collect(),
+                except: self.open.iter().map(|open| open.uuid).collect(),
             };
             Some((path.clone(), (address, search)))
         };
         self.away.keys().filter_map(search).collect()
     }
 
-    /// Ends the searches once all devices are open, and shows operators what this server sees of the computers.
-    pub(crate) fn follow_votes(&mut self) {
+    /// Ends the searches once all devices are open. Returns what this server sees of the computers, in a pool of local disks.
+    pub(in crate::standby) fn follow_votes(&mut self) -> Option<Votes> {
         if !self.links.is_in_pool() {
-            return;
+            return None;
         }
         let listed = self.notice.iter().flat_map(|notice| &notice.devices);
-        let is_open = |device: &Uuid| self.members.iter().any(|it| it.uuid == *device);
+        let is_open = |device: &Uuid| self.open.iter().any(|it| it.uuid == *device);
         if self.is_notice_current
             && !self.away.is_empty()
             && listed.clone().all(|it| is_open(&it.uuid))
@@ -101,7 +100,7 @@ impl Standby {
             self.record_devices();
         }
         let voters = self.watch.voters();
-        let answering = self.members.iter().filter(|it| it.is_answering);
+        let answering = self.open.iter().filter(|it| it.is_answering);
         let is_watching = answering.clone().count() > 0 && !self.watch.is_any_free(reactor::now());
         let mut votes = Votes {
             is_waiting: voters.is_empty() && (is_watching || self.started.elapsed() < STILL),
@@ -116,6 +115,6 @@ impl Standby {
                 seen.votes |= voters.contains(&device.uuid);
             }
         }
-        self.view.lock().votes = Some(votes);
+        Some(votes)
     }
 }

@@ -10,11 +10,10 @@ use disks::device_list::Entry;
 use disks::disk::{kept_form, lent};
 use links::Address;
 
-use super::{OpenDevice, PoolOpener};
-use crate::standby::Standby;
+use super::{Devices, OpenDevice, PoolOpener};
 
 /// A device at its new path, and where the standby says whether it uses it.
-pub(crate) type Offer = (OpenDevice, mpsc::Sender<Result<(), Failure>>);
+pub(super) type Offer = (OpenDevice, mpsc::Sender<Result<(), Failure>>);
 
 impl PoolOpener {
     /// Tells the standby `server` that its device `name` is at `path` now.
@@ -33,8 +32,8 @@ impl PoolOpener {
             path: path.clone(),
         };
         let opened = self.open(&Entry::shared(address.into()));
-        let member = opened.map_err(|failure| failure.about(&path.display().to_string()))?;
-        let label = member.label.clone();
+        let offered = opened.map_err(|failure| failure.about(&path.display().to_string()))?;
+        let label = offered.label.clone();
         if label.name != name {
             return Err(Failure::refused(format!(
                 "{} is device {}, not {name}",
@@ -43,7 +42,7 @@ impl PoolOpener {
             )));
         }
         let (answer, answered) = mpsc::channel();
-        let sent = self.offers.send((member, answer)).ok();
+        let sent = self.offers.send((offered, answer)).ok();
         sent.and_then(|()| answered.recv().ok()).ok_or_else(|| {
             Failure::refused("this server has just stopped standing by").with_code(Code::TryAgain)
         })??;
@@ -78,36 +77,36 @@ impl PoolOpener {
     }
 }
 
-impl Standby {
+impl Devices {
     /// Uses the devices that an operator has named since the last call.
     pub(super) fn accept_offers(&mut self) {
-        while let Ok((member, answer)) = self.offers.try_recv() {
+        while let Ok((offered, answer)) = self.offers.try_recv() {
             // The command may have been interrupted.
-            let _ = answer.send(self.accept(member));
+            let _ = answer.send(self.accept(offered));
         }
     }
 
-    fn accept(&mut self, member: OpenDevice) -> Result<(), Failure> {
-        let name = &member.label.name;
+    fn accept(&mut self, offered: OpenDevice) -> Result<(), Failure> {
+        let name = &offered.label.name;
         // A copy of another server's device would give this server a second vote.
         let home = self
             .known_devices()
-            .and_then(|known| lent(&known.get(member.uuid)?.path));
+            .and_then(|known| lent(&known.get(offered.uuid)?.path));
         if home.is_none_or(|home| home.machine != self.name) {
             return Err(
                 Failure::refused(format!("device {name} is not a device of this server"))
                     .advise("run the command on the server that the device belongs to"),
             );
         }
-        match self.members.iter().find(|it| it.uuid == member.uuid) {
-            Some(open) if open.entry.path == member.entry.path => {}
+        match self.open.iter().find(|it| it.uuid == offered.uuid) {
+            Some(open) if open.entry.path == offered.entry.path => {}
             Some(_) => {
                 return Err(Failure::refused(format!("device {name} is open at another path"))
                     .advise("if you have moved it since this daemon started, restart the daemon and repeat the command"));
             }
             None => {
-                self.away.remove(&member.entry.path);
-                self.members.push(member);
+                self.away.remove(&offered.entry.path);
+                self.open.push(offered);
             }
         }
         self.list_devices(self.notice.as_ref())

@@ -1,7 +1,7 @@
 //! A standby remembers the counters of the devices. So it notices at a takeover that all of them went back together,
 //! or that some come from a copy of the pool.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,32 +12,36 @@ use disks::on_reactor::on_reactor;
 use volume_manager::counter::{self, Counters, Follower, Learned};
 use volume_manager::standby::{self, PROMPT};
 
-use crate::standby::{Standby, counters};
+use super::Devices;
+use crate::standby::counters;
 
 /// Between two reads of the counters.
 const READ_EVERY: Duration = Duration::from_secs(2);
 
 /// The highest recorded values that this server has seen.
-pub(crate) struct Remembered {
-    pub(crate) follower: Follower,
-    state: PathBuf,
+pub(super) struct Remembered {
+    follower: Follower,
     read: Option<Instant>,
 }
 
 impl Remembered {
     /// Begins with what this computer saved when it served the pool or stood by.
-    pub(crate) fn new(state: &Path) -> Self {
+    pub(super) fn new(state: &Path) -> Self {
         Self {
             follower: Follower::new(counters::load(state)),
-            state: state.to_owned(),
             read: None,
         }
     }
 }
 
-impl Standby {
+impl Devices {
+    /// The highest counters that this server has seen.
+    pub(in crate::standby) fn counters(&self) -> Counters {
+        self.remembered.follower.counters().clone()
+    }
+
     /// Reads what the devices have recorded, if that is due.
-    pub(crate) fn remember_counters(&mut self) -> Result<(), Failure> {
+    pub(in crate::standby) fn remember_counters(&mut self) -> Result<(), Failure> {
         if self
             .remembered
             .read
@@ -46,15 +50,12 @@ impl Standby {
             return Ok(());
         }
         self.remembered.read = Some(Instant::now());
-        let answering = self
-            .members
-            .iter()
-            .filter(|member| member.disk.abandoned() == 0);
+        let answering = self.open.iter().filter(|open| open.disk.abandoned() == 0);
         let disks: Vec<_> = answering
-            .map(|member| (member.uuid, Arc::clone(&member.disk)))
+            .map(|open| (open.uuid, Arc::clone(&open.disk)))
             .collect();
-        let pool = self.devices.pool;
-        let read = on_reactor(&self.devices.control, move || async move {
+        let pool = self.opener.pool;
+        let read = on_reactor(&self.opener.control, move || async move {
             let reads = disks.iter().map(|(device, disk)| {
                 boxed(async move {
                     let reading = async {
@@ -66,9 +67,7 @@ impl Standby {
             });
             join_all(reads).await
         })?;
-        let Remembered {
-            follower, state, ..
-        } = &mut self.remembered;
+        let follower = &mut self.remembered.follower;
         let learned = follower.observe(read.into_iter().flatten().collect());
         if learned == Learned::History {
             tracing::warn!(
@@ -76,7 +75,7 @@ impl Standby {
             );
         }
         if learned != Learned::Values {
-            counters::save(state, follower.counters().clone(), &mut Counters::new());
+            counters::save(&self.state, self.counters(), &mut Counters::new());
         }
         Ok(())
     }

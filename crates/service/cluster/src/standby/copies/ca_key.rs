@@ -16,14 +16,14 @@ use crate::route::Route;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Runs the exchanges on a thread, one after the other.
-pub(crate) struct KeyCopier {
-    pub(crate) https: Arc<PoolHttps>,
+pub(super) struct KeyCopier {
+    pub(super) https: Arc<PoolHttps>,
     server_key: u64,
     last: Option<(JoinHandle<()>, Instant)>,
 }
 
 impl KeyCopier {
-    pub(crate) fn new(https: &Arc<PoolHttps>, server_key: u64) -> Self {
+    pub(super) fn new(https: &Arc<PoolHttps>, server_key: u64) -> Self {
         Self {
             https: Arc::clone(https),
             server_key,
@@ -33,7 +33,7 @@ impl KeyCopier {
 
     /// Starts an exchange with the server that wrote `notice`, if only one of the two has the key. It does not wait for the
     /// network.
-    pub(crate) fn follow(&mut self, notice: &Notice, links: &Arc<Links>) {
+    pub(super) fn follow(&mut self, notice: &Notice, links: &Arc<Links>) {
         self.https.follow(notice.https.as_ref(), &notice.addresses);
         let is_busy =
             |(it, begun): &(JoinHandle<()>, Instant)| !it.is_finished() || begun.elapsed() < RETRY;

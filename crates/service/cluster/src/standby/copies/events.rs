@@ -16,7 +16,7 @@ use crate::route::Route;
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Runs the exchanges on a thread, one after the other.
-pub(crate) struct EventCopier {
+pub(super) struct EventCopier {
     copies: Arc<Copies>,
     /// It returns the last message of the active server.
     running: Option<JoinHandle<Option<Message>>>,
@@ -24,7 +24,7 @@ pub(crate) struct EventCopier {
 }
 
 impl EventCopier {
-    pub(crate) fn new(copies: Copies) -> Self {
+    pub(super) fn new(copies: Copies) -> Self {
         Self {
             copies: Arc::new(copies),
             running: None,
@@ -33,7 +33,7 @@ impl EventCopier {
     }
 
     /// Starts an exchange with the server that wrote `notice`, if one is due. It does not wait for the network.
-    pub(crate) fn follow(&mut self, notice: &Notice, links: &Arc<Links>) {
+    pub(super) fn follow(&mut self, notice: &Notice, links: &Arc<Links>) {
         if self.running.as_ref().is_some_and(|it| !it.is_finished()) || Instant::now() < self.due {
             return;
         }
@@ -47,7 +47,9 @@ impl EventCopier {
                 .inspect_err(|failure| tracing::debug!(%failure, "the events were not copied"))
                 .ok()
         });
-        self.running = started.ok();
+        self.running = started
+            .inspect_err(|error| tracing::warn!(%error, "no thread can copy the events"))
+            .ok();
     }
 }
 

@@ -1,0 +1,38 @@
+//! The role of this server in its pool, for the whole process.
+//!
+//! [`Role`] decides, and has no I/O. This module keeps the one value that all threads share, and carries out the one action that
+//! cannot wait: the restart of a fenced server. [`standby`](crate::standby) carries out the steps of a takeover, and the daemon
+//! closes the pool for a handover.
+
+mod machine;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+
+use daemon_process::restart;
+use parking_lot::Mutex;
+
+pub use machine::{Action, Due, Input, Role};
+
+static ROLE: Mutex<Role> = Mutex::new(Role::new());
+
+/// Passes an input to this server's role, and returns what the caller must do next.
+pub fn handle(input: Input) -> Option<Action> {
+    ROLE.lock().handle(input, reactor::now())
+}
+
+/// A device has refused this server, because another one has taken it. This returns only if no other server can have the pool.
+pub fn device_lost(device: &dyn Display) {
+    if handle(Input::DeviceLost) == Some(Action::RestartAtOnce) {
+        restart::start_again(&format!(
+            "this server no longer holds {device}: another server has taken it, or the device has lost its reservation"
+        ));
+    }
+}
+
+/// This server may no longer serve the pool. It answers nobody, writes nothing more, and restarts as a standby.
+pub fn fenced(reason: &str) -> ! {
+    handle(Input::Fenced);
+    restart::start_again(reason)
+}

@@ -1,0 +1,190 @@
+//! The decisions about a server's role. The same inputs at the same times always give the same actions.
+
+use std::time::Duration;
+
+use volume_manager::standby::STILL;
+
+/// How long a server that has read no notice yet tries to, before it takes over without one. A torn notice never becomes readable.
+const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a server that would not serve every volume leaves the takeover to one that would.
+const AFTER_BETTER: Duration = Duration::from_secs(5);
+/// How much longer each standby waits than the one before it, if they have to power each other off.
+const AFTER_RIVAL: Duration = Duration::from_secs(60);
+
+/// The role of a server.
+///
+/// | from | input | to | action |
+/// | --- | --- | --- | --- |
+/// | `StandingBy`, `TakingOver` | `Due`, and it must still [wait](Due) | `TakingOver` | |
+/// | `StandingBy`, `TakingOver` | `Due`, and other servers may write | `TakingOver` | `FenceOthers` |
+/// | `StandingBy`, `TakingOver` | `Due`, and no other server can write | `TakingOver` | `Open`, unless a device is late |
+/// | `TakingOver`, after `FenceOthers` | `OthersFenced` | `TakingOver` | `Open`, unless a device is late |
+/// | `TakingOver` | `NotDue` | `StandingBy` | |
+/// | `StandingBy`, `TakingOver` | `Opened` | `Active` | |
+/// | `Active` | `Leave` | `HandingOver` | `Close` |
+/// | any | `DeviceLost`, after `Shared(true)` | `Fenced` | `RestartAtOnce` |
+/// | any | `Fenced` | `Fenced` | `RestartAtOnce` |
+///
+/// Any other input leaves the state as it is. Nothing leads from `HandingOver` or `Fenced` back to `StandingBy`: the process
+/// restarts, and begins with a new role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Role {
+    pub(super) state: State,
+    /// See [`Input::Shared`]. It stays set after a takeover that has failed.
+    is_shared: bool,
+    /// Since when a takeover waits for a late device. This outlasts `TakingOver`, because late devices also interrupt that state.
+    device_wait: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// It does not have the pool open. A single server begins here too.
+    StandingBy,
+    /// No server shows a heartbeat, and this one prepares to open the pool.
+    TakingOver {
+        /// Since when it lets other servers go first.
+        since: Option<Duration>,
+        /// The situation in which it has just asked for [`Action::FenceOthers`].
+        fencing: Option<Due>,
+    },
+    /// It serves the pool.
+    Active,
+    /// It closes the pool in good order, so that the next server need not wait for its lease.
+    HandingOver,
+    /// Another server may have the pool. This one must not answer or write any more.
+    Fenced,
+}
+
+/// What has happened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// The devices show the heartbeat of an active server.
+    ServerSeen,
+    /// The devices do not allow a takeover, or this server was removed from the pool.
+    NotDue,
+    /// The devices allow a takeover.
+    Due(Due),
+    /// [`Action::FenceOthers`] has succeeded.
+    OthersFenced {
+        /// All other servers are off, so this one needs no reservations.
+        alone: bool,
+    },
+    /// This server has opened the pool.
+    Opened,
+    /// Whether other servers can take the devices from this one. That begins with its first write in a takeover, or when the first
+    /// standby joins. It ends when the last standby has left.
+    Shared(bool),
+    /// The daemon is to stop, or to restart.
+    Leave,
+    /// A device has refused this server, because another one has taken it.
+    DeviceLost,
+    /// Another server has fenced or removed this one, or this one has lost the majority.
+    Fenced,
+}
+
+/// What a standby knows when the devices allow a takeover.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Due {
+    /// The other servers have not confirmed that this one still belongs to the pool. It waits until they do, because a pool that
+    /// was recovered without it must not be served a second time.
+    pub may_be_removed: bool,
+    /// No other server can be writing: see [`Takeover::alone`](volume_manager::standby::Takeover::alone).
+    pub alone: bool,
+    /// It has not read the notice yet, which may say that it was removed. It waits for 3 s.
+    pub lacks_notice: bool,
+    /// Another standby was last judged fit to take over, and this one was not. It waits for 5 s.
+    pub has_better_standby: bool,
+    /// How many standbys go before this one. Without reservations, they would otherwise power each other off. It waits for a
+    /// minute for each.
+    pub rivals: u32,
+    /// A device that the takeover counts on owes an answer. It waits for [`STILL`], or the pool would open without that device's
+    /// volumes.
+    pub has_late_device: bool,
+}
+
+/// What the server must do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Keep all other servers from the devices, or continue with that. Report success as [`Input::OthersFenced`].
+    FenceOthers,
+    /// Take the devices, and open the pool. Report success as [`Input::Opened`].
+    Open {
+        /// No other server can be writing, so reservations are not needed.
+        alone: bool,
+    },
+    /// Close the pool.
+    Close,
+    /// Drop all connections and restart, without another answer or write.
+    RestartAtOnce,
+}
+
+impl Role {
+    /// The role of a process that has just started.
+    pub(super) const fn new() -> Self {
+        Self {
+            state: State::StandingBy,
+            is_shared: false,
+            device_wait: None,
+        }
+    }
+
+    /// Changes the state as the table says. `now` never goes back.
+    pub fn handle(&mut self, input: Input, now: Duration) -> Option<Action> {
+        use State::{Active, Fenced, HandingOver, StandingBy, TakingOver};
+        match (self.state, input) {
+            (_, Input::DeviceLost) if !self.is_shared => {}
+            (_, Input::DeviceLost | Input::Fenced) => {
+                // Each further thread that meets a lost device must stop too.
+                (self.state, self.is_shared) = (Fenced, true);
+                return Some(Action::RestartAtOnce);
+            }
+            (Fenced, _) => {}
+            (_, Input::Shared(is_shared)) => self.is_shared = is_shared,
+            (_, Input::ServerSeen) => self.device_wait = None,
+            (StandingBy, Input::Due(due)) => return self.prepare(None, due, now),
+            (TakingOver { since, .. }, Input::Due(due)) => return self.prepare(since, due, now),
+            (TakingOver { since, fencing }, Input::OthersFenced { alone }) => {
+                self.state = TakingOver {
+                    since,
+                    fencing: None,
+                };
+                return self.open(fencing?, alone, now);
+            }
+            (TakingOver { .. }, Input::NotDue) => self.state = StandingBy,
+            (StandingBy | TakingOver { .. }, Input::Opened) => self.state = Active,
+            (Active, Input::Leave) => {
+                self.state = HandingOver;
+                return Some(Action::Close);
+            }
+            (StandingBy | TakingOver { .. } | Active | HandingOver, _) => {}
+        }
+        None
+    }
+
+    /// Each [`Input::Due`] passes all checks again, because what a standby knows can change while it waits.
+    fn prepare(&mut self, mut since: Option<Duration>, due: Due, now: Duration) -> Option<Action> {
+        let mut fencing = None;
+        let action = if due.may_be_removed {
+            None
+        } else if due.alone {
+            self.open(due, true, now)
+        } else {
+            let waited = now.saturating_sub(*since.get_or_insert(now));
+            let must_wait = due.lacks_notice && waited < NOTICE_PATIENCE
+                || due.has_better_standby && waited < AFTER_BETTER
+                || waited < AFTER_RIVAL * due.rivals;
+            fencing = (!must_wait).then_some(due);
+            fencing.map(|_| Action::FenceOthers)
+        };
+        self.state = State::TakingOver { since, fencing };
+        action
+    }
+
+    fn open(&mut self, due: Due, alone: bool, now: Duration) -> Option<Action> {
+        if due.has_late_device && now.saturating_sub(*self.device_wait.get_or_insert(now)) < STILL {
+            return None;
+        }
+        self.device_wait = None;
+        Some(Action::Open { alone })
+    }
+}

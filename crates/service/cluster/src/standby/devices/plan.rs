@@ -1,0 +1,143 @@
+//! The devices with which this server would take over. The proof reports this plan, and the takeover carries it out.
+
+use std::sync::Arc;
+
+use api::failure::Failure;
+use block::BlockDevice;
+use block::join::{boxed, join_all};
+use disks::disk::Disk;
+use disks::on_reactor::on_reactor;
+use host::secret;
+use uuid::Uuid;
+use volume_manager::DeviceSource;
+use volume_manager::standby::PROMPT;
+
+use super::{Devices, OpenDevice};
+use crate::Notice;
+use crate::proof::{Proof, unseen};
+
+impl OpenDevice {
+    /// Whether it owes an answer. A device that is reconnecting does not count: the server that has just left may be restarting.
+    fn is_late(&self) -> bool {
+        self.disk.abandoned() > 0 && !self.disk.is_reconnecting()
+    }
+}
+
+impl Devices {
+    /// Why a takeover cannot count on an open device. The plan consists of all others.
+    fn left_out(&self, open: &OpenDevice) -> Option<String> {
+        let mut listed = self.notice.iter().flat_map(|notice| &notice.devices);
+        let needs_reservation = listed.any(|it| it.uuid == open.uuid && !it.unreserved);
+        let unfit = self.watch.unfit(open.uuid, reactor::now());
+        let read_only = open
+            .is_write_protected
+            .then_some("this server may only read it");
+        open.error()
+            .or(unfit.map(|why| why.to_string()))
+            .or(open.label_check.problem.clone())
+            .or(read_only.map(str::to_owned))
+            .or(open
+                .without_reservations
+                .clone()
+                .filter(|_| needs_reservation))
+    }
+
+    /// Whether the plan has no device at all.
+    pub(in crate::standby) fn is_blind(&self) -> bool {
+        self.open.iter().all(|it| self.left_out(it).is_some())
+    }
+
+    /// Whether all devices are open, and show the active server's heartbeat.
+    pub(in crate::standby) fn is_complete(&self) -> bool {
+        self.away.is_empty() && self.open.iter().all(OpenDevice::has_heartbeat)
+    }
+
+    /// Whether a device of the plan owes an answer.
+    pub(in crate::standby) fn has_late_device(&self) -> bool {
+        let mut late = self.open.iter().filter(|it| it.is_late());
+        late.any(|it| self.left_out(it).is_none())
+    }
+
+    /// See [`Disk::is_foreign_lun`].
+    pub(in crate::standby) fn has_foreign_luns(&self) -> bool {
+        self.open.iter().any(|it| it.disk.is_foreign_lun())
+    }
+
+    /// The devices to open the pool with. Those outside the plan are tried too, unless they are late.
+    pub(in crate::standby) fn sources(&self) -> Vec<DeviceSource<Disk>> {
+        let ready = self.open.iter().filter(|it| !it.is_late());
+        let sources = ready.map(|it| DeviceSource {
+            path: it.entry.path.display().to_string(),
+            device: Arc::clone(&it.disk),
+        });
+        sources.collect()
+    }
+
+    /// Why each device that is not open could not be opened.
+    pub(in crate::standby) fn not_opened(&self) -> Vec<String> {
+        let away = self.away.iter();
+        away.map(|(path, away)| unseen(&path.to_string_lossy(), Some(&away.why)))
+            .collect()
+    }
+
+    /// Asks the targets whether this computer may write. A device that does not answer keeps its last result.
+    pub(in crate::standby) fn check_write_protection(&mut self) -> Result<(), Failure> {
+        let disks = self.open.iter().map(|open| {
+            let is_idle = open.is_answering && open.disk.abandoned() == 0;
+            is_idle.then(|| Arc::clone(&open.disk))
+        });
+        let disks: Vec<_> = disks.collect();
+        let answers = on_reactor(&self.opener.control, move || async move {
+            let asking = disks.into_iter().map(|disk| {
+                boxed(async move {
+                    reactor::timeout(PROMPT, disk?.is_write_protected())
+                        .await
+                        .ok()
+                })
+            });
+            join_all(asking).await
+        })?;
+        for (open, answer) in self.open.iter_mut().zip(answers) {
+            open.is_write_protected = answer.unwrap_or(open.is_write_protected);
+        }
+        Ok(())
+    }
+
+    /// Writes the state of each device of `notice` into `proof`, and adds those outside the plan to `problems`. Returns the plan.
+    pub(in crate::standby) fn prove(
+        &self,
+        notice: &Notice,
+        proof: &mut Proof,
+        problems: &mut Vec<String>,
+    ) -> Vec<Uuid> {
+        let mut devices = Vec::new();
+        for device in &notice.devices {
+            let open = self.open.iter().find(|one| one.uuid == device.uuid);
+            let why = match (open, self.away.get(&device.path)) {
+                (Some(open), _) => self.left_out(open),
+                (None, Some(away)) => Some(away.why.clone()),
+                (None, None) => Some(format!("{} is another device", device.path.display())),
+            };
+            if let Some(why) = why {
+                problems.push(unseen(&device.name, Some(&why)));
+                proof.unusable.insert(device.uuid, why);
+            } else if let Some(open) = open {
+                devices.push(device.uuid);
+                proof
+                    .answering
+                    .extend(open.is_answering.then_some(device.uuid));
+                proof
+                    .still
+                    .extend((!open.has_heartbeat()).then_some(device.uuid));
+                // The open session does not need the file, but the next start does.
+                if let Some(Err(failure)) = open.entry.secret_file.as_deref().map(secret::load) {
+                    let name = &device.name;
+                    proof
+                        .notes
+                        .push(format!("it could not open {name} again: {failure}"));
+                }
+            }
+        }
+        devices
+    }
+}
