@@ -30,6 +30,7 @@ use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
@@ -89,33 +90,20 @@ pub(crate) struct AccessOps {
 }
 
 impl AccessOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        target_name: &str,
-        target: &Arc<Target<Disk>>,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        domains: &Arc<Domains>,
-        tenants: &Arc<Tenants>,
-        credentials: &Arc<Credentials>,
-        certificates: &Arc<Certificates>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            target_name: target_name.to_owned(),
-            target: Arc::clone(target),
-            serving: Arc::clone(serving),
-            service: Arc::clone(service),
-            domains: Arc::clone(domains),
-            tenants: Arc::clone(tenants),
-            credentials: Arc::clone(credentials),
-            certificates: Arc::clone(certificates),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            target_name: context.target_name.clone(),
+            target: Arc::clone(&context.target),
+            serving: Arc::clone(&context.serving),
+            service: Arc::clone(&context.service),
+            domains: Arc::clone(&context.domains),
+            tenants: Arc::clone(&context.tenants),
+            credentials: Arc::clone(&context.credentials),
+            certificates: Arc::clone(&context.certificates),
             restored_name: Default::default(),
             token_warnings: Mutex::new(Repeats::new(crate::certificates::REST)),
         })

@@ -21,6 +21,7 @@ use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 const MAX_CACHE_BYTES: u64 = 64 << 30;
@@ -113,21 +114,14 @@ pub(crate) struct ChecksumOps {
 }
 
 impl ChecksumOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        domains: &Arc<Domains>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            domains: Arc::clone(domains),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            domains: Arc::clone(&context.domains),
         })
     }
 

@@ -18,6 +18,8 @@ use super::domain::DomainOps;
 use super::jobs::JobOps;
 use crate::domains::Domains;
 use crate::locks::ChangeLocks;
+use crate::operations::context::Context;
+use crate::operations::subjects::Subjects;
 use crate::serving::Serving;
 
 /// How often the speed of jobs is measured.
@@ -99,27 +101,17 @@ pub(crate) struct Chores {
 }
 
 impl Chores {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        locks: &Arc<ChangeLocks>,
-        timer: &Timer,
-        serving: &Arc<Serving>,
-        domains: &Arc<Domains>,
-        servers: &Arc<ActiveServer>,
-        jobs: &Arc<JobOps>,
-        fence_domains: &Arc<DomainOps>,
-        devices: &Arc<DeviceOps>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context, subjects: &Subjects) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            locks: Arc::clone(locks),
-            timer: timer.clone(),
-            serving: Arc::clone(serving),
-            domains: Arc::clone(domains),
-            servers: Arc::clone(servers),
-            jobs: Arc::clone(jobs),
-            fence_domains: Arc::clone(fence_domains),
-            devices: Arc::clone(devices),
+            pool: Arc::clone(&context.pool),
+            locks: Arc::clone(&context.locks),
+            timer: context.timer.clone(),
+            serving: Arc::clone(&context.serving),
+            domains: Arc::clone(&context.domains),
+            servers: Arc::clone(&context.servers),
+            jobs: Arc::clone(&subjects.jobs),
+            fence_domains: Arc::clone(&subjects.fence_domains),
+            devices: Arc::clone(&subjects.devices),
         })
     }
 

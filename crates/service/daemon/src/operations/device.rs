@@ -47,6 +47,7 @@ use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
@@ -165,19 +166,7 @@ pub(crate) struct DeviceOps {
 
 impl DeviceOps {
     pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        state: &Path,
-        target_name: &str,
-        is_named: bool,
-        serving: &Arc<Serving>,
-        domains: &Arc<Domains>,
-        tenants: &Arc<Tenants>,
-        opener: &Arc<Opener>,
-        links: &Arc<Links>,
-        servers: &Arc<ActiveServer>,
+        context: &Context,
         checksums: &Arc<ChecksumOps>,
         access: &Arc<AccessOps>,
         volumes: &Arc<VolumeOps>,
@@ -186,19 +175,19 @@ impl DeviceOps {
         list: Mutex<DeviceList>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            state: state.to_owned(),
-            target_name: target_name.to_owned(),
-            is_named,
-            serving: Arc::clone(serving),
-            domains: Arc::clone(domains),
-            tenants: Arc::clone(tenants),
-            opener: Arc::clone(opener),
-            links: Arc::clone(links),
-            servers: Arc::clone(servers),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            state: context.state.clone(),
+            target_name: context.target_name.clone(),
+            is_named: context.is_named,
+            serving: Arc::clone(&context.serving),
+            domains: Arc::clone(&context.domains),
+            tenants: Arc::clone(&context.tenants),
+            opener: Arc::clone(&context.opener),
+            links: Arc::clone(&context.links),
+            servers: Arc::clone(&context.servers),
             checksums: Arc::clone(checksums),
             access: Arc::clone(access),
             volumes: Arc::clone(volumes),

@@ -15,7 +15,6 @@ use daemon_process::timer::{Next, Task, Timer};
 use disks::disk::Disk;
 use disks::facts::DiskFacts;
 use jiff::Timestamp;
-use links::Links;
 use monitoring::disk_health::{DOCUMENT, DOCUMENT_NAME, DeviceLog, Evacuation, Records, symptoms};
 use uuid::Uuid;
 use volume_manager::config::DeviceRole;
@@ -29,6 +28,7 @@ use crate::audit::Audit;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 /// How often the counters are read.
@@ -86,22 +86,15 @@ pub(crate) struct DiskHealthOps {
 }
 
 impl DiskHealthOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        links: &Arc<Links>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
             begun: Instant::now(),
-            inquiries: Inquiries::new(Arc::clone(links)),
+            inquiries: Inquiries::new(Arc::clone(&context.links)),
             state: Mutex::default(),
             counting: Mutex::default(),
             storing: Mutex::default(),

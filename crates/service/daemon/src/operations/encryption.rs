@@ -26,6 +26,7 @@ use super::lock;
 use crate::audit::Audit;
 use crate::explain::explain;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 const GUIDE: &str = "see docs/operators/encryption.md";
@@ -48,21 +49,14 @@ pub(crate) struct EncryptionOps {
 }
 
 impl EncryptionOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        state: &Path,
-        links: &Arc<Links>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            state: state.to_owned(),
-            links: Arc::clone(links),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            state: context.state.clone(),
+            links: Arc::clone(&context.links),
             locked: Mutex::default(),
         })
     }

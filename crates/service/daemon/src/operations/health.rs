@@ -54,6 +54,8 @@ use super::volume::VolumeOps;
 use super::{Operations, lock};
 use crate::audit::Audit;
 use crate::certificates::Certificates;
+use crate::operations::context::Context;
+use crate::operations::subjects::Subjects;
 use crate::threads::Threads;
 
 /// How often health is judged for the alerts.
@@ -146,60 +148,34 @@ pub(crate) struct HealthOps {
 }
 
 impl HealthOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        state: &Path,
-        target: &Arc<Target<Disk>>,
-        service: &Arc<Service<Disk>>,
-        tenants: &Arc<Tenants>,
-        alerts: &Arc<Alerts>,
-        credentials: &Arc<Credentials>,
-        certificates: &Arc<Certificates>,
-        history: &Arc<History>,
-        servers: &Arc<ActiveServer>,
-        jobs: &Arc<JobOps>,
-        access: &Arc<AccessOps>,
-        volumes: &Arc<VolumeOps>,
-        verification: &Arc<VerifyOps>,
-        fence_domains: &Arc<DomainOps>,
-        replicas: &Arc<ReplicaOps>,
-        schedules: &Arc<ScheduleOps>,
-        disk_health: &Arc<DiskHealthOps>,
-        encryption: &Arc<EncryptionOps>,
-        devices: &Arc<DeviceOps>,
-        space: &Arc<SpaceOps>,
-        whole_pool: &Arc<PoolOps>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context, subjects: &Subjects) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            state: state.to_owned(),
-            target: Arc::clone(target),
-            service: Arc::clone(service),
-            tenants: Arc::clone(tenants),
-            alerts: Arc::clone(alerts),
-            credentials: Arc::clone(credentials),
-            certificates: Arc::clone(certificates),
-            history: Arc::clone(history),
-            servers: Arc::clone(servers),
-            jobs: Arc::clone(jobs),
-            access: Arc::clone(access),
-            volumes: Arc::clone(volumes),
-            verification: Arc::clone(verification),
-            fence_domains: Arc::clone(fence_domains),
-            replicas: Arc::clone(replicas),
-            schedules: Arc::clone(schedules),
-            disk_health: Arc::clone(disk_health),
-            encryption: Arc::clone(encryption),
-            devices: Arc::clone(devices),
-            space: Arc::clone(space),
-            whole_pool: Arc::clone(whole_pool),
-            watch: Watch::new(state),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            state: context.state.clone(),
+            target: Arc::clone(&context.target),
+            service: Arc::clone(&context.service),
+            tenants: Arc::clone(&context.tenants),
+            alerts: Arc::clone(&context.alerts),
+            credentials: Arc::clone(&context.credentials),
+            certificates: Arc::clone(&context.certificates),
+            history: Arc::clone(&context.history),
+            servers: Arc::clone(&context.servers),
+            jobs: Arc::clone(&subjects.jobs),
+            access: Arc::clone(&subjects.access),
+            volumes: Arc::clone(&subjects.volumes),
+            verification: Arc::clone(&subjects.verification),
+            fence_domains: Arc::clone(&subjects.fence_domains),
+            replicas: Arc::clone(&subjects.replicas),
+            schedules: Arc::clone(&subjects.schedules),
+            disk_health: Arc::clone(&subjects.disk_health),
+            encryption: Arc::clone(&subjects.encryption),
+            devices: Arc::clone(&subjects.devices),
+            space: Arc::clone(&subjects.space),
+            whole_pool: Arc::clone(&subjects.whole_pool),
+            watch: Watch::new(&context.state),
             watched: Default::default(),
         })
     }

@@ -26,6 +26,7 @@ use super::{Operations, lock};
 use crate::audit::Audit;
 use crate::explain::explain;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 /// The shortest and the longest time between two looks at a job that a client waits for.
@@ -75,18 +76,12 @@ pub(crate) struct JobOps {
 }
 
 impl JobOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        audit: &Arc<Audit>,
-        endings: &Arc<Endings>,
-        verification: &Arc<VerifyOps>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context, verification: &Arc<VerifyOps>) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            audit: Arc::clone(audit),
-            endings: Arc::clone(endings),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            audit: Arc::clone(&context.audit),
+            endings: Arc::clone(&context.endings),
             rates: Default::default(),
             combined: Default::default(),
             verification: Arc::clone(verification),

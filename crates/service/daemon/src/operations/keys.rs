@@ -18,6 +18,7 @@ use super::Operations;
 use crate::audit::{Audit, isid_text, key_text};
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
@@ -36,21 +37,14 @@ pub(crate) struct KeyOps {
 }
 
 impl KeyOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        target: &Arc<Target<Disk>>,
-        serving: &Arc<Serving>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            target: Arc::clone(target),
-            serving: Arc::clone(serving),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            target: Arc::clone(&context.target),
+            serving: Arc::clone(&context.serving),
         })
     }
 

@@ -3,13 +3,12 @@
 //! Each subject is a part, such as [`VolumeOps`], with a module of its own. A part's fields are private to that module. They
 //! are its own state, and what [`wiring`] has given it. The parts form no cycle, and none of them can reach [`Operations`].
 
-#![allow(clippy::too_many_arguments)] // A part's constructor has one argument for each thing that the part uses.
-
 mod access;
 mod backup;
 mod checksums;
 mod chores;
 mod clients;
+mod context;
 mod device;
 mod disk_health;
 mod dispatch;
@@ -30,6 +29,7 @@ mod servers;
 mod snapshot;
 mod space;
 mod status;
+mod subjects;
 mod tenant;
 mod verify;
 mod volume;

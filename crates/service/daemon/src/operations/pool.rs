@@ -34,6 +34,7 @@ use crate::audit::Audit;
 use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
+use crate::operations::context::Context;
 use crate::serving::{Held, Serving};
 use crate::threads::Threads;
 use crate::{lookup, tiebreaker};
@@ -79,21 +80,7 @@ pub(crate) struct PoolOps {
 
 impl PoolOps {
     pub(super) fn new(
-        pool: &Arc<volume_manager::Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        state: &Path,
-        target_name: &str,
-        is_named: bool,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        domains: &Arc<Domains>,
-        tenants: &Arc<Tenants>,
-        opener: &Arc<Opener>,
-        links: &Arc<Links>,
-        servers: &Arc<ActiveServer>,
+        context: &Context,
         checksums: &Arc<ChecksumOps>,
         volumes: &Arc<VolumeOps>,
         encryption: &Arc<EncryptionOps>,
@@ -101,21 +88,21 @@ impl PoolOps {
         space: &Arc<SpaceOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            state: state.to_owned(),
-            target_name: target_name.to_owned(),
-            is_named,
-            serving: Arc::clone(serving),
-            service: Arc::clone(service),
-            domains: Arc::clone(domains),
-            tenants: Arc::clone(tenants),
-            opener: Arc::clone(opener),
-            links: Arc::clone(links),
-            servers: Arc::clone(servers),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            state: context.state.clone(),
+            target_name: context.target_name.clone(),
+            is_named: context.is_named,
+            serving: Arc::clone(&context.serving),
+            service: Arc::clone(&context.service),
+            domains: Arc::clone(&context.domains),
+            tenants: Arc::clone(&context.tenants),
+            opener: Arc::clone(&context.opener),
+            links: Arc::clone(&context.links),
+            servers: Arc::clone(&context.servers),
             checksums: Arc::clone(checksums),
             volumes: Arc::clone(volumes),
             encryption: Arc::clone(encryption),

@@ -11,6 +11,7 @@ use volume_manager::config::DocumentKind;
 use super::{Operations, lock};
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 /// The kind of these documents.
@@ -31,15 +32,11 @@ pub(crate) struct QuorumOps {
 }
 
 impl QuorumOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
             turn: Default::default(),
         })
     }

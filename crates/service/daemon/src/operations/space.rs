@@ -20,6 +20,7 @@ use super::{Operations, lock};
 use crate::audit::Audit;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 /// How often the space is looked at while the pool has thin volumes.
@@ -85,21 +86,14 @@ pub(crate) struct SpaceOps {
 }
 
 impl SpaceOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        target: &Arc<Target<Disk>>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            target: Arc::clone(target),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            target: Arc::clone(&context.target),
             watch: Mutex::default(),
             unusable_slabs: Mutex::default(),
             started: Instant::now(),

@@ -1,6 +1,6 @@
 //! `ringfence status`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use api::failure::Failure;
@@ -15,6 +15,8 @@ use super::domain::DomainOps;
 use super::health::HealthOps;
 use super::volume::VolumeOps;
 use crate::certificates::Certificates;
+use crate::operations::context::Context;
+use crate::operations::subjects::Subjects;
 
 api::handles! { Operations (self, operator, sink):
     Support {} => Err(crate::support::not_passed_on()),
@@ -44,26 +46,20 @@ pub(crate) struct StatusOps {
 
 impl StatusOps {
     pub(super) fn new(
-        state: &Path,
-        target_name: &str,
-        service: &Arc<Service<Disk>>,
-        certificates: &Arc<Certificates>,
-        servers: &Arc<ActiveServer>,
-        access: &Arc<AccessOps>,
-        volumes: &Arc<VolumeOps>,
-        fence_domains: &Arc<DomainOps>,
+        context: &Context,
+        subjects: &Subjects,
         health: &Arc<HealthOps>,
         data: &reactor::Runtime,
     ) -> Arc<Self> {
         Arc::new(Self {
-            state: state.to_owned(),
-            target_name: target_name.to_owned(),
-            service: Arc::clone(service),
-            certificates: Arc::clone(certificates),
-            servers: Arc::clone(servers),
-            access: Arc::clone(access),
-            volumes: Arc::clone(volumes),
-            fence_domains: Arc::clone(fence_domains),
+            state: context.state.clone(),
+            target_name: context.target_name.clone(),
+            service: Arc::clone(&context.service),
+            certificates: Arc::clone(&context.certificates),
+            servers: Arc::clone(&context.servers),
+            access: Arc::clone(&subjects.access),
+            volumes: Arc::clone(&subjects.volumes),
+            fence_domains: Arc::clone(&subjects.fence_domains),
             health: Arc::clone(health),
             io: match data.handles()[0].backend() {
                 reactor::BackendKind::IoUring => "io_uring".to_owned(),

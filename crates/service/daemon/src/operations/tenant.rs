@@ -20,6 +20,7 @@ use crate::audit::Audit;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
@@ -61,28 +62,21 @@ pub(crate) struct TenantOps {
 
 impl TenantOps {
     pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        tenants: &Arc<Tenants>,
-        endings: &Arc<Endings>,
+        context: &Context,
         access: &Arc<AccessOps>,
         volumes: &Arc<VolumeOps>,
         replicas: &Arc<ReplicaOps>,
         schedules: &Arc<ScheduleOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            serving: Arc::clone(serving),
-            service: Arc::clone(service),
-            tenants: Arc::clone(tenants),
-            endings: Arc::clone(endings),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            serving: Arc::clone(&context.serving),
+            service: Arc::clone(&context.service),
+            tenants: Arc::clone(&context.tenants),
+            endings: Arc::clone(&context.endings),
             access: Arc::clone(access),
             volumes: Arc::clone(volumes),
             replicas: Arc::clone(replicas),

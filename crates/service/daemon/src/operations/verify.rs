@@ -4,7 +4,6 @@ pub(super) mod pool_schedule;
 mod schedule;
 mod whole_pool;
 
-use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
@@ -31,6 +30,7 @@ use crate::audit::Audit;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 /// How many differences of each volume are listed when all volumes are verified.
@@ -88,23 +88,15 @@ pub(crate) struct VerifyOps {
 }
 
 impl VerifyOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        state: &Path,
-        checksums: &Arc<ChecksumOps>,
-    ) -> Arc<Self> {
+    pub(super) fn new(context: &Context, checksums: &Arc<ChecksumOps>) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
             checksums: Arc::clone(checksums),
-            differences: Differences::load(state).into(),
+            differences: Differences::load(&context.state).into(),
             verifier: Default::default(),
             pool_schedule: Default::default(),
             whole_pool: Default::default(),

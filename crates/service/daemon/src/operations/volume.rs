@@ -44,6 +44,7 @@ use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
@@ -185,34 +186,24 @@ pub(crate) struct VolumeOps {
 
 impl VolumeOps {
     pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        target: &Arc<Target<Disk>>,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        domains: &Arc<Domains>,
-        tenants: &Arc<Tenants>,
-        endings: &Arc<Endings>,
-        servers: &Arc<ActiveServer>,
+        context: &Context,
         checksums: &Arc<ChecksumOps>,
         jobs: &Arc<JobOps>,
         access: &Arc<AccessOps>,
         reservations: &Arc<KeyOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            target: Arc::clone(target),
-            serving: Arc::clone(serving),
-            service: Arc::clone(service),
-            domains: Arc::clone(domains),
-            tenants: Arc::clone(tenants),
-            endings: Arc::clone(endings),
-            servers: Arc::clone(servers),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            target: Arc::clone(&context.target),
+            serving: Arc::clone(&context.serving),
+            service: Arc::clone(&context.service),
+            domains: Arc::clone(&context.domains),
+            tenants: Arc::clone(&context.tenants),
+            endings: Arc::clone(&context.endings),
+            servers: Arc::clone(&context.servers),
             checksums: Arc::clone(checksums),
             jobs: Arc::clone(jobs),
             access: Arc::clone(access),

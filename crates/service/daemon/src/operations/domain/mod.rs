@@ -29,6 +29,7 @@ use super::volume::VolumeOps;
 use crate::audit::Audit;
 use crate::domains::{Domains, Running, policy};
 use crate::locks::ChangeLocks;
+use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
@@ -56,26 +57,19 @@ pub(crate) struct DomainOps {
 
 impl DomainOps {
     pub(in crate::operations) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        target: &Arc<Target<Disk>>,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        domains: &Arc<Domains>,
+        context: &Context,
         access: &Arc<AccessOps>,
         volumes: &Arc<VolumeOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            target: Arc::clone(target),
-            serving: Arc::clone(serving),
-            service: Arc::clone(service),
-            domains: Arc::clone(domains),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            target: Arc::clone(&context.target),
+            serving: Arc::clone(&context.serving),
+            service: Arc::clone(&context.service),
+            domains: Arc::clone(&context.domains),
             access: Arc::clone(access),
             volumes: Arc::clone(volumes),
             turn: Default::default(),

@@ -18,6 +18,7 @@ use volume_manager::{Feature, Pool};
 
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 const KIND: DocumentKind<Directory> = DocumentKind::new("sites");
@@ -58,19 +59,13 @@ pub(super) fn no_site(name: &str) -> Failure {
 }
 
 impl SiteOps {
-    pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        timer: &Timer,
-        servers: &Arc<ActiveServer>,
-    ) -> Self {
+    pub(super) fn new(context: &Context) -> Self {
         Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            timer: timer.clone(),
-            servers: Arc::clone(servers),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            timer: context.timer.clone(),
+            servers: Arc::clone(&context.servers),
             editing: Mutex::new(()),
             known: Mutex::new(None),
             port: Mutex::new(None),

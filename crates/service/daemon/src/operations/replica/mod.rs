@@ -18,12 +18,9 @@ use std::sync::Arc;
 use api::events::Event;
 use api::events::replica::ReplicaEvent;
 use api::failure::{Code, Failure};
-use cluster::active::ActiveServer;
-use credentials::Credentials;
 use daemon_process::timer::{Task, Timer};
 use disks::disk::Disk;
 use logical_unit::Target;
-use portals::Service;
 use replication::{Group, ReplicaError};
 use volume_manager::Pool;
 
@@ -38,7 +35,7 @@ use crate::audit::Audit;
 use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
-use crate::serving::Serving;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 type Replicator = replication::Replicator<Disk, DaemonServices>;
@@ -81,47 +78,26 @@ fn failure(error: ReplicaError) -> Failure {
 
 impl ReplicaOps {
     pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        target: &Arc<Target<Disk>>,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        domains: &Arc<Domains>,
-        credentials: &Arc<Credentials>,
-        servers: &Arc<ActiveServer>,
+        context: &Context,
         volumes: &Arc<VolumeOps>,
         snapshots: &Arc<SnapshotOps>,
         fence_domains: &Arc<DomainOps>,
     ) -> Arc<Self> {
-        let services = DaemonServices::new(
-            pool,
-            audit,
-            timer,
-            serving,
-            service,
-            domains,
-            credentials,
-            servers,
-            volumes,
-            fence_domains,
-        );
+        let services = DaemonServices::new(context, volumes, fence_domains);
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            target: Arc::clone(target),
-            domains: Arc::clone(domains),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            target: Arc::clone(&context.target),
+            domains: Arc::clone(&context.domains),
             volumes: Arc::clone(volumes),
             snapshots: Arc::clone(snapshots),
             fence_domains: Arc::clone(fence_domains),
-            sites: SiteOps::new(pool, threads, locks, timer, servers),
+            sites: SiteOps::new(context),
             replicator: Arc::new(Replicator::new(
-                Arc::clone(pool),
+                Arc::clone(&context.pool),
                 reactor::clock(),
                 services,
             )),

@@ -21,6 +21,7 @@ use volume_manager::{Access, CreateVolume, Pool, Writes};
 
 use crate::audit::Audit;
 use crate::domains::Domains;
+use crate::operations::context::Context;
 use crate::operations::domain::DomainOps;
 use crate::operations::volume::VolumeOps;
 use crate::serving::Serving;
@@ -41,26 +42,19 @@ pub(super) struct DaemonServices {
 
 impl DaemonServices {
     pub(super) fn new(
-        pool: &Arc<Pool<Disk>>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        serving: &Arc<Serving>,
-        service: &Arc<Service<Disk>>,
-        domains: &Arc<Domains>,
-        credentials: &Arc<Credentials>,
-        servers: &Arc<ActiveServer>,
+        context: &Context,
         volumes: &Arc<VolumeOps>,
         fence_domains: &Arc<DomainOps>,
     ) -> Self {
         Self {
-            pool: Arc::clone(pool),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            serving: Arc::clone(serving),
-            service: Arc::clone(service),
-            domains: Arc::clone(domains),
-            credentials: Arc::clone(credentials),
-            servers: Arc::clone(servers),
+            pool: Arc::clone(&context.pool),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            serving: Arc::clone(&context.serving),
+            service: Arc::clone(&context.service),
+            domains: Arc::clone(&context.domains),
+            credentials: Arc::clone(&context.credentials),
+            servers: Arc::clone(&context.servers),
             volumes: Arc::clone(volumes),
             fence_domains: Arc::clone(fence_domains),
         }

@@ -30,6 +30,7 @@ use crate::domains::Domains;
 use crate::explain::explain;
 use crate::locks::ChangeLocks;
 use crate::lookup;
+use crate::operations::context::Context;
 use crate::threads::Threads;
 
 const MAX_SCHEDULES: usize = 256;
@@ -127,24 +128,18 @@ pub(crate) struct ScheduleOps {
 
 impl ScheduleOps {
     pub(in crate::operations) fn new(
-        pool: &Arc<Pool<Disk>>,
-        threads: &Threads,
-        locks: &Arc<ChangeLocks>,
-        audit: &Arc<Audit>,
-        timer: &Timer,
-        domains: &Arc<Domains>,
-        tenants: &Arc<Tenants>,
+        context: &Context,
         snapshots: &Arc<SnapshotOps>,
         replicas: &Arc<ReplicaOps>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Arc::clone(pool),
-            threads: threads.clone(),
-            locks: Arc::clone(locks),
-            audit: Arc::clone(audit),
-            timer: timer.clone(),
-            domains: Arc::clone(domains),
-            tenants: Arc::clone(tenants),
+            pool: Arc::clone(&context.pool),
+            threads: context.threads.clone(),
+            locks: Arc::clone(&context.locks),
+            audit: Arc::clone(&context.audit),
+            timer: context.timer.clone(),
+            domains: Arc::clone(&context.domains),
+            tenants: Arc::clone(&context.tenants),
             snapshots: Arc::clone(snapshots),
             replicas: Arc::clone(replicas),
             scheduler: Default::default(),
