@@ -90,9 +90,11 @@ pub fn run(context: &Context, command: AddressCommand) -> Result<(), Failure> {
             force: args.force,
         })?,
         AddressCommand::List => context.ask(commands::PoolAddressList {})?,
-        AddressCommand::Remove(args) => context.ask(commands::PoolAddressRemove {
-            address: args.address,
-        })?,
+        AddressCommand::Remove(RemoveArgs { address }) => {
+            let removed = context.ask(commands::PoolAddressRemove { address })?;
+            let text = |_: &_| format!("{address} is no longer an address of the pool");
+            return context.output.show(&removed, text);
+        }
     };
     if wants_nvme && addresses.iter().any(|address| address.nvme.is_none()) {
         return Err(Failure::refused(
