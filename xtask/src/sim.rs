@@ -60,6 +60,7 @@ const SEEDED: &[&str] = &[
     "--locked",
     "--profile=simulation",
     "-p=volume_manager",
+    "-p=upkeep",
     "-p=reservation",
 ];
 
@@ -71,7 +72,7 @@ const UNIT_TEST: &[&str] = &[
     "-q",
     "--locked",
     "--profile=simulation",
-    "-p=volume_manager",
+    "-p=upkeep",
     "--lib",
     "--",
     "--ignored",

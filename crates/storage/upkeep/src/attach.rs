@@ -11,7 +11,7 @@ use volume::regions::Regions;
 use volume_manager::Pool;
 use volume_manager::pool::keeper::{self, DeviceView, position, region_count};
 
-use super::copier;
+use crate::copier;
 
 /// Whether every device of a plex answers and has no abandoned operations.
 pub(super) fn is_ready<D: BlockDevice>(

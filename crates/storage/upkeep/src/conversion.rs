@@ -31,7 +31,7 @@ use volume_manager::pool::moves::{self, RETRY, check_not_sanitizing};
 use volume_manager::pool::{block_checksums, thin};
 use volume_manager::{Pool, PoolError};
 
-use super::chunks::{self, reason_of};
+use crate::chunks::{self, reason_of};
 use copier::{Copier, IN_FLIGHT_BYTES, Incarnations, Target};
 
 /// The unit in which zeroes are looked for when a volume becomes thick.

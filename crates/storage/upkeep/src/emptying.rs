@@ -21,7 +21,7 @@ use volume_manager::pool::moves::{self, RETRY};
 use volume_manager::pool::thin::{self, is_open, used_slots};
 use volume_manager::{Pool, PoolError};
 
-use super::chunks::{self, Chunks, step_bytes};
+use crate::chunks::{self, Chunks, step_bytes};
 
 /// The interval between two looks at the slabs. A slab is emptied if two in a row find it sparse.
 const LOOK_EVERY: Duration = Duration::from_secs(15);

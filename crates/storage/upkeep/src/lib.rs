@@ -25,15 +25,14 @@
 //!
 //! # Tests
 //!
-//! The tests of a pool with its keeper are in `volume_manager/src/pool/keeper/tests`, because they set up faults through private
-//! parts of the pool. They compile this source as a module, so its paths begin with `super` and never with `crate`.
+//! The tests run a pool with its keeper on simulated disks. They set up faults through `volume_manager::pool::testing`.
 #![forbid(unsafe_code)]
 
 mod attach;
 mod checksums;
 mod chunks;
 mod conversion;
-pub(crate) mod copier;
+mod copier;
 mod emptying;
 mod filler;
 mod keys;
@@ -47,6 +46,8 @@ mod scan;
 mod slabs;
 mod stores;
 mod task;
+#[cfg(test)]
+mod tests;
 mod troubled_devices;
 
 use std::time::Duration;
@@ -56,6 +57,9 @@ use futures_lite::future::or;
 use job_engine::Tasks;
 use volume_manager::Pool;
 use volume_manager::pool::keeper::TICK;
+
+#[cfg(test)]
+use repeatable_clock as _;
 
 use scan::Memory;
 use task::Key;

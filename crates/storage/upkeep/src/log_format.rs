@@ -14,7 +14,7 @@ use volume_manager::pool::keeper::Backoff;
 use volume_manager::pool::region_logs::{self, overflow};
 use volume_manager::{Pool, PoolError};
 
-use super::task::Key;
+use crate::task::Key;
 
 /// By volume: when a change that has failed is tried again.
 #[derive(Default)]

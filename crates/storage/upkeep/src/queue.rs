@@ -14,7 +14,7 @@ use volume_manager::pool::jobs::{self, JobError, is_busy, is_needless, stranded_
 use volume_manager::pool::keeper::{Backoff, DeviceView};
 use volume_manager::{Pool, PoolError};
 
-use super::task::Key;
+use crate::task::Key;
 
 /// The failed attempts to start the queued jobs of a volume.
 #[derive(Default)]

@@ -25,7 +25,7 @@ use volume_manager::pool::moves::{self, Relocation, family_of, has_reached};
 use volume_manager::pool::{MoveError, thin};
 use volume_manager::{Pool, PoolError};
 
-use super::chunks::{self, Chunks, reason_of, step_bytes};
+use crate::chunks::{self, Chunks, reason_of, step_bytes};
 
 /// How often the job looks whether other work has ended.
 const POLL: Duration = Duration::from_millis(100);

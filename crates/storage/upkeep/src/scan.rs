@@ -16,13 +16,13 @@ use volume_manager::pool::integrity::{self, Due};
 use volume_manager::pool::keeper::{self, DeviceView, Timer};
 use volume_manager::pool::{config_copies, devices, maps, moves, region_logs, repair, thin};
 
-use super::copier::{self, SettlingTurns, Work};
-use super::emptying::{self, SparseSlabs};
-use super::keys::{self, RepairTurns};
-use super::log_format::{self, FormatDelays};
-use super::queue::{self, QueueAttempts};
-use super::task::Key;
-use super::{attach, checksums, conversion, metadata, relocation, slabs, stores, troubled_devices};
+use crate::copier::{self, SettlingTurns, Work};
+use crate::emptying::{self, SparseSlabs};
+use crate::keys::{self, RepairTurns};
+use crate::log_format::{self, FormatDelays};
+use crate::queue::{self, QueueAttempts};
+use crate::task::Key;
+use crate::{attach, checksums, conversion, metadata, relocation, slabs, stores, troubled_devices};
 
 /// How long a deleted volume stays in [`Memory`] at most.
 const FORGET_EVERY: Duration = Duration::from_secs(60);

@@ -19,8 +19,8 @@ use volume_manager::pool::transfers::{self, TransferState};
 use volume_manager::pool::{block_checksums, maps, snapshots};
 use volume_manager::{Pool, PoolError};
 
-use super::task::Key;
-use super::{filler, rollback, saver};
+use crate::task::Key;
+use crate::{filler, rollback, saver};
 
 /// Starts the tasks that the stores of a volume need. `volume` may be one of them. Returns true if they need nothing until
 /// it or they change.

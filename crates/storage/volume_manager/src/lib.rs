@@ -18,13 +18,6 @@ mod format_doc;
 pub mod pool;
 pub mod standby;
 
-// The tests run a pool with its keeper, and reach into the pool. A dependency on `upkeep` would bring a second `Pool` type.
-#[cfg(test)]
-extern crate self as volume_manager;
-#[cfg(test)]
-#[path = "../../upkeep/src/lib.rs"]
-mod upkeep;
-
 #[cfg(test)]
 use repeatable_clock as _;
 

@@ -18,15 +18,15 @@ use super::{Pool, PoolError};
 use claims::Record;
 use ledger::{Difference, Ledger, Violation};
 
-#[cfg(test)]
+#[cfg(feature = "simulation")]
 thread_local! {
     /// Lets a test see what a release does.
-    pub(super) static ACTS_AS_RELEASE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    pub static ACTS_AS_RELEASE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 fn report(problem: &str) {
     tracing::error!(problem, "a bug has made records that contradict each other");
-    #[cfg(test)]
+    #[cfg(feature = "simulation")]
     if ACTS_AS_RELEASE.get() {
         return;
     }

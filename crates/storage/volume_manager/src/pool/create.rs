@@ -66,9 +66,10 @@ pub(super) fn check_request(request: &CreateVolume) -> Result<(), PoolError> {
 
 /// What a new volume is for.
 #[derive(Clone)]
-pub(super) enum Purpose {
+pub enum Purpose {
     /// It is empty.
     Plain,
+    /// It is a hidden store of another volume.
     Store(StoreRecord),
     /// A clone or a view. Its data is not zeroed, because none of it is read before it is filled.
     Reader(Reader, OriginRecord),

@@ -78,6 +78,8 @@ mod space;
 pub mod stores;
 mod table;
 pub mod tenants;
+#[cfg(feature = "simulation")]
+pub mod testing;
 pub mod thin;
 mod totals;
 pub mod transfers;

@@ -153,7 +153,7 @@ impl RunningTotals {
     }
 
     /// How many records have been visited.
-    #[cfg(test)]
+    #[cfg(feature = "simulation")]
     pub(super) fn visits(&self) -> u64 {
         self.0.lock().visits
     }

@@ -156,3 +156,14 @@ pub(super) fn of_new<D: BlockDevice>(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bug_is_no_reason_to_leave_the_checksums_out() {
+        let problem = "a bug".into();
+        assert!(reason_to_skip(PoolError::Inconsistent { problem }).is_err());
+    }
+}

@@ -41,7 +41,7 @@ pub use at_rest::{checksums_at_rest, convert, is_conversion_due};
 pub(super) use findings::end_verification;
 pub use findings::{are_findings_due, attend_to_findings, note_compared, note_lost, take_findings};
 pub(super) use locate::{locate, without_foreign};
-#[cfg(test)]
+#[cfg(feature = "simulation")]
 pub(super) use rescue::filled_in;
 pub use rescue::{Dropping, Rescued, is_job_held, note_copying, rescue};
 pub(super) use rescue::{

@@ -17,7 +17,7 @@ use crate::pool::Pool;
 use crate::pool::volumes::LUNS;
 
 /// The timer marks each LUN once in this time.
-pub(super) const ROUND: Duration = Duration::from_secs(300);
+pub(in crate::pool) const ROUND: Duration = Duration::from_secs(300);
 
 /// The volumes that do not rest.
 #[derive(Default)]

@@ -260,7 +260,7 @@ pub(in crate::pool) fn decisions<D: BlockDevice>(
 }
 
 /// Commits the detach of plexes, and retries until it succeeds. Writes are refused while the commit keeps failing.
-pub(super) async fn commit_detach<D: BlockDevice>(
+pub(in crate::pool) async fn commit_detach<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &PlexesChange<'_, D>,
     going: &[Uuid],

@@ -54,6 +54,9 @@ use super::space::Reserved;
 use pending_free::Returns;
 use state::{MetadataRound, State};
 
+#[cfg(feature = "simulation")]
+pub(super) use {awake::ROUND, detach::commit_detach, shared_commit::GATHER};
+
 pub(super) use decide::Decision;
 pub(super) use detach::{decisions, note_config_committed, out_of_use};
 pub use detach::{
@@ -293,6 +296,11 @@ impl<D: BlockDevice> Keeper<D> {
         self.wake.notify(usize::MAX);
     }
 
+    #[cfg(feature = "simulation")]
+    pub(super) fn act_as_closing(&self) {
+        self.state.set_closing(true);
+    }
+
     /// Whether `upkeep::keep` runs.
     pub(super) fn is_running(&self) -> bool {
         self.running.load(Ordering::SeqCst)
@@ -514,6 +522,3 @@ impl<D: BlockDevice> Keeper<D> {
         self.device(device).removal.failed(now);
     }
 }
-
-#[cfg(test)]
-mod tests;

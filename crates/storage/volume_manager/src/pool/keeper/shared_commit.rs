@@ -21,7 +21,7 @@ use crate::pool::change::VolumeChange;
 use crate::pool::{Pool, PoolError};
 
 /// How long an announced change is waited for. Guests' writes may be waiting for the changes that are ready.
-pub(super) const GATHER: Duration = Duration::from_millis(100);
+pub(in crate::pool) const GATHER: Duration = Duration::from_millis(100);
 /// The most volumes in one commit. That is about 8 MiB for each copy of the configuration, and a fence may have to wait for it.
 const MOST_VOLUMES: usize = 2048;
 /// A commit of this many volumes is not too large for any disk.

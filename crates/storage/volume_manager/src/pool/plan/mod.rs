@@ -329,6 +329,3 @@ fn mismatch(request: &CreateVolume, recorded: &VolumePlan) -> Option<&'static st
     let keys: BTreeSet<&String> = recorded.keys.iter().collect();
     (keys.len() < recorded.keys.len()).then_some("has two copies of the keys on one device")
 }
-
-#[cfg(test)]
-mod tests;

@@ -38,8 +38,8 @@ pub use incoming::{IncomingChunk, admit_incoming};
 pub use keep::{KeepSnapshot, check_deletion, keep};
 pub use rollback::{check_rollback, end_rollback, roll_back, rollback_job};
 pub use room::allocate_store;
-#[cfg(test)]
-pub(super) use store::StoreSizes;
+#[cfg(feature = "simulation")]
+pub use store::StoreSizes;
 pub use store::{
     SnapshotStatus, delete_unneeded, earmark, exist, grow_store, shrink_store, status, wanted_end,
     wanted_growth,

@@ -25,17 +25,18 @@ const BUSY_PAUSE: Duration = Duration::from_millis(150);
 
 /// The sizes of new stores.
 #[derive(Clone, Copy)]
-pub(in crate::pool) struct StoreSizes {
-    pub(in crate::pool) chunk_bytes: u32,
+pub struct StoreSizes {
+    /// The unit in which old data is saved.
+    pub chunk_bytes: u32,
     /// The size of a new store, and the least that it grows by if the pool has the room.
-    pub(in crate::pool) step_bytes: u64,
+    pub step_bytes: u64,
 }
 
 /// The [`StoreSizes`] of a pool. Only tests change them.
 #[derive(Default)]
 pub(in crate::pool) struct StoreSizing(parking_lot::Mutex<StoreSizes>);
 
-#[cfg(test)]
+#[cfg(feature = "simulation")]
 impl StoreSizing {
     pub(in crate::pool) fn lock(&self) -> parking_lot::MutexGuard<'_, StoreSizes> {
         self.0.lock()

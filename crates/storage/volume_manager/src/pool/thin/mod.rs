@@ -117,7 +117,7 @@ struct Memory {
     shortages: BTreeMap<Uuid, full::Waiting>,
     levels: quota::Levels,
     /// How many surveys there have been.
-    #[cfg(test)]
+    #[cfg(feature = "simulation")]
     surveys: u64,
 }
 
@@ -172,7 +172,7 @@ pub fn is_reclaim_held<D: BlockDevice>(pool: &Pool<D>) -> bool {
 }
 
 /// How many surveys there have been.
-#[cfg(test)]
+#[cfg(feature = "simulation")]
 pub(super) fn surveys<D: BlockDevice>(pool: &Pool<D>) -> u64 {
     memory(pool).surveys
 }
@@ -249,8 +249,8 @@ pub async fn in_steps<D: BlockDevice>(
     Ok(())
 }
 
-#[cfg(test)]
+#[cfg(feature = "simulation")]
 thread_local! {
     /// New slabs get only one table.
-    pub(crate) static FORMATS_AS_0_2_0: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    pub static FORMATS_AS_0_2_0: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }

@@ -469,7 +469,7 @@ async fn create_slab<D: BlockDevice>(
         pool.create(request, Purpose::Store(store)).await?;
         // A mirror needs the second table too, because a failover leaves it with one valid copy.
         let has_second_table = true;
-        #[cfg(test)]
+        #[cfg(feature = "simulation")]
         let has_second_table = has_second_table && !super::FORMATS_AS_0_2_0.get();
         Ok(super::map(pool)
             .format_slab(number, has_second_table)

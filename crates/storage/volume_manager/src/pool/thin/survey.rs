@@ -209,7 +209,7 @@ pub(super) fn finished_slabs<D: BlockDevice>(pool: &Pool<D>) -> Slabs {
 /// Compares the records with the slabs. It removes what is no longer needed, and notes the remaining work in [`Found`].
 pub async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Result<(), PoolError> {
     let mut inner = pool.settled().await?;
-    #[cfg(test)]
+    #[cfg(feature = "simulation")]
     {
         super::memory(pool).surveys += 1;
     }

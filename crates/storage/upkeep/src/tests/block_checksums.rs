@@ -1,0 +1,111 @@
+//! The checksums that every read verifies, through all changes of a volume.
+//!
+//! The tests look only at the disks and at what reads return. Good data must be readable, and a flipped bit must be noticed.
+
+use pool_config::{ChecksumsDefault, Extent};
+use pool_device::error::VolumeError;
+
+use super::crashes::space_adds_up;
+use super::*;
+use block::simulation::Stop;
+
+mod copies;
+mod older_data;
+mod one_copy;
+mod second_copy;
+mod space;
+mod switch;
+
+type TestVolume = Arc<Volume<SimDevice>>;
+
+fn summed(name: &str, mib: u64, on: &[&str]) -> CreateVolume {
+    CreateVolume {
+        checksums: Some(true),
+        ..request(name, mib, on.len(), on)
+    }
+}
+
+/// The volume `v` with checksums and one copy on each of `on`. All of it is written.
+async fn written(pool: &TestPool, mib: u64, on: &[&str]) -> (TestVolume, Client) {
+    let volume = pool.volume_create(summed("v", mib, on)).await.unwrap();
+    let client = Client::new(&volume);
+    client.fill().await;
+    (volume, client)
+}
+
+fn disk_of(pool: &TestPool, device: Uuid) -> usize {
+    let path = pool.published().devices[&device].path();
+    path.trim_start_matches("/disk").parse().unwrap()
+}
+
+fn area(volume: &TestVolume, plex: usize) -> Vec<Extent> {
+    volume.record().plexes[plex]
+        .checksums
+        .clone()
+        .unwrap()
+        .extents
+}
+
+async fn read_block(volume: &TestVolume, at: u64) -> Result<bytes::BytesMut, VolumeError> {
+    let (read, data) = volume.read(at, aligned_buffer(4096)).await;
+    read.map(|()| data)
+}
+
+/// Whether a read fails while all attached copies of the block at `at` have a flipped bit.
+async fn notices_damage(world: &SimWorld, pool: &TestPool, volume: &TestVolume, at: u64) -> bool {
+    let flip = || {
+        let record = volume.record();
+        for (plex, _) in record
+            .plexes
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.is_attached())
+        {
+            let place = volume
+                .map()
+                .translate(Area::Public { plex }, at, 1)
+                .unwrap()[0];
+            world.rot(disk_of(pool, place.device), place.device_offset_bytes, 3);
+        }
+    };
+    flip();
+    let read = read_block(volume, at).await;
+    flip();
+    matches!(read, Err(VolumeError::Damaged { .. }))
+}
+
+/// All data is right, and no copy of it was called damaged.
+async fn is_intact(pool: &TestPool, client: &Client) {
+    client.check_all().await;
+    assert_eq!(client.errors.get(), 0);
+    for device in pool.published().devices.values() {
+        assert_eq!(device.checksum_errors(), 0, "{}", device.name());
+    }
+}
+
+/// All data is right, and damage is noticed in each MiB.
+async fn is_protected(world: &SimWorld, pool: &TestPool, client: &Client) {
+    is_intact(pool, client).await;
+    for at in (0..client.volume.size_bytes()).step_by(MIB as usize) {
+        assert!(
+            notices_damage(world, pool, &client.volume, at).await,
+            "at {at}"
+        );
+    }
+}
+
+async fn all_rest(world: &SimWorld, pool: &TestPool) {
+    world.clock().sleep(2 * TICK).await;
+    until(world, 120, "rest", || pool.awake_volumes().is_empty()).await;
+}
+
+/// Opens the pool again from `disks` after a power cut, and makes sure that `v` has all its checksums there.
+fn stays_protected(world: &SimWorld, disks: &[usize], client: &Client) {
+    let world = world.after(Stop::PowerCut, 1);
+    world.run(async {
+        let (pool, _) = open(&world, disks).await;
+        let volume = pool.volume("v").unwrap();
+        assert!(volume.mirror().in_doubt().is_empty());
+        is_protected(&world, &pool, &client.again(&volume)).await;
+    });
+}

@@ -1,0 +1,167 @@
+//! Pools that are made of the local disks of several machines.
+//!
+//! [`net`] simulates the lenders and their links, and [`site`] the daemons. This module has the oracle. It uses only the records
+//! and the real places of the disks, and none of the pool's rules.
+
+use super::*;
+use page_store::ReplicaHealth;
+use pool_config::{Config, Extent, Writes};
+
+mod checksums;
+mod degraded;
+mod histories;
+mod load;
+mod local_log;
+mod net;
+mod placement;
+mod returning;
+mod site;
+mod stalls;
+mod thin;
+mod votes;
+mod witness_down;
+
+use net::{Lent, Net};
+use site::{Head, Site};
+
+type LentPool = Arc<Pool<Lent>>;
+
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// A volume as the daemon creates it in a pool of machines.
+fn durable(name: &str, mib: u64, mirrors: usize, on: &[&str]) -> CreateVolume {
+    CreateVolume {
+        writes: Writes::Durable,
+        ..request(name, mib, mirrors, on)
+    }
+}
+
+/// The path of a disk is its name in the test, such as `a1`. The letter is its machine.
+fn machine_of(path: &str) -> char {
+    path.chars().next().unwrap()
+}
+
+/// Where everything of a pool is, by the paths of the disks.
+struct Places {
+    config: Config,
+    voters: Vec<String>,
+    /// The disks that are online.
+    online: BTreeSet<String>,
+}
+
+impl Places {
+    async fn of(pool: &LentPool) -> Places {
+        let mut inner = pool.lock().await;
+        let store = inner.store();
+        let config = store.config().clone();
+        let path = |uuid: &Uuid| config.devices[uuid].path.clone();
+        let mut voters: Vec<String> = store.members().iter().map(path).collect();
+        voters.sort();
+        let online = inner.devices().values().filter(|it| it.is_online());
+        Places {
+            online: online.map(|it| it.path()).collect(),
+            config,
+            voters,
+        }
+    }
+
+    fn path(&self, extent: &Extent) -> String {
+        self.config.devices[&extent.device].path.clone()
+    }
+
+    fn volume(&self, name: &str) -> &VolumeRecord {
+        let mut volumes = self.config.volumes.values();
+        volumes.find(|it| it.name == name).unwrap()
+    }
+
+    fn keys(&self, volume: &str) -> Vec<String> {
+        let keys = self.volume(volume).keys.iter();
+        let mut paths: Vec<String> = keys.map(|it| self.path(&it.extent)).collect();
+        paths.sort();
+        paths
+    }
+
+    fn machines(&self, plex: &Plex) -> BTreeSet<char> {
+        let paths = plex.extents().map(|extent| self.path(extent));
+        paths.map(|path| machine_of(&path)).collect()
+    }
+
+    /// The machine of each copy, sorted.
+    fn copies(&self, volume: &str) -> String {
+        let plexes = self.volume(volume).plexes.iter();
+        let mut all: Vec<char> = plexes.flat_map(|plex| self.machines(plex)).collect();
+        all.sort_unstable();
+        all.into_iter().collect()
+    }
+
+    /// Whether the loss of any one machine leaves a majority of `paths` online.
+    fn survives(&self, paths: &[String]) -> bool {
+        paths.iter().all(|lost| {
+            let left = paths.iter().filter(|it| machine_of(it) != machine_of(lost));
+            2 * left.filter(|it| self.online.contains(*it)).count() > paths.len()
+        })
+    }
+
+    /// Whether the configuration and all keys keep a majority without any one machine.
+    fn quorums_survive(&self) -> bool {
+        let mut volumes = self.config.volumes.values();
+        self.survives(&self.voters) && volumes.all(|it| self.survives(&self.keys(&it.name)))
+    }
+}
+
+impl std::fmt::Display for Places {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "voters {:?}, online {:?}", self.voters, self.online)?;
+        for record in self.config.volumes.values() {
+            write!(f, "\n  {}: keys {:?}", record.name, self.keys(&record.name))?;
+            for plex in &record.plexes {
+                let paths: BTreeSet<String> = plex.extents().map(|it| self.path(it)).collect();
+                write!(f, ", {paths:?} {:?}", plex.state)?;
+            }
+            write!(f, ", job {:?}", record.job.as_ref().map(|job| &job.kind))?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the volume is served, and all copies of its data and its keys are current.
+async fn is_current(volume: &Volume<Lent>) -> bool {
+    let Ok(region) = volume.private_region() else {
+        return false;
+    };
+    let health = region.health().await;
+    let record = volume.record();
+    let is_complete =
+        |plex: &Plex| plex.is_attached() && volume.mirror().missing_bytes(plex.uuid) == 0;
+    record.job.is_none()
+        && record.plexes.iter().all(is_complete)
+        && volume.mirror().unsettled_bytes() == 0
+        && health.len() == record.keys.len()
+        && health.iter().all(|it| it.health == ReplicaHealth::Current)
+}
+
+/// Whether the pool would serve every volume without any one machine.
+async fn is_protected(pool: &LentPool) -> bool {
+    let places = Places::of(pool).await;
+    for volume in pool
+        .volumes_and_stores()
+        .into_iter()
+        .filter(|it| !it.is_store() || it.key().is_slab())
+    {
+        let record = volume.record();
+        let is_online = |extent: &Extent| places.online.contains(&places.path(extent));
+        if !is_current(&volume).await || record.plexes.len() < 2 || !record.extents().all(is_online)
+        {
+            return false;
+        }
+    }
+    places.quorums_survive()
+}
+
+async fn number_at(volume: &Volume<Lent>, offset_bytes: u64) -> Result<u64, String> {
+    let buf = aligned_buffer(BLOCK as usize);
+    let (read, buf) = volume.read(offset_bytes, buf).await;
+    read.map(|()| number_of(&buf)).map_err(|it| it.to_string())
+}

@@ -1,0 +1,395 @@
+//! Checksums on two servers, through a failover and the return of the first server.
+
+use super::votes::{protected, read, write};
+use super::*;
+use block::simulation::{Effect, Fault, Operations};
+use volume_manager::pool::{block_checksums, integrity};
+
+#[test]
+fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged() {
+    for seed in 0..6 {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let (site, head) = protected(&world, "a1 b1 w1").await;
+            block_checksums::set(&head.pool, "v", true).await.unwrap();
+            site.start('b');
+            site.net.sleep(ms(5000)).await;
+            write(&head, 0, 1).await;
+            write(&head, 2 * MIB, 1).await;
+            site.net.sleep(ms(7000)).await;
+            // The checksum of this write is only in the memory of the server that fails.
+            write(&head, 2 * MIB, 2).await;
+            site.net.sleep(ms(seed * 700)).await;
+            site.net.power_off('a');
+
+            let is_settled = async |pool: &LentPool| {
+                let volume = pool.volume("v").unwrap();
+                !volume.record().plexes[0].is_attached() && volume.mirror().dirty().is_empty()
+            };
+            let head = site.until("b has settled its copy", is_settled).await;
+            assert_eq!([read(&head, 0).await, read(&head, 2 * MIB).await], [1, 2]);
+            let volume = head.pool.volume("v").unwrap();
+            let at = volume.record().plexes[1].columns[0].extents[0].offset_bytes + 2 * MIB;
+            world.rot(site.net.disk("b1"), at + 1000, 0);
+            assert!(number_at(&volume, 2 * MIB).await.is_err());
+            world.rot(site.net.disk("b1"), at + 1000, 0);
+
+            write(&head, 0, 3).await;
+            site.net.power_on('a');
+            let head = site.until("the pool is protected", is_protected).await;
+            assert_eq!([read(&head, 0).await, read(&head, 2 * MIB).await], [3, 2]);
+        });
+    }
+}
+
+/// Two servers whose volume has the number 1 in its first block, with a stored checksum.
+async fn with_stored_block(world: &SimWorld) -> (Rc<Site>, Head) {
+    let (site, head) = protected(world, "a1 b1 w1").await;
+    block_checksums::set(&head.pool, "v", true).await.unwrap();
+    site.start('b');
+    site.net.sleep(ms(5000)).await;
+    write(&head, 0, 1).await;
+    site.net.sleep(ms(7000)).await;
+    (site, head)
+}
+
+/// The first block rots on the standby, and a guest writes this number next to it.
+async fn rot_beside_a_write(site: &Site, head: &Head, number: u64) {
+    let (plex, disk) = if head.machine == 'a' {
+        (1, "b1")
+    } else {
+        (0, "a1")
+    };
+    let record = head.pool.volume("v").unwrap().record();
+    let at = record.plexes[plex].columns[0].extents[0].offset_bytes;
+    site.net.world.rot(site.net.disk(disk), at + 100, 0);
+    write(head, 8192, number).await;
+}
+
+/// Waits until the other server has settled its copy alone. Also returns how much it has accepted against the checksums.
+async fn after_failover(site: &Rc<Site>) -> (Head, u64) {
+    let has_settled = async |pool: &LentPool| {
+        let volume = pool.volume("v").unwrap();
+        !volume.record().plexes.iter().all(|it| it.is_attached())
+            && volume.mirror().dirty().is_empty()
+    };
+    let head = site
+        .until("the standby has settled its copy", has_settled)
+        .await;
+    let accepted = head.events.all().into_iter().map(|event| match event {
+        PoolEvent::BlocksSettled { accepted_bytes, .. } => accepted_bytes,
+        _ => 0,
+    });
+    (head, accepted.sum())
+}
+
+#[test]
+fn a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_failover() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, mut head) = with_stored_block(&world).await;
+        for (number, failing) in [(2, 'a'), (3, 'b'), (4, 'a')] {
+            rot_beside_a_write(&site, &head, number).await;
+            site.net.power_off(failing);
+            let (next, accepted_bytes) = after_failover(&site).await;
+            assert_eq!((read(&next, 8192).await, accepted_bytes), (number, 0));
+            let volume = next.pool.volume("v").unwrap();
+            assert!(number_at(&volume, 0).await.is_err());
+
+            site.net.power_on(failing);
+            let is_repaired = async |pool: &LentPool| {
+                is_protected(pool).await && integrity::counters(pool).repaired_bytes > 0
+            };
+            head = site.until("the block is repaired", is_repaired).await;
+            assert_eq!(read(&head, 0).await, 1);
+            site.net.sleep(ms(7000)).await;
+            assert!(integrity::damage_of(&head.pool, &volume).is_empty());
+        }
+    });
+}
+
+#[test]
+fn a_standby_that_has_restarted_reports_the_rot_that_it_accepts() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        rot_beside_a_write(&site, &head, 2).await;
+        site.net.power_off('a');
+        site.net.kill('b');
+        let (head, accepted_bytes) = after_failover(&site).await;
+        assert_eq!((read(&head, 8192).await, accepted_bytes), (2, 8192));
+    });
+}
+
+#[test]
+fn a_clean_stop_just_after_a_failover_accepts_no_rot() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        rot_beside_a_write(&site, &head, 2).await;
+        site.net.power_off('a');
+        // The keeper must not settle the volume first.
+        site.on_opening(|head| head.pool.hold_keeper());
+        let head = site.head().await;
+        site.on_opening(|_| {});
+        assert!(head.pool.volume("v").unwrap().mirror().is_settling());
+        head.pool.close().await.unwrap();
+        site.net.kill('b');
+
+        let head = site.head().await;
+        assert_eq!(read(&head, 8192).await, 2);
+        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+    });
+}
+
+/// The disk of server `b`, and the bytes there of the block at this offset of the volume.
+fn on_b(site: &Site, head: &Head, offset_bytes: u64) -> (usize, std::ops::Range<u64>) {
+    let record = head.pool.volume("v").unwrap().record();
+    let at = record.plexes[1].columns[0].extents[0].offset_bytes + offset_bytes;
+    (site.net.disk("b1"), at..at + 4096)
+}
+
+fn make_unreadable(world: &SimWorld, (disk, bytes): (usize, std::ops::Range<u64>)) {
+    world.inject(
+        disk,
+        Fault::new(Effect::Error).on(Operations::READS).range(bytes),
+    );
+}
+
+#[test]
+fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with_the_other_server()
+{
+    for fault in ["rot", "lost", "unreadable", "unreadable after a restart"] {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (site, head) = with_stored_block(&world).await;
+            let (disk, block) = on_b(&site, &head, 0);
+            if fault == "lost" {
+                world.inject(
+                    disk,
+                    Fault::new(Effect::Lose)
+                        .on(Operations::CHANGES)
+                        .range(block.clone())
+                        .once(),
+                );
+            }
+            write(&head, 0, 2).await;
+            site.net.power_off('a');
+            match fault {
+                "lost" => {}
+                "rot" => world.rot(disk, block.start, 2),
+                _ => make_unreadable(&world, (disk, block)),
+            }
+            if fault.ends_with("restart") {
+                site.net.kill('b');
+            }
+            let (head, accepted_bytes) = after_failover(&site).await;
+            let volume = head.pool.volume("v").unwrap();
+            assert!(
+                accepted_bytes == 0 && number_at(&volume, 0).await.is_err(),
+                "{fault}"
+            );
+            site.net.power_on('a');
+            let head = site.until(fault, is_protected).await;
+            assert_eq!(read(&head, 0).await, 2, "{fault}");
+        });
+    }
+}
+
+#[test]
+fn a_block_that_no_copy_has_costs_only_that_block() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        site.net.power_off('a');
+        let block = on_b(&site, &head, 0);
+        let (head, _) = after_failover(&site).await;
+        write(&head, 0, 2).await;
+        write(&head, 4096, 3).await;
+        make_unreadable(&world, block);
+        site.net.power_on('a');
+        let head = site.until("the resync has ended", is_protected).await;
+        let damage = integrity::damage_of(&head.pool, &head.pool.volume("v").unwrap());
+        assert_eq!(
+            Vec::from_iter(damage.iter().map(|it| (it.offset_bytes, it.length_bytes))),
+            [(0, 4096)]
+        );
+        // The old bytes of that block must not become good data, even if its extent is in doubt.
+        write(&head, 8192, 4).await;
+        site.net.power_off('b');
+        site.net.kill('a');
+        let (head, _) = after_failover(&site).await;
+        assert_eq!([read(&head, 4096).await, read(&head, 8192).await], [3, 4]);
+        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+    });
+}
+
+#[test]
+fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_has_read() {
+    // Rotten blocks, whether a guest reads the first, and whether the server that returns wins.
+    for (blocks, is_read, wins) in [(1, false, true), (1, true, false), (17, false, false)] {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (site, head) = with_stored_block(&world).await;
+            let (disk, first) = on_b(&site, &head, 0);
+            (0..blocks).for_each(|number| world.rot(disk, first.start + number * 4096 + 1000, 0));
+            write(&head, MIB / 2, 2).await;
+            site.net.power_off('a');
+            site.net.kill('b');
+            let (head, _) = after_failover(&site).await;
+            let (volume, mut rotten) = (head.pool.volume("v").unwrap(), [0; 4096]);
+            world.peek(disk, first.start, &mut rotten);
+            let save: volume::reports::SaveBlock = Box::new(move |_, at, data| {
+                assert!(data[..] == rotten);
+                Box::pin(async move { Ok(Some(format!("at {at}"))) })
+            });
+            head.pool.keeper().reports().save_block.get_or_init(|| save);
+            let is_rotten = async || {
+                let (read, data) = volume.read(0, aligned_buffer(4096)).await;
+                read.map(|()| data[..] == rotten).unwrap()
+            };
+            assert!(!is_read || is_rotten().await);
+            site.net.power_on('a');
+            site.until("the resync has ended", is_protected).await;
+            site.net.sleep(ms(3000)).await;
+            assert_eq!((is_rotten().await, read(&head, MIB / 2).await), (!wins, 2));
+            let reported = head
+                .events
+                .all()
+                .into_iter()
+                .rev()
+                .find_map(|event| match event {
+                    PoolEvent::BlocksSettled {
+                        differing_bytes,
+                        saved,
+                        ..
+                    } => Some((differing_bytes, saved.concat())),
+                    _ => None,
+                });
+            assert_eq!(
+                reported,
+                Some((blocks * 4096, if wins { "at 0" } else { "" }.into()))
+            );
+        });
+    }
+}
+
+#[test]
+fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        let (disk, block) = on_b(&site, &head, 0);
+        world.inject(
+            disk,
+            Fault::new(Effect::Lose)
+                .on(Operations::CHANGES)
+                .range(block)
+                .once(),
+        );
+        write(&head, 0, 2).await;
+        site.net.power_off('a');
+        site.on_opening(|head| head.pool.hold_keeper());
+        let volume = site.head().await.pool.volume("v").unwrap();
+        assert!(volume.mirror().is_settling() && number_at(&volume, 0).await.is_err());
+        let damaged = volume.mirror().checksum_status().unwrap().damaged;
+        volume.mirror().pin_damage(&damaged).await.unwrap();
+        assert!(number_at(&volume, 0).await.is_err());
+    });
+}
+
+#[test]
+fn a_resync_without_checksums_stalls_at_a_lost_block_until_they_are_turned_on() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        block_checksums::set(&head.pool, "v", false).await.unwrap();
+        let block = on_b(&site, &head, 0);
+        site.net.power_off('a');
+        let (head, _) = after_failover(&site).await;
+        write(&head, 0, 2).await;
+        make_unreadable(&world, block);
+        site.net.power_on('a');
+        site.net.sleep(ms(15_000)).await;
+        let volume = head.pool.volume("v").unwrap();
+        assert!(volume.record().plexes[0].is_attached() && volume.mirror().stale_bytes(0) > 0);
+        let stall = head
+            .pool
+            .keeper()
+            .volume(volume.uuid())
+            .copying
+            .stall()
+            .unwrap();
+        assert!(
+            stall
+                .reason
+                .contains("'ringfence volume set v --checksums on'"),
+            "{stall:?}"
+        );
+        block_checksums::set(&head.pool, "v", true).await.unwrap();
+        site.until("the resync has ended", async |_: &LentPool| {
+            volume.mirror().complete_copies() == 2
+        })
+        .await;
+        assert!(number_at(&volume, 0).await.is_err());
+    });
+}
+
+#[test]
+fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_second_copy() {
+    for copy in 0..2 {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (site, head) = with_stored_block(&world).await;
+            let log = head.pool.volume("v").unwrap().record().plexes[1]
+                .log
+                .offset_bytes;
+            site.stop('b');
+            head.pool.close().await.unwrap();
+            site.net.kill('a');
+            world.rot(
+                site.net.disk("b1"),
+                log + volume::regions::log_page::LOG_OFFSET + copy * 4096 + 60,
+                1,
+            );
+            site.on_opening(|head| head.pool.hold_keeper());
+            let volume = site.head().await.pool.volume("v").unwrap();
+            assert!(volume.mirror().dirty().is_empty());
+            assert_eq!(volume.mirror().complete_copies(), 2);
+        });
+    }
+}
+
+#[test]
+fn a_dirty_block_that_two_current_copies_cannot_read_does_not_stall_a_third() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 c1").await;
+        block_checksums::set(&head.pool, "v", true).await.unwrap();
+        site.net.sleep(ms(5000)).await;
+        write(&head, 0, 1).await;
+        write(&head, 4096, 2).await;
+        let at =
+            head.pool.volume("v").unwrap().record().plexes[0].columns[0].extents[0].offset_bytes;
+        make_unreadable(&world, on_b(&site, &head, 0));
+        make_unreadable(&world, (site.net.disk("a1"), at..at + 4096));
+        site.net.kill('a');
+        let head = site.head().await;
+        let volume = head.pool.volume("v").unwrap();
+        site.net.sleep(ms(5000)).await;
+        assert!(!volume.mirror().unsettled().is_empty());
+        volume_manager::pool::jobs::add_mirror(&head.pool, "v", &names(&["c1"]), None)
+            .await
+            .unwrap();
+        let has_ended = async |_: &LentPool| {
+            volume.mirror().complete_copies() == 3 && volume.mirror().unsettled().is_empty()
+        };
+        site.until("the third copy is complete", has_ended).await;
+        assert!(number_at(&volume, 0).await.is_err());
+        write(&head, 8192, 3).await;
+        site.net.kill('a');
+        let head = site.head().await;
+        assert_eq!(read(&head, 4096).await, 2);
+        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+    });
+}

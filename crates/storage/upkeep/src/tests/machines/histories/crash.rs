@@ -1,0 +1,250 @@
+//! Crash points. At a random moment of a history, all machines lose power in a copy of it. The history itself continues.
+//!
+//! The copy is opened, usually with a partition. What it serves must not be older than what was acknowledged. Most copies end
+//! there. In the others, the daemons start, clients write a little, and the partition ends. Then all copies must become equal.
+
+use super::*;
+use volume_manager::pool::devices;
+
+/// The average number of writes that land between two crash points: in a quiet pool, and during a fault or a write of a client.
+const LANDINGS: [u64; 2] = [100, 14];
+/// So many acknowledgements are followed by one crash point on average.
+const ACKNOWLEDGEMENTS: u64 = 15;
+/// One of so many crash points is followed by a full restart. That takes as long as ten openings.
+const RESTARTS: u64 = 20;
+/// Longer than two machines need to open the pool.
+const OPENING: Duration = Duration::from_secs(6);
+/// The links that are cut when the machines start again.
+const PARTITIONS: [&[(char, char)]; 7] = [
+    &[],
+    &[('a', 'b')],
+    &[('a', 'w'), ('b', 'w')],
+    &[('a', 'b'), ('a', 'w')],
+    &[('a', 'b'), ('a', 'w')],
+    &[('b', 'a'), ('b', 'w')],
+    &[('b', 'a'), ('b', 'w')],
+];
+
+/// What the reads of a crash point have returned. No write is under way, so it must be returned again.
+type Seen = BTreeMap<Item, Vec<u64>>;
+
+impl History {
+    /// Makes crash points right after a write has reached a disk, before it is answered or flushed.
+    pub(super) fn crash_now_and_then(self: &Rc<Self>) {
+        let this = self.clone();
+        spawn(async move {
+            let net = &this.site.net;
+            loop {
+                net.world.landings(this.chance(1..LANDINGS[1] * 2)).await;
+                let is_writing = this.unanswered.borrow().iter().any(|(.., it)| *it);
+                let is_busy = is_writing || net.is_disturbed();
+                if is_busy || this.chance(0..LANDINGS[0]) < LANDINGS[1] {
+                    this.crash_point(true);
+                }
+            }
+        });
+    }
+
+    /// Sometimes makes a crash point at the moment of an acknowledgement.
+    pub(super) fn after_acknowledgement(&self) {
+        if self.checks_one_in.is_some() && self.chance(0..ACKNOWLEDGEMENTS) == 0 {
+            self.crash_point(false);
+        }
+    }
+
+    fn crash_point(&self, is_in_write: bool) {
+        // The history is the same, however many of its crash points are checked.
+        let seed = self.chance(0..u64::MAX);
+        if self
+            .checks_one_in
+            .is_none_or(|one_in| !seed.is_multiple_of(one_in))
+        {
+            return;
+        }
+        let mut random = random::Random::new(seed);
+        let (head, other) = *random.one_of(&[('a', 'b'), ('b', 'a')]);
+        let absent = *random.one_of(&[Some(other), Some(other), Some(other), Some('w'), None]);
+        let serves_all = |absent| {
+            let copy = self.after_power_loss(seed);
+            copy.site.net.world.run(copy.open(head, absent))
+        };
+        let (mut is_partitioned, mut is_checked) = (false, false);
+        if !random.one_in(RESTARTS) {
+            is_partitioned = absent.is_some();
+            is_checked = serves_all(absent);
+            self.counts.borrow_mut().served_in_partitions +=
+                u64::from(is_partitioned && is_checked);
+            is_checked = is_checked || is_partitioned && serves_all(None);
+        }
+        if !is_checked {
+            let copy = self.after_power_loss(seed);
+            is_partitioned |= copy.site.net.world.run(copy.restart());
+        }
+        let mut counts = self.counts.borrow_mut();
+        counts.crash_points += 1;
+        counts.crashes_in_writes += u64::from(is_in_write);
+        counts.crashes_in_faults += u64::from(self.site.net.is_disturbed());
+        counts.partitioned_starts += u64::from(is_partitioned);
+        counts.full_restarts += u64::from(!is_checked);
+    }
+
+    /// The same seed loses and tears the same writes.
+    fn after_power_loss(&self, seed: u64) -> History {
+        let site = self.site.after_power_loss(seed);
+        History {
+            numbers: self.numbers.clone(),
+            ..History::new(
+                self.seed,
+                &site,
+                &self.disks,
+                None,
+                &Rc::default(),
+                Some(&self.audit),
+            )
+        }
+    }
+
+    /// Opens the pool on `machine`, which does not reach `absent`. Checks what it serves, and returns whether that is everything.
+    async fn open(&self, machine: char, absent: Option<char>) -> bool {
+        let (site, net) = (&self.site, &self.site.net);
+        let _watching = self.audit.auditor.watch();
+        site.note(format!(
+            "ALL LOSE POWER, and {machine} starts without {absent:?}"
+        ));
+        absent.into_iter().for_each(|other| net.cut(machine, other));
+        let Some(head) = site.open_at_once(machine).await else {
+            return false;
+        };
+        let reads = async {
+            let (mut serves_all, mut seen) = (true, Seen::new());
+            for item in self.items_of(&head) {
+                serves_all &=
+                    self.is_on_all_copies(&head, item) || self.read(&head, item, &mut seen).await;
+            }
+            serves_all
+        };
+        net.world.clock().at_most(ms(1000), reads).await == Some(true)
+    }
+
+    /// Checks blocks on the disks instead of reading them, if a read would first copy their whole region.
+    fn is_on_all_copies(&self, head: &Head, item: Item) -> bool {
+        let (Ok(volume), Some(blocks)) = (head.pool.volume(item.0), item.1) else {
+            return false;
+        };
+        if volume.fault().is_some() || !blocks.are_unsettled(&volume) {
+            return false;
+        }
+        let Numbers { sent, acknowledged } = self.numbers.borrow()[&item];
+        let copies = self.copies(head, &volume, blocks);
+        let mut numbers = copies.iter().flat_map(|(_, held)| held);
+        if numbers.any(|it| !(acknowledged..=sent).contains(it)) {
+            self.fail(format!(
+                "{acknowledged} was acknowledged for {item:?}, and the copies are {copies:?}"
+            ));
+        }
+        copies.len() > 1
+    }
+
+    /// All items, except those of a volume that may not have been created yet.
+    fn items_of(&self, head: &Head) -> Vec<Item> {
+        let mut items = self.items();
+        items.retain(|it| head.pool.volume(it.0).is_ok() || self.numbers.borrow()[it].sent > 0);
+        items
+    }
+
+    /// Starts all machines, and checks everything. Returns whether they started with a partition.
+    async fn restart(&self) -> bool {
+        let (site, net) = (&self.site, &self.site.net);
+        let _watching = self.audit.auditor.watch();
+        let cuts = self.pick(&PARTITIONS).unwrap();
+        site.note(format!("ALL LOSE POWER, and start without {cuts:?}"));
+        cuts.iter().for_each(|(one, other)| net.cut(*one, *other));
+        MACHINES.into_iter().for_each(|machine| site.start(machine));
+        let mut seen = Seen::new();
+        if !cuts.is_empty() {
+            let clock = net.world.clock();
+            clock
+                .at_most(OPENING, self.use_what_is_served(&mut seen))
+                .await;
+            cuts.iter().for_each(|(one, other)| net.mend(*one, *other));
+            site.note("the partition is over".to_owned());
+        }
+        // The head may still change, if the other server was about to take over.
+        for _ in 0..3 {
+            let what = format!("seed {}: all is served after a crash", self.seed);
+            let head = site.until(&what, async |it| self.is_back(it).await).await;
+            let mut missing = None;
+            for item in self.items_of(&head) {
+                if !self.read(&head, item, &mut seen).await {
+                    missing = Some(item);
+                }
+            }
+            match missing {
+                None => return !cuts.is_empty(),
+                Some(item) => site.note(format!("{item:?} is not served")),
+            }
+        }
+        self.fail("not everything is served after a crash".to_owned())
+    }
+
+    /// Reads and writes at random, so that some regions are still untouched when the missing machine returns.
+    async fn use_what_is_served(&self, seen: &mut Seen) {
+        let head = self.site.head().await;
+        let reads_one_in = self.pick(&[1, 4]).unwrap();
+        for item in self.items() {
+            if item.1.is_none() || self.chance(0..reads_one_in) == 0 {
+                self.read(&head, item, seen).await;
+            }
+        }
+        for _ in 0..self.chance(0..3) {
+            let item = self.pick(&self.items()).unwrap();
+            seen.remove(&item);
+            let written = self.ask(&head, item, true).await;
+            seen.extend(written.map(|numbers| (item, numbers)));
+        }
+    }
+
+    /// Whether the item is served. All copies that count as current must have exactly what is read.
+    async fn read(&self, head: &Head, item: Item, seen: &mut Seen) -> bool {
+        let Some(found) = self.ask(head, item, false).await else {
+            return false;
+        };
+        if found.is_empty() {
+            return true;
+        }
+        if let Some(before) = seen.insert(item, found.clone()).filter(|it| *it != found) {
+            self.fail(format!("{item:?} was {before:?}, and is {found:?}"));
+        }
+        if let (Ok(volume), Some(blocks)) = (head.pool.volume(item.0), item.1) {
+            let copies = self.copies(head, &volume, blocks);
+            if copies.iter().any(|(_, held)| *held != found) {
+                self.fail(format!(
+                    "{item:?} is {found:?}, but the copies are {copies:?}"
+                ));
+            }
+        }
+        true
+    }
+
+    /// Whether every volume is open, and each of its copies is current unless a disk of it is dead or has failed.
+    async fn is_back(&self, pool: &LentPool) -> bool {
+        let net = &self.site.net;
+        let devices = devices::list_without_volumes(pool).await;
+        let is_lost = |extent: &Extent| {
+            let device = devices.iter().find(|it| it.uuid == extent.device);
+            device.is_none_or(|it| it.failed.is_some() || net.world.is_dead(net.disk(&it.path)))
+        };
+        pool.volumes_and_stores()
+            .iter()
+            .filter(|it| !it.is_store() || it.key().is_slab())
+            .all(|volume| {
+                let is_done = |plex: &Plex| {
+                    plex.is_attached() && volume.mirror().missing_bytes(plex.uuid) == 0
+                        || plex.extents().any(is_lost)
+                };
+                volume.fault().is_none()
+                    && !volume.is_closed()
+                    && volume.record().plexes.iter().all(is_done)
+            })
+    }
+}

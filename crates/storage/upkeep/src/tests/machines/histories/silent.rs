@@ -1,0 +1,274 @@
+//! Checksums on two servers. The disks flip bits, and lose and misdirect writes. The crate `damage` has their oracle.
+
+use std::rc::Weak;
+
+use damage::{Auditor, Faults, Ledger, PageFaults, Scene, Served};
+
+use super::*;
+use volume_manager::VolumeError;
+use volume_manager::pool::block_checksums;
+
+/// A disk may have been out of reach for so long after a fault has ended.
+const AFTERMATH: Duration = Duration::from_secs(10);
+
+/// The checksums of a history.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checksums {
+    Off,
+    /// The disks damage nothing, so any verdict is a false one.
+    On,
+    WithSilentFaults,
+}
+
+impl Checksums {
+    /// The seeds from this one on may have checksums.
+    pub(super) const FIRST_SEED: u64 = 400;
+
+    pub(super) fn of(seed: u64) -> Checksums {
+        match seed % 7 {
+            1 if seed >= Self::FIRST_SEED => Checksums::WithSilentFaults,
+            2 if seed >= Self::FIRST_SEED => Checksums::On,
+            _ => Checksums::Off,
+        }
+    }
+}
+
+/// A history, as the oracle of silent faults sees it.
+pub(super) struct Stage {
+    seed: u64,
+    site: Weak<Site>,
+    net: Net,
+    counts: Rc<RefCell<Counts>>,
+    /// The server that has opened the pool last.
+    head: RefCell<Option<Head>>,
+    disks: RefCell<BTreeMap<Uuid, usize>>,
+    last_fault: Cell<Duration>,
+}
+
+impl Stage {
+    /// Whether a server may have been out of reach lately.
+    fn is_troubled(&self) -> bool {
+        self.net.is_disturbed() || self.net.world.time() < self.last_fault.get() + AFTERMATH
+    }
+}
+
+impl Scene for Stage {
+    fn volumes(&self) -> Vec<Arc<dyn Served>> {
+        let head = self.head.borrow();
+        let volumes = head.iter().flat_map(|head| head.pool.volumes_and_stores());
+        volumes.map(|volume| volume as Arc<dyn Served>).collect()
+    }
+
+    fn disk_of(&self, device: Uuid) -> Option<usize> {
+        let mut disks = self.disks.borrow_mut();
+        if let Some(disk) = disks.get(&device) {
+            return Some(*disk);
+        }
+        let path = self.head.borrow().as_ref()?.pool.handle_of(device)?.path();
+        Some(*disks.entry(device).or_insert(self.net.disk(&path)))
+    }
+
+    fn is_guest_data(&self, record: &VolumeRecord, _: u64, _: &[u8]) -> bool {
+        record.store.is_none()
+    }
+
+    fn may_be_unreadable(&self, disk: usize) -> bool {
+        self.is_troubled() || self.net.world.is_dead(disk)
+    }
+
+    fn is_remembered(&self, disk: usize, offset_bytes: u64) -> bool {
+        let mut block = [block::Recalled::Nothing];
+        if let Some(head) = &*self.head.borrow() {
+            self.net
+                .recall(head.machine, disk, offset_bytes, &mut block);
+        }
+        block != [block::Recalled::Nothing]
+    }
+
+    /// While another server opens the pool, the records of this one are outdated.
+    fn allows_faults(&self) -> bool {
+        self.head
+            .borrow()
+            .as_ref()
+            .is_some_and(|head| head.is_alive() && self.net.is_only_term(head.machine))
+    }
+
+    fn count(&self, kind: &'static str, times: u64) {
+        *self.counts.borrow_mut().damage.entry(kind).or_default() += times;
+    }
+
+    fn trace(&self, line: std::fmt::Arguments<'_>) {
+        if let Some(site) = self.site.upgrade() {
+            site.note(line.to_string());
+        }
+    }
+
+    fn violation(&self, problem: &str) -> ! {
+        let story = self.site.upgrade().map(|site| site.story());
+        panic!(
+            "seed {}: {problem}\n{}",
+            self.seed,
+            story.unwrap_or_default()
+        );
+    }
+}
+
+/// The oracle of a history, or of its copy.
+pub(super) struct Audit {
+    stage: Rc<Stage>,
+    pub(super) auditor: Rc<Auditor>,
+}
+
+impl Audit {
+    /// A copy continues from the audit of its `original`.
+    pub(super) fn new(
+        seed: u64,
+        site: &Rc<Site>,
+        counts: &Rc<RefCell<Counts>>,
+        original: Option<&Audit>,
+    ) -> Audit {
+        let world = &site.net.world;
+        let stage = Rc::new(Stage {
+            seed,
+            site: Rc::downgrade(site),
+            net: site.net.clone(),
+            counts: original.map_or(counts, |it| &it.stage.counts).clone(),
+            head: RefCell::default(),
+            disks: original
+                .map(|it| it.stage.disks.clone())
+                .unwrap_or_default(),
+            last_fault: Cell::new(world.time()),
+        });
+        let faults = (Checksums::of(seed) == Checksums::WithSilentFaults).then_some(Faults {
+            data_one_in: [30, 100][seed as usize / 7 % 2],
+            pages_one_in: 20,
+            pages: [
+                PageFaults::Flips,
+                PageFaults::LostWrites(0),
+                PageFaults::LostWrites(1),
+            ][seed as usize / 14 % 3],
+        });
+        let ledger = original.map_or_else(Ledger::default, |it| it.auditor.ledger().clone());
+        let auditor = Auditor::new(world, stage.clone(), faults, ledger);
+        let audit = Audit {
+            stage: stage.clone(),
+            auditor: auditor.clone(),
+        };
+        site.on_opening(move |head| {
+            stage.head.replace(Some(head.clone()));
+            auditor.note_opening();
+            auditor.rot();
+        });
+        audit
+    }
+
+    /// Notes that a fault of a server, a link or a disk begins or ends.
+    pub(super) fn note_fault(&self) {
+        self.stage.last_fault.set(self.stage.net.world.time());
+    }
+
+    /// Whether data that a guest has read has damage from the window.
+    pub(super) fn excuses(&self, volume: &Volume<Lent>, offset_bytes: u64, data: &[u8]) -> bool {
+        let is_excused = self
+            .auditor
+            .ledger()
+            .is_damaged(volume.uuid(), offset_bytes, data, true);
+        if is_excused {
+            self.stage.count("damage: excused", 1);
+        }
+        is_excused
+    }
+
+    /// Whether a request for these bytes has failed because no copy that answers has them intact.
+    pub(super) fn explains(
+        &self,
+        volume: &Volume<Lent>,
+        bytes: std::ops::Range<u64>,
+        error: &VolumeError,
+    ) -> bool {
+        let is_refusal =
+            matches!(error, VolumeError::Damaged { .. }) && self.auditor.has_just_refused();
+        let is_unanswered = error.is_outage() && self.stage.is_troubled();
+        (is_refusal || is_unanswered) && self.auditor.ledger().was_hit(volume.uuid(), &bytes)
+    }
+}
+
+impl History {
+    /// Flips bits on the disks, and empties the cache of checksums as if it were tiny.
+    pub(super) fn rot_now_and_then(self: &Rc<Self>) {
+        self.repeat(3000, |this| {
+            this.audit.auditor.rot();
+            for volume in this
+                .site
+                .heads()
+                .iter()
+                .filter_map(|head| head.pool.volumes().pop())
+            {
+                volume.mirror().checksum_memory().empty_cache();
+            }
+        });
+    }
+
+    /// Turns the checksums of a volume on soon, and off seldom.
+    pub(super) async fn switch_checksums(&self, pool: &LentPool) -> Result<(), PoolError> {
+        let (name, _) = self.pick(&VOLUMES).unwrap();
+        let is_on = pool.volume(name)?.record().checksums.is_some();
+        if !is_on || self.chance(0..400) == 0 {
+            block_checksums::set(pool, name, !is_on).await?;
+            self.site
+                .note(format!("the operator gives {name} checksums: {}", !is_on));
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn no_damaged_block_is_returned_and_no_good_one_is_refused_through_takeovers() {
+    let counts = Rc::default();
+    let seeds = random::seeds(Checksums::FIRST_SEED..Checksums::FIRST_SEED + 350, 7);
+    seeds
+        .filter(|seed| Checksums::of(*seed) != Checksums::Off)
+        .for_each(|seed| run(seed, 80, &counts));
+    let counts = counts.borrow();
+    assert!(counts.takeovers > counts.histories, "{counts:?}");
+    counts.assert_damage_was_met();
+}
+
+impl Counts {
+    /// A run with silent faults that has hardly met any proves nothing.
+    pub(super) fn assert_damage_was_met(&self) {
+        for kind in [
+            "fault: bit at rest",
+            "fault: lost write",
+            "hit a leaf",
+            "hit a dirty page",
+            "damage: caught",
+            "damage: repaired",
+        ] {
+            assert!(
+                self.damage
+                    .get(kind)
+                    .is_some_and(|count| *count > self.histories),
+                "{kind}: {self:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_dirty_bit_on_one_server_alone_is_detected() {
+    use volume::checksums::probes::{Rule, break_rule};
+
+    break_rule(Some(Rule::DirtyOnBothServers));
+    let mut seeds = (Checksums::FIRST_SEED..)
+        .filter(|seed| Checksums::of(*seed) == Checksums::On)
+        .take(5);
+    let panic =
+        seeds.find_map(|seed| std::panic::catch_unwind(|| run(seed, 40, &Rc::default())).err());
+    break_rule(None);
+    let problem = panic
+        .expect("no history fails")
+        .downcast::<String>()
+        .unwrap();
+    assert!(problem.contains("is called damaged"), "{problem}");
+}

@@ -1,0 +1,220 @@
+//! A write that only the log of the local copy knows of, and that has reached only that copy.
+
+use super::votes::{protected, read, write};
+use super::*;
+use volume::regions::Regions;
+use volume::regions::log_page::{self, Geometry, Kind, LOG_OFFSET, PAGE_BYTES};
+use volume_manager::pool::{devices, jobs};
+
+/// A region that has not been written before.
+const AT: u64 = 2 * MIB;
+
+/// The disks of `v`, seen past the pool.
+struct Copies {
+    site: Rc<Site>,
+    record: VolumeRecord,
+}
+
+impl Copies {
+    const DISKS: [&str; 2] = ["a1", "b1"];
+
+    /// Server a writes 2 while the disk of b hangs. Then both daemons die, and b's write is lost.
+    async fn after_half_a_write(world: &SimWorld, (site, head): (Rc<Site>, Head)) -> Copies {
+        write(&head, 0, 1).await;
+        let volume = head.pool.volume("v").unwrap();
+        let copies = Copies {
+            site,
+            record: VolumeRecord::clone(&volume.record()),
+        };
+        let net = &copies.site.net;
+        world.hang(net.disk("b1"));
+        let writing = async {
+            let _ = volume.write(AT, filled(2)).await;
+            panic!("a write was answered without the other copy");
+        };
+        let crashing = async {
+            net.sleep(ms(300)).await;
+            copies.site.stop('a');
+            net.kill('a');
+            net.power_off('b');
+        };
+        or(writing, crashing).await;
+        world.resume(net.disk("b1"));
+        assert_eq!(
+            copies.numbers(),
+            [2, 0],
+            "the write has waited for the log of the other server"
+        );
+        copies
+    }
+
+    fn numbers(&self) -> [u64; 2] {
+        [0, 1].map(|plex| {
+            let extent = &self.record.plexes[plex].columns[0].extents[0];
+            let (net, mut block) = (&self.site.net, [0; BLOCK as usize]);
+            net.world
+                .image(net.disk(Self::DISKS[plex]))
+                .read(extent.offset_bytes + AT, &mut block);
+            number_of(&block)
+        })
+    }
+
+    /// Replaces both copies of a page in the log of a plex. Page 0 has the dirty regions, and the others follow the plexes.
+    fn overwrite(&self, plex: usize, number: usize, page: &[u8]) {
+        let (net, log) = (&self.site.net, &self.record.plexes[plex].log);
+        net.world.overwrite(
+            net.disk(Self::DISKS[plex]),
+            log.offset_bytes + LOG_OFFSET + (2 * number * PAGE_BYTES) as u64,
+            &page.repeat(2),
+        );
+    }
+
+    /// Gives the number that both copies have once the pool is protected again.
+    async fn settled(&self) -> u64 {
+        let head = self.site.until("the pool is protected", is_protected).await;
+        let number = read(&head, AT).await;
+        assert_eq!(self.numbers(), [number; 2], "{}", self.site.story());
+        assert_eq!(read(&head, 0).await, 1);
+        number
+    }
+
+    /// Server b serves without a.
+    async fn take_over(&self) -> Head {
+        self.site.net.power_on('b');
+        self.site.start('b');
+        let head = self.site.head().await;
+        assert_eq!(read(&head, AT).await, 0);
+        head
+    }
+
+    async fn restart_both(&self) -> u64 {
+        self.site.net.power_on('b');
+        self.site.start('a');
+        self.settled().await
+    }
+}
+
+fn each_seed(seeds: u64, check: impl AsyncFn(Copies, u64)) {
+    for seed in 0..seeds {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let pool = protected(&world, "a1 b1 w1").await;
+            check(Copies::after_half_a_write(&world, pool).await, seed).await;
+        });
+    }
+}
+
+#[test]
+fn the_copies_are_made_equal_if_both_servers_return() {
+    each_seed(3, async |copies, _| {
+        copies.restart_both().await;
+    });
+}
+
+#[test]
+fn the_write_is_undone_if_the_other_server_has_served_without_it() {
+    each_seed(3, async |copies, _| {
+        copies.take_over().await;
+        copies.site.net.start('a');
+        assert_eq!(copies.settled().await, 0);
+    });
+}
+
+#[test]
+fn the_write_is_undone_after_a_power_cut_at_any_step_of_the_return() {
+    each_seed(random::tries(64, 16).into(), async |copies, seed| {
+        let (head, net) = (copies.take_over().await, &copies.site.net);
+        net.start('a');
+        while !devices::get(&head.pool, "a1").await.unwrap().online {
+            net.sleep(ms(1)).await;
+        }
+        net.world.landings(seed % 16).await;
+        for machine in ['a', 'b'] {
+            net.power_off(machine);
+            net.power_on(machine);
+        }
+        assert_eq!(copies.settled().await, 0);
+    });
+}
+
+#[test]
+fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 w1").await;
+        for name in ["a2", "b2"] {
+            site.net.plug(name, 64);
+            head.add(name).await.unwrap();
+        }
+        head.pool.volume_grow("v", 70 * MIB).await.unwrap();
+        site.net.plug("a3", 64);
+        head.add("a3").await.unwrap();
+        let copies = Copies::after_half_a_write(&world, (site, head)).await;
+        let head = copies.take_over().await;
+        world.die(copies.site.net.disk("a2"));
+        copies.site.net.start('a');
+        copies
+            .site
+            .until("a is back", async |pool| {
+                devices::get(pool, "a3").await.unwrap().online
+            })
+            .await;
+        jobs::evacuate(&head.pool, "a2", None).await.unwrap();
+        assert_eq!(copies.settled().await, 0);
+    });
+}
+
+/// The other server may have written its log and crashed, before it could record that this copy is detached.
+#[test]
+fn a_newer_log_of_the_other_server_does_not_hide_the_write() {
+    each_seed(3, async |copies, _| {
+        let record = &copies.record;
+        let geometry = Geometry::new(record.size_bytes, record.region_bytes).unwrap();
+        let clean = Regions::new(geometry.count, false);
+        copies.overwrite(
+            1,
+            0,
+            &log_page::encode(record.uuid, Kind::Dirty, 1 << 40, geometry, &clean, false),
+        );
+        copies.restart_both().await;
+    });
+}
+
+/// Each server has begun to detach the other's copy, and has failed before the commit.
+#[test]
+fn the_copies_are_made_equal_if_each_log_calls_the_other_copy_stale() {
+    each_seed(3, async |copies, _| {
+        let record = &copies.record;
+        let geometry = Geometry::new(record.size_bytes, record.region_bytes).unwrap();
+        let all = Regions::new(geometry.count, true);
+        for (plex, other) in [(0, 1), (1, 0)] {
+            let kind = Kind::Stale(record.plexes[other].uuid);
+            copies.overwrite(
+                plex,
+                1 + other,
+                &log_page::encode(record.uuid, kind, 1 << 40, geometry, &all, false),
+            );
+        }
+        copies.restart_both().await;
+    });
+}
+
+#[test]
+fn a_copy_whose_log_is_damaged_is_copied_from_the_other() {
+    each_seed(3, async |copies, _| {
+        copies.overwrite(0, 0, &[0x5a; PAGE_BYTES]);
+        assert_eq!(copies.restart_both().await, 0);
+    });
+}
+
+#[test]
+fn a_local_disk_that_hangs_in_the_log_is_detached() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 w1").await;
+        world.hang(site.net.disk("a1"));
+        write(&head, AT, 1).await;
+        assert!(!head.pool.volume("v").unwrap().record().plexes[0].is_attached());
+        assert_eq!(read(&head, AT).await, 1);
+    });
+}

@@ -1,0 +1,448 @@
+//! The daemons of the machines: they stand by, take over, serve, and take devices back as the real ones do.
+
+use block::Disconnected;
+use block::join::{boxed, join_all};
+
+use super::*;
+use pool_device::counter::Counters;
+use pool_device::label::Label;
+use pool_device::mark::Server;
+use volume_manager::pool::SmallLogs;
+use volume_manager::pool::{devices, servers};
+use volume_manager::standby::{self, PROMPT, Watch};
+
+/// A daemon that has opened the pool.
+#[derive(Clone)]
+pub(super) struct Head {
+    pub(super) machine: char,
+    pub(super) pool: LentPool,
+    pub(super) events: Arc<EventList>,
+    net: Net,
+    run: u64,
+}
+
+impl Head {
+    pub(super) fn is_alive(&self) -> bool {
+        self.net.run(self.machine) == Some(self.run)
+    }
+
+    /// What the head answers to `work`: nothing without its lease, and `None` if it ends first.
+    pub(super) async fn answer<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let answered = async {
+            let answer = work.await;
+            servers::lease(&self.pool)
+                .in_force(|| self.pool.clock().now())
+                .await;
+            self.is_alive().then_some(answer)
+        };
+        let ended = async {
+            while self.is_alive() {
+                self.net.sleep(ms(100)).await;
+            }
+            None
+        };
+        or(answered, ended).await
+    }
+
+    /// Adds a disk. The disks of `w` are witnesses.
+    pub(super) async fn add(&self, name: &str) -> Result<(), PoolError> {
+        let source = self
+            .net
+            .open(self.machine, name)
+            .ok_or(PoolError::NoDevice)?;
+        let added = match machine_of(name) {
+            'w' => devices::witness_add(&self.pool, source).await,
+            _ => devices::add_with(&self.pool, name, source, true).await,
+        };
+        added.map(drop)
+    }
+
+    pub(super) async fn bring_online(&self, name: &str, path: &str) -> Result<(), PoolError> {
+        let source = self
+            .net
+            .open(self.machine, path)
+            .ok_or(PoolError::NoDevice)?;
+        devices::release(&self.pool, name).await?;
+        devices::online(&self.pool, name, source).await.map(drop)
+    }
+
+    /// As `ringfence head remove`.
+    pub(super) async fn remove(&self, machine: char) -> Result<(), PoolError> {
+        let devices = servers::release(&self.pool, &machine.to_string()).await?;
+        let deadline = self.net.world.time() + ms(20_000);
+        for name in devices {
+            while !devices::get(&self.pool, &name).await?.volumes.is_empty()
+                && self.net.world.time() < deadline
+            {
+                self.net.sleep(ms(100)).await;
+            }
+            devices::remove(&self.pool, &name).await?;
+        }
+        Ok(())
+    }
+
+    async fn take_devices_back(&self, site: &Site) {
+        let mut rests = BTreeMap::new();
+        loop {
+            rests.retain(|_, until| self.net.world.time() < *until);
+            for device in devices::list_without_volumes(&self.pool).await {
+                if !device.present
+                    && device.failed.is_none()
+                    && !rests.contains_key(&device.path)
+                    && self.net.reaches(self.machine, machine_of(&device.path))
+                    && let Err(error) = self.bring_online(&device.name, &device.path).await
+                {
+                    site.note(format!("{} stays away: {error}", device.path));
+                    rests.insert(device.path, self.net.world.time() + ms(2000));
+                }
+            }
+            self.net.sleep(ms(100)).await;
+        }
+    }
+}
+
+type OnOpening = Box<dyn Fn(&Head)>;
+
+/// The machines of one pool.
+pub(super) struct Site {
+    pub(super) net: Net,
+    daemons: RefCell<BTreeMap<char, block::simulation::Task<()>>>,
+    heads: RefCell<BTreeMap<char, Head>>,
+    /// What each machine has in its state directory.
+    counters: RefCell<BTreeMap<char, Counters>>,
+    pub(super) takeovers: Cell<u64>,
+    /// The logs that each server uses when it opens the pool.
+    pub(super) logs: Cell<Option<SmallLogs>>,
+    on_opening: RefCell<Option<OnOpening>>,
+    /// What has happened, for the message of a test that fails.
+    story: Arc<Story>,
+}
+
+struct Story(SimWorld, parking_lot::Mutex<Vec<String>>);
+
+impl Story {
+    fn note(&self, what: String) {
+        let line = format!("{:9.3} {what}", self.0.time().as_secs_f64());
+        self.1.lock().push(line);
+    }
+}
+
+struct Told(char, Arc<Story>, Arc<EventList>);
+
+impl PoolEvents for Told {
+    fn record(&self, event: PoolEvent) {
+        if let PoolEvent::KeysReplicaLost { device, .. } = &event {
+            assert!(!device.is_empty(), "the event names no device: {event}");
+        }
+        self.1.note(format!("{}: {event}", self.0));
+        self.2.record(event);
+    }
+}
+
+impl Site {
+    fn of(net: Net, story: Vec<String>) -> Rc<Site> {
+        Rc::new(Site {
+            story: Arc::new(Story(net.world.clone(), story.into())),
+            net,
+            daemons: RefCell::default(),
+            heads: RefCell::default(),
+            counters: RefCell::default(),
+            takeovers: Cell::new(0),
+            logs: Cell::new(None),
+            on_opening: RefCell::default(),
+        })
+    }
+
+    /// A copy in which all machines have lost power at this moment. No daemon runs in it.
+    pub(super) fn after_power_loss(&self, seed: u64) -> Rc<Site> {
+        let site = Site::of(self.net.after_power_loss(seed), vec![self.story()]);
+        site.counters.replace(self.counters.borrow().clone());
+        site
+    }
+
+    /// `disks` have `mib` each. Those in `single` are the pool of the single server `a`, which has the volume `v`. Then its
+    /// daemon starts with a lender.
+    pub(super) async fn new(world: &SimWorld, disks: &str, mib: u64, single: &str) -> Rc<Site> {
+        let net = Net::new(world);
+        disks.split(' ').for_each(|name| net.plug(name, mib));
+        let site = Site::of(net, Vec::new());
+        let opened = Pool::open_as(Vec::new(), site.server('a'), world.clock());
+        let pool: Pool<Lent> = opened.await.unwrap();
+        for name in single.split(' ') {
+            devices::add(&pool, name, site.net.plain(name))
+                .await
+                .unwrap();
+        }
+        if devices::witness_needed(&pool).await {
+            site.net.plug("aw", mib);
+            devices::witness_add(&pool, site.net.plain("aw"))
+                .await
+                .unwrap();
+        }
+        pool.volume_create(durable("v", 4, 1, &[])).await.unwrap();
+        pool.close().await.unwrap();
+        servers::leave(&pool).await;
+        site.start('a');
+        site
+    }
+
+    pub(super) fn note(&self, what: String) {
+        self.story.note(what);
+    }
+
+    /// Calls `note` whenever a server has opened the pool, before its keeper starts.
+    pub(super) fn on_opening(&self, note: impl Fn(&Head) + 'static) {
+        self.on_opening.replace(Some(Box::new(note)));
+    }
+
+    pub(super) fn note_opening(&self, head: &Head) {
+        if let Some(logs) = self.logs.get() {
+            logs.apply(&head.pool);
+        }
+        if let Some(note) = &*self.on_opening.borrow() {
+            note(head);
+        }
+    }
+
+    /// The last things that have happened.
+    pub(super) fn story(&self) -> String {
+        let lines = self.story.1.lock();
+        lines[lines.len().saturating_sub(60)..].join("\n")
+    }
+
+    fn server(&self, machine: char) -> Server {
+        Server {
+            machine: machine.to_string(),
+            boot: Uuid::from_u64_pair(machine.into(), self.net.boots(machine)),
+            daemon: Uuid::from_u128(machine.into()),
+        }
+    }
+
+    /// The heads that think that they serve.
+    pub(super) fn heads(&self) -> Vec<Head> {
+        let heads = self.heads.borrow();
+        heads.values().filter(|it| it.is_alive()).cloned().collect()
+    }
+
+    /// Waits for a head with a lease whose pool `is` says yes to.
+    pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&LentPool) -> bool) -> Head {
+        for _ in 0..600 {
+            for head in self.heads() {
+                if head.answer(is(&head.pool)).await == Some(true) {
+                    return head;
+                }
+            }
+            self.net.sleep(ms(100)).await;
+        }
+        let mut state = String::new();
+        for head in self.heads() {
+            state += &format!("\n{}: {}", head.machine, Places::of(&head.pool).await);
+            let volumes = head.pool.volumes();
+            state.extend(volumes.iter().filter_map(|it| it.fault()));
+        }
+        panic!("{what}: not within a minute\n{}{state}", self.story());
+    }
+
+    pub(super) async fn head(&self) -> Head {
+        self.until("a head serves", async |_| true).await
+    }
+
+    /// Runs the daemon of a machine from now on. A witness needs none, but it must be started again after it was killed.
+    pub(super) fn start(self: &Rc<Self>, machine: char) {
+        let (site, net) = (self.clone(), self.net.clone());
+        // Far from the other clocks, and up to a twentieth too fast or too slow.
+        let ahead = Duration::from_secs(net.world.chance(0..100_000));
+        let own = net
+            .world
+            .with_clock(ahead, net.world.chance(950..1051) as u32);
+        let daemon = spawn(async move {
+            loop {
+                if let Some(run) = net.run(machine) {
+                    let ended = async {
+                        while net.run(machine) == Some(run) {
+                            net.sleep(ms(100)).await;
+                        }
+                    };
+                    or(ended, Box::pin(site.daemon(machine, run, &own))).await;
+                    site.heads.borrow_mut().remove(&machine);
+                    site.note(format!("{machine} has ended"));
+                }
+                net.sleep(ms(net.world.chance(50..700))).await;
+                net.start(machine);
+            }
+        });
+        self.daemons.borrow_mut().insert(machine, daemon);
+    }
+
+    /// Opens the pool on `machine` while no daemon runs, with the disks that it reaches. It renews its lease, but has no keeper.
+    pub(super) async fn open_at_once(&self, machine: char) -> Option<Head> {
+        let (net, clock) = (self.net.clone(), self.net.world.clock());
+        let (mut sources, mut still) = (Vec::new(), Vec::new());
+        for source in net.names().iter().filter_map(|it| net.open(machine, it)) {
+            let label =
+                standby::identify(source.path.clone(), source.device.clone(), clock.clone());
+            if label.await.is_ok() {
+                still.extend(standby::mark(&*source.device).await.ok().flatten());
+                sources.push(source);
+            }
+        }
+        let takeover = standby::Takeover {
+            still,
+            alone: false,
+        };
+        let pool = Arc::new(self.take_over(machine, sources, takeover, clock).await?);
+        pool.withhold(BTreeSet::new());
+        let living = pool.clone();
+        spawn(async move { servers::run_heartbeat(&living).await });
+        let head = Head {
+            machine,
+            pool,
+            events: Arc::default(),
+            run: net.run(machine)?,
+            net,
+        };
+        self.note_opening(&head);
+        Some(head)
+    }
+
+    async fn take_over(
+        &self,
+        machine: char,
+        sources: Vec<DeviceSource<Lent>>,
+        standby::Takeover { still, alone }: standby::Takeover,
+        clock: block::Clock,
+    ) -> Option<Pool<Lent>> {
+        self.net.begin_term(machine);
+        let key = u64::from(machine);
+        let head = Some(volume_manager::pool::servers::Head { key, still, alone });
+        let counters = self.counters.borrow().get(&machine).cloned();
+        let (server, counters) = (self.server(machine), counters.unwrap_or_default());
+        let opened = Box::pin(Pool::open_knowing(sources, server, head, counters, clock)).await;
+        if let Err(error) = &opened {
+            self.note(format!("{machine} does not take over: {error}"));
+            self.net.end_term(machine);
+        }
+        opened.ok()
+    }
+
+    /// Ends the standby of a machine for good. Its lender continues.
+    pub(super) fn stop(&self, machine: char) {
+        let daemon = self.daemons.borrow_mut().remove(&machine);
+        daemon.unwrap().cancel();
+    }
+
+    async fn daemon(&self, machine: char, run: u64, own: &SimWorld) {
+        if machine == 'w' {
+            return std::future::pending().await;
+        }
+        let pool = Arc::new(self.stand_by(machine, own).await);
+        pool.withhold(BTreeSet::new());
+        self.note(format!("{machine} serves: {}", Places::of(&pool).await));
+        self.takeovers.set(self.takeovers.get() + 1);
+        let (events, net) = (Arc::<EventList>::default(), self.net.clone());
+        pool.set_events(Told(machine, self.story.clone(), events.clone()));
+        let head = Head {
+            machine,
+            pool,
+            events,
+            net,
+            run,
+        };
+        self.note_opening(&head);
+        self.heads.borrow_mut().insert(machine, head.clone());
+        let pool = &head.pool;
+        let restart = async {
+            while !servers::lease(pool).has_ended()
+                && servers::not_taken_any_more(pool).await.is_empty()
+            {
+                self.counters
+                    .borrow_mut()
+                    .insert(machine, servers::counters(pool));
+                self.net.sleep(ms(100)).await;
+            }
+            if head.is_alive() {
+                self.net.kill(machine);
+            }
+        };
+        let keeping = or(
+            Box::pin(crate::keep(pool)),
+            Box::pin(servers::run_heartbeat(pool)),
+        );
+        or(restart, or(keeping, Box::pin(head.take_devices_back(self)))).await;
+    }
+
+    async fn stand_by(&self, machine: char, own: &SimWorld) -> Pool<Lent> {
+        let (clock, server, key) = (own.clock(), self.server(machine), u64::from(machine));
+        let mut watch = Watch::new(server, key);
+        let mut members: BTreeMap<String, (Label, Arc<Lent>)> = BTreeMap::new();
+        loop {
+            // Opens what is not open. Before a takeover it also finds the devices that have left or joined again.
+            let is_any_free = watch.is_any_free(clock.now());
+            let mut names = self.net.names();
+            names.retain(|name| is_any_free || !members.contains_key(name));
+            let labels = names.iter().map(|name| {
+                let known = members.get(name).map(|it| it.1.clone());
+                let clock = &clock;
+                boxed(async move {
+                    let disk = known.or_else(|| Some(self.net.open(machine, name)?.device))?;
+                    let label = standby::identify(name.clone(), disk.clone(), clock.clone());
+                    Some((clock.at_most(ms(50), label).await?.ok(), disk))
+                })
+            });
+            let labels = join_all(labels).await;
+            for (name, found) in names.into_iter().zip(labels) {
+                let Some((label, disk)) = found else { continue };
+                if let Some((old, _)) = members.remove(&name)
+                    && label.as_ref().is_none_or(|it| it.device != old.device)
+                {
+                    watch.silent(old.device);
+                }
+                members.extend(label.map(|label| (name, (label, disk))));
+            }
+            let looks = members.values().map(|(_, disk)| {
+                let clock = &clock;
+                boxed(async move {
+                    let begun = clock.now();
+                    let mark = match disk.abandoned() {
+                        0 => clock.at_most(PROMPT, standby::mark(&**disk)).await,
+                        _ => None,
+                    };
+                    (begun, clock.now(), mark)
+                })
+            });
+            let looks = join_all(looks).await;
+            let mut answering = Vec::new();
+            for ((name, member), (begun, ended, mark)) in members.clone().into_iter().zip(looks) {
+                match mark {
+                    Some(Ok(mark)) => {
+                        watch.note(member.0.device, begun, ended, mark);
+                        answering.push(member);
+                    }
+                    Some(Err(error)) if Disconnected::is_cause_of(&error) => {
+                        watch.silent(member.0.device);
+                        members.remove(&name);
+                    }
+                    Some(Err(_)) => watch.silent(member.0.device),
+                    None => watch.late(member.0.device),
+                }
+            }
+            let mut voters = BTreeSet::new();
+            if watch.is_any_free(clock.now()) {
+                voters = standby::voters(answering[0].0.pool, answering, clock.clone()).await;
+            }
+            watch.has_voters(voters);
+            if let Some(takeover) = watch.takes_over(clock.now()) {
+                let sources = members.iter().map(|(name, (_, disk))| DeviceSource {
+                    path: name.clone(),
+                    device: disk.clone(),
+                });
+                let opened = self.take_over(machine, sources.collect(), takeover, clock.clone());
+                if let Some(pool) = opened.await {
+                    return pool;
+                }
+                watch.failed(clock.now(), ms(own.chance(200..2750)));
+            }
+            clock.sleep(ms(250)).await;
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! Scripted cases: where votes and keys are, and what happens when a disk or a machine fails.
+
+use super::*;
+use volume_manager::pool::Recovery;
+use volume_manager::pool::repair::RepairAfter;
+use volume_manager::pool::{devices, jobs, recover_keys, repair, servers};
+
+/// The machines of `paths`.
+fn letters(paths: &[String]) -> String {
+    paths.iter().map(|path| machine_of(path)).collect()
+}
+
+/// Waits until the votes, and the keys of `v`, are on these machines.
+async fn settles(site: &Site, votes: &str, keys: &str) -> Head {
+    let is_so = async |pool: &LentPool| {
+        let places = Places::of(pool).await;
+        letters(&places.voters) == votes && letters(&places.keys("v")) == keys
+    };
+    let what = format!("votes on {votes} and keys on {keys}");
+    site.until(&what, is_so).await;
+    // They stay there.
+    site.net.sleep(ms(7000)).await;
+    let head = site.head().await;
+    assert!(is_so(&head.pool).await, "{what}\n{}", site.story());
+    head
+}
+
+/// `a` serves a pool of `disks`, and `v` has a copy on `a` and one on `b`. No other head runs.
+pub(super) async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Head) {
+    let site = Site::new(world, disks, 64, "a1").await;
+    let head = site.head().await;
+    for name in disks.split(' ').skip(1) {
+        head.add(name).await.unwrap();
+    }
+    let on = names(&["b1"]);
+    jobs::add_mirror(&head.pool, "v", &on, None).await.unwrap();
+    site.until("the pool is protected", is_protected).await;
+    (site, head)
+}
+
+pub(super) async fn write(head: &Head, offset_bytes: u64, number: u64) {
+    let volume = head.pool.volume("v").unwrap();
+    let written = head.answer(volume.write(offset_bytes, filled(number)));
+    written.await.unwrap().unwrap();
+}
+
+pub(super) async fn read(head: &Head, offset_bytes: u64) -> u64 {
+    let volume = head.pool.volume("v").unwrap();
+    let read = head.answer(number_at(&volume, offset_bytes));
+    read.await.unwrap().unwrap()
+}
+
+async fn commit_keys(head: &Head, generation: u32) {
+    let volume = head.pool.volume("v").unwrap();
+    let region = volume.private_region().unwrap();
+    region.commit(&keys(generation)).await.unwrap();
+}
+
+async fn keys_generation(head: &Head) -> u32 {
+    let volume = head.pool.volume("v").unwrap();
+    let region = volume.private_region().unwrap();
+    region.load().await.unwrap().generation
+}
+
+/// How many bytes the head has read from a device, and written to it.
+async fn traffic(head: &Head, name: &str) -> (u64, u64) {
+    let inner = head.pool.lock().await;
+    let device = inner
+        .devices()
+        .values()
+        .find(|it| it.name() == name)
+        .unwrap();
+    let mut done = device.figures();
+    let reads = done.of_mut(figures::Kind::Read).bytes;
+    (reads, done.of_mut(figures::Kind::Write).bytes)
+}
+
+#[test]
+fn votes_and_keys_stay_on_the_first_server_until_there_are_three_machines() {
+    // A server with two disks has a witness file of its own.
+    for (seed, (own, home)) in (0..).zip([("a1", "a"), ("a1 a2", "aaa"), ("a1 a2 a3", "aaa")]) {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let site = Site::new(&world, &format!("{own} b1 b2 w1"), 64, own).await;
+            let head = site.head().await;
+            commit_keys(&head, 7).await;
+            head.add("b1").await.unwrap();
+            head.add("b2").await.unwrap();
+            jobs::add_mirror(&head.pool, "v", &[], None).await.unwrap();
+            settles(&site, home, home).await;
+            site.net.power_off('b');
+            write(&head, 0, 1).await;
+            commit_keys(&head, 8).await;
+            site.net.power_on('b');
+
+            head.add("w1").await.unwrap();
+            settles(&site, "abw", "abw").await;
+            let surplus = devices::witnesses_to_remove(&head.pool).await;
+            assert_eq!(surplus.len(), usize::from(own == "a1 a2"));
+            site.until("the pool is protected", is_protected).await;
+            site.start('b');
+            site.net.power_off('a');
+            let next = site.head().await;
+            assert_eq!((next.machine, read(&next, 0).await), ('b', 1));
+            assert_eq!(keys_generation(&next).await, 8);
+        });
+    }
+}
+
+#[test]
+fn votes_and_keys_return_to_one_server_when_a_machine_is_removed() {
+    let cases = [('w', false), ('w', true), ('b', false), ('b', true)];
+    for (seed, (leaving, is_off)) in (0..).zip(cases) {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let (site, head) = protected(&world, "a1 b1 b2 w1").await;
+            commit_keys(&head, 3).await;
+            if is_off {
+                site.net.power_off(leaving);
+                write(&head, 0, 1).await;
+            }
+            let removed = head.remove(leaving).await;
+            assert!(
+                removed.is_ok(),
+                "{leaving} {is_off} {removed:?}\n{}",
+                site.story()
+            );
+            settles(&site, "a", "a").await;
+            assert_eq!(servers::states(&head.pool).await.len(), 2);
+            site.net.power_off('b');
+            site.net.power_off('w');
+            write(&head, 0, 2).await;
+            assert_eq!(keys_generation(&head).await, 3);
+            commit_keys(&head, 4).await;
+            assert_eq!(site.takeovers.get(), 1);
+        });
+    }
+}
+
+/// The silence is not noticed yet when the removal begins.
+#[test]
+fn a_removal_does_not_make_the_pool_depend_on_a_machine_that_has_just_fallen_silent() {
+    for (seed, (leaving, silent)) in (0..).zip([('b', 'w'), ('w', 'b')]) {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let (site, head) = protected(&world, "a1 b1 w1").await;
+            site.net.power_off(silent);
+            head.remove(leaving).await.unwrap();
+            settles(&site, "a", "a").await;
+            commit_keys(&head, 4).await;
+            assert_eq!(site.takeovers.get(), 1);
+        });
+    }
+}
+
+#[test]
+fn a_machine_that_is_being_removed_stays_closed_when_it_returns() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 c1 w1").await;
+        site.net.power_off('b');
+        write(&head, 0, 1).await;
+        assert_eq!(servers::release(&head.pool, "b").await.unwrap(), ["b1"]);
+        site.net.power_on('b');
+        settles(&site, "acw", "acw").await;
+        let device = devices::get(&head.pool, "b1").await.unwrap();
+        assert!(device.online && device.closed.is_some());
+        let refused = head.pool.volume_create(durable("x", 1, 1, &["b1"])).await;
+        assert!(matches!(refused, Err(PoolError::DeviceUnusable { .. })));
+        // The operator changes their mind.
+        devices::reopen(&head.pool, "b1").await.unwrap();
+        settles(&site, "abcw", "acw").await;
+    });
+}
+
+#[test]
+fn a_machine_with_the_only_copy_is_not_released() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (_site, head) = protected(&world, "a1 b1 w1").await;
+        let request = durable("x", 1, 1, &["b1"]);
+        head.pool.volume_create(request).await.unwrap();
+        let before = Places::of(&head.pool).await.config;
+        let refused = servers::release(&head.pool, "b").await.unwrap_err();
+        assert!(refused.to_string().contains("volume x"), "{refused}");
+        assert_eq!(Places::of(&head.pool).await.config, before);
+    });
+}
+
+#[test]
+fn an_evacuated_disk_stays_closed_when_its_machine_restarts() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 b2 w1").await;
+        jobs::evacuate(&head.pool, "b1", None).await.unwrap();
+        site.until("the job is done", is_protected).await;
+        site.net.power_off('b');
+        write(&head, 0, 1).await;
+        site.net.power_on('b');
+        settles(&site, "abw", "abw").await;
+        let device = devices::get(&head.pool, "b1").await.unwrap();
+        assert!(device.online && device.closed.is_some());
+    });
+}
+
+#[test]
+fn a_dead_voter_is_replaced_by_another_disk_of_its_machine() {
+    for (seed, (dead, sibling)) in (0..).zip([("a1", "a2"), ("b1", "b2")]) {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let (site, head) = protected(&world, "a1 b1 w1").await;
+            site.net.plug(sibling, 64);
+            head.add(sibling).await.unwrap();
+            let after = RepairAfter::Seconds(1);
+            repair::set_after(&head.pool, after).await.unwrap();
+            world.die(site.net.disk(dead));
+            write(&head, 0, 1).await;
+            site.until("the pool is protected", is_protected).await;
+            settles(&site, "abw", "abw").await;
+            let places = Places::of(&head.pool).await;
+            assert!(places.voters.contains(&sibling.to_owned()), "{places}");
+            assert_eq!(places.copies("v"), "ab");
+            assert_eq!(site.takeovers.get(), 1);
+        });
+    }
+}
+
+#[test]
+fn a_fourth_machine_loses_its_vote_with_its_last_disk() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 c1 w1").await;
+        devices::fail(&head.pool, "c1").await.unwrap();
+        settles(&site, "abw", "abw").await;
+        head.bring_online("c1", "c1").await.unwrap();
+        settles(&site, "abcw", "abw").await;
+    });
+}
+
+#[test]
+fn a_voter_passes_its_vote_on_before_it_is_removed() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 w1").await;
+        site.net.plug("b2", 64);
+        head.add("b2").await.unwrap();
+        site.net.sleep(ms(1000)).await;
+        jobs::replace(&head.pool, "b1", "b2", None).await.unwrap();
+        while devices::get(&head.pool, "b1").await.is_ok() {
+            site.net.sleep(ms(1)).await;
+        }
+        assert_eq!(Places::of(&head.pool).await.voters, ["a1", "b2", "w1"]);
+    });
+}
+
+#[test]
+fn the_keys_of_a_mirror_are_not_evacuated_from_their_third_machine() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (_site, head) = protected(&world, "a1 b1 c1").await;
+        let refused = jobs::evacuate(&head.pool, "c1", None).await;
+        assert!(matches!(refused, Err(PoolError::Machines { .. })));
+    });
+}
+
+#[test]
+fn each_head_reads_its_own_copy() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, mut head) = protected(&world, "a1 b1 w1").await;
+        site.start('b');
+        for (near, far) in [("a1", "b1"), ("b1", "a1")] {
+            assert_eq!(head.machine, machine_of(near));
+            let before = (traffic(&head, near).await.0, traffic(&head, far).await.0);
+            let volume = head.pool.volume("v").unwrap();
+            let reads = (0..64).map(|at| block::join::boxed(number_at(&volume, at << 16)));
+            assert!(block::join::join_all(reads).await.iter().all(Result::is_ok));
+            assert!(traffic(&head, near).await.0 >= before.0 + 64 * BLOCK);
+            assert_eq!(traffic(&head, far).await.0, before.1);
+            site.net.power_off(head.machine);
+            site.head().await;
+            site.net.power_on(head.machine);
+            head = site.until("the pool is protected", is_protected).await;
+        }
+    });
+}
+
+#[test]
+fn a_disconnected_disk_is_not_failed_and_gets_only_the_changed_regions() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 w1").await;
+        head.pool.volume_grow("v", 16 * MIB).await.unwrap();
+        for region in 0..16 {
+            write(&head, region * MIB, 1).await;
+        }
+        site.net.sleep(ms(30_000)).await;
+        let volume = head.pool.volume("v").unwrap();
+        assert!(volume.mirror().dirty().is_empty());
+
+        // A stall of one second is a pause, and nothing else.
+        site.net.cut('a', 'b');
+        let mend = async {
+            site.net.sleep(ms(1000)).await;
+            site.net.mend('a', 'b');
+        };
+        futures_lite::future::zip(write(&head, 3 * MIB, 2), mend).await;
+        let is_detach = |event: &PoolEvent| matches!(event, PoolEvent::PlexDetached { .. });
+        assert!(!head.events.any(is_detach));
+
+        site.net.cut('a', 'b');
+        let began = world.time();
+        write(&head, 3 * MIB, 3).await;
+        assert!(world.time() - began < ms(2500));
+        write(&head, 9 * MIB, 3).await;
+        site.net.sleep(ms(10_000)).await;
+        let device = devices::get(&head.pool, "b1").await.unwrap();
+        assert!(!device.present && device.failed.is_none());
+        assert_eq!(volume.mirror().stale_bytes(1), 2 * MIB);
+
+        let (written, began) = (traffic(&head, "b1").await.1, world.time());
+        site.net.mend('a', 'b');
+        site.until("the pool is protected", is_protected).await;
+        assert!(world.time() - began < ms(3000), "{}", site.story());
+        assert!(traffic(&head, "b1").await.1 - written < 4 * MIB);
+        let is_failure = |event: &PoolEvent| matches!(event, PoolEvent::DeviceFailed { .. });
+        assert!(!head.events.any(is_failure));
+        site.start('b');
+        site.net.power_off('a');
+        assert_eq!(read(&site.head().await, 9 * MIB).await, 3);
+    });
+}
+
+#[test]
+fn a_stale_copy_is_not_served_and_a_lone_head_falls_silent() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = protected(&world, "a1 b1 w1").await;
+        site.start('b');
+        site.net.cut('a', 'b');
+        write(&head, 0, 1).await;
+        site.net.sleep(ms(10_000)).await;
+        assert_eq!(site.takeovers.get(), 1);
+        site.net.cut('a', 'w');
+        site.net.sleep(ms(3000)).await;
+        assert!(!head.is_alive());
+        let next = site.head().await;
+        assert!(next.pool.volume("v").unwrap().fault().is_some());
+        site.net.mend('a', 'b');
+        let is_served = async |pool: &LentPool| pool.volume("v").unwrap().fault().is_none();
+        let next = site.until("v is served", is_served).await;
+        assert_eq!((next.machine, read(&next, 0).await), ('b', 1));
+    });
+}
+
+/// The first server has old copies of the configuration on the disks that have lost their votes.
+#[test]
+fn the_disks_of_one_server_do_not_open_the_pool_but_can_be_recovered() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let site = Site::new(&world, "a1 a2 a3 b1 w1", 64, "a1 a2 a3").await;
+        let head = site.head().await;
+        head.add("b1").await.unwrap();
+        head.add("w1").await.unwrap();
+        settles(&site, "abw", "abw").await;
+        head.pool
+            .volume_create(durable("x", 2, 2, &[]))
+            .await
+            .unwrap();
+        write(&head, 0, 5).await;
+        commit_keys(&head, 6).await;
+        let keys_on = Places::of(&head.pool).await.keys("v").remove(0);
+        "abw".chars().for_each(|it| site.net.power_off(it));
+        site.net.power_on('a');
+        site.net.sleep(ms(10_000)).await;
+        assert!(site.heads().is_empty());
+        site.stop('a');
+
+        let disks = || ["a1", "a2", "a3"].map(|name| site.net.plain(name)).into();
+        assert!(Pool::open(disks(), BOOT, world.clock()).await.is_err());
+        let recovery = Recovery::survey(disks(), None, world.clock())
+            .await
+            .unwrap();
+        let volumes = &recovery.info().volumes;
+        assert!(volumes.len() == 2 && volumes.iter().all(|it| it.complete));
+        recovery.go_on().await.unwrap();
+        let pool = Arc::new(Pool::open(disks(), BOOT, world.clock()).await.unwrap());
+        assert!(servers::states(&pool).await.is_empty());
+        let token = recover_keys::inspect(&pool, "v").await.unwrap().versions[0].token;
+        let recovered = recover_keys::recover(
+            &pool,
+            "v",
+            &keys_on,
+            token,
+            reservation::LostUntil::Registered,
+        );
+        let volume = recovered.await.unwrap();
+        assert_eq!(number_at(&volume, 0).await, Ok(5));
+        or(crate::keep(&pool), site.net.sleep(ms(20_000))).await;
+        let places = Places::of(&pool).await;
+        assert_eq!(places.voters, ["a1", "a2", "a3"]);
+        assert_eq!(places.keys("v"), ["a1", "a2", "a3"]);
+    });
+}

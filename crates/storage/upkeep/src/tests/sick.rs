@@ -1,0 +1,204 @@
+//! Devices that still answer, but are slow, hang again and again, or fail all reads.
+
+use super::*;
+use block::simulation::{Effect, Fault, Operations};
+use pool_device::device::DeviceTrouble;
+use pool_device::mark::Server;
+use volume_manager::pool::{devices, servers};
+
+/// A served pool of `disks` devices. The volume `v` is mirrored on d0 and d1.
+async fn served(
+    world: &SimWorld,
+    disks: usize,
+) -> (TestPool, Arc<EventList>, Arc<Volume<SimDevice>>) {
+    let me = Server {
+        machine: "a".into(),
+        boot: BOOT,
+        daemon: Uuid::from_u128(1),
+    };
+    let pool = Arc::new(Pool::open_as(Vec::new(), me, world.clock()).await.unwrap());
+    let events = watch(&pool);
+    for disk in 0..disks {
+        world.add(64 * MIB, 512);
+        add(&pool, world, disk).await;
+    }
+    keep(&pool);
+    let living = pool.clone();
+    spawn(async move { servers::run_heartbeat(&living).await });
+    let volume = pool.volume_create(request("v", 8, 2, &["d0", "d1"]));
+    (pool.clone(), events, volume.await.unwrap())
+}
+
+/// What is wrong with each device after so many seconds.
+async fn troubles_after(
+    world: &SimWorld,
+    pool: &TestPool,
+    seconds: u64,
+) -> Vec<Option<DeviceTrouble>> {
+    world.clock().sleep(Duration::from_secs(seconds)).await;
+    devices::list(pool)
+        .await
+        .iter()
+        .map(|it| it.trouble)
+        .collect()
+}
+
+fn delay(millis: u64) -> Fault {
+    Fault::new(Effect::Hang(Some(Duration::from_millis(millis)))).on(Operations::CHANGES)
+}
+
+#[test]
+fn a_disk_whose_writes_take_a_second_is_slow_until_it_recovers() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (pool, _, _) = served(&world, 3).await;
+        assert_eq!(troubles_after(&world, &pool, 30).await, [None; 3]);
+        world.inject(1, delay(1000));
+        assert_eq!(troubles_after(&world, &pool, 10).await, [None; 3]);
+        let troubles = troubles_after(&world, &pool, 15).await;
+        assert!(
+            matches!(troubles[..], [None, Some(DeviceTrouble::Slow { takes, .. }), None] if takes.as_secs() == 1),
+            "{troubles:?}"
+        );
+        world.clear_faults(1);
+        assert_eq!(troubles_after(&world, &pool, 10).await, [None; 3]);
+    });
+}
+
+#[test]
+fn a_hard_disk_with_a_long_queue_is_busy_and_not_slow() {
+    let world = SimWorld::seeded(2);
+    world.run(async {
+        let (pool, _, _) = served(&world, 3).await;
+        let volume = pool
+            .volume_create(request("w", 32, 1, &["d2"]))
+            .await
+            .unwrap();
+        world.hard_disk(2, 40_000_000);
+        for part in 0..32 {
+            let volume = volume.clone();
+            spawn(async move {
+                loop {
+                    volume
+                        .read(part * MIB, aligned_buffer(MIB as usize))
+                        .await
+                        .0
+                        .unwrap();
+                }
+            });
+        }
+        assert_eq!(troubles_after(&world, &pool, 20).await, [None; 3]);
+        // The same queue with a quarter of the rate.
+        world.hard_disk(2, 10_000_000);
+        let troubles = troubles_after(&world, &pool, 45).await;
+        assert!(
+            matches!(troubles[2], Some(DeviceTrouble::Slow { .. })),
+            "{troubles:?}"
+        );
+    });
+}
+
+/// One write hangs on d1 for so long that its copy is detached.
+async fn hang_once(world: &SimWorld, volume: &Volume<SimDevice>) {
+    until(world, 400, "both copies are current", || is_whole(volume)).await;
+    let data = volume.record().plexes[1].columns[0].extents[0];
+    let range = data.offset_bytes..data.offset_bytes + data.length_bytes;
+    world.inject(1, delay(10_000).range(range).once());
+    volume.write(0, filled(1)).await.unwrap();
+    assert!(!volume.record().plexes[1].is_attached());
+}
+
+#[test]
+fn a_copy_that_hangs_three_times_in_an_hour_stays_out_until_an_operator_brings_it_back() {
+    let world = SimWorld::seeded(3);
+    world.run(async {
+        let (pool, events, volume) = served(&world, 3).await;
+        // This one is forgotten.
+        hang_once(&world, &volume).await;
+        world.clock().sleep(Duration::from_secs(3600)).await;
+        for _ in 0..3 {
+            hang_once(&world, &volume).await;
+        }
+        event(&world, &events, "failure", |event| {
+            matches!(event, PoolEvent::DeviceFailed { device, reason } if device == "d1" && reason.contains("3 times"))
+        })
+        .await;
+        world.clock().sleep(Duration::from_secs(60)).await;
+        assert!(!volume.record().plexes[1].is_attached());
+
+        devices::release(&pool, "d1").await.unwrap();
+        devices::online(&pool, "d1", source(&world, 1)).await.unwrap();
+        hang_once(&world, &volume).await;
+        until(&world, 60, "the copy is back", || is_whole(&volume)).await;
+        plexes_are_the_same(&world, &pool, &volume).await;
+    });
+}
+
+#[test]
+fn the_last_write_of_a_failed_disk_is_awaited_unless_it_hangs() {
+    for (millis, is_released) in [(3000, true), (60_000, false)] {
+        let world = SimWorld::seeded(3);
+        world.run(async {
+            let (pool, _, volume) = served(&world, 3).await;
+            world.inject(1, delay(millis));
+            let write = volume.write(0, filled(1));
+            let written = world
+                .clock()
+                .at_most(Duration::from_millis(100), write)
+                .await;
+            assert!(written.is_none());
+            let uuid = testing::device_record(&pool, "d1").await.unwrap().uuid;
+            pool.handle_of(uuid).unwrap().fail("it is slow");
+            assert!(devices::release(&pool, "d1").await.is_err());
+            devices::wait_until_idle(&pool, "d1").await.unwrap();
+            assert_eq!(devices::release(&pool, "d1").await.is_ok(), is_released);
+        });
+    }
+}
+
+#[test]
+fn a_disk_with_the_only_copy_of_a_volume_is_not_failed_for_its_hangs() {
+    let world = SimWorld::seeded(4);
+    world.run(async {
+        let (pool, _, volume) = served(&world, 3).await;
+        let only = pool
+            .volume_create(request("only", 4, 1, &["d1"]))
+            .await
+            .unwrap();
+        for _ in 0..4 {
+            hang_once(&world, &volume).await;
+        }
+        until(&world, 400, "the copy is back", || is_whole(&volume)).await;
+        only.write(0, filled(2)).await.unwrap();
+    });
+}
+
+#[test]
+fn the_errors_of_a_dead_disk_are_an_outage_and_those_of_a_bad_sector_are_not() {
+    let world = SimWorld::seeded(5);
+    world.run(async {
+        let (pool, _, _) = served(&world, 3).await;
+        let only = pool
+            .volume_create(request("only", 4, 1, &["d2"]))
+            .await
+            .unwrap();
+        let read = async || only.read(0, aligned_buffer(4096)).await.0;
+        let at = only.record().plexes[0].columns[0].extents[0].offset_bytes;
+        let errors = Fault::new(Effect::Error).on(Operations::READS);
+        // A bad sector in the label does not make the disk a dead one.
+        for bad in [at..at + 512, 0..512] {
+            world.inject(2, errors.clone().range(bad));
+        }
+        assert_eq!(troubles_after(&world, &pool, 10).await, [None; 3]);
+        assert!(!read().await.unwrap_err().is_outage());
+
+        world.inject(2, errors);
+        let unreadable = [None, None, Some(DeviceTrouble::Unreadable)];
+        assert_eq!(troubles_after(&world, &pool, 10).await, unreadable);
+        assert!(read().await.unwrap_err().is_outage());
+
+        world.clear_faults(2);
+        assert_eq!(troubles_after(&world, &pool, 3).await, [None; 3]);
+        read().await.unwrap();
+    });
+}

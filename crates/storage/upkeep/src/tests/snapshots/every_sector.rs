@@ -1,0 +1,241 @@
+//! Each used sector of a pool's metadata is damaged in turn. Data, keys, grants and fences must stay as they were.
+
+use block::simulation::Image;
+use pool_config::{Access, DocumentRecord};
+
+use super::*;
+use crate::tests::thin::{prepare, thin};
+use volume_manager::pool::{documents, jobs, quorum, snapshots};
+
+const DISK_MIB: u64 = 64;
+const GUEST: &str = "iqn.2026-11.test:a";
+const DOMAIN: Uuid = Uuid::from_u128(0xd0);
+const VOLUMES: [&str; 3] = ["plain", "summed", "thin"];
+
+/// The keys after a PREEMPT has removed every registrant but one.
+fn preempted() -> Keys {
+    keys(2)
+}
+
+/// Fills a pool. The last change of the keys, the quorum region and the configuration each takes access away.
+async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>) {
+    let (pool, events) = pool(world, &vec![DISK_MIB; disks]).await;
+    prepare(&pool).await;
+    pool.store_sizes().step_bytes = MIB;
+    for name in VOLUMES {
+        let request = CreateVolume {
+            size_bytes: 2 * CHUNK,
+            thin: name == "thin",
+            checksums: Some(name == "summed"),
+            ..thin(name, 0, disks, &[])
+        };
+        let volume = pool.volume_create(request).await.unwrap();
+        overwrite(&volume, 1).await;
+        snapshots::create(&pool, &names(&[name]), &new("s"))
+            .await
+            .unwrap();
+        volume.write(0, numbered(2, CHUNK)).await.unwrap();
+        let mut both = preempted();
+        let (mut loser, registrant) = keys(7).registrants.pop_first().unwrap();
+        loser.target_port = 2;
+        both.registrants.insert(loser, registrant);
+        for state in [both, preempted()] {
+            volume
+                .private_region()
+                .unwrap()
+                .commit(&state)
+                .await
+                .unwrap();
+        }
+        pool.grant(name, GUEST, Access::Rw).await.unwrap();
+    }
+    let extent = quorum::reserve(&pool, "d0", DOMAIN).await.unwrap();
+    for state in ["member", "fenced"] {
+        let document = DocumentRecord {
+            uuid: DOMAIN,
+            kind: "domain".into(),
+            name: "web".into(),
+            extents: vec![extent],
+            body: state.into(),
+        };
+        documents::put(&pool, document).await.unwrap();
+        quorum::write(&pool, DOMAIN, state.as_bytes())
+            .await
+            .unwrap();
+    }
+    for device in pool.device_view().await.devices.values() {
+        device.count(pool.recorded(), true).await.unwrap();
+    }
+    world.clock().sleep(Duration::from_secs(10)).await;
+    for name in VOLUMES {
+        pool.grant(name, GUEST, Access::None).await.unwrap();
+    }
+    (pool, events)
+}
+
+/// Opens the pool, and says what differs from what [`fill_pool`] has left.
+async fn check(world: &SimWorld) -> Result<(), Box<dyn std::error::Error>> {
+    let ensure = |holds: bool, what: &str| holds.then_some(()).ok_or(format!("wrong {what}"));
+    let sources = (0..world.disks()).map(|disk| source(world, disk)).collect();
+    let pool = Arc::new(Pool::open(sources, BOOT, world.clock()).await?);
+    keep(&pool);
+    let sectors = |first, second| [[first; 128], [second; 128]].concat();
+    for name in VOLUMES {
+        let volume = pool.volume(name)?;
+        ensure(volume.record().grants[GUEST] == Access::None, "grant")?;
+        ensure(
+            volume.private_region()?.load().await? == preempted(),
+            "keys",
+        )?;
+        ensure(live(&volume).await? == sectors(2, 1), "data")?;
+        ensure(content(&volume, "s").await? == sectors(1, 1), "snapshot")?;
+    }
+    let domain = documents::get(&pool, "domain", "web").await;
+    ensure(domain.is_some_and(|it| it.body == b"fenced"), "fence")?;
+    Ok(ensure(
+        quorum::read(&pool, DOMAIN).await? == b"fenced",
+        "quorum region",
+    )?)
+}
+
+/// The sectors of the first disk that hold something, and no data of a guest.
+fn metadata_sectors(world: &SimWorld) -> Vec<u64> {
+    let mut found = Vec::new();
+    world.each_written(0, 0..DISK_MIB * MIB, |start, bytes| {
+        for (sector, at) in bytes
+            .chunks(BLOCK as usize)
+            .zip((start..).step_by(BLOCK as usize))
+        {
+            if sector[8..] != sector[..sector.len() - 8] {
+                found.push(at);
+            }
+        }
+    });
+    found.sort_unstable();
+    found
+}
+
+/// Makes a block of the first disk unreadable until it is written, as on a real disk.
+fn make_unreadable(world: &SimWorld, at: u64) {
+    world.inject(
+        0,
+        Fault::new(Effect::Error)
+            .on(Operations::READS)
+            .range(at..at + 4096),
+    );
+    let is_written = Arc::new(AtomicBool::new(false));
+    let (seen, world) = (is_written.clone(), world.clone());
+    world.observe(move |it| {
+        let range = it.offset_bytes..it.offset_bytes + it.length_bytes;
+        seen.fetch_or(it.disk == 0 && range.contains(&at), Ordering::Relaxed);
+    });
+    spawn(async move {
+        while !is_written.load(Ordering::Relaxed) {
+            world.landings(1).await;
+        }
+        world.clear_faults(0);
+    });
+}
+
+fn damage_each_sector(disks: usize) {
+    let world = SimWorld::seeded(63);
+    world.run(async { fill_pool(&world, disks).await.0.close().await.unwrap() });
+    let images: Vec<Image> = (0..disks).map(|disk| world.image(disk)).collect();
+    let sectors = metadata_sectors(&world);
+    assert!(sectors.len() > 100, "{sectors:?}");
+    let mut cases = Vec::new();
+    for (number, block) in (disks..).zip(sectors.chunk_by(|a, b| a / 4096 == b / 4096)) {
+        let mut of_block = Vec::from_iter(block.iter().map(|at| (*at, "rotten")));
+        of_block.push((block[0] / 4096 * 4096, "unreadable"));
+        // Every block is damaged at least once, and so is every kind of metadata.
+        match random::is_long() {
+            true => cases.extend(of_block),
+            false => cases.push(of_block[number % of_block.len()]),
+        }
+    }
+    println!("{} cases in {} sectors", cases.len(), sectors.len());
+    let mut failures = Vec::new();
+    for (at, damage) in cases {
+        let world = world.with_images(images.clone());
+        let checked = world.run(async {
+            match damage {
+                "rotten" => world.rot(0, at + 9, 0),
+                _ => make_unreadable(&world, at),
+            }
+            check(&world).await
+        });
+        if let Err(error) = checked {
+            let mut magic = [0; 7];
+            images[0].read(at, &mut magic);
+            failures.push(format!(
+                "{damage} at {at} ({}): {error}",
+                magic.escape_ascii()
+            ));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn no_bad_sector_undoes_anything_on_one_disk() {
+    damage_each_sector(1);
+}
+
+#[test]
+fn no_bad_sector_undoes_anything_on_two_disks() {
+    damage_each_sector(2);
+}
+
+/// Damages the label, the configuration and the keys of an open pool, and expects `verify` to repair them.
+fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
+    let world = SimWorld::seeded(64);
+    world.run(async {
+        let (pool, events) = fill_pool(&world, 1).await;
+        let keys = pool.volume("plain").unwrap().record().keys[0].extent;
+        // Both copies of the first page of the configuration, and both headers of the keys.
+        for at in [0, MIB + 16384, MIB + 20480, keys.offset_bytes, keys.offset_bytes + 4096] {
+            world.rot(0, at + 70, 0);
+        }
+        verify(&world, &pool).await;
+        for wanted in ["label", "configuration", "keys"] {
+            let is = |it: &PoolEvent| matches!(it, PoolEvent::MetadataRepaired { what, .. } if what == wanted);
+            event(&world, &events, wanted, is).await;
+        }
+        pool.close().await.unwrap();
+    });
+    let world = world.with_images(vec![world.image(0)]);
+    world.rot(0, 65536 + 70, 0);
+    world.run(check(&world)).unwrap();
+}
+
+#[test]
+fn a_verification_repairs_metadata_from_memory() {
+    damage_is_repaired_by(async |_, pool| drop(jobs::verify(pool, "plain", true).await.unwrap()));
+}
+
+#[test]
+fn an_open_pool_repairs_metadata_without_a_command() {
+    damage_is_repaired_by(async |world, _| world.clock().sleep(Duration::from_secs(3600)).await);
+}
+
+#[test]
+fn an_unreadable_slot_for_atomic_writes_stops_no_volume() {
+    let world = SimWorld::seeded(65);
+    let slots = world.run(async {
+        let pool = fill_pool(&world, 1).await.0;
+        let slots = VOLUMES.map(|name| {
+            let map = pool.volume(name).unwrap().map();
+            map.translate(Area::Log { plex: 0 }, 0, 1).unwrap()[0].device_offset_bytes
+        });
+        pool.close().await.unwrap();
+        slots
+    });
+    for (name, at) in VOLUMES.into_iter().zip(slots) {
+        let world = world.with_images(vec![world.image(0)]);
+        let checked = world.run(async {
+            make_unreadable(&world, at);
+            check(&world).await
+        });
+        assert!(checked.is_ok(), "{name}: {checked:?}");
+    }
+}

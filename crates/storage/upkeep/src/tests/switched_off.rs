@@ -1,0 +1,225 @@
+//! Heads on disks that know no reservations: whoever takes over switches the others off first.
+
+use futures_lite::future::or;
+
+use super::heads::{DISKS, Serving, Truth, machine, prepare, something_happens, sources, turn};
+use super::*;
+use pool_device::mark::Server;
+use volume_manager::pool::{devices, servers};
+use volume_manager::standby::{Takeover, Watch};
+
+/// A machine with a switch that others reach.
+struct Machine {
+    world: SimWorld,
+    truth: Rc<Truth>,
+    number: u64,
+    /// Counts its boots: what ran before one is gone.
+    boot: Cell<u64>,
+    /// What its process has open.
+    open: RefCell<Vec<Arc<SimDevice>>>,
+    serving: RefCell<Option<Rc<Serving>>>,
+}
+
+impl Machine {
+    fn new(world: &SimWorld, truth: &Rc<Truth>, number: u64) -> Rc<Self> {
+        Rc::new(Machine {
+            world: world.clone(),
+            truth: truth.clone(),
+            number,
+            boot: Cell::default(),
+            open: RefCell::default(),
+            serving: RefCell::default(),
+        })
+    }
+
+    async fn pause(&self, millis: std::ops::Range<u64>) {
+        let pause = Duration::from_millis(self.world.chance(millis));
+        self.world.clock().sleep(pause).await;
+    }
+
+    /// Opens a disk for a process of this boot.
+    fn device(&self, boot: u64, disk: usize) -> Arc<SimDevice> {
+        let device = self.world.device(disk);
+        if self.boot.get() != boot {
+            device.switch_off();
+        }
+        self.open.borrow_mut().push(device.clone());
+        device
+    }
+
+    /// Its process is gone, with all that it had under way.
+    fn end_process(&self) {
+        self.open.take().iter().for_each(|disk| disk.switch_off());
+        if let Some(serving) = self.serving.take() {
+            serving.end();
+        }
+        let heads = &self.truth.heads;
+        heads.borrow_mut().retain(|head| !head.over.get());
+    }
+
+    fn switch_off(&self) {
+        self.boot.set(self.boot.get() + 1);
+        self.end_process();
+    }
+
+    /// Switches the others off; whether that is certain.
+    async fn fence(&self, others: &[Rc<Machine>]) -> bool {
+        for other in others.iter().filter(|other| other.number != self.number) {
+            self.pause(100..6000).await;
+            let luck = self.world.chance(0..10);
+            if luck > 1 {
+                other.switch_off();
+            }
+            if luck < 3 {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// A process: it stands by, and serves until it ends.
+    async fn process(&self, all: &[Rc<Machine>]) {
+        let boot = self.boot.get();
+        let server = Server {
+            boot: Uuid::from_u128(u128::from(self.number) << 64 | u128::from(boot)),
+            ..machine(self.number)
+        };
+        let mut watch = Watch::new(server.clone(), self.number);
+        watch.has_devices(DISKS);
+        let disks: Vec<_> = (0..DISKS).map(|disk| self.device(boot, disk)).collect();
+        let pool = loop {
+            let Takeover { still, alone } = turn(&self.world, &disks, &mut watch).await;
+            if !alone {
+                match self.fence(all).await {
+                    true => watch.others_are_off(),
+                    false => watch.failed(self.world.time(), Duration::from_secs(1)),
+                }
+                continue;
+            }
+            if self.world.chance(0..4) == 0 {
+                // It is frozen at the worst moment.
+                self.pause(0..12_000).await;
+            }
+            let source = |disk| DeviceSource {
+                path: format!("/disk{disk}"),
+                device: self.device(boot, disk),
+            };
+            let (key, sources) = (self.number, (0..DISKS).map(source).collect());
+            let head = Head { key, still, alone };
+            match Pool::open_as_head(sources, server.clone(), head, self.world.clock()).await {
+                Ok(pool) => break Arc::new(pool),
+                Err(_) => watch.failed(self.world.time(), Duration::from_secs(1)),
+            }
+        };
+        self.truth.takeovers.set(self.truth.takeovers.get() + 1);
+        let head = Serving::start(self.number, &self.world, pool);
+        self.serving.replace(Some(head.clone()));
+        self.truth.heads.borrow_mut().push(head.clone());
+        while !head.over.get() {
+            self.pause(50..150).await;
+            if self.world.chance(0..300) == 0 {
+                let heir = self.world.chance(0..4);
+                servers::leave_to(&head.pool, heir);
+                let leaving = async {
+                    if head.pool.close().await.is_ok() {
+                        servers::leave(&head.pool).await;
+                    }
+                };
+                or(leaving, self.pause(3000..3001)).await;
+                head.end();
+            }
+        }
+    }
+
+    /// Boots and processes, one after the other.
+    async fn live(self: Rc<Self>, all: Rc<Vec<Rc<Machine>>>) {
+        loop {
+            let boot = self.boot.get();
+            let is_off = async {
+                while self.boot.get() == boot {
+                    self.pause(1..2).await;
+                }
+            };
+            or(is_off, self.process(&all)).await;
+            self.end_process();
+            match self.boot.get() == boot {
+                true => self.pause(50..4000).await,
+                false => self.pause(3000..10_000).await,
+            }
+        }
+    }
+}
+
+/// As where disks keep others away: nobody is answered less than was acknowledged before.
+#[test]
+fn who_is_switched_off_loses_nothing_that_was_acknowledged() {
+    let (mut answers, mut takeovers) = (0, 0);
+    let seeds = random::any_seeds(0..300, 1);
+    for seed in seeds.clone().chain([140]) {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            prepare(&world).await;
+            (0..DISKS).for_each(|disk| world.without_reservations(disk));
+            let truth = Rc::new(Truth::default());
+            let machines = 2 + seed % 2;
+            let machine = |number| Machine::new(&world, &truth, number);
+            let all: Rc<Vec<_>> = Rc::new((1..=machines).map(machine).collect());
+            for machine in all.iter() {
+                drop(spawn(machine.clone().live(all.clone())));
+            }
+            truth.ask_on(&world);
+            for _ in 0..12 {
+                something_happens(&world, &truth).await;
+            }
+            let before = truth.acknowledged.get();
+            until(&world, 300, "somebody serves", || {
+                truth.acknowledged.get() > before + 3
+            })
+            .await;
+            answers += truth.answers.get();
+            takeovers += truth.takeovers.get();
+        });
+    }
+    let histories = seeds.end - seeds.start + 1;
+    assert!(
+        answers > 100 * histories && takeovers > 2 * histories,
+        "{answers} {takeovers}"
+    );
+}
+
+/// Without that, such disks are none.
+#[test]
+fn a_disk_that_others_cannot_be_kept_from_is_missing() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        prepare(&world).await;
+        world.without_reservations(0);
+        let open = async |alone| {
+            let head = Head {
+                key: 1,
+                alone,
+                ..Head::default()
+            };
+            let opened = Pool::open_as_head(sources(&world), machine(1), head, world.clock()).await;
+            opened.unwrap()
+        };
+        let pool = open(false).await;
+        let present = async |pool: &Pool<SimDevice>| {
+            let devices = devices::list(pool).await;
+            devices.iter().filter(|device| device.present).count()
+        };
+        assert_eq!(present(&pool).await, 2);
+        // One that is new has never been written by another machine for this pool.
+        let pool = Arc::new(pool);
+        world.add(64 * MIB, 512);
+        world.without_reservations(DISKS);
+        add(&pool, &world, DISKS).await;
+        assert_eq!(present(&pool).await, 3);
+        assert_eq!(servers::unreserved(&pool).len(), 1);
+        let back = devices::online(&pool, "d0", source(&world, 0)).await;
+        assert!(matches!(back, Err(PoolError::NotTaken { .. })));
+        servers::leave(&pool).await;
+        let pool = open(true).await;
+        assert_eq!(present(&pool).await, 3);
+    });
+}
