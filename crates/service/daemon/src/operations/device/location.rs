@@ -10,6 +10,7 @@ use disks::device_list::{DeviceList, Entry, unwritten};
 use disks::disk::{Address, Disk, address, lent};
 use disks::find_disk;
 use disks::opener::Opener;
+use reactor::FileDevice;
 use volume_manager::DeviceInfo;
 use volume_manager::pool::devices;
 
@@ -135,34 +136,36 @@ impl DeviceOps {
             ));
         }
         let shown = path.display().to_string();
-        let elsewhere = || refusal(format!("{shown} does not lead to it"));
-        let there = super::identity_at(&path).ok_or_else(elsewhere)?;
-        if list.get(&path).is_some_and(|it| !it.unsettled) {
+        let device = self.pool.published().devices.get(&info.uuid).cloned();
+        let disk = device.and_then(|it| it.bare());
+        let is_there = |file: &&FileDevice| {
+            let open = file.node().map(super::identity);
+            open.is_ok_and(|open| Some(open) == super::identity_at(&path))
+        };
+        let file = disk.as_deref().and_then(Disk::as_file).filter(is_there);
+        let file = file.ok_or_else(|| refusal(format!("{shown} does not lead to it")))?;
+        if list.get(&path).is_some() {
             return Err(refusal(format!("{shown} is the path of another device")));
         }
-        // After a crash, the next start finds the device through one of the two entries.
-        let entry = Entry {
+        // The list changes first, and in one step. After a crash, the next start opens the new path and records it in the pool.
+        let old = list.entries().to_vec();
+        let mut new = old.clone();
+        new.retain(|it| it.path != before);
+        new.push(Entry {
             path: path.clone(),
-            unsettled: true,
             ..list.get(&before).cloned().unwrap_or_default()
-        };
-        list.put(entry).map_err(|error| unwritten(&error))?;
-        let (pool, owned) = (Arc::clone(&self.pool), (name.clone(), shown.clone()));
-        let stored = self.threads.run(move || async move {
-            let is_there = |disk: &Disk| {
-                let node = disk.as_file().and_then(|file| file.node().ok());
-                node.map(super::identity) == Some(there)
-            };
-            devices::set_path(&pool, &owned.0, &owned.1, is_there).await
-        })?;
-        let disk = stored.map_err(|error| explain(&error))?;
-        let Some(file) = disk.as_deref().and_then(Disk::as_file) else {
-            list.remove(&path).map_err(|error| unwritten(&error))?;
-            return Err(elsewhere());
-        };
+        });
+        list.replace_all(new).map_err(|error| unwritten(&error))?;
+        let (pool, name) = (Arc::clone(&self.pool), name.clone());
+        let stored = self
+            .threads
+            .run(move || async move { devices::set_path(&pool, &name, &shown).await })?;
+        if let Err(error) = stored {
+            list.replace_all(old).map_err(|error| unwritten(&error))?;
+            return Err(explain(&error));
+        }
         file.expect_at(&path);
-        list.settle(&path).map_err(|error| unwritten(&error))?;
-        list.remove(&before).map_err(|error| unwritten(&error))
+        Ok(())
     }
 
     /// Where to open a device that is to come online: at the path that was `given`, or else where its label is.

@@ -3,8 +3,6 @@
 //! The name is written to the label first, and then to the configuration. After a crash in between, the configuration's name
 //! counts. The label's name identifies the disk only while its pool is not open.
 
-use std::sync::Arc;
-
 use block::BlockDevice;
 use pool_config::Change;
 use uuid::Uuid;
@@ -44,8 +42,7 @@ pub async fn rename<D: BlockDevice>(pool: &Pool<D>, old: &str, new: &str) -> Res
     Ok(())
 }
 
-/// Stores the new path of a device that stays open. `is_there` says whether the path leads to the open device.
-/// Returns that device, or `None` if it is not online or not there. Nothing has changed then.
+/// Stores the new path of a device that stays open. The caller has checked that the path leads to it.
 ///
 /// # Errors
 /// [`PoolError::NoSuchDevice`], or a failed commit.
@@ -53,21 +50,20 @@ pub async fn set_path<D: BlockDevice>(
     pool: &Pool<D>,
     name: &str,
     path: &str,
-    is_there: impl FnOnce(&D) -> bool,
-) -> Result<Option<Arc<D>>, PoolError> {
-    let uuid = super::record(pool, name).await?.uuid;
+) -> Result<(), PoolError> {
     let mut inner = pool.settled().await?;
-    let record = inner.config()?.devices.get(&uuid).cloned();
-    let (Some(mut record), Some(device)) = (record, inner.devices.get(&uuid).cloned()) else {
-        return Ok(None);
-    };
-    let Some(open) = device.bare().filter(|it| is_there(it)) else {
-        return Ok(None);
-    };
+    let found = inner
+        .config()?
+        .devices
+        .values()
+        .find(|it| it.name == name)
+        .cloned();
+    let mut record = found.ok_or_else(|| PoolError::NoSuchDevice { name: name.into() })?;
+    let device = inner.devices.get(&record.uuid).cloned();
     path.clone_into(&mut record.path);
     inner.commit(vec![Change::Device(record)]).await?;
-    device.set_path(path);
-    Ok(Some(open))
+    device.inspect(|it| it.set_path(path));
+    Ok(())
 }
 
 fn check_name_is_free<D: BlockDevice>(
