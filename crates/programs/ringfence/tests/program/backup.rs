@@ -200,6 +200,10 @@ fn deleted_volumes_return_with_their_settings_beside_the_others() {
         }
         assert_eq!(seen(&daemon), before.1);
     }
+    run(&format!("grant data {VM} none"));
+    let revoked = run("grants data");
+    assert!(refusal(restore).contains("data has grants already"));
+    assert_eq!(run("grants data"), revoked);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use api::commands;
 use api::failure::{Code, Failure};
+use api::model::verify_period;
 use api::names::Grantee;
 use api::plain::plain;
 use api::protocol::{Backup, VolumeCreate};
@@ -61,22 +62,31 @@ impl<'a> Settings<'a> {
 
     /// The volume without its grants.
     pub(super) fn request(&self) -> VolumeCreate {
+        // A backup leaves `checksums` out if they are off, or if they follow from the period of verification.
+        let period = self.saved.verify_every.as_deref().map(verify_period);
+        let is_verified_mirror =
+            self.saved.shape.mirrors > Some(1) && matches!(period, Some(Ok(Some(_))));
         VolumeCreate {
             grants: Default::default(),
             prefix_grants: Default::default(),
-            // A backup leaves this out for a volume without checksums, unless `verify_every` implies them.
-            checksums: (self.saved.checksums).or(self
-                .saved
-                .verify_every
-                .is_none()
-                .then_some(false)),
+            checksums: Some(self.saved.checksums.unwrap_or(is_verified_mirror)),
             ..self.saved.clone()
         }
     }
 
-    /// Adds the filled volume to its fence domain, and then grants access. Each step can be repeated.
+    /// Adds the filled volume to its fence domain, and then grants access.
     pub(super) fn finish(&self, context: &Context) -> Result<(), Failure> {
         let volume = &self.saved.name;
+        let present = context.ask(commands::Grants {
+            volume: volume.clone(),
+        })?;
+        // It was not deleted, or it is restored already. The backup's grants may have been revoked since.
+        if !present.grants.is_empty() {
+            eprintln!(
+                "warning: volume {volume} has grants already, so its settings and grants stay as they are"
+            );
+            return Ok(());
+        }
         if self.is_protected {
             context.ask(commands::VolumeSet {
                 name: volume.clone(),
@@ -88,7 +98,7 @@ impl<'a> Settings<'a> {
             name: volume.clone(),
         })?;
         // Outside its domain, a fenced member could write to it.
-        if let Some(domain) = self.domain.filter(|_| known.domain.is_none()) {
+        if let Some(domain) = self.domain.filter(|it| known.domain.as_deref() != Some(it)) {
             let added = context.ask(commands::DomainVolumeAdd {
                 domain: domain.to_owned(),
                 volume: volume.clone(),
@@ -102,8 +112,17 @@ impl<'a> Settings<'a> {
                     ))
             })?;
         }
+        // An older version took a `*` within a name literally. A command would now make a prefix of it.
+        let (literal, mut grants): (Vec<_>, Vec<_>) =
+            (self.saved.grants.iter()).partition(|(name, _)| Grantee::parse(name).is_pattern());
+        for (name, _) in literal {
+            eprintln!(
+                "warning: the grant to {} is left out, because it matched only that exact name",
+                plain(name)
+            );
+        }
         // The more specific grant comes first, because it may be an exception from a wider one.
-        let mut grants = Vec::from_iter(self.saved.grants.iter().chain(&self.saved.prefix_grants));
+        grants.extend(&self.saved.prefix_grants);
         grants.sort_by_key(|(name, _)| match Grantee::parse(name) {
             Grantee::Initiator(_) | Grantee::InvalidPattern(_) => (0, Reverse(0)),
             Grantee::Domain(_) => (1, Reverse(0)),
