@@ -11,7 +11,7 @@ use disks::on_reactor::on_reactor;
 use volume_manager::lease::LEASE;
 use volume_manager::mark::Mark;
 use volume_manager::pool::servers;
-use volume_manager::{Head as PoolHead, Pool};
+use volume_manager::{DeviceSource, Head as PoolHead, Pool};
 
 use crate::fences::{Fences, Progress};
 use crate::notice::KnownServer;
@@ -61,17 +61,18 @@ impl Standby {
             role::handle(Input::NotDue);
             return Ok(Outcome::Waits);
         };
-        let mut action = role::handle(Input::Due(self.situation(due.alone)));
+        let (sources, has_late_device) = self.devices.sources();
+        let mut action = role::handle(Input::Due(self.situation(due.alone, has_late_device)));
         if action == Some(Action::FenceOthers) {
             action = self.fence_others().and_then(role::handle);
         }
         match action {
-            Some(Action::Open { alone }) => self.open_pool(due.still, alone),
+            Some(Action::Open { alone }) => self.open_pool(sources, due.still, alone),
             _ => Ok(Outcome::Waits),
         }
     }
 
-    fn situation(&self, alone: bool) -> Due {
+    fn situation(&self, alone: bool, has_late_device: bool) -> Due {
         let last = self.devices.watch.last();
         let servers = self
             .prover
@@ -92,7 +93,7 @@ impl Standby {
                 true => 0,
                 false => others.iter().filter(is_rival).count() as u32, // a few servers
             },
-            has_late_device: self.devices.has_late_device(),
+            has_late_device,
         }
     }
 
@@ -120,8 +121,13 @@ impl Standby {
     }
 
     /// Takes the devices, and opens the pool. `still` has the marks whose lease is over.
-    fn open_pool(&mut self, still: Vec<Mark>, alone: bool) -> Result<Outcome, Failure> {
-        let (sources, before) = (self.devices.sources(), self.devices.before());
+    fn open_pool(
+        &mut self,
+        sources: Vec<DeviceSource<Disk>>,
+        still: Vec<Mark>,
+        alone: bool,
+    ) -> Result<Outcome, Failure> {
+        let before = self.devices.before();
         self.portals.hold();
         if self.takeover.failure.is_none() {
             tracing::info!(devices = sources.len(), "taking the pool over");

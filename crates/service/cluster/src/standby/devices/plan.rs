@@ -52,25 +52,21 @@ impl Devices {
         self.away.is_empty() && self.open.iter().all(OpenDevice::has_heartbeat)
     }
 
-    /// Whether a device of the plan owes an answer.
-    pub(in crate::standby) fn has_late_device(&self) -> bool {
-        let mut late = self.open.iter().filter(|it| it.is_late());
-        late.any(|it| self.left_out(it).is_none())
-    }
-
     /// See [`Disk::is_foreign_lun`].
     pub(in crate::standby) fn has_foreign_luns(&self) -> bool {
         self.open.iter().any(|it| it.disk.is_foreign_lun())
     }
 
-    /// The devices to open the pool with. Those outside the plan are tried too, unless they are late.
-    pub(in crate::standby) fn sources(&self) -> Vec<DeviceSource<Disk>> {
-        let ready = self.open.iter().filter(|it| !it.is_late());
-        let sources = ready.map(|it| DeviceSource {
+    /// The devices to open the pool with, and whether one of the plan is left out because it is late. Those outside the plan are
+    /// tried too, unless they are late.
+    pub(in crate::standby) fn sources(&self) -> (Vec<DeviceSource<Disk>>, bool) {
+        let (late, ready): (Vec<_>, Vec<_>) = self.open.iter().partition(|it| it.is_late());
+        let sources = ready.iter().map(|it| DeviceSource {
             path: it.entry.path.display().to_string(),
             device: Arc::clone(&it.disk),
         });
-        sources.collect()
+        let has_late_device = late.iter().any(|it| self.left_out(it).is_none());
+        (sources.collect(), has_late_device)
     }
 
     /// Why each device that is not open could not be opened.
