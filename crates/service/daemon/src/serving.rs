@@ -376,7 +376,7 @@ mod tests {
         let device = FileDevice::open(&path, OpenOptions::default()).unwrap();
         let source = DeviceSource {
             path: path.display().to_string(),
-            device: Arc::new(Disk::file(device, Arc::default())),
+            device: Arc::new(Disk::file(device, |_| ())),
         };
         let opened = control.spawn(move || async move {
             let pool = Pool::open(Vec::new(), Uuid::from_u128(1), reactor::clock()).await?;

@@ -114,7 +114,7 @@ mod tests {
                 .set_len(256 << 20)
                 .unwrap();
             let device = FileDevice::open(&path, OpenOptions::default()).unwrap();
-            let device = Arc::new(Disk::file(device, Arc::default()));
+            let device = Arc::new(Disk::file(device, |_| ()));
             let path = path.display().to_string();
             (name, DeviceSource { path, device })
         });
