@@ -7,7 +7,7 @@ use std::path::Path;
 
 use api::commands;
 use api::failure::{Code, Failure};
-use api::model::verify_period;
+use api::model::{AccessRight, Grant, verify_period};
 use api::names::Grantee;
 use api::plain::plain;
 use api::protocol::{Backup, VolumeCreate};
@@ -81,7 +81,8 @@ impl<'a> Settings<'a> {
             volume: volume.clone(),
         })?;
         // It was not deleted, or it is restored already. The backup's grants may have been revoked since.
-        if !present.grants.is_empty() {
+        let is_default = |it: &Grant| it.initiator == "*" && it.access == AccessRight::None;
+        if !present.grants.iter().all(is_default) {
             eprintln!(
                 "warning: volume {volume} has grants already, so its settings and grants stay as they are"
             );
