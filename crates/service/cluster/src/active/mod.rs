@@ -175,8 +175,8 @@ impl ActiveServer {
         )
     }
 
-    /// Restarts this server if a device no longer keeps the others out. An array that cannot store reservations loses them with its
-    /// power.
+    /// Restarts this server if a device no longer keeps the others out. An array that cannot store reservations loses them with
+    /// its power.
     pub fn look_whose_devices(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.parts.pool);
         let lost = self.run(move || async move { servers::not_taken_any_more(&pool).await })?;

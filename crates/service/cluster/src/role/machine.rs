@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use volume_manager::standby::STILL;
 
-/// How long a server that has read no notice yet tries to, before it takes over without one. A torn notice never becomes readable.
+/// How long a server that has read no notice yet tries to, before it takes over without one. A torn notice stays unreadable.
 const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a server that would not serve every volume leaves the takeover to one that would.
 const AFTER_BETTER: Duration = Duration::from_secs(5);
@@ -71,8 +71,8 @@ pub enum Input {
     },
     /// This server has opened the pool.
     Opened,
-    /// Whether other servers can take the devices from this one. That begins with its first write in a takeover, or when the first
-    /// standby joins. It ends when the last standby has left.
+    /// Whether other servers can take the devices from this one. That begins with its first write in a takeover, or when the
+    /// first standby joins. It ends when the last standby has left.
     Shared(bool),
     /// The daemon is to stop, or to restart.
     Leave,

@@ -16,8 +16,8 @@ use crate::Notice;
 use crate::notice::KnownServer;
 
 impl Devices {
-    /// Reads the marks of all devices at once, and the notice if they name a new one. Returns whether the active server must now be
-    /// reached in another way.
+    /// Reads the marks of all devices at once, and the notice if they name a new one. Returns whether the active server must now
+    /// be reached in another way.
     pub(in crate::standby) fn look(&mut self) -> Result<bool, Failure> {
         let disks: Vec<_> = self
             .open
