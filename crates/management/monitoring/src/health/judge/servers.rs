@@ -81,7 +81,7 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
                 "head",
                 Level::Critical,
                 format!("server {name} is active, and {problems}"),
-            )),
+            ).advise("remove that cause, or switch to another server: 'ringfence server list' shows whether one would take over")),
             HeadState::Silent if head.seen_ms == Some(0) => Some(one(
                 "head-cut-off",
                 Level::Critical,
