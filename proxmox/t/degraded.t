@@ -23,7 +23,7 @@ $rig->cli(qw(device fail d2));
 my $create    = sub () { $plugin->alloc_image( 'san', $san, 100, 'raw', undef, 8192 ) };
 my $available = sub () { ( $plugin->status( 'san', $san, {} ) )[1] };
 is $available->(), 0, 'there is no room for two copies';
-like error_of($create), qr/allow-degraded/x, 'the refusal names the option';
+like error_of($create), qr/--ringfence-allow-degraded[ ]1/x, 'the refusal names the option';
 
 $san->{'ringfence-allow-degraded'} = 1;
 cmp_ok $available->(), '>', 900 << 20, 'with the option, the remaining device counts';

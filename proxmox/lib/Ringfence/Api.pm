@@ -108,6 +108,7 @@ sub call ( $self, $method, $path, %options ) {
     return $answer if !$error || grep { _is( $error, $_ ) } @{ $options{accept} // [] };
     $options{if_absent}->() if $options{if_absent} && _is( $error, 'pool-absent' );
     my $text = join '; ', grep { defined } @{$error}{qw(message advice)};
+    $text =~ s/use[ ]--allow-degraded/run 'pvesm set STORAGE --ringfence-allow-degraded 1'/x;
     die 'ringfence: ' . ( $text =~ s/[[:cntrl:]]+/ /gxr ) . "\n";
 }
 

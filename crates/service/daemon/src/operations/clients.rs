@@ -203,6 +203,7 @@ fn for_proxmox(name: &str, setup: &ClientSetup, port: u16) -> String {
     }
     format!(
         "# Install ringfence-pve on every Proxmox node. Then run this as root on one of them.\n\
+         # To create disks also while a server or the witness is down, add: --ringfence-allow-degraded 1\n\
          {}{add} --password {token} --ca-file {file} --volume-thin 1\n",
         write_file(&file, &setup.ca)
     )
