@@ -95,7 +95,7 @@ pub fn open(
     if opened.is_empty()
         && let Some((_, failure)) = missing.pop()
     {
-        let attach = "attach the devices listed in devices.json of the state directory";
+        let attach = "attach the devices listed in devices.json of the state directory, or correct the path of a moved file there";
         let remedy = failure.advice.as_deref().unwrap_or(attach);
         return Err(Failure::failed(format!(
             "none of the pool's devices can be opened; the last error: {failure}"

@@ -663,6 +663,10 @@ fn missing_advice(device: &Device) -> String {
                 "check {server} and the MTU of its links, and the device is used again automatically"
             )
         }
+        _ if !device.path.starts_with("/dev") => format!(
+            "attach it, and it is used again automatically; if its file has moved: '{}'",
+            advice::command!("device online {} --path PATH", device.name)
+        ),
         _ => "attach it, and it is used again automatically".to_owned(),
     };
     let replace = match is_witness {
