@@ -191,6 +191,9 @@ fn deleted_volumes_return_with_their_settings_beside_the_others() {
     assert!(refusal(restore).contains("has another identity"));
     run("volume delete data --snapshots --yes");
     assert!(refusal(&format!("{restore} --copies 3")).contains("edit a copy of the file"));
+    run("volume create other --size 4M --lun 7");
+    assert!(refusal("snapshot restore log DIR --settings DIR/pool.json").contains("\"lun\""));
+    run("volume delete other --yes");
 
     for _ in 0..2 {
         run(restore);

@@ -209,12 +209,20 @@ fn carry_out(
         let file = entry.path.display().to_string();
         let input = File::open(&entry.path).map_err(|error| unreadable(&file, &error))?;
         let snapshot = receive(context, volume, input, &file, new).map_err(|failure| {
-            match failure.code == Code::Exists && entry.label.base_uuid.is_none() {
-                true => failure.advise(format!(
+            if !matches!(failure.code, Code::Exists | Code::NotFound) || entry.label.base_uuid.is_some() {
+                return failure;
+            }
+            let name = (*volume).to_owned();
+            match (context.ask(commands::VolumeShow { name }), failure.code) {
+                (Ok(_), Code::Exists) => failure.advise(format!(
                     "if the volume is empty, delete its snapshots first; otherwise restore into a new volume with: {}",
                     advice::command!("snapshot restore NEW@{} DIRECTORY --from {}", plain(&goal.label.snapshot), plain(&goal.label.volume))
                 )),
-                false => failure,
+                // Only --settings gives an identity.
+                (Err(_), _) if new.identity.is_some() => failure.advise(
+                    "that setting is from the backup: change or remove the volume's \"lun\", \"on\" or \"keys_on\" in a copy of the file",
+                ),
+                _ => failure,
             }
         })?;
         if let Some(name) = earlier.replace(snapshot).filter(|_| !keep_snapshots) {
