@@ -20,7 +20,7 @@ async fn clone_on_d1(pool: &TestPool, name: &str) -> Result<(), PoolError> {
 async fn send(pool: &TestPool, id: Uuid, chunks: std::ops::Range<u64>) -> Result<(), PoolError> {
     for chunk in chunks {
         transfer_part(
-            &pool,
+            pool,
             "image",
             id,
             chunk * CHUNK,
