@@ -1,4 +1,4 @@
-//! Carrying out a takeover. The [role](crate::role) decides when each step is due.
+//! Carrying out a takeover. The [role] decides when each step is due.
 
 use std::fmt::Display;
 use std::sync::Arc;
