@@ -172,7 +172,8 @@ mod tests {
         }));
         let volumes: Vec<Volume> = (0..1000).map(volume).collect();
         let standby = serde_json::from_value(json!({
-            "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "cause": "no-majority",
+            "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "unusable_devices": ["a1"],
+            "cause": "no-majority",
         }));
         let causes = causes(
             &problems,
@@ -264,6 +265,15 @@ mod tests {
             problem("head-standby:b", Warning, 100),
         ];
         assert_eq!(incidents(problems).0.len(), 4);
+    }
+
+    #[test]
+    fn a_device_of_another_server_explains_the_standby_that_cannot_use_it() {
+        let problems = vec![
+            problem("device-failed:a1", Warning, 100),
+            problem("head-standby:b", Warning, 102),
+        ];
+        assert_eq!(incidents(problems).0, ["WARNING device-failed:a1 +1"]);
     }
 
     #[test]
