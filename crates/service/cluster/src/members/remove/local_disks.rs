@@ -36,7 +36,9 @@ impl Members {
                         "the keys are still being moved away from {name}"
                     ))
                     .with_code(Code::TryAgain)
-                    .advise("check 'ringfence health', and give the command again"));
+                    .advise(
+                        "check 'ringfence health', make room on any full disk of 'ringfence device list', and give the command again",
+                    ));
                 }
                 std::thread::sleep(LOOK_AGAIN);
             }

@@ -137,6 +137,33 @@ fn votes_and_keys_return_to_one_server_when_a_machine_is_removed() {
     }
 }
 
+#[test]
+fn a_full_disk_does_not_hold_up_the_removal_of_a_machine() {
+    for (seed, leaving) in (0..).zip(['w', 'b']) {
+        let world = SimWorld::seeded(seed);
+        world.run(async {
+            let (site, head) = protected(&world, "a1 a2 a3 b1 w1").await;
+            commit_keys(&head, 3).await;
+            for mib in (1..64).rev() {
+                let filler = durable("filler", mib, 1, &["a3"]);
+                if head.pool.volume_create(filler).await.is_ok() {
+                    break;
+                }
+            }
+            let removed = head.remove(leaving).await;
+            assert!(removed.is_ok(), "{leaving} {removed:?}\n{}", site.story());
+            // A second replica would only make the keys depend on two disks.
+            settles(&site, "aaa", "a").await;
+            assert_eq!(keys_generation(&head).await, 3);
+            let shortage = head.pool.keys_shortage().await.unwrap();
+            assert_eq!(shortage.full.unwrap().name, "a3");
+            // The keys get their three replicas when there is room again.
+            head.pool.volume_delete("filler").await.unwrap();
+            settles(&site, "aaa", "aaa").await;
+        });
+    }
+}
+
 /// The silence is not noticed yet when the removal begins.
 #[test]
 fn a_removal_does_not_make_the_pool_depend_on_a_machine_that_has_just_fallen_silent() {

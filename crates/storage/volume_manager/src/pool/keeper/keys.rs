@@ -111,8 +111,9 @@ impl<D: BlockDevice> KeysChange<'_, D> {
                     && (named || !home && (witness_is_needed || is_data(device)))
             })
             .collect();
-        if machines.exist() && dead.is_empty() {
-            // Without room for a third replica, a second one would only make the keys depend on two servers.
+        // Without room for a third replica, a second one would only make the keys depend on two servers or two disks. Keys that
+        // return to one server therefore leave the others without waiting for room. Spread keys take any replacement that fits.
+        if machines.exist() && (dead.is_empty() || !machines.is_spread()) {
             let mut placing = inner.placing()?;
             free.retain(|device| placing.has_room_for_keys(*device).unwrap_or(false));
         }

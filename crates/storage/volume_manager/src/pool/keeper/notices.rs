@@ -179,6 +179,7 @@ impl<D: BlockDevice> Pool<D> {
     pub(in crate::pool) fn room_has_grown(&self) {
         for volume in self.noticed(|notices| &mut notices.few_keys) {
             self.keeper.volume(volume.uuid()).keys.forget_failures();
+            self.keeper.change_marks().add([volume.key()]);
         }
     }
 }
@@ -190,10 +191,11 @@ impl<D: BlockDevice> Inner<D> {
         records: &[Arc<VolumeRecord>],
         open: &[Uuid],
     ) -> Result<Option<FullDevice>, PoolError> {
-        let mut placing = self.placing()?;
+        let (mut placing, machines) = (self.placing()?, self.machines());
         let mut worst: Option<(usize, &DeviceRecord)> = None;
         for device in self.config()?.devices.values() {
-            if !open.contains(&device.uuid) || placing.has_room_for_keys(device.uuid)? {
+            let takes_keys = open.contains(&device.uuid) && machines.allows_keys(device.uuid, []);
+            if !takes_keys || placing.has_room_for_keys(device.uuid)? {
                 continue;
             }
             let lacks =
