@@ -691,7 +691,7 @@ pub fn keys_shortage(shortage: &KeysShortage) -> Finding {
     };
     let name = &full.name;
     finding(format!("{what}, because device {name} is full")).advise(format!(
-        "grow {name} from {} to at least {} MiB, plus {} KiB for each further volume; or add another device",
+        "grow {name} from {} to at least {} MiB, plus {} KiB for each further volume; or free that much on it; or add another device to the same server",
         HumanSize(full.size_bytes),
         full.needed_bytes.div_ceil(1 << 20),
         KEYS_COPY_BYTES >> 10,

@@ -1,7 +1,7 @@
 //! What is wrong with the machines of a pool that is made of local disks.
 
 use api::health::Level;
-use api::model::{Machine, MachineRole, Reachability, RiskCause};
+use api::model::{DeviceStatus, Machine, MachineRole, Reachability, RiskCause};
 
 use super::{Facts, Finding};
 
@@ -24,8 +24,10 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
                 empty.name,
                 advice::command!("device add NAME {}:/path", empty.name)
             ),
-            None => "the votes move when two servers and a witness, or three servers, are online"
-                .to_owned(),
+            None => evacuated(facts).unwrap_or_else(|| {
+                "the votes move when two servers and a witness, or three servers, are online"
+                    .to_owned()
+            }),
         };
         found.push(Finding::new("machines-votes", "", Level::Warning, what).advise(advice));
     }
@@ -106,4 +108,22 @@ fn quorum_devices(facts: &Facts) -> Vec<Finding> {
         Some(Finding::new("quorum-on-server", name, Level::Warning, what).advise(advice))
     });
     found.collect()
+}
+
+/// The advice for a server or witness whose devices are all closed, as an interrupted `server remove` leaves them.
+fn evacuated(facts: &Facts) -> Option<String> {
+    let is_closed = |name: &String| {
+        let device = facts.devices.iter().find(|it| it.name == *name);
+        device.is_some_and(|it| {
+            matches!(it.state, DeviceStatus::Evacuating | DeviceStatus::Evacuated)
+        })
+    };
+    let mut machines = facts.machines.iter();
+    let machine = machines.find(|it| it.devices.iter().all(is_closed))?;
+    let name = &machine.name;
+    Some(format!(
+        "all devices of {name} are evacuated; to finish its removal: '{}'; to keep it: '{}' for each of them, and then 'ringfence pool protect'",
+        advice::command!("server remove {}", name),
+        advice::command!("device online {}", machine.devices.first()?)
+    ))
 }

@@ -48,6 +48,40 @@ fn volume(health: &str) -> Volume {
 }
 
 #[test]
+fn an_interrupted_removal_of_a_server_names_both_ways_out() {
+    let machine = |name: &str| {
+        let whole = json!({
+            "name": name, "role": "server", "state": "online", "reason": null, "serving": name == "a", "votes": name == "a",
+            "devices": [format!("{name}1")], "links": [], "encrypted": true, "survives_loss": true, "at_risk": null,
+            "resync_source": false,
+        });
+        serde_json::from_value(whole).unwrap()
+    };
+    let advice = |state: &str| {
+        let facts = Facts {
+            machines: ["a", "b", "c"].map(machine).into(),
+            devices: vec![
+                device(json!({"name": "a1"})),
+                device(json!({"name": "b1", "state": state})),
+                device(json!({"name": "c1"})),
+            ],
+            ..Facts::default()
+        };
+        let finding = local_disks::machines(&facts).remove(0);
+        assert_eq!(finding.id, "machines-votes");
+        finding.advice.unwrap()
+    };
+    assert!(advice("online").starts_with("the votes move when"));
+    let told = advice("evacuated");
+    for command in [
+        "'ringfence server remove b'",
+        "'ringfence device online b1'",
+    ] {
+        assert!(told.contains(command), "{told}");
+    }
+}
+
+#[test]
 fn a_volume_that_went_back_names_the_command_that_accepts_it() {
     let waiting = Volume {
         rolled_back: true,

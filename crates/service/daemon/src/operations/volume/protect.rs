@@ -25,8 +25,9 @@ impl VolumeOps {
             )
         })?;
         if copies < 2 {
-            return Err(Failure::refused("only one server has disks in the pool")
-                .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path')"));
+            return Err(Failure::refused("only one server has disks that take new data")
+                .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path'); \
+                    evacuated disks take data again after 'ringfence device online NAME'"));
         }
         // A volume that is restricted to devices of its server may use these too.
         let mut devices = lookup::device_infos(&self.pool, &self.threads)?;
