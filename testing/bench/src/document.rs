@@ -1,5 +1,6 @@
 //! Writes results into the marked blocks of `docs/benchmarks.md` and `README.md`. The text around the blocks is written by hand.
-//! The page is the only store of results. The README's table is derived from it.
+//! The page is the only store of results. The README's table is derived from it. All results on the page are from one
+//! version and one computer, which it names once.
 
 mod markdown;
 
@@ -17,7 +18,7 @@ pub const PAGE: &str = "docs/benchmarks.md";
 pub const README: &str = "README.md";
 
 /// The keys of the blocks that belong to no part.
-const HARDWARE: &str = "hardware";
+const ORIGIN: &str = "origin";
 const HEADLINE: &str = "headline";
 
 const COLUMNS: [Column; 6] = [
@@ -28,6 +29,9 @@ const COLUMNS: [Column; 6] = [
     ("ratio", RIGHT),
     ("spread", RIGHT),
 ];
+
+/// The block of a part that has not run with the page's version and computer.
+const NOT_MEASURED: &str = "Not measured yet.\n";
 
 /// The heading of the ratios in a table of times.
 const TIMES_AS_LONG: &str = "times as long";
@@ -43,14 +47,17 @@ pub struct Measured<'a> {
     pub versions: &'a [(&'a str, String)],
 }
 
-/// Replaces the block of one part, and updates the README. The block names `hardware` unless the page does.
+/// Replaces the block of one part, and updates the README. If the page has another `origin`, its other results are deleted.
 ///
 /// # Errors
 /// When a file cannot be read or written, or lacks a block.
-pub fn write(repository: &Path, hardware: &str, measured: &Measured) -> Result<()> {
-    let (mut page, mut block) = (read(repository, PAGE)?, measured.block());
-    if markdown::block(&page, HARDWARE).context(PAGE)?.trim() != hardware {
-        block += &format!("{hardware}\n");
+pub fn write(repository: &Path, origin: &str, measured: &Measured) -> Result<()> {
+    let (mut page, block) = (read(repository, PAGE)?, measured.block());
+    if markdown::block(&page, ORIGIN).context(PAGE)?.trim() != origin {
+        markdown::replace(&mut page, ORIGIN, &format!("{origin}\n")).context(PAGE)?;
+        for part in Part::published() {
+            markdown::replace(&mut page, &part.name(), NOT_MEASURED).context(PAGE)?;
+        }
     }
     markdown::replace(&mut page, &measured.part.name(), &block).context(PAGE)?;
     let readme = with_headlines(read(repository, README)?, &page)?;
@@ -67,7 +74,7 @@ pub fn write(repository: &Path, hardware: &str, measured: &Measured) -> Result<(
 /// When a file cannot be read, or lacks a block.
 pub fn check(repository: &Path) -> Result<()> {
     let page = read(repository, PAGE)?;
-    for part in Part::all() {
+    for part in Part::published() {
         markdown::block(&page, &part.name()).context(PAGE)?;
     }
     with_headlines(read(repository, README)?, &page)?;
@@ -123,29 +130,16 @@ impl Measured<'_> {
 
 /// A headline without a row is left out, because the parts are written one after the other.
 fn with_headlines(mut readme: String, page: &str) -> Result<String> {
-    let hardware = markdown::block(page, HARDWARE).context(PAGE)?.trim();
-    let (mut rows, mut others) = (Vec::new(), Vec::new());
+    let origin = markdown::block(page, ORIGIN).context(PAGE)?.trim();
+    let mut rows = Vec::new();
     for headline in HEADLINES {
         let block = markdown::block(page, &headline.part.name()).context(PAGE)?;
         if let Some(mut cells) = markdown::rows::<6>(block).find(|cells| cells[0] == headline.row) {
             cells[0] = headline.name.to_owned();
-            if let Some(own) = block
-                .lines()
-                .find(|it| it.starts_with("Measured on ") && *it != hardware)
-            {
-                let known = others.iter().position(|it| *it == own);
-                cells[0] += &format!(" {}", "†".repeat(1 + known.unwrap_or(others.len())));
-                others.extend(known.is_none().then_some(own));
-            }
             rows.push(cells);
         }
     }
-    let note: String = (1..)
-        .zip(others)
-        .map(|(count, own)| "†".repeat(count) + " " + own + "\n")
-        .collect();
-    let table = markdown::table(&COLUMNS, rows);
-    let text = format!("{table}\nHigher is better.\n{hardware}\n{note}");
+    let text = format!("{}\n{origin}\n", markdown::table(&COLUMNS, rows));
     markdown::replace(&mut readme, HEADLINE, &text).context(README)?;
     Ok(readme)
 }
@@ -155,15 +149,15 @@ fn read(repository: &Path, name: &str) -> Result<String> {
     std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// The sentence that describes this computer, and the file system of `disk`.
+/// The sentence that names the `program` with its version, this computer, and the file system of `disk`.
 ///
 /// # Errors
 /// When the system does not report them.
-pub fn hardware(disk: &Path) -> Result<String> {
+pub fn origin(program: &str, disk: &Path) -> Result<String> {
     let processors = std::fs::read_to_string("/proc/cpuinfo")?;
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
     Ok(format!(
-        "Measured on a {} with {} processors ({}), Linux {} and {}.",
+        "Measured with {program} on a {} with {} processors ({}), Linux {} and {}.",
         if field(&processors, "flags").contains(" hypervisor") {
             "virtual computer"
         } else {
@@ -201,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    const OTHER_HARDWARE: &str = "Measured on the computer of this test.";
+    const OTHER_ORIGIN: &str = "Measured with another version.";
 
     fn copy_of_the_files() -> tempfile::TempDir {
         let copy = tempfile::tempdir().unwrap();
@@ -212,10 +206,10 @@ mod tests {
         copy
     }
 
-    fn write_part(repository: &Path, hardware: &str, part: Part) -> Result<()> {
+    fn write_part(repository: &Path, origin: &str, part: Part) -> Result<()> {
         let rows = [
             Row::beside(
-                HEADLINES[3].row,
+                HEADLINES[4].row,
                 &[20.0, 30.0, 50.0],
                 "SPDK (aio)",
                 &[10.0; 3],
@@ -231,7 +225,7 @@ mod tests {
             options: " --seconds 2",
             versions: &versions,
         };
-        write(repository, hardware, &measured)
+        write(repository, origin, &measured)
     }
 
     fn block(repository: &Path, file: &str, key: &str) -> String {
@@ -294,9 +288,9 @@ mod tests {
     #[test]
     fn a_part_replaces_its_own_block_and_its_rows_of_the_readme() {
         let copy = copy_of_the_files();
-        let hardware = block(root(), PAGE, HARDWARE);
+        let origin = block(root(), PAGE, ORIGIN);
         check(copy.path()).unwrap();
-        write_part(copy.path(), hardware.trim(), Part::Cached).unwrap();
+        write_part(copy.path(), origin.trim(), Part::Cached).unwrap();
         let cells = "| 30.0 | SPDK (aio) | 10.0 | 3.00x | 2.00 to 5.00 |\n";
         assert_eq!(
             block(copy.path(), PAGE, "cached"),
@@ -307,31 +301,41 @@ mod tests {
                  | --- | ---: | --- | ---: | ---: | ---: |\n| fence, ms | 4.0 | idle | 2.0 | 2.00x | one round |\n\n\
                  | measure | ringfence |\n| --- | ---: |\n| start, s | 2.0 |\n\n\
                  `cargo xtask bench --part cached --seconds 2`, 3 rounds, SPDK 1.2.\n\n",
-                HEADLINES[3].row
+                HEADLINES[4].row
             )
         );
-        for name in Part::all()
+        for name in Part::published()
             .filter(|part| *part != Part::Cached)
             .map(Part::name)
         {
             assert_eq!(block(copy.path(), PAGE, &name), block(root(), PAGE, &name));
         }
         let headlines = block(copy.path(), README, HEADLINE);
-        assert!(headlines.contains(&format!("| {} {cells}", HEADLINES[3].name)));
+        assert!(headlines.contains(&format!("| {} {cells}", HEADLINES[4].name)));
     }
 
     #[test]
-    fn a_part_from_another_computer_names_it() {
+    fn a_part_of_another_version_or_computer_deletes_all_other_results() {
         let copy = copy_of_the_files();
-        write_part(copy.path(), OTHER_HARDWARE, Part::Cached).unwrap();
-        assert!(block(copy.path(), PAGE, "cached").contains(OTHER_HARDWARE));
+        write_part(copy.path(), OTHER_ORIGIN, Part::Cached).unwrap();
+        assert_eq!(block(copy.path(), PAGE, ORIGIN).trim(), OTHER_ORIGIN);
+        for part in Part::published() {
+            let is_deleted = block(copy.path(), PAGE, &part.name()).contains(NOT_MEASURED);
+            assert_eq!(is_deleted, part != Part::Cached, "{part:?}");
+        }
         let headlines = block(copy.path(), README, HEADLINE);
-        let mark = headlines
-            .lines()
-            .find_map(|it| it.strip_suffix(OTHER_HARDWARE))
-            .unwrap();
-        assert!(headlines.contains(&format!("| {} {mark}|", HEADLINES[3].name)));
-        assert_eq!(headlines.matches(&format!(" {mark}|")).count(), 1);
+        assert_eq!(markdown::rows::<1>(&headlines).count(), 1, "{headlines}");
+        assert!(headlines.contains(OTHER_ORIGIN));
+    }
+
+    #[test]
+    fn the_page_has_all_parts_and_no_table_that_the_bench_did_not_write() {
+        let mut page = read(root(), PAGE).unwrap();
+        assert!(!page.contains(NOT_MEASURED));
+        for part in Part::published() {
+            markdown::replace(&mut page, &part.name(), "").unwrap();
+        }
+        assert!(!page.contains(RIGHT), "a column of figures:\n{page}");
     }
 
     #[test]
@@ -339,7 +343,7 @@ mod tests {
         let copy = copy_of_the_files();
         std::fs::write(copy.path().join(README), "no markers").unwrap();
         check(copy.path()).unwrap_err();
-        write_part(copy.path(), OTHER_HARDWARE, Part::Many).unwrap_err();
+        write_part(copy.path(), OTHER_ORIGIN, Part::Many).unwrap_err();
         assert_eq!(
             read(copy.path(), PAGE).unwrap(),
             read(root(), PAGE).unwrap()

@@ -45,7 +45,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
 use e2e::packages;
 use tools::checkout;
@@ -75,16 +75,16 @@ struct Arguments {
     /// A rough check during development: fewer and shorter runs, which are not repeated if they are disturbed
     #[arg(long)]
     quick: bool,
-    /// Run only these parts (repeat the option for several)
+    /// Run only these parts (repeat the option for several) [default: those of docs/benchmarks.md, which end with `many`]
     #[arg(long, value_enum, value_name = "PART")]
     part: Vec<Part>,
     /// Run only the workloads whose name contains this text. Without --part, this selects the part `tgt`
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Length of a run in seconds [default: 0.5 in the parts that the README shows, otherwise 0.3]
+    /// Length of a run in seconds [default: 2 in `database`, 0.5 in the other parts that the README shows, otherwise 0.3]
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<f64>,
-    /// Rounds of each workload [default: 7 in the parts that the README shows, otherwise 5]
+    /// Rounds of each workload [default: 3 in `database`, 7 in the other parts that the README shows, otherwise 5]
     #[arg(long, value_name = "COUNT")]
     rounds: Option<u32>,
     /// Repeat a round if other programs and the hypervisor take more than this share of the processors' time
@@ -112,7 +112,8 @@ struct Arguments {
     /// Run ringfence alone in the part `tgt`, for profiling
     #[arg(long)]
     alone: bool,
-    /// Write each part to docs/benchmarks.md and README.md when it is measured. Parts that do not run keep their tables
+    /// Write each part to docs/benchmarks.md and README.md when it is measured. Tables from another version or
+    /// computer are deleted
     #[arg(long, conflicts_with_all = ["quick", "only", "baseline", "alone", "shrink"])]
     write: bool,
 }
@@ -168,8 +169,9 @@ fn run(arguments: &Arguments) -> Result<()> {
         document::file_system(Path::new(MEMORY))? == "tmpfs",
         "{MEMORY} must be a tmpfs"
     );
-    let hardware = document::hardware(&disk)?;
-    println!("{hardware}\n");
+    let program = process::run(&mut command(&binary.to_string_lossy(), ["--version"]))?;
+    let origin = document::origin(program.trim(), &disk)?;
+    println!("{origin}\n");
     let mut versions = Vec::new();
     if let Some(programs) = &arguments.spdk {
         versions.push(("SPDK", spdk::version(programs)?));
@@ -181,7 +183,7 @@ fn run(arguments: &Arguments) -> Result<()> {
             .to_owned(),
     ));
     if arguments.write {
-        check_publishing(&binary)?;
+        check_publishing(&program)?;
     }
 
     let mut failed = Vec::new();
@@ -208,7 +210,7 @@ fn run(arguments: &Arguments) -> Result<()> {
                 options: &arguments.options(part),
                 versions: &versions,
             };
-            document::write(checkout::root(), &hardware, &measured)?;
+            document::write(checkout::root(), &origin, &measured)?;
         }
     }
     ensure!(
@@ -219,8 +221,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn check_publishing(binary: &Path) -> Result<()> {
-    let version = process::run(&mut command(&binary.to_string_lossy(), ["--version"]))?;
+fn check_publishing(version: &str) -> Result<()> {
     ensure!(
         !version.contains("unoptimized") && !cfg!(debug_assertions),
         "--write requires optimized builds of ringfence and of the benchmark"
@@ -245,12 +246,17 @@ impl Arguments {
         } else if self.baseline.is_some() {
             vec![Part::Cached, Part::Direct, Part::Tgt, Part::Memory]
         } else if self.quick {
-            Part::all()
-                .filter(|part| part.is_in_readme() || *part == Part::Tgt)
-                .collect()
+            use Part::{Cached, Direct, Durable, Fence, Floor, Raid, Tgt};
+            vec![Raid, Floor, Cached, Direct, Durable, Fence, Tgt]
         } else {
-            Part::all().filter(|part| part.is_default()).collect()
+            Part::published().collect()
         };
+        if let Some(part) = wanted.iter().find(|it| self.write && !it.is_published()) {
+            bail!(
+                "the part {} has no table in docs/benchmarks.md; run it without --write",
+                part.name()
+            );
+        }
         let (possible, impossible): (Vec<_>, Vec<_>) = wanted.into_iter().partition(can_run);
         for part in impossible {
             ensure!(
@@ -264,10 +270,9 @@ impl Arguments {
     }
 
     fn plan(&self, part: Part) -> Result<Plan> {
-        let (rounds, seconds) = match part {
-            _ if self.quick => (3, 0.2),
-            _ if part.is_in_readme() => (7, 0.5),
-            _ => (5, 0.3),
+        let (rounds, seconds) = match self.quick {
+            true => (3, 0.2),
+            false => part.rounds_and_seconds(),
         };
         let (rounds, seconds) = (
             self.rounds.unwrap_or(rounds),
@@ -371,7 +376,7 @@ mod tests {
         for options in [
             "--write",
             "--write --part fence",
-            "--write --part reservations",
+            "--write --part thin",
             "--part cached",
         ] {
             let error = parts(options).unwrap_err().to_string();
@@ -385,6 +390,13 @@ mod tests {
     fn the_parts_of_the_readme_run_first() {
         let all = parts("--write --spdk folder").unwrap();
         assert!(all.is_sorted_by_key(|part| !part.is_in_readme()));
-        assert!(!all.contains(&Part::Metrics));
+    }
+
+    #[test]
+    fn a_part_for_developers_runs_only_when_it_is_named_and_is_never_written() {
+        assert!(!parts("--spdk folder").unwrap().contains(&Part::Layer));
+        assert_eq!(parts("--part layer").unwrap(), [Part::Layer]);
+        let error = parts("--write --part layer").unwrap_err().to_string();
+        assert!(error.ends_with("run it without --write"), "{error}");
     }
 }

@@ -1,34 +1,30 @@
-//! The parts of the benchmark. Each has one block in `docs/benchmarks.md`.
+//! The parts of the benchmark. Each published part has one block in `docs/benchmarks.md`.
 
 use clap::ValueEnum;
 
-/// In the order in which they run: those that the README shows come first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+/// In the order in which they run: first those that the README shows, then the other published ones, then those for developers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, ValueEnum)]
 pub enum Part {
     /// Two servers on files in memory, compared with SPDK's RAID-1 over NVMe/TCP (--spdk)
     Raid,
     /// The default volume on two servers, compared with a minimal C program and another build (--baseline). Requires root
     Floor,
+    /// Scattered writes on two servers, compared with a minimal C program, and a mix with reads during a resync
+    Database,
     /// iSCSI on files in memory, compared with SPDK (--spdk) or another build (--baseline)
     Cached,
-    /// The same with direct I/O on a disk
+    /// Fencing a guest on many volumes, compared with loops of PREEMPT on SPDK and tgt
+    Fence,
+    /// Two servers and a witness, compared with a single server. Requires root
+    Servers,
+    /// The pause when a server dies, with 1,000 volumes or with many saved chunks
+    Failover,
+    /// iSCSI with direct I/O on a disk, compared with SPDK (--spdk) or another build (--baseline)
     Direct,
     /// Writes that are on the disk when they are acknowledged, compared with tgt and fio
     Durable,
-    /// Fencing a guest on many volumes, compared with loops of PREEMPT on SPDK and tgt
-    Fence,
-    /// Persistent reservations, compared with SPDK and tgt
-    Reservations,
     /// NVMe/TCP, compared with SPDK (--spdk)
     Nvme,
-    /// iSCSI on all processors, compared with tgt or another build (--baseline)
-    Tgt,
-    /// Memory for sessions and volumes, compared with tgt or another build (--baseline)
-    Memory,
-    /// Two servers and a witness, compared with a single server. Requires root
-    Servers,
-    /// Scattered writes on two servers, compared with a minimal C program, and a mix with reads during a resync
-    Database,
     /// Volumes with snapshots, compared with volumes without, with qcow2 and with dd
     Snapshots,
     /// Thin volumes, compared with thick ones, with SPDK (--spdk) and with qcow2
@@ -39,6 +35,14 @@ pub enum Part {
     Replication,
     /// Migration, new copies and resynchronization compared with dd, and the effect of a migration on a client
     Moves,
+    /// Pools with thousands of volumes
+    Many,
+    /// Persistent reservations, compared with SPDK and tgt
+    Reservations,
+    /// iSCSI on all processors, compared with tgt or another build (--baseline)
+    Tgt,
+    /// Memory for sessions and volumes, compared with tgt or another build (--baseline)
+    Memory,
     /// The cost of digests, many sessions, many volumes and a large volume
     Conditions,
     /// Two processors, compared with one
@@ -51,19 +55,15 @@ pub enum Part {
     History,
     /// Rate limits under overload, and pools with many tenants
     Tenants,
-    /// Pools with thousands of volumes
-    Many,
     /// Fences, grants and lists while 500 clones fill or a disk fails, compared with an idle pool. Requires root
     Busy,
-    /// The pause when a server dies, with 1,000 volumes or with many saved chunks
-    Failover,
     /// A new volume of 1 TiB on a slow disk, and a clone of 4 TiB with little data. Requires root
     Large,
-    /// I/O, a fence, a resync and a failover, compared with the last release, which it builds. Runs only when it is named
+    /// I/O, a fence, a resync and a failover, compared with the last release, which it builds
     Release,
-    /// The web UI in Chromium, with 10,000 volumes. Runs only when it is named
+    /// The web UI in Chromium, with 10,000 volumes
     Web,
-    /// The cost of collecting metrics. It builds ringfence a second time, and runs only when it is named
+    /// The cost of collecting metrics. It builds ringfence a second time
     Metrics,
 }
 
@@ -77,13 +77,27 @@ impl Part {
         Self::value_variants().iter().copied()
     }
 
-    /// Whether it runs when no part is named.
-    pub fn is_default(self) -> bool {
-        !matches!(self, Self::Release | Self::Web | Self::Metrics)
+    /// The parts that help to choose or size a system. They run when no part is named.
+    pub fn published() -> impl Iterator<Item = Self> {
+        Self::all().filter(|part| part.is_published())
+    }
+
+    pub fn is_published(self) -> bool {
+        self <= Self::Many
     }
 
     pub fn is_in_readme(self) -> bool {
         HEADLINES.iter().any(|headline| headline.part == self)
+    }
+
+    /// The default number of rounds, and the seconds of a run.
+    pub fn rounds_and_seconds(self) -> (u32, f64) {
+        match self {
+            // Each round fills the region log first, and a run must outlast its first evictions.
+            Self::Database => (3, 2.0),
+            _ if self.is_in_readme() => (7, 0.5),
+            _ => (5, 0.3),
+        }
     }
 
     /// The share of the processors' time that others may take. A hypervisor that emulates the disk takes its time for that from
@@ -136,36 +150,31 @@ pub struct Headline {
     pub name: &'static str,
 }
 
-pub const HEADLINES: [Headline; 7] = [
+pub const HEADLINES: [Headline; 6] = [
     Headline {
         part: Part::Raid,
-        row: "two servers in memory, 4 KiB writes, depth 32, IOPS",
-        name: "two servers in memory, 4 KiB writes, depth 32, IOPS",
+        row: "the default volume, 4 KiB writes, depth 32, IOPS",
+        name: "default volume in memory, 4 KiB writes, depth 32, IOPS",
     },
     Headline {
         part: Part::Raid,
-        row: "two servers in memory, 256 KiB writes, depth 8, IOPS",
-        name: "two servers in memory, 256 KiB writes, depth 8, IOPS",
+        row: "the default volume, 256 KiB writes, depth 8, IOPS",
+        name: "default volume in memory, 256 KiB writes, depth 8, IOPS",
     },
     Headline {
         part: Part::Floor,
         row: "files, 4 KiB writes, depth 32, IOPS",
-        name: "two servers on a disk, 4 KiB writes, depth 32, IOPS",
+        name: "default volume on a disk, 4 KiB writes within 128 MiB, depth 32, IOPS",
+    },
+    Headline {
+        part: Part::Database,
+        row: "4 KiB writes, dirty limit 8G, depth 32, IOPS",
+        name: "default volume on a disk, 4 KiB writes over 200 GiB, depth 32, IOPS",
     },
     Headline {
         part: Part::Cached,
         row: "random 4 KiB reads, depth 32, IOPS",
         name: "one copy in memory, 4 KiB reads, depth 32, IOPS",
-    },
-    Headline {
-        part: Part::Direct,
-        row: "random 4 KiB reads, depth 1, IOPS",
-        name: "one copy on a disk, 4 KiB reads, depth 1, IOPS",
-    },
-    Headline {
-        part: Part::Durable,
-        row: "4 KiB writes, depth 32, IOPS",
-        name: "one copy on a disk, durable 4 KiB writes, depth 32, IOPS",
     },
     Headline {
         part: Part::Fence,

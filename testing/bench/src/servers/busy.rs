@@ -1,4 +1,8 @@
 //! Commands while the pool has much background work, compared with the same pool when it is idle.
+//!
+//! Four clients repeat a PREEMPT, `fence`, a `grant` with a `revoke`, and `volume list`. A row shows the slowest command of a
+//! round, with the start of its process. The work is the filling of 500 clones, or the detaching of 2,000 copies from the
+//! standby's failed disk.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -76,20 +76,12 @@ pub fn beside_release(
     Ok(all)
 }
 
-/// Two servers without encryption, compared with SPDK's RAID-1. Each product has one processor for both its ends.
+/// Two servers, compared with SPDK's RAID-1: the default volume, and one with as little protection as SPDK gives. Each
+/// product has one processor for both its ends.
 ///
 /// # Errors
 /// When a target does not start or refuses a command.
 pub fn beside_spdk(memory: &Path, binary: &Path, programs: &Path, plan: &Plan) -> Result<Vec<Row>> {
-    let pool = Pool::start(
-        &memory.join("servers"),
-        binary,
-        Link::Unencrypted,
-        DEVICE_MIB,
-    )?;
-    let ours = filled(pool.head(), NO_CHECKSUMS)?;
-    pinned::bind(pool.head(), 1)?;
-    pinned::bind(pool.standby(), 1)?;
     let files = ["near.img", "far.img"].map(|name| memory.join(name));
     for file in &files {
         std::fs::File::create(file)?.set_len(DEVICE_MIB << 20)?;
@@ -101,19 +93,36 @@ pub fn beside_spdk(memory: &Path, binary: &Path, programs: &Path, plan: &Plan) -
     )?;
     let theirs = spdk.subject(0);
     spdk.running(|| load::fill(&theirs, 256 << 10, 8, VOLUME_MIB << 20))?;
-    let our_rate = |pattern| {
-        let _client = Client::pin()?;
-        rate(&ours, pattern, plan)
-    };
     let their_rate = |pattern| spdk.running(|| rate(&theirs, pattern, plan));
-    rows(
-        "two servers in memory",
-        "SPDK's RAID-1",
-        Bar::RatioAtLeast(1.0),
-        plan,
-        our_rate,
-        their_rate,
-    )
+    let mut all = Vec::new();
+    for (kind, link, options) in [
+        ("the default volume", Link::Encrypted, &[][..]),
+        (
+            "no checksums or encryption",
+            Link::Unencrypted,
+            NO_CHECKSUMS,
+        ),
+    ] {
+        let folder = tempfile::tempdir_in(memory)?;
+        let pool = Pool::start(folder.path(), binary, link, DEVICE_MIB)?;
+        let ours = filled(pool.head(), options)?;
+        pinned::bind(pool.head(), 1)?;
+        pinned::bind(pool.standby(), 1)?;
+        let our_rate = |pattern| {
+            let _client = Client::pin()?;
+            rate(&ours, pattern, plan)
+        };
+        let bar = Bar::RatioAtLeast(1.0);
+        all.extend(rows(
+            kind,
+            "SPDK's RAID-1",
+            bar,
+            plan,
+            our_rate,
+            their_rate,
+        )?);
+    }
+    Ok(all)
 }
 
 fn filled(daemon: &Ringfence, options: &[&str]) -> Result<Subject> {

@@ -1,4 +1,9 @@
 //! Watches the lease of the active server from outside, in three ways that work with every version.
+//!
+//! - It reads the mark on the three devices. The time without a heartbeat is the highest age of the newest mark that two had.
+//! - The lease counts as lapsed if that time reaches 2 s, or if `server list` says that the server does not serve.
+//! - A shorter lapse can escape both checks, because the lease begins when a heartbeat is sent. But a server without its lease
+//!   answers no iSCSI ping. So no lapse lasted longer than the longest wait for a ping, plus the time between two pings.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -59,12 +59,11 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     })?;
     let of =
         |side: usize, value: fn(&Failover) -> f64| Vec::from_iter(rounds[side].iter().map(value));
-    let for_each_tib = |value| {
+    let added = |value| {
         let pairs = of(0, value).into_iter().zip(of(1, value));
-        Vec::from_iter(
-            pairs.map(|(with, without)| (with - without) * TIB_IN_MIB / stored_mib as f64),
-        )
+        Vec::from_iter(pairs.map(|(with, without)| with - without))
     };
+    let stored_tib = stored_mib as f64 / TIB_IN_MIB;
     let times =
         |measure: String, value| Row::beside(&measure, &of(0, value), "no data", &of(1, value));
     Ok(vec![
@@ -78,15 +77,15 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
         )
         .with_bar(Bar::RatioAtMost(1.1)),
         Row::alone(
-            "time that each stored TiB adds to a failover, ms",
-            &for_each_tib(|it| it.large_ms),
+            &format!("time that {stored} add to a failover, ms"),
+            &added(|it| it.large_ms),
         )
-        .with_bar(Bar::AtMost(1000.0)),
+        .with_bar(Bar::AtMost(1000.0 * stored_tib)),
         Row::alone(
-            "memory for each stored TiB, MiB",
-            &for_each_tib(|it| it.resident_mib),
+            &format!("memory that {stored} add, MiB"),
+            &added(|it| it.resident_mib),
         )
-        .with_bar(Bar::AtMost(320.0)),
+        .with_bar(Bar::AtMost(320.0 * stored_tib)),
     ])
 }
 

@@ -1,4 +1,7 @@
 //! Large volumes with little data: a new one on a slow disk, and a clone on sparse files.
+//!
+//! The slow disk is a FUSE file that cannot deallocate and reports no holes. An operation that takes longer than 10 s is ended.
+//! Its time is then estimated from its progress, and the row says so.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
