@@ -11,12 +11,12 @@ use tls::Identity;
 use crate::common::{Daemon, await_events, held_address, text, wait_until};
 use crate::heads::{Head, storage};
 
-fn run(daemon: &Daemon, command: &str) -> Value {
+pub fn run(daemon: &Daemon, command: &str) -> Value {
     daemon.json(&Vec::from_iter(command.split(' ')))
 }
 
 /// Returns the addresses of HTTPS and of the agent port.
-fn turn_on(daemon: &Daemon) -> [String; 2] {
+pub fn turn_on(daemon: &Daemon) -> [String; 2] {
     let addresses = [(); 2].map(|()| held_address(1));
     let [port, agent_port] = addresses
         .each_ref()
@@ -35,7 +35,7 @@ fn saved(daemon: &Daemon, name: &str, content: &Value) -> std::path::PathBuf {
 }
 
 /// The files of a node, from the reply to `client pacemaker`.
-fn identity(daemon: &Daemon, node: &Value) -> Identity {
+pub fn identity(daemon: &Daemon, node: &Value) -> Identity {
     Identity {
         certificate: saved(daemon, "node.pem", &node["certificate"]),
         key: saved(daemon, "node.key", &node["key"]),

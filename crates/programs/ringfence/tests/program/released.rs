@@ -1,6 +1,7 @@
 //! Pools that released versions wrote (`testing/released`), opened by this one: everything that they said of them is still
 //! said, their data is there, and what they had begun goes on.
 
+mod https;
 mod large;
 mod missed_writes;
 mod namespaces;
@@ -236,7 +237,7 @@ fn the_backups_of_released_versions_restore() {
     POOLS[1..]
         .iter()
         .copied()
-        .chain(["snapshots-00fb285"])
+        .chain(["snapshots-00fb285", https::SAMPLE])
         .for_each(restore_backup);
 }
 
@@ -254,8 +255,9 @@ fn restore_backup(sample: &str) {
         );
     }
     let restored = new.json(&["pool", "restore", text(&file), "--yes"]);
-    // Tenants need new tokens.
-    let warnings = usize::from(backup.get("tenants").is_some());
+    // Tenants need new tokens, and HTTPS needs a new CA.
+    let lacks = |part| usize::from(backup.get(part).is_some());
+    let warnings = lacks("tenants") + lacks("https");
     assert_eq!(
         restored["warnings"].as_array().unwrap().len(),
         warnings,
@@ -289,6 +291,8 @@ fn restore_backup(sample: &str) {
             expected["version"] = 3.into();
         }
     }
+    // HTTPS stays off.
+    expected.as_object_mut().unwrap().remove("https");
     assert_eq!(again, expected);
 }
 
