@@ -256,8 +256,8 @@ fn restore_backup(sample: &str) {
     }
     let restored = new.json(&["pool", "restore", text(&file), "--yes"]);
     // Tenants need new tokens, and HTTPS needs a new CA.
-    let lacks = |part| usize::from(backup.get(part).is_some());
-    let warnings = lacks("tenants") + lacks("https");
+    let has = |part| usize::from(backup.get(part).is_some());
+    let warnings = has("tenants") + has("https");
     assert_eq!(
         restored["warnings"].as_array().unwrap().len(),
         warnings,

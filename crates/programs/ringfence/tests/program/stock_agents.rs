@@ -46,7 +46,7 @@ fn with_domain() -> Daemon {
     daemon
 }
 
-fn register(session: &mut Session, key: u64) -> bool {
+pub fn register(session: &mut Session, key: u64) -> bool {
     // A fenced guest may get a conflict here already.
     let _ = session.clear_unit_attentions(lun());
     session.register_and_ignore(lun(), key, false).is_ok()

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::{TARGET, check_records, log_in, lun_of, still_said, with_state};
 use crate::https::{identity, run, turn_on};
+use crate::stock_agents::register;
 
 pub(super) const SAMPLE: &str = "https-0.4.0";
 
@@ -39,11 +40,7 @@ fn the_ca_the_fence_and_the_schedules_of_a_released_version_keep_working() {
     );
     check_records(&mut vm1, volume);
     let lun = lun_of(volume);
-    let mut registers = || {
-        // A fenced guest may get a conflict here already.
-        let _ = vm2.clear_unit_attentions(lun);
-        vm2.register_and_ignore(lun, 2, false).is_ok()
-    };
+    let mut registers = || register(&mut vm2, 2);
     assert!(!registers(), "the fenced member has registered");
     run(&daemon, "unfence dom vm2");
     assert!(registers());
