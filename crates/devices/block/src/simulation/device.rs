@@ -156,7 +156,9 @@ impl SimDevice {
 
     fn silent_fault(&self, task: &Task, read_bytes: u64) -> Option<Silent> {
         let choose = tamperer(&self.world)?;
-        let is_healthy = self.world.inner.lock().disks[self.disk].is_well(self.door());
+        let is_unreadable = matches!(task, Task::Read { offset_bytes: at } if self.world.is_unreadable(self.disk, &(*at..at + read_bytes)));
+        let is_healthy =
+            !is_unreadable && self.world.inner.lock().disks[self.disk].is_well(self.door());
         choose(&Request::of(self.disk, task, read_bytes, is_healthy)?).filter(|_| is_healthy)
     }
 
@@ -290,7 +292,10 @@ impl BlockDevice for SimDevice {
     }
 
     fn read_now(&self, offset_bytes: u64, buf: &mut [u8]) -> bool {
-        if self.check(offset_bytes, buf.len() as u64, 0).is_err() {
+        let range = offset_bytes..offset_bytes.saturating_add(buf.len() as u64);
+        if self.check(offset_bytes, buf.len() as u64, 0).is_err()
+            || self.world.is_unreadable(self.disk, &range)
+        {
             return false;
         }
         let task = Task::Read { offset_bytes };

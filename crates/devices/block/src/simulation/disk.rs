@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use super::bad_sectors::Unreadable;
 use super::fault::{Effect, Fault, Operations};
 use super::image::{Change, Image};
 use random::Random;
@@ -35,6 +36,7 @@ pub(super) struct Disk {
     /// Writes that still succeed before they all fail.
     pub(super) fuse: Option<u64>,
     pub(super) faults: Vec<Fault>,
+    pub(super) unreadable: Unreadable,
     pub(super) dead: bool,
     /// Counts its power cycles: what had it open before finds nobody there.
     pub(super) connection: u64,
@@ -84,6 +86,8 @@ pub(super) enum Fate {
     Met(Effect),
     /// Somebody else has taken the disk.
     Refused,
+    /// A read meets an unreadable sector, and fails after this long.
+    Unreadable(Duration),
 }
 
 impl Fate {
@@ -98,6 +102,7 @@ impl Fate {
         matches!(
             self,
             Fate::Refused
+                | Fate::Unreadable(_)
                 | Fate::Met(
                     Effect::Error | Effect::ErrorAndLoss | Effect::HangAndLoss(_) | Effect::Lose
                 )
@@ -148,6 +153,7 @@ impl Disk {
             fail_flushes: false,
             fuse: None,
             faults: Vec::new(),
+            unreadable: Unreadable::default(),
             dead: false,
             connection: 0,
             reconnects: 0,
@@ -219,7 +225,13 @@ impl Disk {
         }
         match super::fault::met(&mut self.faults, kind, touched) {
             Some(effect) => Fate::Met(effect),
-            None => Fate::Done,
+            None => match touched.and_then(|it| self.unreadable.delay(it)) {
+                Some(delay) if kind.reads => {
+                    self.unreadable.failed_reads += 1;
+                    Fate::Unreadable(delay)
+                }
+                _ => Fate::Done,
+            },
         }
     }
 
@@ -238,6 +250,7 @@ impl Disk {
     /// A change reaches the disk (its cache).
     pub(super) fn land(&mut self, operation: u64, change: Change) {
         change.apply(&mut self.image);
+        self.unreadable.heal(&change.range());
         self.cached.push(Cached {
             operation,
             change,
@@ -371,6 +384,7 @@ impl Disk {
     pub(super) fn restarted(&self, image: Image) -> Disk {
         Disk {
             faults: self.faults.clone(),
+            unreadable: self.unreadable.clone(),
             dead: self.dead,
             connection: self.connection,
             slowness: self.slowness,

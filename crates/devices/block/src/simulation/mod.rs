@@ -14,6 +14,7 @@
 //! and in any order. [`SimWorld::after`] gives the world after a power cut, or after the death of the process, at this
 //! moment; [`SimWorld::crashes`] walks a recorded history and makes images for every moment of it.
 
+mod bad_sectors;
 mod chunks;
 mod clock;
 mod device;
@@ -44,6 +45,7 @@ use image::Change;
 use operation::{Operation, Timer};
 
 pub use ::random::Random;
+pub use bad_sectors::Damage;
 pub use device::SimDevice;
 pub use executor::identity_bits;
 pub use executor::{Task, spawn, tamper};
@@ -246,6 +248,8 @@ impl SimWorld {
         let disk = &mut self.inner.lock().disks[disk];
         disk.image.write(offset_bytes, data);
         disk.durable.write(offset_bytes, data);
+        disk.unreadable
+            .heal(&(offset_bytes..offset_bytes + data.len() as u64));
     }
 
     /// Flips a bit on the medium.

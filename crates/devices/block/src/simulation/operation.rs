@@ -278,7 +278,11 @@ impl Inner {
         } else if self.random.one_in(50) {
             latency *= 20;
         }
-        let now = self.disks[disk].transferred_at(now, bytes);
+        let mut now = self.disks[disk].transferred_at(now, bytes);
+        if let Fate::Unreadable(delay) = fate {
+            (now, latency) = (now + *delay, if delay.is_zero() { latency } else { 0 });
+            self.disks[disk].busy_until = now;
+        }
         let lands_after = self.random.below(latency + 1);
         self.timer(
             now + Duration::from_micros(lands_after),
@@ -300,7 +304,9 @@ impl Inner {
         let disk = operation.disk;
         match &operation.task {
             Task::Read { offset_bytes } => {
-                if let Some(buf) = &mut operation.buf {
+                if let Fate::Unreadable(_) = operation.fate {
+                    operation.buf.iter_mut().for_each(|buf| buf.fill(0xbd));
+                } else if let Some(buf) = &mut operation.buf {
                     self.disks[disk].image.read(*offset_bytes, buf);
                     if let Fate::Met(Effect::Corrupt(bits)) = operation.fate {
                         flip(buf, bits, &mut self.random);
