@@ -12,6 +12,7 @@ use block::simulation::{SimDevice, spawn};
 use block::{Clock, aligned_buffer};
 use repeatable_clock as _;
 use uuid::Uuid;
+pub use volume_manager::config::SnapshotState;
 use volume_manager::pool::{devices, documents, jobs, servers, snapshots};
 pub use volume_manager::{Access, VolumeRecord};
 use volume_manager::{DeviceSource, Head, Pool, Server, standby};

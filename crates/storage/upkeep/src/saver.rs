@@ -1,18 +1,19 @@
-//! The saver of a volume saves the chunks that writes ask for, and resizes the store. It drops snapshots when writes could not
-//! continue otherwise.
+//! The saver of a volume saves the chunks that writes ask for, and resizes the store.
 //!
-//! A snapshot is recorded as lost before any write may change what it reads.
+//! It gives a snapshot up only for lack of room, for a dead disk, or when the saved data cannot be trusted. While the store is
+//! away or slow, the writes wait. A snapshot is recorded as lost before any write may change what it reads.
+
+mod disks;
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use block::BlockDevice;
+use block::{BlockDevice, Disconnected};
 use futures_lite::future::{or, yield_now, zip};
 use job_engine::in_background;
 use pool_config::{SnapshotState, StoreKind};
 use pool_device::error::VolumeError;
-use volume::damage::absent_copies;
 use volume::requests::Refusal;
 use volume::snapshots::index::Point;
 use volume::snapshots::store::{OpenPiece, Outcome, Store, StoreError};
@@ -22,13 +23,15 @@ use volume_manager::pool::moves::{self, Way};
 use volume_manager::pool::{SnapshotError, replicas, snapshots};
 use volume_manager::{Pool, PoolError};
 
+use disks::{Disks, has_data};
+
 /// The most chunks in one batch.
 const BATCH_CHUNKS: usize = 128;
 /// How long a write waits in a pool without room, or for a store that fails, before a snapshot is given up.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long it waits for a store that does not answer, or does not grow although there is room. A mirrored store detaches a copy
-/// well before that, and initiators give a command 30 s.
-const HANG_PATIENCE: Duration = Duration::from_secs(20);
+/// How long it waits for room that a job gives back, and how long a rollback waits for its store to grow. Initiators give a
+/// command 30 s.
+const LONG_PATIENCE: Duration = Duration::from_secs(20);
 /// The time between two tries while a write waits, and while none does.
 const RETRY: Duration = Duration::from_millis(100);
 const IDLE_RETRY: Duration = Duration::from_secs(5);
@@ -38,8 +41,6 @@ const MOVE_RETRY: Duration = Duration::from_secs(600);
 struct Saver<'a, D> {
     pool: &'a Pool<D>,
     owner: Arc<Volume<D>>,
-    /// When the I/O began that it is waiting for.
-    busy_since: Cell<Option<Duration>>,
     /// Since when the waiting writes have met a failure, or a full store.
     stalled_since: Cell<Option<Duration>>,
     /// The start of the last stall in which a job had room to give back.
@@ -56,7 +57,6 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, owner: Arc<Volume<D>>) {
     let saver = Saver {
         pool,
         owner,
-        busy_since: Cell::new(None),
         stalled_since: Cell::new(None),
         awaits_job_since: Cell::new(None),
         is_resizing: Cell::new(false),
@@ -71,7 +71,10 @@ pub(super) async fn run<D: BlockDevice>(pool: &Pool<D>, owner: Arc<Volume<D>>) {
     };
     zip(
         saving,
-        zip(saver.resize(&has_ended), saver.watch_for_hang(&has_ended)),
+        zip(
+            saver.resize(&has_ended),
+            saver.watch_for_dead_disk(&has_ended),
+        ),
     )
     .await;
     pool.keeper().drop_earmark(saver.owner.uuid());
@@ -96,14 +99,12 @@ impl<D: BlockDevice> Saver<'_, D> {
             if self.owner.is_closed() || !layer.look(|state| state.needs_store()) {
                 return;
             }
-            self.busy_since.set(Some(self.pool.clock().now()));
             let step = self.step(&mut open);
             let stepped = match self.owner.is_restoring() {
                 // It saves for a rollback or a transfer, which would otherwise yield to the saver as to a guest.
                 true => in_background(step).await,
                 false => step.await,
             };
-            self.busy_since.set(None);
             if let Some(store) = self.loaded().filter(|_| stepped.is_ok()) {
                 store.end_step();
             }
@@ -242,21 +243,44 @@ impl<D: BlockDevice> Saver<'_, D> {
         self.awaits_job_since.get() == since
     }
 
+    /// Lets the writes wait for a store that is away or slow, without a time limit. They are refused instead if they would fail
+    /// anyway, or belong to a rollback or a transfer, which reports the `reason`.
+    async fn wait_for_store(&self, reason: &str) {
+        if !self.owner.is_restoring() && has_data(&self.pool.device_view().await, &self.owner) {
+            self.stalled_since.set(None);
+            self.pool.clock().sleep(RETRY).await;
+        } else if !self.is_patient(PATIENCE).await {
+            self.refuse(reason);
+        }
+    }
+
+    async fn store_disks(&self) -> Disks {
+        let view = self.pool.device_view().await;
+        let store = self.pool.store_of(&self.owner, StoreKind::Snapshots);
+        store.map_or(Disks::InUse, |store| Disks::of(&view, &store))
+    }
+
     /// Gives the store time to grow, and then gives up the oldest snapshot that is not reserved and that no clone needs.
-    /// `is_growing` says that the store has not met a lack of room.
+    /// `is_growing` says that the store has not met a lack of room. No snapshot is given up then.
     async fn make_room(&self, is_growing: bool) {
-        let (patience, loss) = match is_growing {
-            true => (HANG_PATIENCE, SnapshotState::Failed),
-            false => (PATIENCE, SnapshotState::NoRoom),
-        };
-        if !self.has_waiters() || self.is_patient(patience).await {
+        if !self.has_waiters() {
             return;
         }
         // No guest is waiting, and the snapshot that undoes the rollback may be the only copy of its data.
         if self.owner.is_restoring() {
-            return self.refuse("its snapshots have no room".into());
+            let patience = if is_growing { LONG_PATIENCE } else { PATIENCE };
+            if !self.is_patient(patience).await {
+                self.refuse("its snapshots have no room");
+            }
+            return;
         }
-        if !is_growing && self.awaits_job().await && self.is_patient(HANG_PATIENCE).await {
+        // A disk that is out of use offers no room, although it may have some.
+        if is_growing || self.store_disks().await != Disks::InUse {
+            return self.wait_for_store("its snapshot store cannot grow").await;
+        }
+        if self.is_patient(PATIENCE).await
+            || self.awaits_job().await && self.is_patient(LONG_PATIENCE).await
+        {
             return;
         }
         let points = self.owner.snapshots().look(|state| state.points());
@@ -266,10 +290,12 @@ impl<D: BlockDevice> Saver<'_, D> {
                 let shortage = self.owner.snapshots().look(|state| state.shortage.clone());
                 let detail = shortage
                     .unwrap_or_else(|| "the snapshot store could not take more data".into());
-                self.give_up(loss, &detail, |generation| generation == oldest.generation)
-                    .await;
+                self.give_up(SnapshotState::NoRoom, &detail, |generation| {
+                    generation == oldest.generation
+                })
+                .await;
             }
-            None => self.refuse("its snapshots have no room".into()),
+            None => self.refuse("its snapshots have no room"),
         }
     }
 
@@ -297,50 +323,78 @@ impl<D: BlockDevice> Saver<'_, D> {
                 clock.sleep(RETRY).await;
                 return or(work, clock.sleep(IDLE_RETRY)).await;
             }
+            StoreError::Volume { .. } => {}
+            _ if self.store_disks().await != Disks::InUse => {
+                return self.wait_for_store(&text).await;
+            }
             StoreError::Store(error) if error.is_full() => return self.make_room(false).await,
-            _ if self.is_patient(PATIENCE).await => return,
+            StoreError::Store(error) if is_absence(error) => {
+                return self.wait_for_store(&text).await;
+            }
             _ => {}
         }
-        // No snapshot is given up for a write that would fail anyway, for a rollback, or while an intact table may return.
-        let is_unserved = matches!(&error, StoreError::Volume { error, .. } if !matches!(error, VolumeError::Device { .. } | VolumeError::Damaged { .. }));
-        if is_unserved
-            || matches!(error, StoreError::CopyAway)
-            || self.owner.is_restoring()
-            || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
-        {
-            return self.refuse(text);
-        }
-        if let StoreError::Volume {
-            chunk,
-            error: VolumeError::Device { .. },
-        } = &error
-            && absent_copies(&self.owner.record()).next().is_some()
-        {
-            let reason = format!(
-                "{text}; a detached copy may have it, so run 'ringfence device online', or delete the snapshots"
-            );
-            let Some(store) = store else {
-                return self.refuse(reason);
-            };
-            let start = u64::from(*chunk) * store.chunk_bytes;
-            self.stalled_since.set(None);
-            layer
-                .requests()
-                .refuse_within(start..start + store.chunk_bytes, Refusal::for_now(reason));
+        if self.is_patient(PATIENCE).await {
             return;
         }
-        let has_it_up_to = match (&error, store) {
-            (StoreError::Volume { chunk, .. }, Some(store)) => store.newest_entry(*chunk),
-            _ => 0,
-        };
-        self.give_up(SnapshotState::Failed, &text, |generation| {
-            generation > has_it_up_to
+        match (&error, store) {
+            (
+                StoreError::Store(
+                    VolumeError::Device { .. }
+                    | VolumeError::Damaged {
+                        may_return: false, ..
+                    },
+                ),
+                _,
+            ) => self.give_up_for_write(&text, 0).await,
+            // The store has no checksums to mark the damage with.
+            (
+                StoreError::Volume {
+                    chunk,
+                    error: VolumeError::Damaged { .. },
+                },
+                Some(store),
+            ) => {
+                self.give_up_for_write(&text, store.newest_entry(*chunk))
+                    .await
+            }
+            (
+                StoreError::Volume {
+                    chunk,
+                    error: VolumeError::Device { .. },
+                },
+                Some(store),
+            ) => {
+                let reason = format!(
+                    "old data cannot be saved for its snapshots: {text}; bring the disk or a detached copy back with \
+                     'ringfence device online', or delete the snapshots"
+                );
+                let start = u64::from(*chunk) * store.chunk_bytes;
+                self.stalled_since.set(None);
+                layer
+                    .requests()
+                    .refuse_within(start..start + store.chunk_bytes, Refusal::for_now(reason));
+            }
+            _ => self.refuse(&text),
+        }
+    }
+
+    /// Gives up the snapshots after the generation `kept`, so that the waiting writes can continue. It refuses those writes
+    /// instead if they would fail anyway, or belong to a rollback or a transfer.
+    async fn give_up_for_write(&self, detail: &str, kept: u32) {
+        if self.owner.is_restoring()
+            || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
+            || !has_data(&self.pool.device_view().await, &self.owner)
+        {
+            return self.refuse(detail);
+        }
+        self.give_up(SnapshotState::Failed, detail, |generation| {
+            generation > kept
         })
         .await;
     }
 
     /// The waiting writes fail, and their initiators repeat them.
-    fn refuse(&self, reason: String) {
+    fn refuse(&self, reason: &str) {
         self.stalled_since.set(None);
         let reason = format!("old data cannot be saved for its snapshots: {reason}");
         self.owner
@@ -353,7 +407,7 @@ impl<D: BlockDevice> Saver<'_, D> {
     async fn give_up(&self, state: SnapshotState, detail: &str, is_lost: impl Fn(u32) -> bool) {
         let recorded = snapshots::record_loss(self.pool, &self.owner, state, detail, is_lost).await;
         if let Err(error) = &recorded {
-            self.refuse(format!("{detail}, and that cannot be recorded: {error}"));
+            self.refuse(&format!("{detail}, and that cannot be recorded: {error}"));
         }
         if recorded.is_err() || self.loaded().is_none() {
             // A new snapshot may be waiting for a store that keeps failing.
@@ -361,59 +415,36 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Gives all snapshots up if writes wait for a store that hangs on a device which the volume does not need.
-    async fn watch_for_hang(&self, has_ended: &Cell<bool>) {
-        let layer = self.owner.snapshots();
+    /// Gives all snapshots up if writes wait for a store whose disk is dead. The saver cannot do that itself, because its I/O on
+    /// that disk may never end.
+    async fn watch_for_dead_disk(&self, has_ended: &Cell<bool>) {
+        let (layer, mut due) = (self.owner.snapshots(), None);
         loop {
+            // A waiting write asks again every few milliseconds.
             let work = layer.requests().next_work();
             if has_ended.get() {
                 return;
             }
-            let is_late = self
-                .busy_since
-                .get()
-                .is_some_and(|since| self.pool.clock().now() >= since + HANG_PATIENCE);
-            if is_late
-                && self.has_waiters()
-                && !self.owner.is_restoring()
-                && self.store_hangs_alone().await
-            {
-                self.give_up(
-                    SnapshotState::Failed,
-                    "the snapshot store does not answer",
-                    |_| true,
-                )
-                .await;
-                layer.change(|state| state.store = None);
-            }
-            if is_late {
-                self.pool.clock().sleep(PATIENCE).await;
-            } else {
-                work.await;
-            }
-        }
-    }
-
-    /// Whether the volume answers, and its store does not. Reading a large table takes long too, but is no hang.
-    async fn store_hangs_alone(&self) -> bool {
-        let Some(store) = self.pool.store_of(&self.owner, StoreKind::Snapshots) else {
-            return false;
-        };
-        let (own, theirs) = (self.owner.map(), store.map());
-        for device in theirs
-            .data_devices()
-            .iter()
-            .filter(|device| !own.data_devices().contains(device))
-        {
-            if let Some(device) = self.pool.handle_of(*device) {
-                let reading = device.read(0, block::aligned_buffer(block::IO_ALIGNMENT_BYTES));
-                let answers = async { (reading.await.0, device.flush().await) };
-                if device.in_time(HANG_LIMIT, "read", answers).await.is_err() {
-                    return self.owner.flush_in_time(HANG_LIMIT).await.is_ok();
+            let now = self.pool.clock().now();
+            if !self.has_waiters() || self.owner.is_restoring() {
+                due = None;
+            } else if now >= *due.get_or_insert(now + PATIENCE) {
+                due = None;
+                if self.store_disks().await == Disks::Dead && self.has_waiters() {
+                    self.give_up_for_write("a disk of the snapshot store has failed", 0)
+                        .await;
                 }
             }
+            work.await;
         }
-        false
+    }
+}
+
+/// Whether an error of a store says only that the store is not there now, or is slow.
+fn is_absence(error: &VolumeError) -> bool {
+    match error {
+        VolumeError::Device { source, .. } => error.is_hang() || Disconnected::is_cause_of(source),
+        _ => matches!(error, VolumeError::NotServed { .. }),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use pool_image::SnapshotState;
 use serde_json::{Value, json};
 use simulated_kernel::now;
 
@@ -10,7 +11,7 @@ use super::operator::{Operator, Volume};
 use super::pool::{Outcome, Pool, text};
 use super::reshape::{Shape, may_be_thick};
 use crate::guests::{self, Content, Disk, Excuse, Instants};
-use crate::world::{Feature, Site, items};
+use crate::world::{Fault, Feature, Site, items};
 
 #[derive(Clone)]
 pub struct Snapshot {
@@ -96,15 +97,20 @@ impl Snapshot {
     }
 }
 
-/// A guest's write comes before a snapshot. It can lack room, and that of a thick volume can lack the snapshot store.
+/// A snapshot can be lost for lack of room, and that of a thick volume with a failing disk. A server that is away, a cut link
+/// and a slow disk excuse nothing.
 fn may_be_lost(pool: &Pool, listed: &Value) -> bool {
-    match listed["thin"] == true {
-        true => pool.is_small() && listed["reserved"] != true,
-        false => {
-            pool.is_small()
-                || (pool.world.calm() != Some(0) && !text(&listed["reason"]).contains("damaged"))
-        }
+    if listed["thin"] == true {
+        return pool.is_small() && listed["reserved"] != true;
     }
+    let is = |state: SnapshotState| {
+        let why = state.loss();
+        why.is_some_and(|why| text(&listed["reason"]).contains(why))
+    };
+    // An evacuation counts as a failing disk, and closes that disk to new data.
+    let has_failed = pool.world.has_had(Fault::FailingDisk);
+    let was_full = pool.is_small() || has_failed || pool.world.has_had(Fault::FullDisk);
+    is(SnapshotState::NoRoom) && was_full || is(SnapshotState::Failed) && has_failed
 }
 
 impl Operator {

@@ -461,21 +461,89 @@ fn a_write_that_waits_for_room_can_be_withdrawn_and_has_changed_nothing() {
 }
 
 #[test]
-fn writes_go_on_without_the_snapshots_if_only_the_store_dies_or_hangs() {
-    for fault in [SimWorld::die, SimWorld::hang] {
-        both(&[48, 48, 48], 1, &["d0"], async |case| {
-            case.take("s").await;
-            case.part_store_from_volume().await;
-            fault(&case.world, 1);
-            let began = case.world.time();
-            overwrite(&case.v, 2).await;
-            assert!(
-                case.world.time() < began + Duration::from_secs(30),
-                "initiators would have given up"
-            );
-            assert_eq!(case.states(), [SnapshotState::Failed]);
-        });
-    }
+fn writes_go_on_without_the_snapshots_if_only_the_store_dies() {
+    both(&[48, 48, 48], 1, &["d0"], async |case| {
+        case.take("s").await;
+        case.part_store_from_volume().await;
+        case.world.die(1);
+        let began = case.world.time();
+        overwrite(&case.v, 2).await;
+        assert!(
+            case.world.time() < began + Duration::from_secs(30),
+            "initiators would have given up"
+        );
+        assert_eq!(case.states(), [SnapshotState::Failed]);
+    });
+}
+
+/// Lets only the store of the snapshot `s` hang. Checks that a write waits for 100 s, and ends soon after `release`.
+async fn write_waits_for_hung_store(case: &Case, release: impl Future<Output = ()>) {
+    case.take("s").await;
+    case.part_store_from_volume().await;
+    case.world.hang(1);
+    let has_ended = Cell::new(false);
+    let writing = async {
+        overwrite(&case.v, 2).await;
+        has_ended.set(true);
+    };
+    let releasing = async {
+        case.world.clock().sleep(Duration::from_secs(100)).await;
+        assert!(!has_ended.get());
+        let released = case
+            .world
+            .clock()
+            .at_most(Duration::from_secs(60), release)
+            .await;
+        assert!(released.is_some(), "the command waits for the disk");
+        until(&case.world, 30, "the write ends", || has_ended.get()).await;
+    };
+    futures_lite::future::zip(writing, releasing).await;
+}
+
+#[test]
+fn a_store_that_hangs_costs_no_snapshot() {
+    both(&[48; 3], 1, &["d0"], async |case| {
+        write_waits_for_hung_store(&case, async { case.world.resume(1) }).await;
+        case.assert_holds("s", 1).await;
+    });
+}
+
+#[test]
+fn deleting_the_snapshots_releases_a_write_from_a_store_that_hangs() {
+    both(&[48; 3], 1, &["d0"], async |case| {
+        write_waits_for_hung_store(&case, async { case.delete("s").await.unwrap() }).await;
+        case.world.resume(1);
+        until(&case.world, 60, "the store is deleted", || {
+            case.pool.volumes_and_stores().len() == 1
+        })
+        .await;
+        case.take("t").await;
+        overwrite(&case.v, 3).await;
+        case.assert_holds("t", 2).await;
+    });
+}
+
+#[test]
+fn failing_the_disk_releases_a_write_from_a_store_that_hangs() {
+    both(&[48; 3], 1, &["d0"], async |case| {
+        let failing = async { drop(devices::fail_forced(&case.pool, "d1").await.unwrap()) };
+        write_waits_for_hung_store(&case, failing).await;
+        assert_eq!(case.states(), [SnapshotState::Failed]);
+    });
+}
+
+#[test]
+fn no_snapshot_is_lost_while_the_only_disk_of_the_volume_is_failed_too() {
+    both(&[48; 3], 1, &["d0"], async |case| {
+        case.take("s").await;
+        devices::fail_forced(&case.pool, "d0").await.unwrap();
+        assert!(case.v.write(0, filled(2)).await.is_err());
+        devices::online(&case.pool, "d0", source(&case.world, 0))
+            .await
+            .unwrap();
+        overwrite(&case.v, 2).await;
+        case.assert_holds("s", 1).await;
+    });
 }
 
 #[test]
@@ -493,21 +561,18 @@ fn no_snapshot_is_lost_while_the_volume_hangs_too() {
 }
 
 #[test]
-fn a_write_over_an_unreadable_sector_loses_only_the_snapshots_that_need_it() {
-    both(&[48], 1, &["d0"], async |case| {
-        case.take("has-it").await;
-        overwrite(&case.v, 2).await;
-        case.take("needs-it").await;
-        let at = case.v.record().plexes[0].columns[0].extents[0].offset_bytes;
-        case.world.inject(
-            0,
-            Fault::new(Effect::Error)
-                .on(Operations::READS)
-                .range(at..at + BLOCK),
+fn a_disk_that_fails_all_reads_refuses_the_write_and_costs_no_snapshot() {
+    both(&[48; 3], 1, &["d0"], async |case| {
+        case.take("s").await;
+        case.part_store_from_volume().await;
+        case.world
+            .inject(0, Fault::new(Effect::Error).on(Operations::READS));
+        let refusal = case.v.write(0, filled(2)).await;
+        assert!(
+            matches!(refusal, Err(VolumeError::NotServed { .. })),
+            "{refusal:?}"
         );
-        overwrite(&case.v, 3).await;
-        assert_eq!(case.states(), [SnapshotState::Good, SnapshotState::Failed]);
-        case.assert_holds("has-it", 1).await;
+        assert_eq!(case.states(), [SnapshotState::Good]);
     });
 }
 

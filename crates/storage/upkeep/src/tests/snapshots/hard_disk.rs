@@ -55,7 +55,7 @@ fn a_store_that_is_slow_to_grow_loses_no_snapshot() {
         case.take("s").await;
         let slow_commit = async {
             let _inner = case.pool.lock().await;
-            case.world.clock().sleep(Duration::from_secs(6)).await;
+            case.world.clock().sleep(Duration::from_secs(60)).await;
         };
         futures_lite::future::zip(slow_commit, overwrite(&case.v, 2)).await;
         case.assert_holds("s", 1).await;

@@ -239,7 +239,10 @@ pub async fn delete<D: BlockDevice>(
     pool.commit(&mut inner, edits, Vec::new()).await?;
     drop(inner);
     for volume in &change.volumes {
-        // The keeper tries again if this fails.
+        // The keeper deletes a store that hangs, and tries again if this fails.
+        if store::is_busy(pool, volume).await {
+            continue;
+        }
         if let Err(error) = store::delete_unused_store(pool, volume).await {
             tracing::warn!(volume = volume.record().name, %error, "its snapshot store is not deleted yet");
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use block::BlockDevice;
 use pool_config::{PlexLayout, StoreKind, VolumeRecord};
 use uuid::Uuid;
-use volume::Volume;
 use volume::snapshots::store::Store;
+use volume::{HANG_LIMIT, Volume};
 
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::jobs::JobError;
@@ -61,7 +61,7 @@ pub struct SnapshotStatus {
     pub free_bytes: Option<u64>,
     /// The part of that which is kept for reserved snapshots.
     pub reserved_bytes: u64,
-    /// Why the store cannot be used. The next write that needs it loses the snapshots.
+    /// Why the store cannot be used. Writes that need it wait, or lose the snapshots if its disk is dead.
     pub trouble: Option<String>,
     /// Why the store cannot grow. When it is full, the oldest snapshot is lost.
     pub shortage: Option<String>,
@@ -161,6 +161,19 @@ pub async fn earmark<D: BlockDevice>(
         more_bytes = more_bytes / 4 * 3 / DATA_UNIT_BYTES * DATA_UNIT_BYTES;
     }
     refusal.map_or(Ok(()), Err)
+}
+
+/// Whether the saver's I/O on the store of a volume without good snapshots does not end within a few seconds.
+pub(super) async fn is_busy<D: BlockDevice>(pool: &Pool<D>, owner: &Volume<D>) -> bool {
+    let is_unused = owner.record().good_snapshots().next().is_none();
+    let Some(store) = pool
+        .store_of(owner, StoreKind::Snapshots)
+        .filter(|_| is_unused)
+    else {
+        return false;
+    };
+    let turn = pool.clock.at_most(HANG_LIMIT, store.lock_map_sectors());
+    turn.await.is_none()
 }
 
 /// Deletes the store of a volume that has no good snapshot. The caller has the right to change the volume's snapshots.
