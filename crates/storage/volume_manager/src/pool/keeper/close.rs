@@ -1,11 +1,14 @@
 //! The clean stop.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use futures_lite::future::or;
-use pool_config::Change;
+use pool_config::{Change, Plex};
+use uuid::Uuid;
 use volume::Volume;
 
 use crate::pool::{Pool, PoolError, integrity, servers};
@@ -58,7 +61,8 @@ impl<D: BlockDevice> Pool<D> {
     /// After [`Pool::close`], attaches the plexes of absent servers again that have missed nothing. Such a server can then serve
     /// them without this one. Their logs and checksums are as after a crash just before the commit of their detach.
     ///
-    /// Their volumes are shut for good, because no write may follow.
+    /// A volume and its stores are attached together or not at all, because a write to the volume needs its stores.
+    /// They are shut for good, because no write may follow.
     pub(in crate::pool) async fn undo_needless_detaches(&self) -> Result<(), PoolError> {
         let view = self.device_view().await;
         if !self.keeper.is_closing() || !view.machines.exist() {
@@ -73,32 +77,43 @@ impl<D: BlockDevice> Pool<D> {
                     .get(&device)
                     .is_none_or(|it| it.is_disconnected())
         };
-        let mut volumes = self.volumes_and_stores();
-        volumes.retain(|volume| {
+        let can_undo = |volume: &Arc<Volume<D>>| {
             let record = volume.record();
             let detached = record.plexes.iter().filter(|it| !it.is_attached());
             volume.mirror().record_without_detach().is_some()
                 && detached
                     .flat_map(|it| it.extents())
                     .all(|it| is_absent(it.device))
-        });
-        let ending = join_all(volumes.iter().map(|volume| {
-            volume.mirror().shut();
-            boxed(
-                self.clock
-                    .at_most(LAST_REQUESTS, volume.mirror().all_ended()),
-            )
-        }));
-        let ended = ending.await;
-        if ended.is_empty() {
+        };
+        let mut groups: BTreeMap<Uuid, Vec<Arc<Volume<D>>>> = BTreeMap::new();
+        for volume in self.volumes_and_stores() {
+            if !volume.record().plexes.iter().all(Plex::is_attached) {
+                let owner = self.owner_of(&volume).map_or(volume.uuid(), |it| it.uuid());
+                groups.entry(owner).or_default().push(volume);
+            }
+        }
+        groups.retain(|_, group| group.iter().all(can_undo));
+        if groups.is_empty() {
             return Ok(());
         }
+        let ending = join_all(groups.values().map(|group| {
+            group.iter().for_each(|volume| volume.mirror().shut());
+            boxed(self.clock.at_most(LAST_REQUESTS, async move {
+                for volume in group {
+                    volume.mirror().all_ended().await;
+                }
+            }))
+        }));
+        let ended = ending.await;
         let mut inner = self.settled().await?;
-        let idle = volumes
-            .iter()
-            .zip(ended)
-            .filter(|(volume, ended)| ended.is_some() && self.is_current(volume));
-        let records = idle.filter_map(|(volume, _)| volume.mirror().record_without_detach());
+        let undone = |volume: &Arc<Volume<D>>| {
+            let record = volume.mirror().record_without_detach();
+            record.filter(|_| self.is_current(volume))
+        };
+        let idle = groups.values().zip(ended).filter(|(_, it)| it.is_some());
+        let records = idle
+            .filter_map(|(group, _)| group.iter().map(undone).collect::<Option<Vec<_>>>())
+            .flatten();
         inner
             .commit(records.map(|it| Change::Volume(Box::new(it))).collect())
             .await
