@@ -85,6 +85,16 @@ impl Work {
             || !self.fresh.is_empty() && !job_paused
     }
 
+    /// Whether a copy has missed writes.
+    pub(super) fn has_resync(&self) -> bool {
+        !self.resync.is_empty()
+    }
+
+    /// Whether the copies may differ in writes that were not acknowledged.
+    pub(super) fn has_unsettled(&self) -> bool {
+        !self.unsettled.is_empty()
+    }
+
     /// What the resync may do now. A pause does not hold back the unsettled regions.
     fn urgent(&self, resync_paused: bool) -> Regions {
         let mut regions = self.unsettled.clone();

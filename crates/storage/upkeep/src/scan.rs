@@ -146,7 +146,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
         .tell_watchers(&thin::changed_with(pool, &awake));
     for volume in awake {
         let moves_rest = scan_moves(pool, tasks, &volume);
-        let snapshots_rest = stores::scan(pool, tasks, &volume, now);
+        let snapshots_rest = stores::scan(pool, &snapshot.machines, tasks, &volume, now);
         let rests =
             volume.fault().is_some() || scan_volume(pool, memory, snapshot, tasks, &volume, now);
         let checksums_rest = scan_integrity(pool, tasks, &volume, now);
@@ -416,7 +416,10 @@ fn scan_mirror<'a, D: BlockDevice>(
     let work = Work::of(&volume, record);
     let (job_paused, resync_paused) = copier::paused(pool, record);
     if work.is_open(job_paused, resync_paused) {
-        if copy_due {
+        let awaits_stores = work.has_resync()
+            && !work.has_unsettled()
+            && stores::are_resyncing(pool, snapshot, &volume, now);
+        if copy_due && !awaits_stores {
             let volume = volume.clone();
             tasks.start(Key::Copy(uuid), async move {
                 copier::copy(pool, &memory.settling, &volume).await

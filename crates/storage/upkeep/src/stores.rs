@@ -1,9 +1,9 @@
 //! What the keeper does for the stores of a volume. It runs a saver for each volume that has snapshots, and a filler for each
 //! with an origin. It starts rollbacks, and undoes transfers that have ended early.
 //!
-//! A store follows its volume: it gets as many copies, on the devices that the volume may use, and checksums if the volume has
-//! them. It does so after the volume's job has ended, by a job of its own. So a crash in between loses nothing, and a cancelled
-//! job leaves the store alone.
+//! A store follows its volume: it gets as many copies, in the volume's servers and on the devices that the volume may use, and
+//! checksums if the volume has them. It does so after the volume's job has ended, by a job of its own. So a crash in between
+//! loses nothing, and a cancelled job leaves the store alone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +14,22 @@ use pool_config::{Plex, StoreKind, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
 use volume_manager::pool::integrity::{self, Dropping};
-use volume_manager::pool::jobs::{self, Migrate, WhichPlex};
+use volume_manager::pool::jobs::{self, JobError, Migrate, WhichPlex};
+use volume_manager::pool::keeper::DeviceView;
+use volume_manager::pool::servers::Machines;
 use volume_manager::pool::transfers::{self, TransferState};
 use volume_manager::pool::{block_checksums, maps, snapshots};
 use volume_manager::{Pool, PoolError};
 
+use crate::copier::Work;
 use crate::task::Key;
-use crate::{filler, rollback, saver};
+use crate::{attach, filler, rollback, saver};
 
 /// Starts the tasks that the stores of a volume need. `volume` may be one of them. Returns true if they need nothing until
 /// it or they change.
 pub(super) fn scan<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
+    machines: &Machines,
     tasks: &mut Tasks<'a, Key>,
     volume: &Arc<Volume<D>>,
     now: Duration,
@@ -86,7 +90,12 @@ pub(super) fn scan<'a, D: BlockDevice>(
         .or_else(|| step_of(StoreKind::Zeroing, map_kind == Some(StoreKind::Zeroing)))
         .or_else(|| step_of(StoreKind::Snapshots, needs_store))
         .or_else(|| step_of(StoreKind::Clone, map_kind == Some(StoreKind::Clone)))
-        // Last, because it may wait long for room.
+        // These come last, because they may wait long for room.
+        .or_else(|| {
+            let mut stores = pool.stores_of(&owner).into_iter();
+            let store = stores.find(|store| is_in_other_server(machines, &owner, store))?;
+            Some((store, Step::AddBeside))
+        })
         .or_else(|| {
             let map = pool.store_of(&owner, StoreKind::Zeroing)?;
             has_strayed(&owner, &map).then_some((map, Step::MoveBeside))
@@ -98,7 +107,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
         .keeper()
         .volume(uuid)
         .stores
-        .of_step(step == Step::MoveBeside)
+        .of_step(step.is_move())
         .is_over(now)
     {
         tasks.start(Key::Store(uuid), adjust_store(pool, owner, store, step));
@@ -125,6 +134,14 @@ enum Step {
     TakeChecksums,
     /// The map of the zeroed chunks lies on a device that has none of the volume's data.
     MoveBeside,
+    /// It lies in another server than the volume. It gets a copy in the volume's server, and [`Step::RemoveMirror`] follows.
+    AddBeside,
+}
+
+impl Step {
+    fn is_move(self) -> bool {
+        matches!(self, Step::MoveBeside | Step::AddBeside)
+    }
 }
 
 fn next_step<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> Option<Step> {
@@ -174,22 +191,73 @@ fn targets_of<'a>(owner: &'a VolumeRecord, store: &'a VolumeRecord) -> &'a [Uuid
     }
 }
 
-/// Whether the map of the zeroed chunks has to move to its volume's devices. The volume must not depend on any other.
-fn has_strayed<D: BlockDevice>(owner: &Volume<D>, map: &Volume<D>) -> bool {
-    let is_served = owner.fault().is_none() && map.fault().is_none();
-    let (owner, map) = (owner.record(), map.record());
+/// Whether a store may move towards its volume now.
+fn may_move<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> bool {
+    let is_served = owner.fault().is_none() && store.fault().is_none();
+    let (owner, store) = (owner.record(), store.record());
     // A job or a repair may still change the devices of either.
     let is_settled =
         |record: &VolumeRecord| record.job.is_none() && record.plexes.iter().all(Plex::is_attached);
     // After a revert, a map on the volume's disk counts as being as old as the data. One that moved there is not.
-    let is_trusted = owner.zeroing().is_some_and(|origin| !origin.went_back)
-        && map.store.as_ref().is_some_and(|store| !store.went_back);
-    is_served
-        && is_trusted
-        && is_settled(&owner)
-        && is_settled(&map)
-        && map.plexes.iter().any(|plex| !is_beside(plex, &owner))
-        && !own_devices(&owner).is_empty()
+    let is_trusted = store.store.as_ref().is_some_and(|it| !it.went_back);
+    is_served && is_trusted && is_settled(&owner) && is_settled(&store)
+}
+
+/// Whether a store has to move to its volume's servers. The volume must not depend on any other.
+fn is_in_other_server<D: BlockDevice>(
+    machines: &Machines,
+    owner: &Volume<D>,
+    store: &Volume<D>,
+) -> bool {
+    let (own, theirs) = (owner.record(), store.record());
+    // The map of the zeroed chunks has a stricter rule.
+    theirs.store_kind() != Some(StoreKind::Zeroing)
+        && may_move(owner, store)
+        && !machines.apart(&own, &theirs).is_empty()
+        && !machines.apart(&theirs, &own).is_empty()
+}
+
+/// Whether the map of the zeroed chunks has to move to its volume's devices. The volume must not depend on any other.
+fn has_strayed<D: BlockDevice>(owner: &Volume<D>, map: &Volume<D>) -> bool {
+    let record = owner.record();
+    may_move(owner, map)
+        && record.zeroing().is_some_and(|origin| !origin.went_back)
+        && map
+            .record()
+            .plexes
+            .iter()
+            .any(|plex| !is_beside(plex, &record))
+        && !own_devices(&record).is_empty()
+}
+
+/// Whether a store of a volume is being resynchronized, or is about to be. The volume's resync waits for that, so that a server
+/// with a current copy of the volume can also write to it. A resync that is paused or has stalled delays nothing.
+pub(super) fn are_resyncing<D: BlockDevice>(
+    pool: &Pool<D>,
+    view: &DeviceView<D>,
+    owner: &Volume<D>,
+    now: Duration,
+) -> bool {
+    let stores = pool.stores_of(owner);
+    stores
+        .iter()
+        .filter(|it| it.fault().is_none())
+        .any(|store| {
+            let record = store.record();
+            let is_returning = |plex: &Plex| {
+                !plex.is_attached()
+                    && attach::is_ready(pool, view, plex)
+                    && pool
+                        .keeper()
+                        .volume(record.uuid)
+                        .plexes
+                        .is_attach_due(plex.uuid, now)
+            };
+            let is_behind =
+                Work::of(store, &record).has_resync() || record.plexes.iter().any(is_returning);
+            let copying = &pool.keeper().volume(record.uuid).copying;
+            is_behind && copying.stall().is_none() && !copying.resync_settings().paused
+        })
 }
 
 /// The devices of a volume's attached copies. Those outside its placement are left out, because a store would leave them again.
@@ -213,9 +281,16 @@ fn is_beside(plex: &Plex, owner: &VolumeRecord) -> bool {
 }
 
 /// The copy of a store that is least like a copy of its volume.
-fn surplus(owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
+fn surplus(machines: &Machines, owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
+    let apart = machines.apart(store, owner);
     let plexes = store.plexes.iter().enumerate().rev();
-    let least = plexes.min_by_key(|(_, plex)| (plex.is_attached(), is_beside(plex, owner)));
+    let least = plexes.min_by_key(|(_, plex)| {
+        (
+            plex.is_attached(),
+            !apart.contains(plex),
+            is_beside(plex, owner),
+        )
+    });
     least.map_or(WhichPlex::Any, |(position, _)| {
         WhichPlex::Position(position)
     })
@@ -240,20 +315,23 @@ async fn adjust_store<D: BlockDevice>(
 ) {
     let mut done = take_step(pool, &owner, &store, step).await;
     if step == Step::Migrate
-        && owner.record().placement.is_empty()
-        && let Err(
-            error @ (PoolError::NoSpace { .. }
+        && let Err(error) = &done
+        && match error {
+            // None of its targets is in a server of the volume.
+            PoolError::Job(JobError::Nothing { .. }) => true,
+            PoolError::NoSpace { .. }
             | PoolError::TooFewDevices { .. }
             | PoolError::DeviceUnusable { .. }
-            | PoolError::NoSuchDevice { .. }),
-        ) = &done
+            | PoolError::NoSuchDevice { .. } => owner.record().placement.is_empty(),
+            _ => false,
+        }
     {
         // While it waited, it could neither grow nor be repaired on the other devices.
         tracing::warn!(store = store.record().name, %error, "a store cannot follow its volume, and stays where it is");
         done = take_step(pool, &owner, &store, Step::TakePlacement).await;
     }
     let mut known = pool.keeper().volume(owner.uuid());
-    let delay = known.stores.of_step(step == Step::MoveBeside);
+    let delay = known.stores.of_step(step.is_move());
     match done {
         Ok(()) => delay.worked(),
         Err(error) => {
@@ -269,7 +347,9 @@ async fn take_step<D: BlockDevice>(
     store: &Arc<Volume<D>>,
     step: Step,
 ) -> Result<(), PoolError> {
-    let (wanted, record) = (owner.record(), store.record());
+    let view = pool.device_view().await;
+    let names = |uuids: &[Uuid]| Vec::from_iter(uuids.iter().map(|uuid| view.name(*uuid)));
+    let (machines, wanted, record) = (&view.machines, owner.record(), store.record());
     match step {
         Step::Delete => snapshots::delete_unneeded(pool, owner, store).await,
         Step::DeleteIncomplete => transfers::delete_incomplete(pool, owner).await,
@@ -283,10 +363,11 @@ async fn take_step<D: BlockDevice>(
         Step::Migrate | Step::MoveBeside => {
             let to = match step {
                 Step::MoveBeside => open_devices_of(pool, &wanted).await?,
-                _ => targets_of(&wanted, &record).to_vec(),
+                _ => {
+                    let targets = targets_of(&wanted, &record).to_vec();
+                    machines.beside(&wanted.plexes, targets)
+                }
             };
-            let devices = pool.device_view().await;
-            let names = |uuids: &[Uuid]| uuids.iter().map(|uuid| devices.name(*uuid)).collect();
             let request = Migrate {
                 to: names(&to),
                 keys_to: names(&wanted.keys_placement),
@@ -302,20 +383,29 @@ async fn take_step<D: BlockDevice>(
             })
             .await
         }
-        Step::AddMirror => {
-            if record.store_kind() == Some(StoreKind::Zeroing) {
-                let own = open_devices_of(pool, &wanted).await?;
-                let devices = pool.device_view().await;
-                let on = Vec::from_iter(own.iter().map(|uuid| devices.name(*uuid)));
-                match jobs::add_mirror(pool, &record.name, &on, None).await {
+        Step::AddMirror | Step::AddBeside => {
+            let lacking = machines.apart(&wanted, &record);
+            let (own, mut on) = (open_devices_of(pool, &wanted).await?, Vec::new());
+            if !lacking.is_empty() {
+                let allowed = pool.lock().await.data_devices(&wanted.placement)?;
+                on = machines.beside(lacking, allowed);
+                // Without a device, the job could choose any server.
+                if on.is_empty() {
+                    let problem = "no disk in the server of its volume takes new data".into();
+                    return Err(PoolError::Machines { problem });
+                }
+            }
+            let prefers_own = record.store_kind() == Some(StoreKind::Zeroing) || !on.is_empty();
+            if prefers_own && !own.is_empty() {
+                match jobs::add_mirror(pool, &record.name, &names(&own), None).await {
                     Ok(_) => return Ok(()),
-                    // A copy elsewhere is better than none. It moves when there is room.
+                    // A copy on another disk is better than none.
                     Err(error) => {
                         tracing::warn!(store = record.name, %error, "the new copy cannot lie on the volume's devices")
                     }
                 }
             }
-            jobs::add_mirror(pool, &record.name, &[], None)
+            jobs::add_mirror(pool, &record.name, &names(&on), None)
                 .await
                 .map(drop)
         }
@@ -336,7 +426,7 @@ async fn take_step<D: BlockDevice>(
                 ))
                 .await?;
             }
-            jobs::remove_plex(pool, &record.name, surplus(&wanted, &record))
+            jobs::remove_plex(pool, &record.name, surplus(machines, &wanted, &record))
                 .await
                 .map(drop)
         }

@@ -17,6 +17,7 @@ mod placement;
 mod returning;
 mod site;
 mod stalls;
+mod stores;
 mod thin;
 mod votes;
 mod witness_down;

@@ -1,6 +1,6 @@
 //! Stores: the hidden volumes that hold a volume's snapshots, its map as a clone, or its checksums.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use block::BlockDevice;
@@ -25,6 +25,58 @@ pub fn lasting_plexes(record: &VolumeRecord) -> impl Iterator<Item = &Plex> {
 /// How many copies a volume has when its job and its queued jobs are done.
 pub(super) fn wanted_copies(record: &VolumeRecord) -> usize {
     lasting_plexes(record).count().max(record.queued_copies())
+}
+
+/// A store that has a copy in another server than its volume, and none in a server of that volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MisplacedStore {
+    /// The name of the store.
+    pub store: String,
+    /// The name of its volume.
+    pub volume: String,
+    /// A server that has a copy of the store, and none of the volume.
+    pub is_on: String,
+    /// A server that has a copy of the volume, and none of the store.
+    pub belongs_on: String,
+    /// The store has a job.
+    pub is_moving: bool,
+}
+
+/// The stores that lie in other servers than their volumes. The keeper moves them, and keeps them or their volumes awake until
+/// then. A volume that has a job is left out, because its stores follow when the job has ended.
+pub async fn misplaced<D: BlockDevice>(pool: &Pool<D>) -> Vec<MisplacedStore> {
+    let machines = pool.inner.lock().await.machines();
+    let awake = pool.awake_volumes().into_iter();
+    let owners = awake.map(|volume| pool.owner_of(&volume).unwrap_or(volume));
+    let owners = BTreeMap::from_iter(owners.map(|owner| (owner.key(), owner)));
+    let mut found = Vec::new();
+    for owner in owners.values().filter(|it| it.record().job.is_none()) {
+        let volume = owner.record();
+        found.extend(pool.stores_of(owner).iter().filter_map(|store| {
+            let store = store.record();
+            let server = |one: &VolumeRecord, other: &VolumeRecord| {
+                Some(
+                    machines
+                        .of_plex(machines.apart(one, other).first()?)?
+                        .to_owned(),
+                )
+            };
+            // A copy that is still being filled does not count.
+            let mut settled = VolumeRecord::clone(&store);
+            let filling = store.job.iter().flat_map(|job| &job.fresh);
+            settled
+                .plexes
+                .retain(|plex| !filling.clone().any(|it| *it == plex.uuid));
+            Some(MisplacedStore {
+                is_on: server(&settled, &volume)?,
+                belongs_on: server(&volume, &settled)?,
+                store: store.name.clone(),
+                volume: volume.name.clone(),
+                is_moving: store.job.is_some(),
+            })
+        }));
+    }
+    found
 }
 
 impl<D: BlockDevice> Pool<D> {
@@ -59,7 +111,7 @@ impl<D: BlockDevice> Pool<D> {
     }
 
     /// Creates a store with as many copies as the volume has in use. It lies on the volume's devices if it can, so that no other
-    /// disk can take its content with it. It gets the first of `sizes_bytes` that fits.
+    /// disk can take its content with it. It never lies in another server. It gets the first of `sizes_bytes` that fits.
     /// The owner has `record`, or is about to get it. The map or table gets a duplicate at `duplicate_at`, if all servers know
     /// that format and the store reaches beyond that offset.
     pub(super) async fn create_store(
@@ -95,9 +147,10 @@ impl<D: BlockDevice> Pool<D> {
             } else {
                 Vec::new()
             };
+            let allowed = inner.data_devices(&record.placement)?;
             (
                 names(inner.data_devices(&own)?),
-                names(inner.data_devices(&record.placement)?),
+                names(inner.machines().beside(attached.iter().copied(), allowed)),
                 keys_on,
             )
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use block::BlockDevice;
-use pool_config::{Extent, JobKind, Plex, PlexLayout, VolumeRecord};
+use pool_config::{DeviceRole, Extent, JobKind, Plex, PlexLayout, StoreKind, VolumeRecord};
 use uuid::Uuid;
 use volume::regions::MAX_REGIONS;
 use volume::translate::{Area, Map, capacity_bytes};
@@ -135,6 +135,7 @@ fn grow_plexes<D: BlockDevice>(
     let (mut record, size_bytes) = (record.clone(), record.size_bytes);
     for plex in record.plexes.iter().filter(|plex| !plex.is_attached()) {
         placing.allow(own_devices(plex));
+        placing.allow(absent_devices(inner, before, plex)?);
     }
     for index in 0..record.plexes.len() {
         // Before the data, which can continue on another device. If there is no room, the checksums follow the data.
@@ -261,7 +262,36 @@ fn order<D: BlockDevice>(
         .filter(|device| placement.is_empty() || placement.contains(device))
         .collect();
     order.extend(inner.data_devices(placement)?);
+    let absent = absent_devices(inner, record, plex)?.into_iter();
+    order.extend(absent.filter(|device| placement.is_empty() || placement.contains(device)));
     Ok(order)
+}
+
+/// The disks of an absent server on which a detached plex of a snapshot store may grow. Without them, a reboot of that server
+/// could cost snapshots for lack of room.
+fn absent_devices<D: BlockDevice>(
+    inner: &Inner<D>,
+    record: &VolumeRecord,
+    plex: &Plex,
+) -> Result<Vec<Uuid>, PoolError> {
+    if plex.is_attached() || record.store_kind() != Some(StoreKind::Snapshots) {
+        return Ok(Vec::new());
+    }
+    let devices = &inner.config()?.devices;
+    let server = devices
+        .get(&plex.log.device)
+        .and_then(|it| it.machine.as_ref());
+    let absent = devices.values().filter(|it| {
+        server.is_some_and(|server| it.machine.as_ref() == Some(server))
+            && it.role == DeviceRole::Data
+            && !it.closed
+            && it.failed.is_none()
+            && inner
+                .devices
+                .get(&it.uuid)
+                .is_none_or(|it| it.is_disconnected())
+    });
+    Ok(absent.map(|it| it.uuid).collect())
 }
 
 /// Bytes that each column of a plex has for a volume of `size_bytes`.

@@ -121,6 +121,26 @@ impl Machines {
         others.map(|(device, _)| *device)
     }
 
+    /// Those of `devices` that are in a server with one of `plexes`. Without servers, it returns all of them.
+    pub fn beside<'a>(
+        &self,
+        plexes: impl IntoIterator<Item = &'a Plex>,
+        mut devices: Vec<Uuid>,
+    ) -> Vec<Uuid> {
+        let servers = BTreeSet::from_iter(plexes.into_iter().map(|plex| self.of_plex(plex)));
+        devices.retain(|device| !self.exist() || servers.contains(&self.of(*device)));
+        devices
+    }
+
+    /// The plexes of `record` that are in a server without a plex of `other`.
+    pub fn apart<'a>(&self, record: &'a VolumeRecord, other: &VolumeRecord) -> Vec<&'a Plex> {
+        let is_apart = |plex: &&Plex| {
+            let mut theirs = other.plexes.iter();
+            theirs.all(|it| self.of_plex(it) != self.of_plex(plex))
+        };
+        record.plexes.iter().filter(is_apart).collect()
+    }
+
     /// Whether a new plex may use `device`, if the volume's other plexes are on `others`.
     pub(in crate::pool) fn allows_copy(&self, device: Uuid, others: &BTreeSet<Uuid>) -> bool {
         !self.separates_copies()

@@ -8,14 +8,14 @@ use crate::pool::space::Reserved;
 #[derive(Default)]
 pub struct StoreDelays {
     step: Backoff,
-    map_move: Backoff,
+    moving: Backoff,
 }
 
 impl StoreDelays {
-    /// The delay of the next step of a store. The move of a map has its own, so that a lack of room delays no other step.
-    pub fn of_step(&mut self, moves_map: bool) -> &mut Backoff {
-        match moves_map {
-            true => &mut self.map_move,
+    /// The delay of the next step of a store. A move towards its volume has its own, so that a lack of room delays no other step.
+    pub fn of_step(&mut self, is_move: bool) -> &mut Backoff {
+        match is_move {
+            true => &mut self.moving,
             false => &mut self.step,
         }
     }
@@ -23,7 +23,7 @@ impl StoreDelays {
     /// Makes all steps due at once.
     pub(in crate::pool) fn retry_steps(&mut self) {
         self.step.worked();
-        self.map_move.worked();
+        self.moving.worked();
     }
 }
 
