@@ -40,7 +40,12 @@ impl Storage {
         // The operators judge each lost snapshot themselves.
         world.expect_problem("snapshot-lost");
         if pool.is_small() {
-            for id in ["thin-space", "thin-full", "snapshot-space"] {
+            for id in [
+                "thin-space",
+                "thin-full",
+                "snapshot-space",
+                "store-misplaced",
+            ] {
                 world.expect_problem(id);
             }
         }

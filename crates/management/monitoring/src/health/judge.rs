@@ -29,7 +29,7 @@ use api::size::HumanSize;
 pub use checksums::ChecksumFigures;
 use jiff::{SignedDuration, Timestamp};
 pub use servers::Sharing;
-pub use snapshots::single_map;
+pub use snapshots::{misplaced_store, single_map};
 use tls::validity::WARN_DAYS;
 use volume_manager::pool::keeper::{KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 

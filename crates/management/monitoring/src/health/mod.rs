@@ -19,6 +19,6 @@ pub use inspections::{Inspected, Inspections};
 pub use judge::alerts::with_alerts;
 pub use judge::{
     ChecksumFigures, Facts, Finding, Sharing, full_missed_list, guests, is_well, judge,
-    keys_shortage, old_log, single_map,
+    keys_shortage, misplaced_store, old_log, single_map,
 };
 pub use memory::Memory;

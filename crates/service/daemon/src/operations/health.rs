@@ -32,7 +32,7 @@ use portals::Service;
 use rustix::time::{ClockId, clock_gettime};
 use tenants::Tenants;
 use volume_manager::pool::{
-    block_checksums, devices, integrity, maps, placement, region_logs, snapshots, thin,
+    block_checksums, devices, integrity, maps, placement, region_logs, snapshots, stores, thin,
 };
 use volume_manager::{DeviceInfo, Pool};
 
@@ -310,6 +310,11 @@ impl HealthOps {
         findings.extend(
             single_maps.map(|(store, reason)| monitoring::health::single_map(&store, &reason)),
         );
+        let pool = Arc::clone(&self.pool);
+        let misplaced = self
+            .threads
+            .run(move || async move { stores::misplaced(&pool).await })?;
+        findings.extend(misplaced.iter().map(monitoring::health::misplaced_store));
         let old_logs = region_logs::unconverted(&self.pool).into_iter();
         findings
             .extend(old_logs.map(|(volume, reason)| monitoring::health::old_log(&volume, &reason)));

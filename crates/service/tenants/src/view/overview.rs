@@ -165,10 +165,16 @@ impl View<'_> {
                     "delete them",
                 );
             }
-            if snapshots
-                .as_ref()
-                .is_some_and(|it| it.shortage.is_some() || it.trouble.is_some())
-            {
+            if snapshots.as_ref().is_some_and(|it| it.trouble.is_some()) {
+                add(
+                    format!("snapshots-at-risk:{name}"),
+                    Level::Critical,
+                    format!(
+                        "the snapshots of volume {name} are not available, so writes to it wait or lose them"
+                    ),
+                    "ask your provider, or delete its snapshots",
+                );
+            } else if snapshots.as_ref().is_some_and(|it| it.shortage.is_some()) {
                 add(
                     format!("snapshots-at-risk:{name}"),
                     Level::Warning,

@@ -9,6 +9,7 @@ use api::names::tenant;
 use api::size::HumanSize;
 use jiff::Timestamp;
 use volume_manager::config::StoreKind;
+use volume_manager::pool::stores::MisplacedStore;
 
 use super::Finding;
 
@@ -18,7 +19,7 @@ const NOT_ZEROED: &str = "zeroing-stalled";
 /// How long a schedule may be late. It is late for a moment after each start of the daemon.
 const LATE: Duration = Duration::from_secs(30);
 
-/// A store that cannot be used is a risk to snapshots or checksums, and none to guests. Only a map is needed to serve its volume.
+/// A store that cannot be used. Guests need every kind of store except that of the checksums.
 pub(super) fn of_store(store: &Volume, owner: &str) -> Option<Finding> {
     let has_lost_keys = store.keys.is_some_and(|keys| keys.current < keys.needed);
     let is_down =
@@ -58,12 +59,39 @@ pub fn single_map(store: &str, reason: &str) -> Finding {
         .advise("make room on its devices ('ringfence pool space') or bring them back; the duplicate is then written automatically")
 }
 
+/// A store lies in another server than its volume.
+pub fn misplaced_store(misplaced: &MisplacedStore) -> Finding {
+    let MisplacedStore {
+        store,
+        volume,
+        is_on,
+        belongs_on,
+        is_moving,
+    } = misplaced;
+    let what = format!(
+        "{store} has a copy on server {is_on} instead of {belongs_on}, so writes to volume {volume} can depend on {is_on}"
+    );
+    let finding = Finding::new("store-misplaced", store, Level::Warning, what);
+    match is_moving {
+        true => finding.advise(format!(
+            "wait until the pool has moved it; '{}' shows the progress",
+            advice::command!("job show {}", store)
+        )),
+        false => finding.advise(format!(
+            "bring missing devices back, or make room on {belongs_on} ('ringfence pool space'); the pool then moves it automatically"
+        )),
+    }
+}
+
 fn at_risk(owner: &str, reason: &str) -> Finding {
     let what = format!(
-        "the snapshot store of volume {owner} is failing, and writes to the volume may lose them ({reason})"
+        "the snapshot store of volume {owner} cannot be used, so writes to the volume wait, or lose its snapshots if a disk is \
+         dead ({reason})"
     );
-    Finding::new(AT_RISK, owner, Level::Warning, what)
-        .advise("bring its devices back ('ringfence device list')")
+    Finding::new(AT_RISK, owner, Level::Critical, what).advise(format!(
+        "bring its server or its devices back ('ringfence device list'), or delete the snapshots that '{}' shows",
+        advice::command!("snapshot list {}", owner)
+    ))
 }
 
 fn without_origin(name: &str, origin: Option<&Origin>, reason: &str) -> Finding {

@@ -48,6 +48,26 @@ fn volume(health: &str) -> Volume {
 }
 
 #[test]
+fn a_snapshot_store_counts_like_a_volume() {
+    for (health, id, level) in [
+        ("degraded", "volume-degraded:v:snapshots", Level::Warning),
+        ("failed", "snapshots-at-risk:v", Level::Critical),
+        ("not-served", "snapshots-at-risk:v", Level::Critical),
+    ] {
+        let store = Volume {
+            name: "v:snapshots".into(),
+            store_of: Some("v".into()),
+            ..volume(health)
+        };
+        let facts = Facts {
+            volumes: vec![store],
+            ..Facts::default()
+        };
+        assert_eq!(found(&facts), [(id.to_owned(), level)]);
+    }
+}
+
+#[test]
 fn an_interrupted_removal_of_a_server_names_both_ways_out() {
     let machine = |name: &str| {
         let whole = json!({
