@@ -34,7 +34,9 @@ use block::{Allocation, Batched, BlockDevice, Clock, GroupFlush};
 
 mod condition;
 mod counting;
+mod data_reads;
 mod durable;
+mod failed_reads;
 mod flush;
 mod health;
 mod identity;
@@ -45,6 +47,8 @@ mod probes;
 mod repairs;
 
 use counting::Activity;
+pub use data_reads::{LONGEST_READ, LateOutcome, LateRead};
+use failed_reads::FailedReads;
 use health::ErrorCounters;
 pub use health::{DeviceErrors, DeviceHealth};
 use identity::Expected;
@@ -93,6 +97,10 @@ struct Opened<D> {
     is_disconnected: AtomicBool,
     activity: Activity,
     probes: Mutex<Probes>,
+    failed_reads: FailedReads,
+    /// Those that have not ended.
+    late_reads: ArcSwap<Vec<Arc<LateRead>>>,
+    last_slow_error: Mutex<Option<Duration>>,
 }
 
 impl<D> Opened<D> {
@@ -105,6 +113,9 @@ impl<D> Opened<D> {
             is_disconnected: AtomicBool::new(false),
             activity: Activity::default(),
             probes: Mutex::default(),
+            failed_reads: FailedReads::default(),
+            late_reads: ArcSwap::default(),
+            last_slow_error: Mutex::default(),
         }
     }
 
@@ -475,6 +486,9 @@ impl<D: BlockDevice> Device<D> {
         let length_bytes = data.len();
         let writing = opened.inner.write(offset_bytes, data);
         let result = self.timed(Kind::Write, length_bytes, writing).await;
+        opened
+            .failed_reads
+            .note_write(offset_bytes, length_bytes as u64);
         self.written(&opened, result)
     }
 
@@ -515,6 +529,9 @@ impl<D: BlockDevice> Device<D> {
         let done = opened.failed.get().is_none() && opened.inner.write_now(offset_bytes, data);
         if done {
             opened.activity.note_write();
+            opened
+                .failed_reads
+                .note_write(offset_bytes, data.len() as u64);
             self.done.own().cached(Kind::Write, data.len() as u64);
         }
         done
@@ -531,6 +548,9 @@ impl<D: BlockDevice> Device<D> {
         for one in batch.iter().filter(|one| *one.is_done) {
             let kind = if one.writes() {
                 opened.activity.note_write();
+                opened
+                    .failed_reads
+                    .note_write(one.offset_bytes, one.length_bytes() as u64);
                 Kind::Write
             } else {
                 Kind::Read
@@ -553,6 +573,7 @@ impl<D: BlockDevice> Device<D> {
         let inner = &opened.inner;
         let zeroing = inner.write_zeroes(offset_bytes, length_bytes, deallocate);
         let result = self.timed(Kind::Other, 0, zeroing).await;
+        opened.failed_reads.note_write(offset_bytes, length_bytes);
         opened.activity.note_write();
         result.map_err(|source| {
             self.note(&self.errors.writes, format!("write zeroes: {source}"));
@@ -568,6 +589,7 @@ impl<D: BlockDevice> Device<D> {
         let opened = self.opened("discard")?;
         let discarding = opened.inner.discard(offset_bytes, length_bytes);
         let result = self.timed(Kind::Other, 0, discarding).await;
+        opened.failed_reads.note_write(offset_bytes, length_bytes);
         result.map_err(|source| self.failure(&opened, "discard", source))
     }
 

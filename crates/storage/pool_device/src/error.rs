@@ -48,7 +48,7 @@ pub enum VolumeError {
         /// Length in bytes.
         length_bytes: u64,
     },
-    /// Every attached copy of some blocks fails its checksum. Writing the whole blocks makes them readable again.
+    /// Every attached copy of some blocks is unreadable, or fails its checksum. Writing the whole blocks makes them readable again.
     #[error("volume {volume}: {length_bytes} bytes at {offset_bytes} are {}", damage_in_words(*.may_return))]
     Damaged {
         /// Name of the volume.
@@ -142,7 +142,17 @@ pub fn damage_in_words(may_return: bool) -> String {
 #[error("{0}")]
 pub struct Outage(pub String);
 
+/// The cause of a read's error that concerns only the sectors that were asked for.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct BadSector(pub String);
+
 impl VolumeError {
+    /// A read has failed although its disk works. See [`crate::device::Device::read_data`].
+    pub fn is_bad_sector(&self) -> bool {
+        matches!(self, VolumeError::Device { source, .. } if source.get_ref().is_some_and(|cause| cause.is::<BadSector>()))
+    }
+
     /// The device is failed, missing or unreadable as a whole. The data may be there again when the device is back.
     pub fn is_outage(&self) -> bool {
         let VolumeError::Device { source, .. } = self else {

@@ -31,6 +31,9 @@ impl<D: BlockDevice> Device<D> {
         let writing = opened.inner.write_durably(offset_bytes, data);
         let result = self.timed(Kind::Write, length_bytes, writing).await;
         opened.activity.note_durable_write();
+        opened
+            .failed_reads
+            .note_write(offset_bytes, length_bytes as u64);
         let written = self.written(&opened, result)?;
         let is_trusted = opened.incarnation == incarnation && opened.failed.get().is_none();
         Ok(written.min(Written::durable_if(is_trusted)))

@@ -1,0 +1,209 @@
+//! Reads of a volume's data. They tell a bad sector from a failure of the whole disk, also if the error comes late.
+//!
+//! A disk tries for 7 s or more before it reports a bad sector. A reader that has another copy does not wait that long. Its read
+//! then goes on as a [`LateRead`], and only the result shows whether the disk has hung. Such a read changes nothing, so it does
+//! not count as [abandoned](Device::abandoned).
+
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use block::join::boxed;
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+use bytes::BytesMut;
+
+use super::failed_reads::{Advice, Failure, SLOW, whole_blocks};
+use super::{Device, Opened};
+use crate::bad_sectors::may_be_bad_sector;
+use crate::error::{BadSector, VolumeError};
+use crate::label::COPY_OFFSETS_BYTES;
+
+/// A read that takes longer than this hangs. Linux gives a command to a disk six tries of 30 s.
+pub const LONGEST_READ: Duration = Duration::from_secs(180);
+/// How often a read checks whether an earlier one of the same blocks has ended.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+type Read = (Result<(), VolumeError>, BytesMut);
+
+/// A read that goes on although its caller no longer waits.
+pub struct LateRead {
+    range: Range<u64>,
+    began: Duration,
+    has_failed: OnceLock<bool>,
+}
+
+/// What has become of a [`LateRead`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LateOutcome {
+    /// The disk may still answer.
+    Pending,
+    /// It has failed, so its range should be written again.
+    Failed,
+    /// It has waited behind a read that failed, or its device is out of use by now.
+    Excused,
+    /// The disk has not answered, or was that slow without an error.
+    Hung,
+}
+
+impl<D: BlockDevice> Device<D> {
+    /// As [`Device::read`]. The error [is a bad sector](VolumeError::is_bad_sector) if the disk can still read its label.
+    ///
+    /// A range with a known bad block fails at once. So does a long range that has just failed slowly. The caller then reads it
+    /// block by block.
+    pub async fn read_data(&self, offset_bytes: u64, buf: BytesMut) -> Read {
+        let range = offset_bytes..offset_bytes + buf.len() as u64;
+        let mut earlier = None;
+        if self.opened.load().failed_reads.has_any() && self.is_online() {
+            let advice = self
+                .opened
+                .load()
+                .failed_reads
+                .advise(&range, self.clock.now());
+            match advice {
+                Advice::Read(failure) => earlier = failure,
+                Advice::Fail => {
+                    let problem = BadSector("an earlier read has failed there".into());
+                    return (Err(self.error("read", io::Error::other(problem))), buf);
+                }
+            }
+        }
+        let began = self.clock.now();
+        match self.read(offset_bytes, buf).await {
+            (Ok(()), buf) => {
+                if earlier.is_some() {
+                    self.opened.load().failed_reads.note_success(&range);
+                }
+                (Ok(()), buf)
+            }
+            (Err(error), buf) => {
+                let error = boxed(self.classify(error, range, earlier, began)).await;
+                (Err(error), buf)
+            }
+        }
+    }
+
+    async fn classify(
+        &self,
+        mut error: VolumeError,
+        range: Range<u64>,
+        earlier: Option<Failure>,
+        began: Duration,
+    ) -> VolumeError {
+        let is_outage = error.is_outage();
+        if let VolumeError::Device { source, .. } = &mut error
+            && let Ok(opened) = self.opened("read")
+            && !is_outage
+            && may_be_bad_sector(source)
+        {
+            let now = self.clock.now();
+            let took = now.saturating_sub(began);
+            if took >= SLOW {
+                *opened.last_slow_error.lock() = Some(now);
+            }
+            if opened.reads_label().await {
+                opened.failed_reads.note_failure(&range, earlier, took, now);
+                *source = io::Error::new(source.kind(), BadSector(source.to_string()));
+            }
+        }
+        error
+    }
+
+    /// As [`Device::read_data`]. After each `step` it asks `keeps_waiting`, up to [`LONGEST_READ`].
+    ///
+    /// # Errors
+    /// The read, which goes on. It may be an earlier one of the same blocks, which is not repeated while it runs.
+    pub async fn read_data_while(
+        self: &Arc<Self>,
+        offset_bytes: u64,
+        buf: BytesMut,
+        step: Duration,
+        keeps_waiting: impl Fn() -> bool,
+    ) -> Result<Read, Arc<LateRead>> {
+        let range = whole_blocks(&(offset_bytes..offset_bytes + buf.len() as u64));
+        let began = self.clock.now();
+        let waited = || self.clock.now().saturating_sub(began);
+        let is_patient = || keeps_waiting() && self.is_online() && waited() < LONGEST_READ;
+        while let Some(late) = self.late_read_in(&range) {
+            if waited() >= step && !is_patient() {
+                return Err(late);
+            }
+            self.clock.sleep(CHECK_EVERY).await;
+        }
+        let device = self.clone();
+        let mut reading = Box::pin(async move { device.read_data(offset_bytes, buf).await });
+        loop {
+            match self.clock.at_most(step, &mut reading).await {
+                Some(read) => return Ok(read),
+                None if is_patient() => {}
+                None => break,
+            }
+        }
+        let late = Arc::new(LateRead {
+            range,
+            began,
+            has_failed: OnceLock::new(),
+        });
+        let (opened, ours) = (self.opened.load_full(), late.clone());
+        opened
+            .late_reads
+            .rcu(|all| [&all[..], std::slice::from_ref(&late)].concat());
+        self.clock.detach(Box::pin(async move {
+            let has_failed = reading.await.0.is_err();
+            ours.has_failed.get_or_init(|| has_failed);
+            let others = |it: &&Arc<LateRead>| !Arc::ptr_eq(it, &ours);
+            opened
+                .late_reads
+                .rcu(|all| Vec::from_iter(all.iter().filter(others).cloned()));
+        }));
+        Err(late)
+    }
+
+    fn late_read_in(&self, range: &Range<u64>) -> Option<Arc<LateRead>> {
+        let all = self.opened.load().late_reads.load();
+        let is_inside =
+            |it: &&Arc<LateRead>| range.start <= it.range.start && it.range.end <= range.end;
+        all.iter().find(is_inside).cloned()
+    }
+
+    /// Whether some [`LateRead`] has not ended.
+    pub fn has_late_reads(&self) -> bool {
+        !self.opened.load().late_reads.load().is_empty()
+    }
+
+    /// What has become of one of its reads.
+    pub fn outcome_of(&self, read: &LateRead) -> LateOutcome {
+        match read.has_failed.get() {
+            _ if !self.is_online() => LateOutcome::Excused,
+            Some(true) => LateOutcome::Failed,
+            Some(false) if self.has_slow_error_since(read.began) => LateOutcome::Excused,
+            None if self.clock.now() < read.began + LONGEST_READ => LateOutcome::Pending,
+            Some(false) | None => LateOutcome::Hung,
+        }
+    }
+
+    /// Whether a slow read has failed since that time. Most disks do nothing else while they try to read a bad sector.
+    pub fn has_slow_error_since(&self, time: Duration) -> bool {
+        let last = *self.opened.load().last_slow_error.lock();
+        last.is_some_and(|last| time <= last)
+    }
+}
+
+impl<D: BlockDevice> Opened<D> {
+    /// Whether the disk itself returns either copy of the label.
+    async fn reads_label(&self) -> bool {
+        for offset_bytes in COPY_OFFSETS_BYTES {
+            let buf = aligned_buffer(IO_ALIGNMENT_BYTES);
+            if self
+                .inner
+                .read_past_cache(offset_bytes, buf)
+                .await
+                .0
+                .is_ok()
+            {
+                return true;
+            }
+        }
+        false
+    }
+}
