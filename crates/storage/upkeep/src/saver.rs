@@ -115,8 +115,6 @@ impl<D: BlockDevice> Saver<'_, D> {
                 Ok(None) => work.await,
                 Ok(Some(Outcome::Saved)) => yield_now().await,
                 Ok(Some(Outcome::Full)) => self.make_room(self.is_resizing.get()).await,
-                // The store has no fault, so its readers wait for the table and get no error.
-                Err(StoreError::ChecksumsOff) => layer.change(|state| state.store = None),
                 Err(error) => self.handle_failure(error).await,
             }
         }

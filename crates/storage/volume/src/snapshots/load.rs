@@ -13,7 +13,7 @@ use pool_device::error::VolumeError;
 
 use super::Snapshots;
 use super::index::{Point, Unsorted, readers};
-use super::sector::{Entry, NO_SLOT, Sector, Site};
+use super::sector::{Entry, NO_SLOT, Sector, Site, verify_content};
 use super::slots::Slots;
 use super::store::placement::run_length;
 use super::store::{Piece, Store, StoreError, Table};
@@ -232,7 +232,7 @@ impl<D: BlockDevice> Store<D> {
             for (number, ((piece, entry), content)) in
                 (0..).zip(run.iter().zip(data.chunks(self.chunk_bytes as usize)))
             {
-                if crc32c::crc32c(content) != entry.crc {
+                if verify_content(content, entry.crc).is_none() {
                     let is_inside = |it: &Range<u64>| {
                         it.start < self.offset_of(number + 1) && self.offset_of(number) < it.end
                     };
@@ -251,7 +251,8 @@ impl<D: BlockDevice> Store<D> {
         piece: u32,
         entry: Entry,
     ) -> Result<bool, StoreError> {
-        if crc32c::crc32c(&self.old_content(owner, entry.chunk).await?.data) != entry.crc {
+        let content = self.old_content(owner, entry.chunk).await?;
+        if verify_content(&content.data, entry.crc).is_none() {
             return Ok(false);
         }
         let site = self.table.lock().pieces[piece as usize].site;

@@ -1,8 +1,12 @@
 //! The format of a store's table. Each sector stands alone, because a crash tears nothing smaller.
 
+use std::ops::Range;
+
 use block::SECTOR_BYTES;
 use bytes::{Buf, BufMut};
 use uuid::Uuid;
+
+use crate::damage::find_marks;
 
 const MAGIC: [u8; 4] = *b"RFS1";
 const HEADER_BYTES: usize = 32;
@@ -18,8 +22,24 @@ pub(super) struct Entry {
     pub(super) chunk: u32,
     pub(super) generation: u32,
     pub(super) slot: u32,
-    /// CRC-32C of the content. It is 0 for a chunk of zeroes.
+    /// The [`content_checksum`]. It is 0 for a chunk of zeroes.
     pub(super) crc: u32,
+}
+
+/// The CRC-32C of a chunk. It is inverted if the chunk has lost blocks, which are those with the text of a mark. So the entry
+/// keeps them from being read even in a store without checksums.
+pub(super) fn content_checksum(content: &[u8], has_lost_blocks: bool) -> u32 {
+    let crc = crc32c::crc32c(content);
+    if has_lost_blocks { !crc } else { crc }
+}
+
+/// The lost blocks of a chunk, or `None` if it fails the checksum of its entry.
+pub(super) fn verify_content(content: &[u8], crc: u32) -> Option<Vec<Range<u64>>> {
+    match content_checksum(content, false) {
+        found if found == crc => Some(Vec::new()),
+        found if found == !crc => Some(find_marks(0, content)).filter(|it| !it.is_empty()),
+        _ => None,
+    }
 }
 
 /// Where a sector belongs. One that is found anywhere else is damaged.

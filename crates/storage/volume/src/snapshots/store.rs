@@ -22,7 +22,7 @@ use thiserror::Error;
 
 use super::Snapshots;
 use super::index::{Index, Point, Versions, readers};
-use super::sector::{Entry, NO_SLOT, SECTOR_ENTRIES, Sector, Site};
+use super::sector::{Entry, NO_SLOT, SECTOR_ENTRIES, Sector, Site, content_checksum};
 use super::slots::Slots;
 use super::state::Saved;
 use crate::Volume;
@@ -32,6 +32,7 @@ use crate::layer::Layer;
 use pool_config::Plex;
 use pool_device::error::VolumeError;
 
+use damage::ByChunk;
 pub use damage::SavedDamage;
 
 /// How many entries are looked at before other tasks get the processor. Fence domains run on the same thread.
@@ -54,9 +55,6 @@ pub enum StoreError {
     /// The store's content may be older than the volume's.
     #[error("the snapshot store may have gone back to an older state")]
     WentBack,
-    /// The slots that were taken for a batch cannot be used. The table has to be read again.
-    #[error("the checksums of the snapshot store were turned off while damaged blocks were saved")]
-    ChecksumsOff,
     /// A sector of the table is damaged in all copies that are in use, and the store has another copy.
     #[error(
         "the table of the snapshots is damaged, and a copy that may be intact is detached or out of date; bring that copy \
@@ -365,8 +363,10 @@ impl<D: BlockDevice> Store<D> {
             .into_iter()
             .collect::<Result<Vec<_>, _>>()?;
         let (chunks, contents) = self.savable(owner, chunks, contents);
-        let damaged = self.damage_to_mark(owner.context.name(), &chunks, &contents)?;
-        let contents = contents.into_iter().map(|it| it.data.freeze());
+        let with_damage = chunks.iter().zip(&contents);
+        let with_damage = with_damage.filter(|(_, it)| !it.damaged.is_empty());
+        let damaged =
+            ByChunk::from_iter(with_damage.map(|(chunk, it)| (*chunk, it.damaged.clone())));
         let placed = self.place(saved.generation, chunks.iter().copied().zip(contents));
         let outcome = if placed.len() < chunks.len() {
             Outcome::Full
@@ -429,15 +429,12 @@ impl<D: BlockDevice> Store<D> {
     fn place(
         &self,
         generation: u32,
-        contents: impl Iterator<Item = (u32, Bytes)>,
+        contents: impl Iterator<Item = (u32, Salvaged)>,
     ) -> Vec<(Entry, Bytes)> {
         let summed: Vec<_> = contents
-            .map(|(chunk, content)| {
-                (
-                    chunk,
-                    (!block::is_zero(&content)).then(|| crc32c::crc32c(&content)),
-                    content,
-                )
+            .map(|(chunk, Salvaged { data, damaged, .. })| {
+                let crc = || content_checksum(&data, !damaged.is_empty());
+                (chunk, (!block::is_zero(&data)).then(crc), data.freeze())
             })
             .collect();
         let mut table = self.table.lock();

@@ -8,9 +8,9 @@ use block::join::{boxed, join_all};
 use bytes::{Bytes, BytesMut};
 
 use super::{Store, StoreError};
-use crate::damage::Salvaged;
+use crate::damage::{Salvaged, find_marks};
 use crate::snapshots::index::Place;
-use crate::snapshots::sector::{Entry, NO_SLOT, Site};
+use crate::snapshots::sector::{Entry, NO_SLOT, Site, verify_content};
 use pool_device::error::VolumeError;
 
 /// How many bytes are moved at a time. A write that needs the saver waits for at most that.
@@ -109,8 +109,13 @@ impl<D: BlockDevice> Store<D> {
         // A second time, because a fault in transit must not cost the snapshot.
         for _ in 0..2 {
             let content = self.salvage_slots(slot..slot + 1).await?;
-            if !content.damaged.is_empty() || crc32c::crc32c(&content.data) == crc {
-                return Ok(Some(content));
+            let lost = match content.damaged.is_empty() {
+                true => verify_content(&content.data, crc),
+                // The checksum cannot tell whether the chunk had lost other blocks before it was saved.
+                false => Some(find_marks(0, &content.data)),
+            };
+            if let Some(damaged) = lost {
+                return Ok(Some(Salvaged { damaged, ..content }));
             }
         }
         let offset_bytes = self.offset_of(slot);
@@ -119,7 +124,12 @@ impl<D: BlockDevice> Store<D> {
             .mirror()
             .read_copies(offset_bytes, self.chunk_bytes)
             .await;
-        let content = copies.into_iter().find(|copy| crc32c::crc32c(copy) == crc);
+        let content = copies.into_iter().find_map(|copy| {
+            Some(Salvaged {
+                damaged: verify_content(&copy, crc)?,
+                ..BytesMut::from(copy).into()
+            })
+        });
         if content.is_some() {
             tracing::warn!(
                 store = self.volume.record().name,
@@ -127,7 +137,7 @@ impl<D: BlockDevice> Store<D> {
                 "one copy of a saved chunk fails its checksum"
             );
         }
-        Ok(content.map(|it| BytesMut::from(it).into()))
+        Ok(content)
     }
 
     async fn move_piece(&self, number: usize, old: Site, end: u32) -> Result<bool, StoreError> {

@@ -9,14 +9,14 @@ use pool_device::error::VolumeError;
 
 use super::{Store, StoreError};
 use crate::chunks::push_range;
-use crate::damage::{MarksDamage, Salvaged, damage_error};
+use crate::damage::{MarksDamage, Salvaged};
 use crate::layer::Layer;
 use crate::requests::Refusal;
 use crate::snapshots::Snapshots;
 use crate::snapshots::sector::{Entry, NO_SLOT};
 
 /// The damaged blocks of some chunks, as offsets in each chunk.
-type ByChunk = BTreeMap<u32, Vec<Range<u64>>>;
+pub(super) type ByChunk = BTreeMap<u32, Vec<Range<u64>>>;
 
 /// Bytes of a snapshot store, as its readers see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,29 +57,6 @@ impl<D: BlockDevice> Store<D> {
         savable.unzip()
     }
 
-    /// The damage in the `contents` of `chunks`. It fails if there is some, and the store has no checksums to mark it with.
-    pub(super) fn damage_to_mark(
-        &self,
-        owner: String,
-        chunks: &[u32],
-        contents: &[Salvaged],
-    ) -> Result<ByChunk, StoreError> {
-        let with_damage = chunks
-            .iter()
-            .zip(contents)
-            .filter(|(_, it)| !it.damaged.is_empty());
-        let damaged =
-            ByChunk::from_iter(with_damage.map(|(chunk, it)| (*chunk, it.damaged.clone())));
-        match damaged.first_key_value() {
-            Some((&chunk, ranges)) if !self.volume.mirror().has_active_checksums() => {
-                let at = self.offset_of(chunk);
-                let error = damage_error(owner, at + ranges[0].start..at + ranges[0].end, false);
-                Err(StoreError::Volume { chunk, error })
-            }
-            _ => Ok(damaged),
-        }
-    }
-
     /// Writes and marks the slots of the chunks that have damage. That must be durable before their entries are written.
     pub(super) async fn save_damaged(
         &self,
@@ -91,7 +68,8 @@ impl<D: BlockDevice> Store<D> {
                 let at = self.offset_of(entry.slot);
                 self.volume.write_part(at, content.clone()).await?;
                 match self.volume.mirror().mark_all_damaged(at, ranges).await {
-                    Err(VolumeError::Damaged { .. }) => return Err(StoreError::ChecksumsOff),
+                    // The store has no checksums. The checksum in the entry keeps the blocks from being read.
+                    Err(VolumeError::Damaged { .. }) => self.volume.flush().await?,
                     marked => marked?,
                 }
             }
