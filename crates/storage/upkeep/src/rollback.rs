@@ -13,7 +13,7 @@ use pool_model::PoolEvent;
 use volume::damage::MarksDamage;
 use volume::{Layer, SnapshotReadError, Volume, Writer};
 use volume_manager::pool::{SnapshotError, snapshots};
-use volume_manager::{Pool, PoolError};
+use volume_manager::{Pool, PoolError, VolumeError};
 
 /// Pieces are cut at multiples of this, which is the usual size of a snapshot's chunk.
 const UNIT_BYTES: u64 = 64 << 10;
@@ -153,10 +153,16 @@ impl<D: BlockDevice> Rollback<'_, D> {
         layer
             .write_sparse(piece.start, old.data.freeze(), Writer::Patient)
             .await?;
-        self.volume
+        let marking = self
+            .volume
             .thin()
-            .mark_all_damaged(piece.start, &old.damaged)
-            .await?;
+            .mark_all_damaged(piece.start, &old.damaged);
+        marking.await.map_err(|error| match error {
+            VolumeError::Damaged { .. } => SnapshotReadError::NeedsChecksums {
+                volume: self.volume.record().name.clone(),
+            },
+            other => other.into(),
+        })?;
         let size_bytes = self.volume.size_bytes();
         self.job.set_progress(piece.start, size_bytes);
         Ok(())

@@ -30,6 +30,8 @@ const FORGET_EVERY: Duration = Duration::from_secs(60);
 const SWEEP_EVERY: Duration = Duration::from_secs(2);
 /// The interval between two attempts to finish stuck atomic writes.
 const INTENTS_EVERY: Duration = Duration::from_secs(1);
+/// The interval between two looks at the late reads of a volume.
+const LATE_READS_EVERY: Duration = Duration::from_millis(500);
 /// The interval between two checks of the replicas of keys and configuration.
 const REPLICAS_EVERY: Duration = Duration::from_secs(3);
 
@@ -56,6 +58,8 @@ struct VolumeTimers {
     sweep: Timer,
     /// The next attempt to finish stuck atomic writes.
     intents: Timer,
+    /// The next look at its late reads.
+    late_reads: Timer,
 }
 
 impl Memory {
@@ -271,6 +275,13 @@ fn scan_volume<'a, D: BlockDevice>(
     if is_stuck {
         scan_intents(pool, memory, tasks, volume, now);
     }
+    let has_late_reads = volume.mirror().has_late_reads();
+    if has_late_reads && memory.timers(uuid).late_reads.fires(now, LATE_READS_EVERY) {
+        let volume = volume.clone();
+        tasks.start(Key::LateReads(uuid), async move {
+            volume.mirror().follow_late_reads().await;
+        });
+    }
     let takes_part = |plex: &Plex| {
         plex.is_attached()
             && snapshot.plex_unusable(plex).is_none()
@@ -294,6 +305,7 @@ fn scan_volume<'a, D: BlockDevice>(
         && queue_rests
         && troubled.is_empty()
         && !is_stuck
+        && !has_late_reads
         && record.plexes.iter().all(takes_part)
 }
 

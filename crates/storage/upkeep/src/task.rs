@@ -23,6 +23,8 @@ pub(super) enum Key {
     LogFormat(Uuid),
     /// Finishes the stuck atomic writes of a volume.
     Intents(Uuid),
+    /// Acts on the reads of a volume that a plex has not answered in time.
+    LateReads(Uuid),
     /// Checks the replicas of a volume's keys.
     Keys(Uuid),
     /// Checks the copies of the configuration.

@@ -8,6 +8,7 @@ use parking_lot::MappedMutexGuard;
 use pool_device::device::{Device, DeviceHealth, FailureCause};
 use pool_model::PoolEvent;
 use uuid::Uuid;
+use volume::HANG_LIMIT;
 use volume_manager::Pool;
 use volume_manager::pool::keeper::{self, DeviceTrouble};
 use volume_manager::pool::{devices, filling};
@@ -80,6 +81,11 @@ async fn probe<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>) {
             Some(Ok(_))
         )
         && matches!(device.within(PROBE, device.verify()).await, Some(Ok(_)));
+    if answers {
+        // A disk that was trying to read a bad sector has not hung.
+        trouble_of(pool, uuid)
+            .excuse_hang(|since| device.has_slow_error_since(since.saturating_sub(HANG_LIMIT)));
+    }
     let hangs = trouble_of(pool, uuid).recent_hangs();
     if answers && hangs >= HANGS && devices::can_do_without(pool, uuid).await {
         let reason = format!("it has held up the I/O of guests {hangs} times within an hour");

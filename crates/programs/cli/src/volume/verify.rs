@@ -24,8 +24,8 @@ const NAMED: usize = 8;
   ringfence volume verify db --repair --believe disk2  no checksums, two copies: trust the one on disk2
 
 The command reads all copies of the data and of the keys. It repairs a block that fails its checksum from a copy that passes, \
-as every read does, and lists the blocks that no copy has intact. Without checksums, it changes nothing unless you give \
---repair, and needs --believe where there is no majority.
+as every read does, and lists the blocks that no copy has intact. Without checksums, it rewrites only unreadable \
+sectors unless you give --repair, and needs --believe where there is no majority.
 
 Exit code 1 means that damage or a difference remains, or that a volume could not be compared. Ctrl-C cancels the job. After a \
 restart or a failover the job continues by itself, and the same command waits for its result again.")]

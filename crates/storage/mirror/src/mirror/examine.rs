@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::checksums::probes::{Rule, keeps};
 use super::checksums::{BLOCK_BYTES, Sum};
-use super::judge::{Evidence, Proof, Standing, Verdict, Version, judge};
+use super::judge::{Evidence, Proof, Standing, Unread, Verdict, Version, judge};
 use super::regions::found::Found;
 use super::{Layout, Mirror, Plexes};
 use crate::translate::Area;
@@ -55,7 +55,7 @@ impl Examined {
             })
     }
 
-    /// Whether a plex was away or hung, so that it may have a version which was not judged.
+    /// Whether a plex was away or late, so that it may have a version which was not judged.
     pub(super) fn is_unanswered(&self) -> bool {
         self.contents.iter().any(|(_, found)| found.is_unanswered)
     }
@@ -66,7 +66,7 @@ impl Examined {
             && self
                 .verdicts
                 .iter()
-                .any(|it| it.is_damaged && !it.at_fault.is_empty())
+                .any(|it| it.is_damaged && !(it.at_fault | it.unreadable).is_empty())
     }
 
     fn judge_all<D>(
@@ -86,8 +86,14 @@ impl Examined {
         self.verdicts.clear();
         for (at, evidence) in offsets(&self.range).zip(evidence) {
             versions.clear();
+            let mut unread = Unread::default();
             for &(plex, ref found) in &self.contents {
                 let Some(data) = found.block(at) else {
+                    match found.is_unanswered {
+                        _ if !self.valid.has(plex) => {}
+                        true => unread.unanswered.insert(plex),
+                        false => unread.bad_sector.insert(plex),
+                    }
                     continue;
                 };
                 let standing = if !self.valid.has(plex) {
@@ -107,7 +113,8 @@ impl Examined {
                     data,
                 });
             }
-            self.verdicts.push(judge(&versions, evidence, believed(at)));
+            self.verdicts
+                .push(judge(&versions, unread, evidence, believed(at)));
         }
     }
 
@@ -116,7 +123,8 @@ impl Examined {
         let blocks = offsets(&self.range).zip(evidence).zip(&self.verdicts);
         let mut unconfirmed = blocks.filter_map(|((at, evidence), verdict)| {
             let is_confirmed = match verdict.winner {
-                _ if verdict.is_damaged => false,
+                // A bad sector has been read several times already.
+                _ if verdict.is_damaged => (verdict.agree | verdict.differ).is_empty(),
                 None | Some((_, Proof::Checksum)) => true,
                 Some(_) => {
                     verdict.agree.len() > 1

@@ -52,8 +52,8 @@ impl<D: BlockDevice> Mirror<D> {
             .read_range(offset_bytes, aligned_buffer(length_bytes))
             .await;
         // The caller has checks of its own, and can use the intact sectors of a damaged block.
-        let reads_plexes = self.layout()?.tracker.is_some()
-            && matches!(read, Ok(()) | Err(VolumeError::Damaged { .. }));
+        let reads_plexes = self.layout()?.tracker.is_some() && read.is_ok()
+            || matches!(read, Err(VolumeError::Damaged { .. }));
         let mut copies = vec![(None, read.map(|()| data))];
         if reads_plexes {
             let plexes = self.read_unverified(offset_bytes, length_bytes).await?;

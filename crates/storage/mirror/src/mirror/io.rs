@@ -1,10 +1,13 @@
 //! Reads and writes of the device ranges of one area: translation, splitting, and alignment for direct I/O.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::Layout;
 use super::write_table::{Use, WriteTable};
+use crate::layer::Read;
 use crate::translate::{Area, DeviceRange};
 use block::join::{boxed, join_all};
 use block::{
@@ -15,7 +18,7 @@ use pool_device::error::VolumeError;
 
 impl<D: BlockDevice> Layout<D> {
     /// The device of a range. Without a tracker, every operation is a client's, so this notes a use by a client.
-    fn device_for(&self, range: &DeviceRange) -> Result<&Device<D>, VolumeError> {
+    fn device_for(&self, range: &DeviceRange) -> Result<&Arc<Device<D>>, VolumeError> {
         let device = self.device(range)?;
         if self.tracker.is_none() {
             device.note_client();
@@ -70,31 +73,38 @@ impl<D: BlockDevice> Layout<D> {
     ) -> Option<(&Device<D>, u64)> {
         let ranges = self.map.translate(area, offset_bytes, length_bytes);
         match ranges.as_deref() {
-            Ok([range]) => Some((self.device_for(range).ok()?, range.device_offset_bytes)),
+            Ok([range]) => Some((&**self.device_for(range).ok()?, range.device_offset_bytes)),
             _ => None,
         }
     }
 
-    /// Fills `buf` from the area. Parts on different device ranges are read in parallel.
-    pub(super) async fn read(
+    /// Fills `buf` from the area, without a time limit.
+    pub(super) async fn read(&self, area: Area, offset_bytes: u64, buf: BytesMut) -> Read {
+        let read = async |device: &Arc<Device<D>>, at, buf| device.read_data(at, buf).await;
+        self.read_with(area, offset_bytes, buf, &read).await
+    }
+
+    /// Fills `buf` from the area by calling `read`. Parts on different device ranges are read in parallel.
+    pub(super) async fn read_with(
         &self,
         area: Area,
         offset_bytes: u64,
         mut buf: BytesMut,
-    ) -> (Result<(), VolumeError>, BytesMut) {
+        read: &impl AsyncFn(&Arc<Device<D>>, u64, BytesMut) -> Read,
+    ) -> Read {
         let ranges = match self.map.translate(area, offset_bytes, buf.len() as u64) {
             Ok(ranges) => ranges,
             Err(error) => return (Err(error), buf),
         };
         if let [range] = ranges.as_slice() {
-            return self.read_one(range, buf).await;
+            return self.read_one(range, buf, read).await;
         }
         // Split the buffer into parts, and rejoin them when all reads have ended.
         let parts: Vec<_> = ranges
             .iter()
             .map(|range| {
                 let part = buf.split_to(range.length_bytes as usize);
-                boxed(self.read_one(range, part))
+                boxed(self.read_one(range, part, read))
             })
             .collect();
         let mut result = Ok(());
@@ -112,12 +122,28 @@ impl<D: BlockDevice> Layout<D> {
     async fn read_one(
         &self,
         range: &DeviceRange,
-        buf: BytesMut,
-    ) -> (Result<(), VolumeError>, BytesMut) {
-        match self.device_for(range) {
-            Ok(device) => read_range(device, range.device_offset_bytes, buf).await,
-            Err(error) => (Err(error), buf),
+        mut buf: BytesMut,
+        read: &impl AsyncFn(&Arc<Device<D>>, u64, BytesMut) -> Read,
+    ) -> Read {
+        let (device, offset_bytes) = match self.device_for(range) {
+            Ok(device) => (device, range.device_offset_bytes),
+            Err(error) => return (Err(error), buf),
+        };
+        let alignment = device.alignment_bytes();
+        if is_aligned(alignment, offset_bytes, &buf) {
+            return read(device, offset_bytes, buf).await;
         }
+        let alignment = alignment as u64;
+        let start = offset_bytes / alignment * alignment;
+        // The end of an extent is aligned, so rounding up stays inside it.
+        let end = (offset_bytes + buf.len() as u64).next_multiple_of(alignment);
+        let (result, whole) = read(device, start, aligned_buffer((end - start) as usize)).await;
+        if result.is_ok() {
+            let at = (offset_bytes - start) as usize;
+            let length = buf.len();
+            buf.copy_from_slice(&whole[at..at + length]);
+        }
+        (result, buf)
     }
 
     /// Writes to an area, with the parts on different device ranges in parallel. If a device needs a coarser alignment, the
@@ -308,31 +334,6 @@ pub(super) fn whole_blocks(offset_bytes: u64, length_bytes: u64) -> std::ops::Ra
 fn is_aligned(alignment: usize, offset_bytes: u64, data: &[u8]) -> bool {
     let mask = alignment - 1;
     (offset_bytes as usize | data.len() | data.as_ptr() as usize) & mask == 0
-}
-
-/// Fills `buf` from a range of a device.
-pub(super) async fn read_range<D: BlockDevice>(
-    device: &Device<D>,
-    offset_bytes: u64,
-    mut buf: BytesMut,
-) -> (Result<(), VolumeError>, BytesMut) {
-    let alignment = device.alignment_bytes();
-    if is_aligned(alignment, offset_bytes, &buf) {
-        return device.read(offset_bytes, buf).await;
-    }
-    let alignment = alignment as u64;
-    let start = offset_bytes / alignment * alignment;
-    // The end of an extent is aligned, so rounding up stays inside it.
-    let end = (offset_bytes + buf.len() as u64).next_multiple_of(alignment);
-    let (result, whole) = device
-        .read(start, aligned_buffer((end - start) as usize))
-        .await;
-    if result.is_ok() {
-        let at = (offset_bytes - start) as usize;
-        let length = buf.len();
-        buf.copy_from_slice(&whole[at..at + length]);
-    }
-    (result, buf)
 }
 
 /// Widens a write to whole blocks of a device, in an aligned buffer. Returns the new offset and data.

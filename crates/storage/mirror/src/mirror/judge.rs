@@ -82,7 +82,8 @@ pub(super) struct Version<'a> {
 /// Why a version wins. The first rule that applies decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Proof {
-    /// It passes a binding checksum. If none does although one must, the block is damaged, and only the next rule applies.
+    /// It passes a binding checksum. If none does, the block is damaged if one must, or if all valid plexes have a bad sector
+    /// there. Only the next rule applies then.
     Checksum,
     /// The operator believes it.
     Operator,
@@ -97,7 +98,7 @@ pub(super) enum Proof {
 /// The decision about a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// The plex whose version all are to have. `None` if the block is damaged, or if no valid plex could read it.
+    /// The plex whose version all are to have. `None` if the block is damaged, or if no valid plex has answered.
     pub(super) winner: Option<(usize, Proof)>,
     /// The valid plexes that have that version.
     pub(super) agree: Plexes,
@@ -105,19 +106,36 @@ pub(super) struct Verdict {
     pub(super) differ: Plexes,
     /// The valid plexes that fail a checksum which they must pass.
     pub(super) at_fault: Plexes,
+    /// The valid plexes that have a bad sector there.
+    pub(super) unreadable: Plexes,
     /// No reader may get it, unless the operator accepts it.
     pub(super) is_damaged: bool,
+}
+
+/// The valid plexes that have returned no version of a block.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Unread {
+    /// Those with a bad sector there.
+    pub(super) bad_sector: Plexes,
+    /// Those that are away or late, or whose whole disk fails. They may have the block.
+    pub(super) unanswered: Plexes,
 }
 
 /// Judges the versions of a block that could be read. Stale ones come last. `believed` is the plex that the operator has named.
 pub(super) fn judge(
     versions: &[Version<'_>],
+    unread: Unread,
     evidence: &Evidence,
     believed: Option<usize>,
 ) -> Verdict {
     let valid = &versions[..versions.partition_point(|it| it.standing != Standing::Stale)];
     let proven = versions.iter().find(|it| evidence.proves(it.data));
-    let is_damaged = proven.is_none() && valid.iter().any(|it| evidence.bound().has(it.plex));
+    let is_unreadable = valid.is_empty()
+        && !unread.bad_sector.is_empty()
+        && unread.unanswered.is_empty()
+        && evidence.known() != Some(Sum::UNUSED);
+    let is_damaged =
+        proven.is_none() && (is_unreadable || valid.iter().any(|it| evidence.bound().has(it.plex)));
     let has_majority = |version: &&Version<'_>| {
         let votes = valid.iter().filter(|it| it.standing == Standing::Valid);
         2 * votes.clone().filter(|it| it.data == version.data).count() > votes.count()
@@ -140,6 +158,7 @@ pub(super) fn judge(
         winner: winner.map(|(version, proof)| (version.plex, proof)),
         // A mark stays one in a range that is in doubt, unless a write has replaced it.
         is_damaged: is_damaged || evidence.stored == Sum::DAMAGED && right.is_some_and(is_mark),
+        unreadable: unread.bad_sector,
         ..Verdict::default()
     };
     for version in valid {

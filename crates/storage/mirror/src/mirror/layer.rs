@@ -49,7 +49,7 @@ impl<D: BlockDevice> Mirror<D> {
         match self.layout() {
             Ok(layout) if layout.tracker.is_none() => {
                 let layout = layout.counted();
-                layout.read(layout.only(), offset_bytes, buf).await
+                self.read_only(&layout, offset_bytes, buf).await
             }
             // Boxed: a device takes longer than an allocation, and otherwise every request would need room for it.
             Ok(layout) => boxed(self.mirror_read(layout, offset_bytes, buf)).await,

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use pool_config::DuplicateRecord;
 use pool_device::error::VolumeError;
 
-use super::{HANG_LIMIT, Mirror};
+use super::Mirror;
 use crate::layer::{Layer, Writer};
 use crate::translate::Area;
 
@@ -294,7 +294,7 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(has_written)
     }
 
-    /// Reads a range from each plex that has valid data there, as it is on the device. A plex that hangs is reported.
+    /// Reads a range from each plex that has valid data there, as it is on the device.
     pub(super) async fn read_unverified(
         &self,
         offset_bytes: u64,
@@ -303,36 +303,12 @@ impl<D: BlockDevice> Mirror<D> {
         let layout = self.layout()?.counted();
         let range = self.bounds(&layout, offset_bytes, length_bytes as u64)?;
         layout.note_seen(&range);
-        let valid = layout.tracker.as_ref().map_or(layout.all(), |tracker| {
-            tracker
-                .regions_of(&range)
-                .fold(layout.all(), |valid, region| {
-                    valid & layout.readable(region)
-                })
-        });
-        let mut found = Vec::new();
-        for plex in valid.iter().map(|index| &layout.plexes[index]) {
-            let area = Area::Public {
-                plex: plex.position,
-            };
-            let reading = layout.read(area, offset_bytes, aligned_buffer(length_bytes));
-            let answer = match valid.len() {
-                // The last plex has no time limit.
-                1 => Some(reading.await),
-                _ => self.ask_plex(&layout, plex.position, reading).await,
-            };
-            let read = match answer {
-                Some((read, data)) => read.map(|()| data),
-                None => {
-                    self.report_hang(plex.uuid);
-                    Err(VolumeError::hang(
-                        format!("of volume {}", self.record().name),
-                        "read",
-                        HANG_LIMIT,
-                    ))
-                }
-            };
-            found.push((plex.position, read));
+        let (valid, mut found) = (layout.readable_in(&range), Vec::new());
+        for index in valid.iter() {
+            let plex = layout.plexes[index].position;
+            let (place, is_last) = ((index, Area::Public { plex }), valid.len() == 1);
+            let read = self.read_area(&layout, place, range.clone(), is_last);
+            found.push((plex, read.await));
         }
         Ok(found)
     }

@@ -9,6 +9,7 @@ mod absence;
 mod atomic_io;
 pub mod atomic_write;
 mod awaited;
+mod bad_sectors;
 pub mod checksums;
 mod control;
 mod durability;
@@ -16,6 +17,7 @@ mod examine;
 mod for_thin;
 mod io;
 mod judge;
+mod late_reads;
 mod layer;
 mod layout;
 pub mod map_sectors;
@@ -108,6 +110,7 @@ pub struct Mirror<D> {
     change_mark: ChangeMark,
     awaited: AllAwaited,
     absence: absence::Absence,
+    late_reads: late_reads::LateReads<D>,
     /// See [`Mirror::stays_dirty`].
     stays_dirty: AtomicBool,
 }
@@ -148,6 +151,7 @@ impl<D: BlockDevice> Mirror<D> {
             change_mark: ChangeMark::default(),
             awaited: AllAwaited::default(),
             absence: Default::default(),
+            late_reads: Default::default(),
         }
     }
 

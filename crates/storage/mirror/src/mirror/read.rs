@@ -3,7 +3,7 @@
 //! A read shares its range with other reads, and waits for overlapping writes. It goes to one plex that has valid data,
 //! preferably on this server. A sequential read stays on the plex of the previous read, unless that plex is busier than the
 //! others. Otherwise the plex with the fewest reads in flight is chosen. If a plex fails the read or exceeds the time limit,
-//! another plex serves it. A range that failed is then rewritten, which makes a disk reallocate the bad sector.
+//! another plex serves it. See [`super::bad_sectors`] and [`super::late_reads`] for what follows.
 //!
 //! Regions that are unsettled are settled first. [`super::checksums`] verifies the data.
 
@@ -14,11 +14,10 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::checksums::is_rejected;
 use super::checksums::probes::{Rule, keeps};
-use super::plex_fan_out::{HANG_LIMIT, OperationKind};
+use super::late_reads::Reader;
+use super::plex_fan_out::HANG_LIMIT;
 use super::regions::{RegionTracker, Slot};
-use super::write::{Change, push_copies};
 use super::write_table::Use;
 use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::translate::Area;
@@ -98,6 +97,19 @@ impl<D: BlockDevice> Layout<D> {
             staying
         }
     }
+
+    /// The plexes that may serve a read of the whole range.
+    pub(super) fn readable_in(&self, range: &Range<u64>) -> Plexes {
+        let regions = self.tracker.iter().flat_map(|it| it.regions_of(range));
+        regions.fold(self.all(), |all, region| all & self.readable(region))
+    }
+
+    /// The device on which a plex has this byte.
+    pub(super) fn device_at(&self, index: usize, offset_bytes: u64) -> Option<Uuid> {
+        let plex = self.plexes[index].position;
+        let places = self.map.translate(Area::Public { plex }, offset_bytes, 1);
+        Some(places.ok()?.first()?.device)
+    }
 }
 
 impl<D: BlockDevice> Mirror<D> {
@@ -154,7 +166,7 @@ impl<D: BlockDevice> Mirror<D> {
         };
         loop {
             let Some(tracker) = &layout.tracker else {
-                return layout.read(layout.only(), offset_bytes, buf).await;
+                return self.read_only(&layout, offset_bytes, buf).await;
             };
             let blocks = match layout.checksums {
                 Some(_) if !range.is_empty() => layout.locked(&range),
@@ -190,16 +202,38 @@ impl<D: BlockDevice> Mirror<D> {
                 Some(table) if !range.is_empty() && keeps(Rule::VerifiedRead) => {
                     boxed(self.read_verified(&layout, tracker, table, &range, buf)).await
                 }
-                _ => self.read_runs(&layout, tracker, &range, buf).await,
+                _ => match self.read_runs(&layout, tracker, &range, buf).await {
+                    (Err(error), mut buf, served) if error.is_bad_sector() => {
+                        let reading = self.read_around_bad_sectors(&layout, range.start, &mut buf);
+                        (boxed(reading).await, buf, served)
+                    }
+                    read => read,
+                },
             };
             if result.is_ok() {
                 layout.note_seen(&range);
             }
             drop((locked, load));
-            for (plex, part, detail) in served.failed {
-                self.repair(&layout, tracker, plex, part, detail).await;
+            for (plex, part) in served.failed {
+                boxed(self.rewrite(plex, &part)).await;
             }
             return (result, buf);
+        }
+    }
+
+    /// Reads from the only plex of a volume without a tracker.
+    pub(super) async fn read_only(
+        &self,
+        layout: &Layout<D>,
+        offset_bytes: u64,
+        buf: BytesMut,
+    ) -> (Result<(), VolumeError>, BytesMut) {
+        match layout.read(layout.only(), offset_bytes, buf).await {
+            (Err(error), mut buf) if error.is_bad_sector() => {
+                let reading = self.read_around_bad_sectors(layout, offset_bytes, &mut buf);
+                (boxed(reading).await, buf)
+            }
+            read => read,
         }
     }
 
@@ -251,8 +285,12 @@ impl<D: BlockDevice> Mirror<D> {
         mut buf: BytesMut,
         served: &mut Served,
     ) -> (Result<(), VolumeError>, BytesMut) {
-        let mut last_error = None;
-        while let Some(index) = layout.choose(plexes, &run) {
+        let (mut last_error, late) = (None, self.late_plexes(layout));
+        let next = |plexes: Plexes| {
+            let on_time = layout.choose(plexes - late, &run);
+            on_time.or_else(|| layout.choose(plexes, &run))
+        };
+        while let Some(index) = next(plexes) {
             plexes.remove(index);
             layout.note_read(index, &run);
             served.sources.push((run.clone(), index));
@@ -261,88 +299,29 @@ impl<D: BlockDevice> Mirror<D> {
             let area = Area::Public {
                 plex: plex.position,
             };
-            let read = async {
-                let _reading = plex.slot.as_deref().map(Reading::new);
-                layout.read(area, run.start, buf).await
-            };
-            if plexes.is_empty() {
+            let _reading = plex.slot.as_deref().map(Reading::new);
+            let read = match plexes.is_empty() {
                 // The last plex has no time limit.
-                return read.await;
-            }
-            match self.ask_plex(layout, plex.position, read).await {
+                true => Some(layout.read(area, run.start, buf).await),
+                false => {
+                    self.read_in_time(layout, (index, area), run.start, buf, Reader::Guest)
+                        .await
+                }
+            };
+            match read {
                 Some((Ok(()), buf)) => return (Ok(()), buf),
                 Some((Err(error), same)) => {
-                    buf = same;
-                    served
-                        .failed
-                        .push((plex.uuid, run.clone(), error.to_string()));
-                    last_error = Some(error);
+                    // The last plex can be rewritten only from one that has failed too, at another block.
+                    if !plexes.is_empty() || last_error.is_some() {
+                        served.failed.push((plex.uuid, run.clone()));
+                    }
+                    (buf, last_error) = (same, Some(error));
                 }
-                None => {
-                    // The device still owns the old buffer.
-                    buf = aligned_buffer(length);
-                    self.report_hang(plex.uuid);
-                }
+                None => buf = aligned_buffer(length),
             }
         }
         let error = last_error.unwrap_or_else(|| self.no_copy_of(&run));
         (Err(error), buf)
-    }
-
-    /// Rewrites a range that a plex could not read, with data from another plex. If the write fails too, the plex is reported.
-    async fn repair(
-        &self,
-        layout: &Layout<D>,
-        tracker: &RegionTracker<D>,
-        plex: Uuid,
-        range: Range<u64>,
-        detail: String,
-    ) {
-        let _locked = self.table.take(layout.locked(&range), Use::Write).await;
-        let regions = tracker.regions_of(&range);
-        let Some(bad) = layout.plexes.iter().position(|view| view.uuid == plex) else {
-            return;
-        };
-        let stays = |index: usize| {
-            layout.plexes[index].slot.as_ref().is_some_and(|slot| {
-                !slot.is_leaving() && regions.clone().all(|region| slot.is_valid(region))
-            })
-        };
-        if !stays(bad) || !self.takes_part(plex) {
-            return;
-        }
-        for (index, other) in layout.plexes.iter().enumerate() {
-            if index == bad || !stays(index) || !self.takes_part(other.uuid) {
-                continue;
-            }
-            let area = Area::Public {
-                plex: other.position,
-            };
-            let buf = aligned_buffer((range.end - range.start) as usize);
-            let read = layout.read(area, range.start, buf);
-            let Some((Ok(()), buf)) = self.ask_plex(layout, other.position, read).await else {
-                continue;
-            };
-            if let Some(table) = layout.active_checksums() {
-                match self.sums(table, &range).await {
-                    Ok(sums) if !is_rejected(&sums, &buf) => {}
-                    _ => continue,
-                }
-            }
-            let mut fan_out = self.fan_out(layout, tracker, OperationKind::Write, regions.clone());
-            let change = Change::Data(buf.freeze());
-            let (having, lacking) = (Plexes::only(index), Plexes::only(bad));
-            fan_out.valid = having | lacking;
-            if push_copies(&mut fan_out, layout, having, lacking, &range, &change).is_ok() {
-                let written = fan_out.for_client().await;
-                tracing::warn!(
-                    volume = %self.uuid, copy = %plex, detail, offset_bytes = range.start,
-                    length_bytes = range.end - range.start, repaired = written.is_ok(),
-                    "a read failed and was served from another copy"
-                );
-            }
-            return;
-        }
     }
 
     /// Waits for an operation on the plex at `position` of the map. After [`HANG_LIMIT`] it abandons the operation and returns
@@ -415,8 +394,8 @@ impl<D: BlockDevice> Mirror<D> {
 pub(super) struct Served {
     /// Each run with the plex that it was read from, as its position in [`Layout::plexes`]. The last attempt counts.
     sources: SmallVec<[(Range<u64>, usize); 1]>,
-    /// What could not be read: the plex, the range, and why.
-    failed: SmallVec<[(Uuid, Range<u64>, String); 1]>,
+    /// The ranges that a plex could not read, and that are to be rewritten.
+    pub(super) failed: SmallVec<[(Uuid, Range<u64>); 1]>,
 }
 
 impl Served {

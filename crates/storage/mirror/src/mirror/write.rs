@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 use super::checksums::Table;
 use super::checksums::probes::{Rule, keeps};
 use super::io::{whole_blocks, zero_range};
-use super::plex_fan_out::{HANG_LIMIT, OperationKind, PlexFanOut};
+use super::plex_fan_out::{OperationKind, PlexFanOut};
 use super::regions::{RegionTracker, Writing};
-use super::reports::{Report, Trouble};
+use super::reports::Report;
 use super::write_table::Use;
 use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::layer::{Admission, bounds};
@@ -460,19 +460,6 @@ impl<D: BlockDevice> Mirror<D> {
 
     pub(super) fn report(&self, report: Report) {
         self.reports.push(report);
-    }
-
-    /// Reports that a plex has not answered a read in time.
-    pub(super) fn report_hang(&self, plex: uuid::Uuid) {
-        self.report(Report {
-            volume: self.uuid,
-            plex,
-            device: None,
-            regions: 0..0,
-            what: Trouble::Hung {
-                seconds: HANG_LIMIT.as_secs(),
-            },
-        });
     }
 
     pub(super) fn no_copy(&self) -> VolumeError {

@@ -577,6 +577,29 @@ fn a_disk_that_fails_all_reads_refuses_the_write_and_costs_no_snapshot() {
 }
 
 #[test]
+fn a_write_over_an_unreadable_sector_costs_only_the_snapshot_that_needs_it_a_block() {
+    both(&[48], 1, &["d0"], async |case| {
+        case.take("has-it").await;
+        overwrite(&case.v, 2).await;
+        case.take("needs-it").await;
+        let at = case.v.record().plexes[0].columns[0].extents[0].offset_bytes;
+        case.world.inject(
+            0,
+            Fault::new(Effect::Error)
+                .on(Operations::READS)
+                .range(at..at + BLOCK),
+        );
+        overwrite(&case.v, 3).await;
+        assert_eq!(case.states(), [SnapshotState::Good; 2]);
+        case.assert_holds("has-it", 1).await;
+        let uuid = case.v.record().snapshots[1].uuid;
+        let found = case.v.salvage_snapshot(uuid, 0..MIB).await.unwrap();
+        assert_eq!(found.damaged, Vec::from_iter(Some(0..4096)));
+        assert!(numbers(&found.data[4096..]).iter().all(|it| *it == 2));
+    });
+}
+
+#[test]
 fn damage_in_the_store_is_never_read_as_data() {
     // A sector of the table, one that a device has lost, a slot of an early batch, and one of the last.
     for (offset_bytes, number, needs_a_read) in [

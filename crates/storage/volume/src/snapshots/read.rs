@@ -58,6 +58,15 @@ pub enum SnapshotReadError {
         /// A detached copy may have the blocks intact.
         may_return: bool,
     },
+    /// A damaged block cannot be copied to a volume without checksums, where it would become good data.
+    #[error(
+        "the snapshot has a damaged block, which only a volume with checksums can take; run '{}'",
+        advice::command!("volume set {} --checksums on", .volume)
+    )]
+    NeedsChecksums {
+        /// That volume.
+        volume: String,
+    },
     /// A device has failed, or the range is outside the snapshot.
     #[error(transparent)]
     Volume(#[from] VolumeError),

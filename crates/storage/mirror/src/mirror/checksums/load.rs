@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use block::BlockDevice;
 use block::join::{boxed, join_all};
-use block::{BlockDevice, aligned_buffer};
 use bytes::BytesMut;
 use futures_lite::future::or;
 use pool_device::error::VolumeError;
@@ -18,7 +18,7 @@ use super::format::{
 };
 use super::table::{Leaf, Table};
 use super::{FindingKind, Sums};
-use crate::mirror::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
+use crate::mirror::{Layout, LayoutGuard, Mirror};
 use crate::translate::Area;
 
 /// How long a read waits for a plex to be detached. The only plex with some data never is.
@@ -166,15 +166,17 @@ impl<D: BlockDevice> Mirror<D> {
                 .start
         });
         let valid = region.map_or(layout.all(), |region| layout.valid(region));
+        let late = self.late_plexes(layout);
         order.sort_by_key(|index| {
             (
                 !valid.has(*index),
+                late.has(*index),
                 layout.remote.has(*index),
                 (leaf + *index as u64) % 2,
             )
         });
         let (mut page, mut lost) = (Page::filled(Sum::MISSING.0), Vec::from_iter(0..SECTORS));
-        // Like a read of data, it waits without a limit for the last plex that is valid.
+        // Like a read of data, it waits for the last plex that is valid.
         let last_valid = order.iter().copied().rfind(|index| valid.has(*index));
         let (mut unreachable, mut is_current) = (order.is_empty().then(|| self.no_copy()), true);
         for index in order {
@@ -292,33 +294,19 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Reads pages of one plex. A read that is not `patient` is abandoned when the plex hangs.
+    /// Reads pages of one plex. Only the last plex is awaited when it is late.
     pub(super) async fn read_pages(
         &self,
         layout: &Layout<D>,
         index: usize,
         offset_bytes: u64,
         pages: usize,
-        is_patient: bool,
+        is_last: bool,
     ) -> Result<BytesMut, VolumeError> {
-        let plex = &layout.plexes[index];
-        let area = Area::Checksums {
-            plex: plex.position,
-        };
-        let read = layout.read(area, offset_bytes, aligned_buffer(pages * PAGE_BYTES));
-        let answer = match is_patient {
-            true => Some(read.await),
-            false => self.ask_plex(layout, plex.position, read).await,
-        };
-        let Some((result, stored)) = answer else {
-            self.report_hang(plex.uuid);
-            return Err(VolumeError::hang(
-                format!("of volume {}", self.record().name),
-                "read",
-                HANG_LIMIT,
-            ));
-        };
-        result.map(|()| stored)
+        let plex = layout.plexes[index].position;
+        let range = offset_bytes..offset_bytes + (pages * PAGE_BYTES) as u64;
+        self.read_area(layout, (index, Area::Checksums { plex }), range, is_last)
+            .await
     }
 
     /// Reports the lost sectors of the page that begins at the byte `start`. Each of its entries covers `entry_bytes`.

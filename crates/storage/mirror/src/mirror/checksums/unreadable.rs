@@ -1,4 +1,4 @@
-//! Lets a resync end without the blocks that no plex can read.
+//! Lets a resync or a move end without the blocks that no plex can read.
 //!
 //! Such a block is not written, so the filled plex keeps its old bytes, which the operator can accept. Nothing else may ever
 //! serve them. So the first attempt only lists the block as damaged. The next one goes on, once the record has
@@ -12,30 +12,20 @@ use super::format::{BLOCK_BYTES, Sum, leaves_in};
 use super::table::Table;
 use crate::chunks::push_range;
 use crate::damage::LISTED_BY_RESYNC_BYTES;
+use crate::mirror::Mirror;
 use crate::mirror::examine::offsets;
 use crate::mirror::regions::copy::SyncError;
 use crate::mirror::regions::found::Found;
-use crate::mirror::{Layout, Mirror, Plexes};
 
 impl<D: BlockDevice> Mirror<D> {
     /// Gives up the unreadable blocks of a locked chunk, if that is safe. Returns those that still keep its region stale.
     pub(in crate::mirror) async fn give_up_unreadable(
         &self,
-        layout: &Layout<D>,
         table: &Table,
-        (sources, targets): (Plexes, Plexes),
         found: &Found,
     ) -> Result<Vec<Range<u64>>, SyncError> {
         let record = self.record();
-        let has_any = |plexes: Plexes, uuids: &[uuid::Uuid]| {
-            plexes.overlaps(layout.select(|it| uuids.contains(&it.uuid)))
-        };
-        // A move would erase the blocks, which their disk may read again later.
-        let is_move = record
-            .job
-            .as_ref()
-            .is_some_and(|job| has_any(sources, &job.retire) && has_any(targets, &job.fresh));
-        if is_move || found.is_unanswered || !self.do_disks_work(layout, sources).await {
+        if found.is_unanswered {
             return Ok(found.unreadable.clone());
         }
         let pinned = Ranges::from_iter(
@@ -70,21 +60,5 @@ impl<D: BlockDevice> Mirror<D> {
         } else {
             found.unreadable.clone()
         })
-    }
-
-    /// Whether the devices of some plexes can read anything at all.
-    async fn do_disks_work(&self, layout: &Layout<D>, plexes: Plexes) -> bool {
-        for position in plexes.iter().map(|it| layout.plexes[it].position) {
-            for device in layout.map.plex_devices(position) {
-                if !matches!(
-                    self.ask_plex(layout, position, layout.probe_device(*device))
-                        .await,
-                    Some(Ok(()))
-                ) {
-                    return false;
-                }
-            }
-        }
-        true
     }
 }

@@ -15,11 +15,11 @@ use super::format::{self, BLOCK_BYTES, Sum};
 use super::probes::{self, Rule, Verdict, keeps};
 use super::table::{Leaf, Table};
 use super::{FindingKind, Sums, blocks};
-use crate::chunks::push_range;
+use crate::chunks::{merged, push_range};
 use crate::damage::{absent_copies, damage_error};
 use crate::mirror::examine::offsets;
 use crate::mirror::io::whole_blocks;
-use crate::mirror::judge::{self, Standing, Version};
+use crate::mirror::judge::{self, Standing, Unread, Version};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::read::Served;
 use crate::mirror::regions::RegionTracker;
@@ -32,7 +32,7 @@ use crate::translate::Area;
 /// The damage that was found in some blocks.
 #[derive(Default)]
 pub(in crate::mirror) struct Damage {
-    /// The plexes that returned damaged blocks.
+    /// The plexes that returned damaged blocks, or have bad sectors.
     bad: Vec<Bad>,
     /// The blocks that no copy has intact.
     damaged: Vec<Range<u64>>,
@@ -42,10 +42,12 @@ impl Damage {
     /// Adds the verdict about some blocks of one chunk. They follow those that were added before.
     pub(in crate::mirror) fn add(&mut self, range: Range<u64>, verdict: judge::Verdict) {
         let good = verdict.winner.map(|(plex, _)| plex);
-        for plex in verdict.at_fault.iter() {
+        for plex in (verdict.at_fault | verdict.unreadable).iter() {
+            let is_unreadable = verdict.unreadable.has(plex);
             match self.bad.iter_mut().rfind(|it| it.plex == plex) {
                 Some(last)
                     if (last.range.end, last.good) == (range.start, good)
+                        && last.is_unreadable == is_unreadable
                         && !range.start.is_multiple_of(CHUNK_BYTES) =>
                 {
                     last.range.end = range.end
@@ -54,6 +56,7 @@ impl Damage {
                     plex,
                     range: range.clone(),
                     good,
+                    is_unreadable,
                 }),
             }
         }
@@ -69,6 +72,8 @@ struct Bad {
     range: Range<u64>,
     /// The plex that has the blocks intact. It is the same one if only its first read was damaged.
     good: Option<usize>,
+    /// Its device has counted a read error, and gets no checksum error.
+    is_unreadable: bool,
 }
 
 /// Whether some block of `data` fails its checksum.
@@ -118,24 +123,30 @@ impl<D: BlockDevice> Mirror<D> {
         }
         let mut sums = Sums::from_elem(Sum::MISSING, buf.len() / BLOCK_BYTES as usize);
         let reading = self.read_runs(layout, tracker, range, buf);
-        let ((result, mut buf, served), sums) = match table.sums_now(range.start, &mut sums) {
+        let ((result, mut buf, mut served), sums) = match table.sums_now(range.start, &mut sums) {
             true => (reading.await, Ok(sums)),
             false => zip(reading, boxed(self.sums(table, range))).await,
         };
-        let result = match result.and(sums) {
+        let is_unread = result.as_ref().is_err_and(VolumeError::is_bad_sector);
+        let result = match if is_unread { sums } else { result.and(sums) } {
             Ok(sums)
-                if tracker.in_doubt.any(tracker.regions_of(range)) || is_rejected(&sums, &buf) =>
+                if is_unread
+                    || tracker.in_doubt.any(tracker.regions_of(range))
+                    || is_rejected(&sums, &buf) =>
             {
-                boxed(self.correct_read(
-                    layout,
-                    tracker,
-                    table,
-                    range.start,
-                    &sums,
-                    &mut buf,
-                    &served,
-                ))
-                .await
+                let found = Found {
+                    range: range.clone(),
+                    data: Bytes::copy_from_slice(&buf),
+                    source: None,
+                    unreadable: Vec::from_iter(is_unread.then(|| range.clone())),
+                    is_unanswered: false,
+                };
+                if is_unread {
+                    // The correction repairs exactly the bad blocks.
+                    served.failed.clear();
+                }
+                boxed(self.correct_read(layout, tracker, table, found, &sums, &mut buf, &served))
+                    .await
             }
             result => result.map(drop),
         };
@@ -148,18 +159,12 @@ impl<D: BlockDevice> Mirror<D> {
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
         table: &Table,
-        start: u64,
+        mut found: Found,
         sums: &[Sum],
         buf: &mut [u8],
         served: &Served,
     ) -> Result<(), VolumeError> {
-        let mut found = Found {
-            range: start..start + buf.len() as u64,
-            data: Bytes::copy_from_slice(buf),
-            source: None,
-            unreadable: Vec::new(),
-            is_unanswered: false,
-        };
+        let start = found.range.start;
         let damage = self
             .correct(layout, tracker, table, sums, &mut found, &|at| {
                 served.source_at(at)
@@ -168,7 +173,12 @@ impl<D: BlockDevice> Mirror<D> {
         buf.copy_from_slice(&found.data);
         self.repair_damage(layout, tracker, table, &damage, &found)
             .await;
-        match damage.damaged.first() {
+        if !found.unreadable.is_empty() && (found.is_unanswered || !table.is_active()) {
+            return Err(self.unanswered());
+        }
+        // The judge calls no unused block damaged, but its reader cannot get it.
+        let failing = merged([damage.damaged, found.unreadable].concat());
+        match failing.first() {
             None => Ok(()),
             Some(range) => {
                 // The reader gets the blocks before it.
@@ -247,8 +257,11 @@ impl<D: BlockDevice> Mirror<D> {
                         standing: Standing::Valid,
                         data,
                     };
-                    let first = judge::judge(&[version], evidence, None);
-                    verdict.is_damaged |= verdict.winner.is_none() && first.is_damaged;
+                    let first = judge::judge(&[version], Unread::default(), evidence, None);
+                    if verdict.winner.is_none() {
+                        verdict.is_damaged =
+                            first.is_damaged || verdict.is_damaged && !verdict.differ.is_empty();
+                    }
                     verdict.at_fault = first.at_fault & source.into_iter().collect();
                     if let Some((plex, _)) = &mut verdict.winner {
                         *plex = (verdict.at_fault & verdict.agree).first().unwrap_or(*plex);
@@ -336,16 +349,18 @@ impl<D: BlockDevice> Mirror<D> {
                 let parts = news
                     .iter()
                     .map(|new| new.start.max(bad.range.start)..new.end.min(bad.range.end));
-                for part in parts.filter(|part| !part.is_empty()) {
+                for part in parts.filter(|part| !part.is_empty() && !bad.is_unreadable) {
                     self.count_checksum_errors(layout, bad.plex, &part, &mut counted);
                 }
                 continue;
             };
             table.lock().forget_damage(&bad.range);
             let plex = layout.plexes[bad.plex].uuid;
-            let Some(device) =
-                self.count_checksum_errors(layout, bad.plex, &bad.range, &mut counted)
-            else {
+            let device = match bad.is_unreadable {
+                true => layout.device_at(bad.plex, bad.range.start),
+                false => self.count_checksum_errors(layout, bad.plex, &bad.range, &mut counted),
+            };
+            let Some(device) = device else {
                 continue;
             };
             let kind = match is_repaired(number) && self.takes_part(plex) {

@@ -2,7 +2,7 @@
 //!
 //! | column | content |
 //! | --- | --- |
-//! | copies | One word for each plex. A letter is a content, and `M` is the mark of a lost block. `?` is unreadable. `(a)` is stale, `=a` shares its place with an earlier plex, and `a!` is believed by the operator |
+//! | copies | One word for each plex. A letter is a content, and `M` is the mark of a lost block. `?` has a bad sector, and `~` has not answered. `(a)` is stale, `=a` shares its place with an earlier plex, and `a!` is believed by the operator |
 //! | stored | The content whose checksum is in the table. `-` is none, and `M` is the entry of a marked block |
 //! | binding | `all` if the stored checksum is certain. Otherwise what this server remembers, such as `0:b` for content `b` on plex 0 |
 //! | result | The content that wins, and the rule |
@@ -19,7 +19,15 @@ const CASES: &str = "
     a checksum beats the operator                 | x! a    | a      | all     | a Checksum         | 0
     a stale copy has the only intact block        | x (a)   | a      | all     | a Checksum         | 0
     a stale copy replaces an unreadable one       | ? (a)   | a      | all     | a Checksum         |
-    a stale copy has missed the write             | ? (a)   | b      | all     | unreadable         |
+    a stale copy has missed the write             | ? (a)   | b      | all     | damaged            |
+    one copy has a bad sector                     | ? a     | a      | all     | a Checksum         |
+    every copy has a bad sector                   | ? ?     | a      | all     | damaged            |
+    a bad sector, and rot                         | ? x     | a      | all     | damaged            | 1
+    a bad sector, and a copy does not answer      | ? ~     | a      | all     | unreadable         |
+    no copy answers                               | ~ ~     | a      | all     | unreadable         |
+    no checksum, and one copy has a bad sector    | ? a     | -      | all     | a Majority         |
+    no checksum, and only a stale copy is read    | ? (a)   | -      | all     | damaged            |
+    a crash, and every copy has a bad sector      | ? ?     | a      |         | damaged            |
     every copy has rotted                         | x y     | a      | all     | damaged            | 0 1
     the copies agree on damage                    | x x     | a      | all     | damaged            | 0 1
     the operator accepts damage                   | x y!    | a      | all     | y Operator damaged | 0 1
@@ -96,8 +104,14 @@ fn each_case_has_the_verdict_of_the_table() {
             stored: sum(stored),
             binding: binding.collect(),
         };
+        let with = |word| (0..words.len()).filter(|it| words[*it] == word).collect();
+        let unread = Unread {
+            bad_sector: with("?"),
+            unanswered: with("~"),
+        };
         let verdict = judge(
             &versions,
+            unread,
             &evidence,
             words.iter().position(|it| it.ends_with('!')),
         );

@@ -3,7 +3,7 @@
 use block::{BlockDevice, aligned_buffer};
 use page_store::READ_PATIENCE;
 use pool_config::{Plex, VolumeRecord};
-use pool_device::device::{Device, Metadata};
+use pool_device::device::{Device, LONGEST_READ, Metadata};
 use pool_device::error::VolumeError;
 
 use super::copy::SyncError;
@@ -29,9 +29,14 @@ pub(super) async fn read_log<D: BlockDevice>(
     record: &VolumeRecord,
     plex: &Plex,
 ) -> Result<LogPages, VolumeError> {
+    // The last plex is awaited, because its disk may report a bad sector late.
+    let patience = match record.plexes.iter().filter(|it| it.is_attached()).count() {
+        1 => LONGEST_READ,
+        _ => READ_PATIENCE,
+    };
     let read = async |at: u64, length: usize| {
         let reading = device.read_medium(offset_bytes + at, length);
-        device.in_time(READ_PATIENCE, "read", reading).await?
+        device.in_time(patience, "read", reading).await?
     };
     let mut bad_blocks = Vec::new();
     let bytes = match read(LOG_OFFSET, ALL_BYTES).await {

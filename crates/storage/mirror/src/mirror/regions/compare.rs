@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -18,13 +19,15 @@ use block::BlockDevice;
 
 /// How many chunks of a region are compared at a time, if the pace allows it.
 const CHUNKS_IN_FLIGHT: usize = 8;
+/// How often a comparison checks whether a late read has ended.
+const LATE_CHECK: Duration = Duration::from_secs(1);
 
 /// What is done where plexes differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repair {
     /// Nothing.
     No,
-    /// Rewrite them only from a plex that passes the checksum.
+    /// Rewrite them only from a plex that passes the checksum. Without one, rewrite only the bad sectors.
     ByChecksum,
     /// Rewrite them from a plex that passes the stored checksum, or else from a majority of the readable plexes. Without
     /// either, nothing is written.
@@ -58,7 +61,7 @@ pub struct Compared {
     pub mismatches: Vec<Mismatch>,
     /// The ranges that a plex could not read, and whether each was rewritten from another plex.
     pub unreadable: Vec<(Uuid, Range<u64>, bool)>,
-    /// The ranges that fail their checksums in every copy. They are left alone.
+    /// The ranges that are unreadable or fail their checksums in every copy. They are left alone.
     pub corrupt: Vec<Range<u64>>,
     /// The comparison was stopped before the end of the region.
     pub stopped: bool,
@@ -189,21 +192,32 @@ impl<D: BlockDevice> Mirror<D> {
                 stopped: true,
                 ..Compared::default()
             };
-            let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
-                return Ok(stopped);
-            };
-            let tracked = self.tracked()?;
-            let (layout, tracker) = (tracked.layout(), tracked.tracker());
-            let _locked = self.table.take(chunk.clone(), Use::Write).await;
-            if tracker.is_retired()
-                || table.is_some_and(|table| !table.is_active())
-                || tracker.bytes_of(region, layout.map.size_bytes()) != *bytes
-            {
-                return Ok(stopped);
+            loop {
+                let Some(permit) = pace.permit(CHUNK_BYTES).await else {
+                    return Ok(stopped);
+                };
+                // The chunk is not locked during this wait, so guests go on with the other plexes.
+                if self.awaits_late_read() {
+                    drop(permit);
+                    self.clock.sleep(LATE_CHECK).await;
+                    continue;
+                }
+                let tracked = self.tracked()?;
+                let (layout, tracker) = (tracked.layout(), tracked.tracker());
+                let _locked = self.table.take(chunk.clone(), Use::Write).await;
+                if tracker.is_retired()
+                    || table.is_some_and(|table| !table.is_active())
+                    || tracker.bytes_of(region, layout.map.size_bytes()) != *bytes
+                {
+                    return Ok(stopped);
+                }
+                let sum = sum.filter(|_| !tracker.is_dirty(region..region + 1));
+                let comparing =
+                    self.compare_chunk(layout, tracker, table, &chunk, (repair, within), sum);
+                if let Some(compared) = comparing.await? {
+                    return Ok(compared);
+                }
             }
-            let sum = sum.filter(|_| !tracker.is_dirty(region..region + 1));
-            self.compare_chunk(layout, tracker, table, &chunk, (repair, within), sum)
-                .await
         };
         let starts = bytes.clone().step_by(CHUNK_BYTES as usize).enumerate();
         let starts =

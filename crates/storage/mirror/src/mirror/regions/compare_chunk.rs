@@ -2,14 +2,14 @@
 
 use std::ops::Range;
 
-use block::BlockDevice;
 use block::join::boxed;
+use block::{BlockDevice, aligned_buffer};
 
 use super::RegionTracker;
 use super::compare::{Compared, Mismatch, Repair};
 use super::copy::{BLOCK_BYTES, SyncError};
 use crate::chunks::push_range;
-use crate::damage::is_mark;
+use crate::damage::{fill_with_marks, is_mark};
 use crate::mirror::checksums::{Sum, Sums, Table};
 use crate::mirror::examine::offsets;
 use crate::mirror::judge::{Evidence, Proof, Verdict};
@@ -22,14 +22,16 @@ fn source(verdict: Verdict, repair: Repair) -> Option<usize> {
     let (plex, proof) = verdict.winner?;
     let is_enough = match repair {
         Repair::No => false,
-        Repair::ByChecksum => proof == Proof::Checksum,
+        // Where only bad sectors are rewritten, no version is lost.
+        Repair::ByChecksum => proof == Proof::Checksum || verdict.differ.is_empty(),
         Repair::ByMajority | Repair::Believing(_) => proof != Proof::First,
     };
     is_enough.then_some(plex)
 }
 
 impl<D: BlockDevice> Mirror<D> {
-    /// `stored` is the chunk's checksum at rest. A copy is believed only in `within`.
+    /// `stored` is the chunk's checksum at rest. A copy is believed only in `within`. It returns `None`, and changes nothing, if
+    /// a plex is late.
     pub(super) async fn compare_chunk(
         &self,
         layout: &Layout<D>,
@@ -38,7 +40,7 @@ impl<D: BlockDevice> Mirror<D> {
         chunk: &Range<u64>,
         (repair, within): (Repair, &Range<u64>),
         stored: Option<u32>,
-    ) -> Result<Compared, SyncError> {
+    ) -> Result<Option<Compared>, SyncError> {
         let region = tracker.regions_of(chunk).start;
         let readable = layout.readable(region);
         let mut examined = self.read_each(layout, readable, chunk).await;
@@ -82,7 +84,10 @@ impl<D: BlockDevice> Mirror<D> {
         if table.is_some_and(|table| !table.is_active()) {
             // The checksums were turned off, so the data may be newer than they are.
             compared.stopped = true;
-            return Ok(compared);
+            return Ok(Some(compared));
+        }
+        if examined.is_unanswered() && self.awaits_late_read() {
+            return Ok(None);
         }
         if table.is_some()
             && (examined.lacks_answer() || examined.is_unanswered() && sums.contains(&Sum::MISSING))
@@ -100,16 +105,35 @@ impl<D: BlockDevice> Mirror<D> {
                 offsets(chunk).try_fold(0, |sum, at| Some(crc32c::crc32c_append(sum, right(at)?)));
             if sum != stored && is_all_read && !matches!(repair, Repair::Believing(_)) {
                 compared.corrupt.push(chunk.clone());
-                return Ok(compared);
+                return Ok(Some(compared));
             }
         }
 
+        let names = |plexes: Plexes| plexes.iter().map(|index| layout.plexes[index].uuid);
         let (mut has_written, mut counted) = (false, Vec::new());
         let (mut for_stale_plexes, mut without_winner) = (Vec::new(), Vec::new());
         for (range, verdict) in examined.runs().filter(|(_, it)| it.agree != readable) {
             let wrong = readable - verdict.agree;
             let by_checksum = matches!(verdict.winner, Some((_, Proof::Checksum)));
             let source = source(verdict, repair).and_then(|plex| examined.of(plex));
+            let is_believed = offsets(&range).all(|at| believed(at).is_some());
+            if is_believed && table.is_some() && verdict.is_damaged && verdict.differ.is_empty() {
+                // No plex has anything that the operator could accept, so the blocks get the text of a lost block.
+                let mut marks = aligned_buffer((range.end - range.start) as usize);
+                fill_with_marks(&mut marks);
+                let change = Change::Data(marks.freeze());
+                boxed(self.write_locked(layout, tracker, range.clone(), change)).await?;
+                has_written = true;
+                compared.mismatches.push(Mismatch {
+                    range,
+                    plexes: names(readable).collect(),
+                    is_decided: true,
+                    by_checksum: false,
+                    was_marked: true,
+                    repaired: true,
+                });
+                continue;
+            }
             if verdict.winner.is_none() {
                 without_winner.push(range.clone());
             }
@@ -135,8 +159,10 @@ impl<D: BlockDevice> Mirror<D> {
                 }
                 has_written = true;
             }
-            let names = |plexes: Plexes| plexes.iter().map(|index| layout.plexes[index].uuid);
-            let is_left_damaged = verdict.is_damaged && source.is_none();
+            // Without checksums, nothing lists a block that no plex can read.
+            let is_left_damaged = verdict.is_damaged
+                && source.is_none()
+                && (table.is_some() || !verdict.differ.is_empty());
             let news = match table {
                 Some(table) if is_left_damaged => {
                     self.note_damaged(table, std::slice::from_ref(&range))
@@ -149,7 +175,7 @@ impl<D: BlockDevice> Mirror<D> {
             {
                 self.count_checksum_errors(layout, index, new, &mut counted);
             }
-            for plex in names(wrong - verdict.differ) {
+            for plex in names(wrong - verdict.differ).filter(|_| !is_left_damaged) {
                 compared
                     .unreadable
                     .push((plex, range.clone(), source.is_some()));
@@ -196,6 +222,6 @@ impl<D: BlockDevice> Mirror<D> {
             self.fill_missing(table, chunk.start, &sums, new);
             table.keep_damage(chunk, &without_winner);
         }
-        Ok(compared)
+        Ok(Some(compared))
     }
 }

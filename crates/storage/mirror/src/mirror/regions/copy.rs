@@ -328,10 +328,7 @@ impl<D: BlockDevice> Mirror<D> {
             let unreadable = match table
                 .filter(|_| !found.unreadable.is_empty() && !tracker.is_settling_in(chunk))
             {
-                Some(table) => {
-                    boxed(self.give_up_unreadable(layout, table, (sources, targets), &found))
-                        .await?
-                }
+                Some(table) => boxed(self.give_up_unreadable(table, &found)).await?,
                 None => found.unreadable.clone(),
             };
             filling.synced.borrow_mut().unreadable.extend(unreadable);

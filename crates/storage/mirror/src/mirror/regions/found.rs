@@ -4,9 +4,11 @@ use std::ops::Range;
 
 use block::{BlockDevice, Ranges, aligned_buffer};
 use bytes::{Bytes, BytesMut};
+use pool_device::error::VolumeError;
 
 use super::copy::BLOCK_BYTES;
 use crate::chunks::push_range;
+use crate::mirror::examine::offsets;
 use crate::mirror::write::Change;
 use crate::mirror::{Layout, Mirror, Plexes};
 use crate::translate::Area;
@@ -22,7 +24,7 @@ pub(crate) struct Found {
     pub(crate) source: Option<usize>,
     /// The ranges that no plex could read.
     pub(crate) unreadable: Vec<Range<u64>>,
-    /// A plex was away or hung, so it may have data that was not read.
+    /// A plex was away or late, or its whole disk has failed reads. So it may have data that was not read.
     pub(in crate::mirror) is_unanswered: bool,
 }
 
@@ -101,21 +103,17 @@ impl Found {
     }
 }
 
-enum Read {
-    Done(BytesMut),
-    Failed { is_outage: bool },
-    Hung,
-}
-
 impl<D: BlockDevice> Mirror<D> {
-    /// Reads a range from the first of `plexes`. If that fails, it reads block by block and tries each plex.
+    /// Reads a range from the first of `plexes`. If that fails, it reads block by block and tries each plex. It waits for a late
+    /// error only from the last valid plex.
     pub(crate) async fn read_any(
         &self,
         layout: &Layout<D>,
         plexes: Plexes,
         range: &Range<u64>,
     ) -> Found {
-        let mut order = Vec::from_iter(plexes.iter());
+        let late = self.late_plexes(layout);
+        let mut order = Vec::from_iter((plexes - late).iter().chain((plexes & late).iter()));
         let mut found = Found {
             range: range.clone(),
             data: Bytes::new(),
@@ -123,75 +121,52 @@ impl<D: BlockDevice> Mirror<D> {
             unreadable: Vec::new(),
             is_unanswered: false,
         };
-        let Some(first) = order.first().copied() else {
-            found.unreadable.push(range.clone());
-            found.data = vec![0; (range.end - range.start) as usize].into();
-            return found;
+        let valid = layout.readable_in(range);
+        let read = async |index: usize, range: &Range<u64>| -> Result<BytesMut, VolumeError> {
+            let plex = layout.plexes[index].position;
+            let (place, is_last) = ((index, Area::Public { plex }), valid == Plexes::only(index));
+            self.read_area(layout, place, range.clone(), is_last).await
         };
-        match self.read_within(layout, first, range).await {
-            Read::Done(data) => {
-                found.data = data.freeze();
-                found.source = Some(first);
-                return found;
+        if let Some(&first) = order.first() {
+            match read(first, range).await {
+                Ok(data) => {
+                    (found.data, found.source) = (data.freeze(), Some(first));
+                    return found;
+                }
+                Err(error) if error.is_hang() => {
+                    found.is_unanswered = true;
+                    order.remove(0);
+                }
+                Err(_) => {}
             }
-            // It is reported, and the other plexes need not wait for it a second time.
-            Read::Hung if layout.plexes.len() > 1 => {
-                found.is_unanswered = true;
-                order.remove(0);
-            }
-            Read::Hung | Read::Failed { .. } => {}
         }
         let mut whole = aligned_buffer((range.end - range.start) as usize);
-        let mut at = range.start;
-        while at < range.end {
-            let block = at..(at + BLOCK_BYTES).min(range.end);
-            let mut done = false;
-            let mut hung = None;
-            for index in &order {
-                match self.read_within(layout, *index, &block).await {
-                    Read::Done(data) => {
-                        let at = (block.start - range.start) as usize;
-                        whole[at..at + data.len()].copy_from_slice(&data);
-                        done = true;
+        for (at, part) in offsets(range).zip(whole.chunks_mut(BLOCK_BYTES as usize)) {
+            let (block, mut is_read) = (at..at + part.len() as u64, false);
+            for index in order.clone() {
+                let mut result = read(index, &block).await;
+                // The second try makes up for a short burst of errors. The device does not repeat a slow error.
+                if result.as_ref().is_err_and(VolumeError::is_bad_sector) {
+                    result = read(index, &block).await;
+                }
+                match result {
+                    Ok(data) => {
+                        part.copy_from_slice(&data);
+                        is_read = true;
                         break;
                     }
-                    Read::Failed { is_outage } => {
-                        found.is_unanswered |= is_outage;
-                    }
-                    Read::Hung => {
-                        found.is_unanswered = true;
-                        hung = Some(*index);
+                    Err(error) => {
+                        found.is_unanswered |= !error.is_bad_sector();
+                        // A plex that is late is not tried again.
+                        order.retain(|it| *it != index || !error.is_hang());
                     }
                 }
             }
-            // A plex that hangs is not tried again.
-            order.retain(|index| Some(*index) != hung);
-            if !done {
-                push_range(&mut found.unreadable, block.clone());
+            if !is_read {
+                push_range(&mut found.unreadable, block);
             }
-            at = block.end;
         }
         found.data = whole.freeze();
         found
-    }
-
-    async fn read_within(&self, layout: &Layout<D>, index: usize, range: &Range<u64>) -> Read {
-        let plex = &layout.plexes[index];
-        let area = Area::Public {
-            plex: plex.position,
-        };
-        // Huge pages that are used again: a fresh buffer costs a page fault and a disk segment for each 4 KiB.
-        let buf = buffers::to_fill((range.end - range.start) as usize);
-        let read = layout.read(area, range.start, buf);
-        match self.ask_plex(layout, plex.position, read).await {
-            Some((Ok(()), buf)) => Read::Done(buf),
-            Some((Err(error), _)) => Read::Failed {
-                is_outage: error.is_outage(),
-            },
-            None => {
-                self.report_hang(plex.uuid);
-                Read::Hung
-            }
-        }
     }
 }

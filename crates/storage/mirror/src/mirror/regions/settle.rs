@@ -87,14 +87,12 @@ impl<D: BlockDevice> Mirror<D> {
                 .settle_chunk(layout, tracker, at..end, Reads::AsNeeded)
                 .await?;
             let part = at.max(range.start)..end.min(range.end);
-            if !tracker.is_retired() && !tracker.unread_in(&part).is_empty() {
+            if let Some(blocks) = tracker.unread_in(&part).pop()
+                && !tracker.is_retired()
+            {
                 return Err(match is_unanswered {
                     true => self.unanswered(),
-                    false => VolumeError::Device {
-                        device: format!("of volume {}", self.record().name),
-                        operation: "read",
-                        source: std::io::Error::other("no copy can be read there"),
-                    },
+                    false => self.unreadable_error(blocks),
                 });
             }
             at = end;

@@ -6,6 +6,7 @@ mod known_damage;
 mod maps;
 mod sources;
 mod thin_volumes;
+mod unreadable;
 
 use pool_model::{ChecksumState, DamagedRange};
 

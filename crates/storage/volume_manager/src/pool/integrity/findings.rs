@@ -194,29 +194,30 @@ pub fn note_lost<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, bytes: u64)
     known.left_bytes = 0;
 }
 
-/// Notes what a comparison has repaired by checksum.
+/// Notes the rot and the bad sectors that a comparison has repaired.
 pub fn note_compared<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>, compared: &Compared) {
-    for found in compared
-        .mismatches
-        .iter()
+    let mismatches = compared.mismatches.iter();
+    let rot = mismatches
         .filter(|it| it.by_checksum && it.repaired)
-    {
-        for plex in &found.plexes {
-            let area = Area::Public {
-                plex: position(&volume.record(), *plex),
-            };
-            if let Some(place) = volume
-                .map()
-                .translate(area, found.range.start, 1)
-                .ok()
-                .as_ref()
-                .and_then(|it| it.first())
-            {
-                note_repaired(pool, volume, place.device, found.range.clone());
-            }
+        .flat_map(|it| it.plexes.iter().map(|plex| (*plex, it.range.clone())));
+    for (plex, range) in rot.chain(rewritten_sectors(compared)) {
+        let area = Area::Public {
+            plex: position(&volume.record(), plex),
+        };
+        let places = volume.map().translate(area, range.start, 1);
+        if let Some(place) = places.iter().flatten().next() {
+            note_repaired(pool, volume, place.device, range);
         }
         volume.mark_changed();
     }
+}
+
+fn rewritten_sectors(compared: &Compared) -> impl Iterator<Item = (Uuid, Range<u64>)> {
+    let repaired = compared
+        .unreadable
+        .iter()
+        .filter(|(.., repaired)| *repaired);
+    repaired.map(|(plex, range, _)| (*plex, range.clone()))
 }
 
 /// Whether [`attend_to_findings`] has something to do.
@@ -226,7 +227,10 @@ pub fn are_findings_due<D: BlockDevice>(
     now: Duration,
 ) -> Due {
     let Some(status) = volume.mirror().checksum_status() else {
-        // Its checksums were turned off, or it is not served.
+        // It has no checksums, or it is not served. Rewritten sectors still get their event.
+        if let Some(due) = repairs_due(pool, volume) {
+            return Due::at(due, now);
+        }
         if volume.record().checksums.is_none() && !volume.mirror().stays_dirty() {
             pool.keeper.integrity.forget(volume.uuid());
         }
@@ -273,10 +277,23 @@ pub fn are_findings_due<D: BlockDevice>(
     }
 }
 
+/// When the event is due for the repairs in a volume.
+fn repairs_due<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> Option<Duration> {
+    let all = pool.keeper.integrity.volumes.lock();
+    let known = all.get(&volume.uuid())?;
+    let due = known.findings_due.max(known.unreported.quiet_until);
+    (!known.unreported.repaired.is_empty()).then_some(due)
+}
+
 /// Repairs what is due, records the events, and stores the damage. A failure is tried again later.
 pub async fn attend_to_findings<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
     let turn = super::known(pool, volume).turn.clone();
     let _turn = turn.lock_arc().await;
+    if !volume.record().has_checksum_areas() {
+        record_events(pool, volume).await;
+        super::known(pool, volume).findings_due = pool.clock.now() + REST;
+        return;
+    }
     let repaired = in_background(boxed(repair(pool, volume))).await;
     note_damage(pool, volume).await;
     record_events(pool, volume).await;
@@ -357,12 +374,11 @@ pub(super) async fn verify_chunk<D: BlockDevice>(
             volume: record.name.clone(),
         }
         .into()),
-        false => Ok(compared
-            .mismatches
-            .into_iter()
-            .filter(|it| it.repaired)
-            .map(|it| it.range)
-            .collect()),
+        false => {
+            let rot = compared.mismatches.iter().filter(|it| it.repaired);
+            let sectors = rewritten_sectors(&compared).map(|(_, range)| range);
+            Ok(rot.map(|it| it.range.clone()).chain(sectors).collect())
+        }
     }
 }
 

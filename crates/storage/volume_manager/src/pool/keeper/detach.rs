@@ -72,14 +72,7 @@ fn note<D: BlockDevice>(pool: &Pool<D>, report: Report, now: Duration) {
 
         Reported::Hung { seconds } => (format!("no answer for {seconds} seconds"), true),
     };
-    // The report of an abandoned read names only the plex.
-    let device = report.device.or_else(|| {
-        let record = volume.filter(|_| hung)?.record();
-        let plex = record.plexes.iter().find(|plex| plex.uuid == report.plex)?;
-        let mut devices = plex.extents().map(|extent| extent.device);
-        devices.find(|it| pool.handle_of(*it).is_some_and(|it| it.abandoned() > 0))
-    });
-    if let Some(device) = device {
+    if let Some(device) = report.device {
         let cause = pool.handle_of(device).and_then(|it| it.failure_cause());
         let trouble = &mut pool.keeper.device(device).trouble;
         match hung {

@@ -300,7 +300,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
                 &range,
                 plexes,
                 true,
-                "this block of its table fails its checksum",
+                "this block of its table is unreadable or fails its checksum",
             );
         }
         self.describe(compared, &record, &complete, &used, &mut findings);
@@ -329,7 +329,7 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
             None,
         );
         format!(
-            "the data was lost before it was copied here, so guests now read the text {:?} in {}",
+            "the data is lost, so guests now read the text {:?} in {}",
             mark_text(),
             DamagedRange::list(&located)
         )
@@ -338,12 +338,12 @@ impl<'a, D: BlockDevice> Comparison<'a, D> {
     /// What is wrong with a range that no attached copy has intact, and what helps.
     fn damage_in_words(&self, record: &VolumeRecord) -> &'static str {
         if absent_copies(record).next().is_some() {
-            "every attached copy fails its checksum, and a detached one may be intact; bring it back, or remove it before you \
-             accept the damage"
+            "every attached copy is unreadable or fails its checksum, and a detached one may be intact; bring it back, or remove it \
+             before you accept the damage"
         } else if record.store_kind() == Some(StoreKind::Snapshots) {
-            "every copy fails its checksum; delete the snapshots that read it"
+            "every copy is unreadable or fails its checksum; delete the snapshots that read it"
         } else {
-            "every copy fails its checksum; restore it from a backup, or accept it as it is"
+            "every copy is unreadable or fails its checksum; restore it from a backup, or accept it as it is"
         }
     }
 

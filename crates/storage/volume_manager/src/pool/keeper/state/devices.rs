@@ -71,6 +71,13 @@ impl DeviceTrouble {
         self.hangs.len()
     }
 
+    /// Takes the present hang out of that count if `was_busy` says so. It gets the time at which the hang was noticed.
+    pub fn excuse_hang(&mut self, was_busy: impl FnOnce(Duration) -> bool) {
+        if let Some(since) = self.hung_since.filter(|since| was_busy(*since)) {
+            self.hangs.retain(|at| *at != since);
+        }
+    }
+
     /// Ends the probes of a device that is failed or missing.
     pub fn stop_probing(&mut self) {
         self.hung_since = None;

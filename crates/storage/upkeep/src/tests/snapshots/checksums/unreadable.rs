@@ -1,0 +1,326 @@
+//! Sectors that cannot be read: how long they take, how often they are read, and what they cost without checksums.
+
+use std::ops::Range;
+
+use block::simulation::Damage;
+use volume::snapshots::store::SavedDamage;
+use volume_manager::pool::snapshots;
+
+use super::*;
+
+const BAD: u64 = MIB / 2 + 5 * PAGE;
+const DELAYS: [Damage; 3] = [Damage::PROMPT, Damage::LATE, Damage::VERY_LATE];
+
+/// Runs a case for each delay, on both kinds of disks. A hard disk does nothing else while it tries to read.
+fn each_case(on: &[&str], checksums: &[bool], test: impl AsyncFn(Case, Damage)) {
+    for (kind, damage) in [Disks::Sparse, Disks::Hard]
+        .into_iter()
+        .flat_map(|kind| DELAYS.map(|damage| (kind, damage)))
+    {
+        for &checksums in checksums {
+            let is_hard = kind == Disks::Hard;
+            println!("hard disks: {is_hard}, {damage:?}, checksums: {checksums}");
+            case_on(kind, &[48; 3], 1, on, async |case| {
+                block_checksums::set(&case.pool, "v", checksums)
+                    .await
+                    .unwrap();
+                case.until_idle().await;
+                test(case, damage).await;
+            });
+        }
+    }
+}
+
+impl Case {
+    /// Returns the disk and the bytes of the sector.
+    fn break_sector(&self, plex: usize, at: u64, damage: Damage) -> (usize, Range<u64>) {
+        let (disk, at) = self.place(&self.v, Area::Public { plex }, at);
+        self.world.damage(disk, at, damage);
+        (disk, at..at + BLOCK)
+    }
+
+    async fn until_rewritten(&self, (disk, sector): &(usize, Range<u64>)) {
+        let is_rewritten = || !self.world.is_unreadable(*disk, sector);
+        until(&self.world, 300, "the sector is rewritten", is_rewritten).await;
+    }
+
+    fn assert_no_hang(&self) {
+        let is_trouble = |event: &PoolEvent| {
+            matches!(
+                event,
+                PoolEvent::DeviceHung { .. }
+                    | PoolEvent::DeviceFailed { .. }
+                    | PoolEvent::PlexDetached { .. }
+            )
+        };
+        assert_eq!(self.count(is_trouble), 0, "{:#?}", self.events.all());
+    }
+
+    /// Reads the block from both copies, because two reads at a time go to different ones.
+    async fn read_twice(&self, at: u64) {
+        let began = self.world.time();
+        let both = futures_lite::future::zip(page(&self.v, at), page(&self.v, at)).await;
+        assert_eq!(both, (Some(1), Some(1)));
+        assert!(self.world.time() - began < Duration::from_secs(6));
+    }
+}
+
+#[test]
+fn a_guest_reads_the_other_copy_and_the_sector_is_rewritten() {
+    each_case(&["d0", "d1"], &[false, true], async |case, damage| {
+        // More than the three hangs that fail a disk.
+        for number in 1..=4 {
+            let sector = case.break_sector(0, number * CHUNK, damage);
+            for _ in 0..3 {
+                case.read_twice(number * CHUNK).await;
+            }
+            case.until_rewritten(&sector).await;
+            case.pass(2).await;
+            assert_eq!(case.world.failed_sector_reads(0), number);
+        }
+        case.assert_no_hang();
+        event(
+            &case.world,
+            &case.events,
+            "repair",
+            |event| matches!(event, PoolEvent::BlocksRepaired { device, .. } if device == "d0"),
+        )
+        .await;
+        assert_eq!(case.checksum_errors(), 0);
+    });
+}
+
+#[test]
+fn a_disk_that_holds_up_writes_while_it_tries_a_sector_is_not_failed() {
+    case_on(Disks::Hard, &[48; 3], 1, &["d0", "d1"], async |case| {
+        for number in 1..=4 {
+            let sector = case.break_sector(0, number * CHUNK, Damage::VERY_LATE);
+            case.read_twice(number * CHUNK).await;
+            case.v.write(0, numbered(1, PAGE)).await.unwrap();
+            assert!(!case.v.record().plexes[0].is_attached());
+            case.until_rewritten(&sector).await;
+            case.until_idle().await;
+            case.pass(2).await;
+        }
+        assert!(
+            !case
+                .events
+                .any(|it| matches!(it, PoolEvent::DeviceFailed { .. }))
+        );
+    });
+}
+
+#[test]
+fn a_read_that_ends_late_without_an_error_is_a_hang() {
+    case(&[48; 3], 1, &["d0", "d1"], async |case| {
+        let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(7))));
+        let (_, at) = case.place(&case.v, Area::Public { plex: 0 }, BAD);
+        case.world.inject(0, slow.range(at..at + 1).once());
+        case.read_twice(BAD).await;
+        event(
+            &case.world,
+            &case.events,
+            "hang",
+            |event| matches!(event, PoolEvent::DeviceHung { device, .. } if device == "d0"),
+        )
+        .await;
+    });
+}
+
+#[test]
+fn two_copies_with_different_bad_sectors_heal_each_other() {
+    each_case(&["d0", "d1"], &[false, true], async |case, damage| {
+        let sectors = [0, 1].map(|plex| case.break_sector(plex, BAD + plex as u64 * PAGE, damage));
+        // A guest repeats a read that gets NOT READY.
+        for _ in 0..30 {
+            match live(&case.v).await {
+                Ok(numbers) => assert!(numbers.iter().all(|it| *it == 1)),
+                Err(error) => assert!(error.is_outage(), "{error}"),
+            }
+            case.pass(5).await;
+        }
+        assert_eq!(others(&case.v, 1).await, []);
+        let left = sectors
+            .iter()
+            .filter(|(disk, it)| case.world.is_unreadable(*disk, it));
+        // Reads may stay on the copy that was healed first.
+        assert!(left.count() <= 1);
+    });
+}
+
+#[test]
+fn a_verification_repairs_exactly_the_bad_block_and_holds_no_guest_for_long() {
+    each_case(&["d0", "d1"], &[false, true], async |case, damage| {
+        let (disk, sector) = case.break_sector(0, BAD, damage);
+        let guest = async {
+            loop {
+                let began = case.world.time();
+                assert_eq!(page(&case.v, 0).await, Some(1));
+                assert!(case.world.time() - began < Duration::from_secs(12));
+                case.pass(1).await;
+            }
+        };
+        let found = or(case.verify("v"), guest).await;
+        assert_eq!((found.mismatched_bytes, found.repaired_bytes), (PAGE, PAGE));
+        assert!(!case.world.is_unreadable(disk, &sector));
+        assert!(case.world.failed_sector_reads(disk) <= 3);
+        case.assert_no_hang();
+    });
+}
+
+#[test]
+fn overwriting_a_bad_sector_costs_the_snapshots_that_block() {
+    each_case(&["d0"], &[false, true], async |case, damage| {
+        case.reserve("s").await.unwrap();
+        case.take("t").await;
+        case.until_idle().await;
+        case.break_sector(0, BAD, damage);
+        assert_eq!(others(&case.v, 1).await, [(BAD, None)]);
+        case.v.write(BAD, numbered(2, PAGE)).await.unwrap();
+        let check = async |case: &Case| {
+            assert_eq!(others(&case.v, 1).await, [(BAD, Some(2))]);
+            assert_eq!(case.states(), [SnapshotState::Good; 2]);
+            for name in ["s", "t"] {
+                assert_eq!(damaged_in(&case.v, name).await, [BAD]);
+            }
+        };
+        check(&case).await;
+        case.after_restart(async |case| check(&case).await).await;
+    });
+}
+
+#[test]
+fn a_bad_sector_in_the_store_costs_the_snapshot_that_block() {
+    each_case(&["d0"], &[false, true], async |case, damage| {
+        case.take("s").await;
+        case.v.write(BAD, numbered(2, PAGE)).await.unwrap();
+        case.until_idle().await;
+        let store = case.v.loaded_store().await.unwrap();
+        let is_bad = |it: &SavedDamage| matches!(it, SavedDamage::Data(_, at) if at.start == BAD);
+        for at in (0..store.volume.size_bytes()).step_by(PAGE as usize) {
+            let block = at..at + PAGE;
+            if store
+                .locate(std::slice::from_ref(&block))
+                .await
+                .iter()
+                .any(is_bad)
+            {
+                let (disk, at) = case.place(&store.volume, Area::Public { plex: 0 }, at);
+                case.world.damage(disk, at, damage);
+            }
+        }
+        case.after_restart(async |case| {
+            case.pass(130).await;
+            assert_eq!(damaged_in(&case.v, "s").await, [BAD]);
+            assert_eq!(case.states(), [SnapshotState::Good]);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_stale_copy_supplies_a_block_that_passes_its_checksum() {
+    each_case(&["d0", "d1"], &[true], async |case, damage| {
+        case.reserve("s").await.unwrap();
+        case.until_idle().await;
+        devices::fail(&case.pool, "d1").await.unwrap();
+        case.v.write(0, numbered(1, PAGE)).await.unwrap();
+        let sector = case.break_sector(0, BAD, damage);
+        case.pool.engine().set_closed(true);
+        devices::online(&case.pool, "d1", source(&case.world, 1))
+            .await
+            .unwrap();
+        let is_back = || case.v.record().plexes[1].is_attached();
+        until(&case.world, 30, "the copy is attached", is_back).await;
+        assert!(case.v.mirror().stale_count(case.v.record().plexes[1].uuid) > 0);
+        case.v.write(BAD + PAGE, numbered(2, PAGE)).await.unwrap();
+        case.until_rewritten(&sector).await;
+        assert_eq!(page(&case.v, BAD).await, Some(1));
+        case.assert_holds("s", 1).await;
+    });
+}
+
+#[test]
+fn a_replacement_and_a_move_end_without_the_block_and_do_not_read_it_again() {
+    for on in [&["d0", "d1"][..], &["d0"]] {
+        each_case(on, &[true], async |case, damage| {
+            case.break_sector(0, BAD, damage);
+            if on.len() == 2 {
+                case.lose_second_copy().await;
+            }
+            jobs::replace(&case.pool, on[on.len() - 1], "d2", None)
+                .await
+                .unwrap();
+            case.until_idle().await;
+            assert_eq!(case.v.record().plexes.len(), on.len());
+            assert_eq!(case.state("v").damaged, [page_of("v", None, BAD)]);
+            for _ in 0..3 {
+                assert_eq!(others(&case.v, 1).await, [(BAD, None)]);
+                case.verify("v").await;
+            }
+            assert!(damage == Damage::PROMPT || case.world.failed_sector_reads(0) == 2);
+            assert!(
+                !case
+                    .events
+                    .any(|it| matches!(it, PoolEvent::DeviceHung { .. }))
+            );
+        });
+    }
+}
+
+#[test]
+fn an_operator_accepts_an_unreadable_block_as_lost() {
+    each_case(&["d0"], &[true], async |case, damage| {
+        case.break_sector(0, BAD, damage);
+        assert_eq!(case.verify("v").await.damaged, [page_of("v", None, BAD)]);
+        let found = volume_repair_believing(&case.pool, "v", "d0").await;
+        assert_eq!(found.unwrap().damaged, []);
+        let (read, data) = case.v.read(BAD, aligned_buffer(PAGE as usize)).await;
+        read.unwrap();
+        assert!(data.starts_with(b"ringfence: this block was lost."));
+    });
+}
+
+#[test]
+fn a_disk_that_fails_all_reads_for_a_moment_costs_no_block() {
+    for checksums in [false, true] {
+        case(&[48; 3], 1, &["d0"], async |case| {
+            block_checksums::set(&case.pool, "v", checksums)
+                .await
+                .unwrap();
+            case.take("s").await;
+            case.until_idle().await;
+            case.world.fail(0, true, false, false);
+            let recovery = async {
+                case.pass(1).await;
+                case.world.fail(0, false, false, false);
+            };
+            let writing = case.v.write(BAD, numbered(2, PAGE));
+            futures_lite::future::zip(writing, recovery)
+                .await
+                .0
+                .unwrap();
+            case.assert_holds("s", 1).await;
+        });
+    }
+}
+
+#[test]
+fn a_rollback_without_checksums_says_how_it_can_end() {
+    case(&[48; 3], 1, &["d0"], async |case| {
+        case.take("s").await;
+        case.break_sector(0, BAD, Damage::PROMPT);
+        case.v.write(BAD, numbered(2, PAGE)).await.unwrap();
+        snapshots::roll_back(&case.pool, &names(&["v"]), "s", Some(&new("undo")))
+            .await
+            .unwrap();
+        let advice = "volume set v --checksums on";
+        event(&case.world, &case.events, "advice", |it| {
+            it.to_string().contains(advice)
+        })
+        .await;
+        block_checksums::set(&case.pool, "v", true).await.unwrap();
+        case.until_idle().await;
+        assert_eq!(others(&case.v, 1).await, [(BAD, None)]);
+    });
+}
