@@ -121,7 +121,7 @@ pub struct NewVolumeArgs {
     #[arg(long, value_name = "WHEN", default_value = "durable")]
     pub writes: Writes,
     /// Verify every read against checksums, and repair a damaged copy from another one [default: as 'pool set --checksums' says,
-    /// or as the source of a clone]
+    /// or on if a clone's source has them]
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on", hide_possible_values = true, value_parser = BoolishValueParser::new())]
     pub checksums: Option<bool>,
     /// The same as --checksums=off

@@ -58,8 +58,8 @@ commands! { $
         /// Its grants to prefixes, each written as `PREFIX*`.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         prefix_grants: BTreeMap<String, AccessRight>,
-        /// Whether every read is verified against checksums. By default the pool's setting decides, and a clone is like its
-        /// source.
+        /// Whether every read is verified against checksums. By default the pool's setting decides. A clone also gets them
+        /// if its source has them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         checksums: Option<bool>,
         /// How often its copies are compared and repaired, like `30d`, or `never`. By default the pool's schedule applies.

@@ -117,7 +117,7 @@ pub(super) fn are_default<D: BlockDevice>(pool: &Pool<D>, config: &Config, copie
     config.pool.checksums.default.applies_to(copies) && pool.may_write(Feature::BlockChecksums)
 }
 
-/// Whether a new volume or store gets checksums.
+/// Whether a new volume or store gets checksums. A clone gets them if its source has them, or if the pool's setting says so.
 pub(super) fn of_new<D: BlockDevice>(
     pool: &Pool<D>,
     inner: &Inner<D>,
@@ -141,10 +141,10 @@ pub(super) fn of_new<D: BlockDevice>(
             .require(Feature::BlockChecksums, "checksums")
             .map(|()| true),
         (Some(false), _) => Ok(false),
-        (None, Some(source)) => Ok(source.checksums.is_some()),
+        (None, Some(source)) if source.checksums.is_some() => Ok(true),
         // A fence must not wait for checksums, and a restore has planned no room for them.
         (None, None) if request.is_mailbox || inner.held.has_volume(&request.name) => Ok(false),
-        (None, None) => {
+        (None, _) => {
             let are_default = are_default(pool, config, request.mirrors);
             if !are_default && config.pool.checksums.default.applies_to(request.mirrors) {
                 tracing::warn!(

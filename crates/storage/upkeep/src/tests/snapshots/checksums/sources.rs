@@ -186,6 +186,44 @@ fn a_clone_takes_the_good_blocks_and_marks_the_lost_one() {
 }
 
 #[test]
+fn a_clone_gets_checksums_from_its_source_or_from_the_setting_of_the_pool() {
+    use pool_config::ChecksumsDefault::{Mirrored, Off, On};
+    // The pool's setting, whether the source has checksums, the clone's copies, its own wish, and the result.
+    let rows = [
+        (Mirrored, false, 2, None, true),
+        (Mirrored, false, 1, None, false),
+        (Mirrored, false, 2, Some(false), false),
+        (On, false, 1, None, true),
+        (Off, false, 2, None, false),
+        (Off, true, 1, None, true),
+    ];
+    for (default, has_source_any, copies, checksums, expected) in rows {
+        super::absent_copies::thick_and_thin(&["d0"], async |case| {
+            let pool = &case.pool;
+            block_checksums::set(pool, "v", has_source_any)
+                .await
+                .unwrap();
+            block_checksums::configure(pool, |it| it.default = default)
+                .await
+                .unwrap();
+            case.take("s").await;
+            let request = CreateVolume {
+                checksums,
+                thin: case.v.record().thin.is_some(),
+                ..request("c", 0, copies, &["d0", "d1"][..copies])
+            };
+            let clone = case.clone_of_s(request).await;
+            let has_any = clone.record().checksums.is_some();
+            assert_eq!(has_any, expected, "{default:?} {copies} {checksums:?}");
+            if expected {
+                case.until_idle().await;
+                assert_eq!(case.state("c").unprotected_bytes, 0);
+            }
+        });
+    }
+}
+
+#[test]
 fn a_clone_without_checksums_stalls_at_a_lost_block_until_it_gets_them() {
     summed(1, 1, &["d0"], async |case| {
         case.take("s").await;
