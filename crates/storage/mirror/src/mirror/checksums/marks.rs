@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use block::join::boxed;
 use block::{BlockDevice, aligned_buffer};
 use pool_device::error::VolumeError;
 use uuid::Uuid;
@@ -11,13 +12,14 @@ use super::FindingKind;
 use super::format::{BLOCK_BYTES, Sum, leaves_in};
 use super::table::{Store, Table};
 use crate::chunks::push_range;
-use crate::damage::{MarksDamage, damage_error, fill_with_marks};
+use crate::damage::{MarksDamage, damage_error, fill_with_marks, is_mark};
 use crate::layer::{Layer, Writer};
-use crate::mirror::Mirror;
 use crate::mirror::examine::offsets;
-use crate::mirror::regions::copy::SyncError;
+use crate::mirror::regions::RegionTracker;
+use crate::mirror::regions::copy::{CHUNK_BYTES, SyncError};
 use crate::mirror::write::Change;
 use crate::mirror::write_table::Use;
+use crate::mirror::{Layout, Mirror};
 use crate::translate::Area;
 
 /// How long marks wait for the keeper to detach a failed copy. It refuses if no other copy has all the data.
@@ -49,6 +51,116 @@ impl<D: BlockDevice> Mirror<D> {
             }
         }
         Ok(marks)
+    }
+
+    /// The parts of some damaged ranges that read as the text of a mark after [`Mirror::mark_lost`].
+    ///
+    /// # Errors
+    /// [`VolumeError`], if the checksums or a copy cannot be asked now.
+    pub async fn lost_in(&self, ranges: &[Range<u64>]) -> Result<Vec<Range<u64>>, VolumeError> {
+        self.visit_lost(ranges, Use::Read).await
+    }
+
+    /// Writes the text of a mark over the lost blocks in some damaged ranges, durably. Without checksums, nothing else keeps a
+    /// guest from reading the older version that a resync has left in one copy.
+    ///
+    /// # Errors
+    /// [`VolumeError`].
+    pub async fn mark_lost(&self, ranges: &[Range<u64>]) -> Result<(), VolumeError> {
+        match self.visit_lost(ranges, Use::Write).await?.is_empty() {
+            true => Ok(()),
+            false => Layer::flush(self).await,
+        }
+    }
+
+    /// Lists the lost blocks in some ranges. With [`Use::Write`], it marks them under the same lock, so it undoes no write.
+    async fn visit_lost(
+        &self,
+        ranges: &[Range<u64>],
+        usage: Use,
+    ) -> Result<Vec<Range<u64>>, VolumeError> {
+        let mut lost = Vec::new();
+        for range in ranges {
+            let mut at = range.start;
+            while at < range.end.min(self.size_bytes()) {
+                let end = (at / CHUNK_BYTES + 1) * CHUNK_BYTES;
+                let part = at..end.min(range.end).min(self.size_bytes());
+                let layout = self.layout()?.counted();
+                let _locked = self.table.take(part.clone(), usage).await;
+                let Some((tracker, table)) = layout.tracker.as_ref().zip(layout.active_checksums())
+                else {
+                    return Ok(lost);
+                };
+                if tracker.is_retired() {
+                    // The volume has changed its size meanwhile, and has a new layout.
+                    continue;
+                }
+                for bytes in boxed(self.lost_blocks(&layout, tracker, table, &part)).await? {
+                    if usage == Use::Write {
+                        drop(self.writable()?);
+                        boxed(self.write_marks(&layout, tracker, table, &bytes)).await?;
+                    }
+                    push_range(&mut lost, bytes);
+                }
+                at = part.end;
+            }
+        }
+        Ok(lost)
+    }
+
+    /// The damaged blocks in a locked part of a chunk that are marks, or whose copies have no common data. The others keep their
+    /// data, which may be almost or entirely right.
+    async fn lost_blocks(
+        &self,
+        layout: &Layout<D>,
+        tracker: &RegionTracker<D>,
+        table: &Table,
+        part: &Range<u64>,
+    ) -> Result<Vec<Range<u64>>, VolumeError> {
+        let sums = self.sums(table, part).await?;
+        let evidence = layout.evidence(tracker, Some(table), part.start, &sums);
+        let plexes = layout.readable(tracker.regions_of(part).start);
+        let examined = self.examine(layout, plexes, part, &evidence).await;
+        if examined.is_unanswered() {
+            return Err(self.unanswered());
+        }
+        let mut lost = Vec::new();
+        for (at, evidence) in offsets(part).zip(&evidence) {
+            let versions = Vec::from_iter(plexes.iter().map(|it| examined.of(it)?.block(at)));
+            let (is_damaged, is_unreadable) =
+                (examined.verdict(at).is_damaged, versions.contains(&None));
+            let is_lost = match evidence.known() == Some(Sum::DAMAGED) {
+                true => {
+                    is_unreadable
+                        || versions.iter().any(|it| *it != versions[0])
+                        || versions.iter().flatten().all(|it| is_mark(it))
+                }
+                false => is_damaged && is_unreadable && versions.iter().any(Option::is_some),
+            };
+            if is_lost {
+                push_range(&mut lost, at..at + BLOCK_BYTES);
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Overwrites locked blocks with marks.
+    async fn write_marks(
+        &self,
+        layout: &Layout<D>,
+        tracker: &RegionTracker<D>,
+        table: &Table,
+        bytes: &Range<u64>,
+    ) -> Result<(), VolumeError> {
+        // After a crash, this content tells the block from one that a guest has overwritten since.
+        let mut marks = aligned_buffer((bytes.end - bytes.start) as usize);
+        fill_with_marks(&mut marks);
+        let change = Change::Data(marks.freeze());
+        self.write_blocks(layout, tracker, Some(table), bytes.clone(), change)
+            .await?;
+        table.fill(bytes, Sum::DAMAGED, Store::Soon);
+        self.note_damaged(table, std::slice::from_ref(bytes));
+        Ok(())
     }
 
     /// The known damaged blocks in a range that should have the checksum `sum`. It locks nothing, so a write may change that.
@@ -198,19 +310,7 @@ impl<D: BlockDevice> MarksDamage for Mirror<D> {
             let Some((tracker, table)) = tracker.zip(table) else {
                 return Err(damage_error(self.record().name.clone(), bytes, false));
             };
-            // After a crash, this content tells the block from one that a guest has overwritten since.
-            let mut marks = aligned_buffer(length_bytes as usize);
-            fill_with_marks(&mut marks);
-            self.write_blocks(
-                &layout,
-                tracker,
-                Some(&*table),
-                bytes.clone(),
-                Change::Data(marks.freeze()),
-            )
-            .await?;
-            table.fill(&bytes, Sum::DAMAGED, Store::Soon);
-            self.note_damaged(&table, std::slice::from_ref(&bytes));
+            self.write_marks(&layout, tracker, &table, &bytes).await?;
             break table;
         };
         Layer::flush(self).await?;

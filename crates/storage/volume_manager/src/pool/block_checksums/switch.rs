@@ -104,11 +104,18 @@ async fn turn_on<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) -> Res
     }
 }
 
+/// Lost blocks first get the text that says so.
+///
 /// The commit frees the areas when no request uses them any more. The keeper then drops the region log of a single plex.
 async fn turn_off<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &Arc<Volume<D>>,
 ) -> Result<(), PoolError> {
+    let damaged = integrity::damaged_in(pool, volume);
+    if let Err(error) = boxed(volume.mirror().mark_lost(&damaged)).await {
+        // Checksums that cannot be read or stored are a reason to turn them off, so this goes on.
+        tracing::warn!(volume = volume.record().name, %error, "its lost blocks could not be marked, so guests may read older data there");
+    }
     let plexes = pool.change_plexes(volume).await;
     let turn_off = |record: &mut VolumeRecord| {
         if let (Some(_), Some(verify)) = (record.checksums.take(), &mut record.verify) {

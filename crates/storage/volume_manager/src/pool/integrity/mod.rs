@@ -229,7 +229,7 @@ pub fn damage_of<D: BlockDevice>(pool: &Pool<D>, volume: &Volume<D>) -> Vec<Dama
     locate::tidy(found)
 }
 
-/// The known blocks of a volume and its snapshots that hold the mark of a lost block in place of data.
+/// The known blocks of a volume and its snapshots that read as the text of a lost block once its checksums are off.
 ///
 /// # Errors
 /// [`PoolError`], if the checksums cannot be read now.
@@ -239,7 +239,7 @@ pub async fn marks_of<D: BlockDevice>(
 ) -> Result<Vec<DamagedRange>, PoolError> {
     let (record, parts, mut found) = (volume.record(), parts_of(pool, volume), Vec::new());
     for part in parts.iter().map(|part| &**part).chain([volume]) {
-        let marks = part.mirror().marks_in(&damaged_in(pool, part)).await?;
+        let marks = part.mirror().lost_in(&damaged_in(pool, part)).await?;
         found.extend(locate::readers_of(pool, part, &marks, Some(&record)).await);
     }
     Ok(locate::tidy(found))

@@ -255,6 +255,57 @@ fn damage_outlasts_a_recovery_until_it_is_overwritten() {
 }
 
 #[test]
+fn a_block_that_a_resync_has_skipped_reads_as_the_text_once_checksums_are_off() {
+    use block::simulation::Damage;
+    use volume_manager::pool::devices;
+    thick_and_thin(&["d0", "d1"], async |case| {
+        case.until_idle().await;
+        let (part, at) = case.home_of_page();
+        let places = [0, 1].map(|plex| case.place(&part, Area::Public { plex }, at));
+        let (disk, on_disk) = places.into_iter().find(|(disk, _)| *disk == 0).unwrap();
+        devices::fail(&case.pool, "d1").await.unwrap();
+        case.v.write(LOST, numbered(2, PAGE)).await.unwrap();
+        case.v.flush().await.unwrap();
+        case.world.damage(disk, on_disk, Damage::PROMPT);
+        devices::online(&case.pool, "d1", source(&case.world, 1))
+            .await
+            .unwrap();
+        case.until_idle().await;
+        let marks = integrity::marks_of(&case.pool, &case.v).await.unwrap();
+        block_checksums::set(&case.pool, "v", false).await.unwrap();
+        until(&case.world, 30, "the checksums are off", || {
+            part.record().checksums.is_none()
+        })
+        .await;
+        let text = b"ringfence: this block was lost.\n".repeat(128);
+        for (disk, at) in places {
+            let mut found = [0; PAGE as usize];
+            case.world.peek(disk, at, &mut found);
+            assert!(found[..] == text, "disk {disk}");
+        }
+        assert_eq!(marks, [page_of("v", None, LOST)]);
+        assert_eq!(page(&case.v, LOST + PAGE).await, Some(1));
+    });
+}
+
+#[test]
+fn damage_from_before_a_recovery_keeps_its_data_when_checksums_are_turned_off() {
+    summed(2, 1, &["d0"], async |case| {
+        case.record_damage().await;
+        // The same bit flips again, so the data is good.
+        case.damage_all(&case.v, LOST);
+        case.after_recovery(async |case| {
+            case.pass(20).await;
+            assert_eq!(page(&case.v, LOST).await, None);
+            assert_eq!(integrity::marks_of(&case.pool, &case.v).await.unwrap(), []);
+            block_checksums::set(&case.pool, "v", false).await.unwrap();
+            assert_eq!(page(&case.v, LOST).await, Some(1));
+        })
+        .await;
+    });
+}
+
+#[test]
 fn an_operator_accepts_the_data_of_a_block_that_was_damaged_before_a_recovery() {
     summed(2, 1, &["d0"], async |case| {
         case.record_damage().await;
