@@ -281,6 +281,50 @@ fn a_damaged_snapshot_is_sent_and_rolled_back_only_on_request() {
 }
 
 #[test]
+fn a_rollback_without_undo_finds_unknown_damage_before_it_changes_anything() {
+    for (checksums, words) in [("off", "checksum"), ("on", "--accept-damage")] {
+        let daemon = Daemon::start();
+        daemon.add_device("d1", "256M");
+        run(&daemon, &format!("pool set --checksums {checksums}"));
+        run(&daemon, "volume create db --size 1M");
+        fill_db(&daemon, 0x5a);
+        run(&daemon, "snapshot create db@s");
+        fill_db(&daemon, 2);
+        rot_first_block_of(&daemon, 0x5a);
+        let output = daemon.run(&["snapshot", "rollback", "db@s", "--no-undo", "--yes"]);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && said.contains(words),
+            "{output:?}"
+        );
+        run(&daemon, "snapshot create db@now");
+        let image = daemon.path("now.raw");
+        let send = [
+            "snapshot",
+            "send",
+            "db@now",
+            text(&image),
+            "--format",
+            "raw",
+        ];
+        assert!(daemon.run(&send).status.success());
+        assert!(std::fs::read(image).unwrap() == vec![2; MIB]);
+    }
+}
+
+/// Damages the first block of the device `d1` that is full of this byte.
+fn rot_first_block_of(daemon: &Daemon, byte: u8) {
+    let device = run(daemon, "device show d1");
+    let path = device["path"].as_str().unwrap();
+    let block = std::fs::read(path)
+        .unwrap()
+        .chunks(4096)
+        .position(|it| it == [byte; 4096]);
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, &[0], block.unwrap() as u64 * 4096).unwrap();
+}
+
+#[test]
 fn turning_checksums_off_says_that_a_shared_slab_keeps_them() {
     let daemon = Daemon::start();
     daemon.add_device("d1", "64M");
@@ -291,14 +335,7 @@ fn turning_checksums_off_says_that_a_shared_slab_keeps_them() {
         );
     }
     fill_db(&daemon, 0x5a);
-    let device = run(&daemon, "device show d1");
-    let path = device["path"].as_str().unwrap();
-    let block = std::fs::read(path)
-        .unwrap()
-        .chunks(4096)
-        .position(|it| it == [0x5a; 4096]);
-    let file = std::fs::File::options().write(true).open(path).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, &[0], block.unwrap() as u64 * 4096).unwrap();
+    rot_first_block_of(&daemon, 0x5a);
     let is_clean = |name| daemon.run(&["volume", "verify", name]).status.success();
     assert!(is_clean("other") && !is_clean("db"));
     let warnings = run(&daemon, "volume set db --checksums off")["warnings"].to_string();

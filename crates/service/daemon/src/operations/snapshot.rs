@@ -70,9 +70,9 @@ api::handles! { Operations (self, operator, sink):
         for volume in &volumes {
             lookup::check_unprotected(&*lookup::volume(&self.pool, volume)?)?;
         }
-        if no_undo && !accept_damage {
+        if no_undo {
             for volume in &volumes {
-                super::volume::damage::check_rollback(&integrity::damage_of(&self.pool, &*lookup::volume(&self.pool, volume)?), volume, &name)?;
+                self.snapshots.check_damage(volume, &name, accept_damage)?;
             }
         }
         match dry_run {
@@ -320,6 +320,23 @@ impl SnapshotOps {
         volumes.iter().try_for_each(|volume| {
             self.check_nobody_logged_in(&*lookup::volume(&self.pool, volume)?, "be rolled back")
         })
+    }
+
+    /// Refuses a rollback without undo that would stop at damaged data, or bring back damage that the operator has not accepted.
+    fn check_damage(&self, volume: &str, name: &str, is_accepted: bool) -> Result<(), Failure> {
+        let found = lookup::volume(&self.pool, volume)?;
+        let (read, snapshot) = (Arc::clone(&found), name.to_owned());
+        let saved = self
+            .threads
+            .run(move || async move { snapshots::check_saved_data(&read, &snapshot).await })?
+            .map_err(|error| explain(&error))?;
+        if is_accepted {
+            return Ok(());
+        }
+        let mut damage = integrity::damage_of(&self.pool, &found);
+        let unlisted = Vec::from_iter(saved.into_iter().filter(|it| !damage.contains(it)));
+        damage.extend(unlisted);
+        super::volume::damage::check_rollback(&damage, volume, name)
     }
 
     fn snapshot_rollback(

@@ -36,7 +36,7 @@ pub(super) use create::{create_with, hold_writes, prepare, take_snapshots};
 pub use error::SnapshotError;
 pub use incoming::{IncomingChunk, admit_incoming};
 pub use keep::{KeepSnapshot, check_deletion, keep};
-pub use rollback::{check_rollback, end_rollback, roll_back, rollback_job};
+pub use rollback::{check_rollback, check_saved_data, end_rollback, roll_back, rollback_job};
 pub use room::allocate_store;
 #[cfg(feature = "simulation")]
 pub use store::StoreSizes;

@@ -1,14 +1,16 @@
 //! Beginning a rollback. One commit marks the volumes, and usually takes a snapshot that undoes the rollback. The keeper writes
 //! the old data of thick volumes back. Thin volumes are [complete](super::branches) with that commit.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use block::BlockDevice;
 use futures_lite::future::yield_now;
-use job_engine::{Job, Outcome};
+use job_engine::{Job, Outcome, in_background};
 use pool_config::{SnapshotRecord, StoreKind, VolumeRecord};
-use pool_model::JobName;
+use pool_model::{DamagedRange, JobName};
 use uuid::Uuid;
+use volume::chunks::push_range;
 use volume::damage::absent_copies;
 use volume::snapshots::store::Store;
 use volume::{SnapshotReadError, Volume};
@@ -27,6 +29,8 @@ use crate::pool::{Pool, PoolError, integrity};
 const RANGES: usize = 4096;
 /// How many chunks are counted before other tasks get the processor.
 const CHUNKS_PER_STEP: u32 = 4096;
+/// How much saved data is checked at a time.
+const READ_BYTES: u64 = 1 << 20;
 
 /// Begins to roll each volume back to its snapshot `name`, after taking the snapshot `undo` if there is one. Thin volumes
 /// are done when this returns. The data of thick ones is not served until their rollback has ended, also after a crash. Keys,
@@ -95,6 +99,67 @@ pub async fn check_rollback<D: BlockDevice>(
     Box::pin(check_no_copy_awaited(pool, &change, name, with_undo)).await?;
     let holes = Holes::Count(room::check_room(pool, &needs).await?);
     holes::room_for_old_data(pool, &change, name, holes).await
+}
+
+/// Reads all data that a rollback to the snapshot `name` would write back, and returns its damaged blocks. The rollback would mark
+/// those. A thin volume needs no such check, because its rollback is one commit.
+///
+/// # Errors
+/// [`PoolError`], if the rollback would stop halfway. Without an undo, the volume would then have neither state.
+pub async fn check_saved_data<D: BlockDevice>(
+    volume: &Volume<D>,
+    name: &str,
+) -> Result<Vec<DamagedRange>, PoolError> {
+    let record = volume.record();
+    let source = named(&record, name)?;
+    if record.thin.is_some() {
+        return Ok(Vec::new());
+    }
+    let damaged = in_background(Box::pin(read_changes(volume, source))).await;
+    let damaged = damaged.map_err(|source| SnapshotError::Unreadable {
+        volume: record.name.clone(),
+        source,
+    })?;
+    Ok(Vec::from_iter(damaged.into_iter().map(|range| {
+        DamagedRange {
+            volume: record.name.clone(),
+            snapshot: Some(name.to_owned()),
+            offset_bytes: range.start,
+            length_bytes: range.end - range.start,
+        }
+    })))
+}
+
+/// Reads a snapshot where the volume has changed since, as the rollback does. Returns the damaged ranges.
+async fn read_changes<D: BlockDevice>(
+    volume: &Volume<D>,
+    source: &SnapshotRecord,
+) -> Result<Vec<Range<u64>>, SnapshotReadError> {
+    let (name, mut damaged, mut at) = (volume.record().name.clone(), Vec::new(), 0);
+    while let ranges @ [.., last] = &volume
+        .snapshot_changes(source.uuid, None, at, RANGES)
+        .await?[..]
+    {
+        for range in ranges {
+            let end = range.end.min(source.size_bytes);
+            for start in (range.start..end).step_by(READ_BYTES as usize) {
+                let piece = start..end.min(start + READ_BYTES);
+                let old = volume.salvage_snapshot(source.uuid, piece).await?;
+                for part in old.for_copy(&name, start)?.damaged {
+                    push_range(&mut damaged, start + part.start..start + part.end);
+                }
+                yield_now().await;
+            }
+        }
+        at = last.end;
+    }
+    match damaged.first() {
+        // Only checksums can mark a block as damaged.
+        Some(first) if !volume.mirror().has_active_checksums() => {
+            Err(SnapshotReadError::of_damage(name, first.clone(), false))
+        }
+        _ => Ok(damaged),
+    }
 }
 
 /// Refuses a rollback that is known to stall, because it has to copy a damaged block that an absent copy may have. A thick
