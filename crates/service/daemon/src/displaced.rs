@@ -1,4 +1,4 @@
-//! Saves a block in the state directory before a resync replaces it with the version of a returning copy.
+//! Saves a block in the state directory before it is replaced with the version of another copy that passes the old checksum.
 
 use std::fs::{DirBuilder, File};
 use std::io;

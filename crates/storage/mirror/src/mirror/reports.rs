@@ -103,7 +103,7 @@ pub struct Unverified {
     pub differing_bytes: u64,
     /// The first ranges of both.
     pub ranges: Ranges,
-    /// The files that have the blocks which a returned plex has replaced.
+    /// The files that have the blocks which a version with the old checksum has replaced.
     pub saved: Vec<String>,
 }
 
@@ -112,7 +112,8 @@ impl Unverified {
     const RANGES: usize = 64;
 }
 
-/// Returned plexes win in at most so many readable blocks after an opening of the pool.
+/// Returned plexes win in at most so many readable blocks after an opening of the pool. A disk that passes the old checksums
+/// in more disputed blocks may have lost writes.
 pub(crate) const FEW_BLOCKS: usize = 16;
 
 /// Stores a block outside the pool, durably. It gets the volume, the offset and the data, and returns the path of the file.
@@ -136,6 +137,8 @@ pub struct Reports {
     pushed: Event,
     /// The blocks in which returned plexes have looked better.
     better_blocks: AtomicUsize,
+    /// For each device, the blocks in which settling has found that it lacks a write.
+    lacking_writes: Mutex<BTreeMap<Uuid, usize>>,
     /// The daemon sets it before the keeper starts. A simulation has no files, and saves nothing.
     pub save_block: OnceLock<SaveBlock>,
     /// The memory for the checksums of all volumes.
@@ -208,6 +211,15 @@ impl Reports {
     /// Counts more blocks in which a returned plex looks better, and returns whether all of them together are few.
     pub(super) fn are_still_few(&self, blocks: usize) -> bool {
         self.better_blocks.fetch_add(blocks, Ordering::Relaxed) + blocks <= FEW_BLOCKS
+    }
+
+    pub(super) fn count_lacking_write(&self, device: Uuid) {
+        *self.lacking_writes.lock().entry(device).or_default() += 1;
+    }
+
+    pub(super) fn lacking_writes(&self, device: Uuid) -> usize {
+        let counts = self.lacking_writes.lock();
+        counts.get(&device).copied().unwrap_or(0)
     }
 
     pub(super) async fn save_displaced(

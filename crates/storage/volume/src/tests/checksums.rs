@@ -12,6 +12,7 @@ use crate::regions::compare::{Compared, Repair};
 use crate::translate::Area;
 
 mod changes;
+mod lost_writes;
 mod settling;
 mod table;
 

@@ -285,7 +285,20 @@ impl<D: BlockDevice> Mirror<D> {
         let pages = copies
             .iter()
             .map(|(identity, stored)| (*identity, stored.as_deref().unwrap_or_default()));
-        let merged = format::merge(&pages.collect::<Vec<_>>());
+        let pages = Vec::from_iter(pages);
+        let merged = format::merge(&pages);
+        let table = layout.checksums.as_ref();
+        if let Some(table) = table.filter(|_| !merged.is_uniform && self.is_settling()) {
+            // The directory is about to be written again, and settling must still know which plex had an older one.
+            let size_bytes = layout.map.size_bytes();
+            for (index, own) in plexes.iter().zip(pages.chunks(2)) {
+                let (plex, own) = (layout.plexes[*index].uuid, format::merge(own).page);
+                format::leaves_of(number, size_bytes)
+                    .filter(|leaf| own.link(*leaf) != merged.page.link(*leaf))
+                    .map(|leaf| format::bytes_of(leaf, size_bytes))
+                    .for_each(|bytes| table.disputes.note_outdated(plex, bytes));
+            }
+        }
         let mut errors = copies.into_iter().filter_map(|(_, stored)| stored.err());
         match errors.find(is_unreachable) {
             _ if plexes.is_empty() => Err(self.no_copy()),

@@ -17,6 +17,7 @@ mod changes;
 mod doubt;
 pub(crate) mod format;
 mod load;
+mod lost_writes;
 mod marks;
 mod memory;
 mod pinned;

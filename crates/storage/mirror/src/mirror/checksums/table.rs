@@ -17,6 +17,7 @@ use pool_device::fresh_uuid::fresh_uuid;
 use super::changes::Changes;
 use super::doubt::Doubt;
 use super::format::{self, BLOCK_BYTES, ENTRIES, Link, Page, Sum, directory_of};
+use super::lost_writes::Disputes;
 use super::memory::{ChecksumMemory, Key, Pressure};
 use super::pinned::Pins;
 use crate::damage::LISTED_RANGES;
@@ -98,6 +99,7 @@ pub(in crate::mirror) struct Table {
     state: Mutex<State>,
     pub(in crate::mirror) pins: Pins,
     pub(in crate::mirror) doubt: Doubt,
+    pub(in crate::mirror) disputes: Disputes,
     /// Held during a write-back.
     pub(super) turn: async_lock::Mutex<()>,
 }
@@ -118,6 +120,7 @@ impl Table {
             }),
             pins: Pins::default(),
             doubt: Doubt::default(),
+            disputes: Disputes::default(),
             turn: async_lock::Mutex::new(()),
         })
     }

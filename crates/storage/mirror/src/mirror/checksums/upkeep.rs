@@ -169,7 +169,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    pub(super) fn checksum_table(&self) -> Option<Arc<Table>> {
+    pub(in crate::mirror) fn checksum_table(&self) -> Option<Arc<Table>> {
         self.layout().ok()?.checksums.clone()
     }
 

@@ -6,13 +6,14 @@
 //!
 //! The [judge](crate::mirror::judge) chooses each block, and the chunk gets the checksums of what all plexes have then. Blocks
 //! that differed, or were accepted against their checksums, are reported. A single plex is not read if all its checksums are
-//! known.
+//! known. A disk that has lost many writes does not win by its old checksums: see `checksums/lost_writes.rs`.
 //!
 //! A block that no plex can read stays unsettled, unless its checksum is known. The plexes may differ there when it is readable
 //! again. Only a resync that needs the block gives it up.
 
 use std::convert::identity;
 use std::ops::Range;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use block::BlockDevice;
@@ -46,10 +47,24 @@ const READING_AT_STOP: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reads {
     AsNeeded,
+    /// As needed, but a chunk with disputed blocks is only counted, and stays unsettled.
+    UnlessDisputed,
     /// Only from a single plex, and only if some checksum of the chunk is known.
     IfRemembered,
     /// A chunk that needs a read stays unsettled.
     None,
+}
+
+impl Reads {
+    fn are_unlimited(self) -> bool {
+        matches!(self, Reads::AsNeeded | Reads::UnlessDisputed)
+    }
+}
+
+/// The first bytes of the chunks of some ranges.
+fn chunks_in(ranges: Vec<Range<u64>>) -> impl Iterator<Item = u64> {
+    let ranges = ranges.into_iter();
+    ranges.flat_map(|it| it.step_by(CHUNK_BYTES as usize))
 }
 
 impl<D: BlockDevice> Layout<D> {
@@ -108,18 +123,15 @@ impl<D: BlockDevice> Mirror<D> {
         let tracker = &self.tracked()?.tracker().clone();
         let bytes = tracker.bytes_of(region, u64::MAX);
         let settle = |start: u64| async move {
-            if !self.settle_at(start, Reads::None).await? {
-                // No layout is held during this wait, because a change of the layout may wait for its end.
-                let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
-                    return Ok::<_, SyncError>(false);
-                };
-                self.settle_at(start, Reads::AsNeeded).await?;
+            if !self.settle_at(start, Reads::None).await?
+                && !boxed(self.settle_for_job(start, pace)).await?
+            {
+                return Ok::<_, SyncError>(false);
             }
             pace.done(region, 0);
             Ok(true)
         };
-        let ranges = tracker.unsettled_in(&bytes).into_iter();
-        let starts = stream::iter(ranges.flat_map(|it| it.step_by(CHUNK_BYTES as usize)));
+        let starts = stream::iter(chunks_in(tracker.unsettled_in(&bytes)));
         let is_complete =
             run_pieces(InFlight::AnyOrder(TOGETHER), starts.map(settle), identity).await?;
         Ok(Synced {
@@ -127,6 +139,48 @@ impl<D: BlockDevice> Mirror<D> {
             unreadable: tracker.unread_in(&bytes),
             ..Synced::default()
         })
+    }
+
+    /// Settles a chunk that has to be read. If it is disputed, the disputed blocks of the whole volume are counted first.
+    /// Returns false if the job was stopped.
+    async fn settle_for_job<P: Pace>(&self, start: u64, pace: &P) -> Result<bool, SyncError> {
+        let table = self.checksum_table();
+        if let Some(table) = table.filter(|it| !it.disputes.are_counted.load(SeqCst)) {
+            let disputes = &table.disputes;
+            let count = |start: u64| async move {
+                match disputes.has_counted(start) {
+                    true => Ok(true),
+                    false => self.settle_paced(start, Reads::UnlessDisputed, pace).await,
+                }
+            };
+            if !count(start).await? {
+                return Ok(false);
+            }
+            if !disputes.has_counted(start) {
+                return Ok(true);
+            }
+            let _turn = disputes.turn.lock().await;
+            let chunks = stream::iter(chunks_in(self.ranges_in_doubt())).map(count);
+            if !run_pieces(InFlight::AnyOrder(TOGETHER), chunks, identity).await? {
+                return Ok(false);
+            }
+            disputes.are_counted.store(true, SeqCst);
+        }
+        self.settle_paced(start, Reads::AsNeeded, pace).await
+    }
+
+    /// [`Mirror::settle_at`] at the pace of a job. Returns false if the job was stopped.
+    async fn settle_paced<P: Pace>(
+        &self,
+        start: u64,
+        reads: Reads,
+        pace: &P,
+    ) -> Result<bool, SyncError> {
+        // No layout is held during this wait, because a change of the layout may wait for its end.
+        let Some(_permit) = pace.permit(CHUNK_BYTES).await else {
+            return Ok(false);
+        };
+        self.settle_at(start, reads).await.map(|_| true)
     }
 
     /// Settles the chunks of a range whose checksums are in doubt.
@@ -161,10 +215,7 @@ impl<D: BlockDevice> Mirror<D> {
             (Reads::IfRemembered, TOGETHER),
         ] {
             let until = self.clock.now() + READING_AT_STOP;
-            let starts = self
-                .ranges_in_doubt()
-                .into_iter()
-                .flat_map(|it| it.step_by(CHUNK_BYTES as usize));
+            let starts = chunks_in(self.ranges_in_doubt());
             let pieces = stream::iter(starts).map(|start| self.settle_at(start, reads));
             let goes_on = |settled: Result<bool, SyncError>| {
                 settled.map(|_| reads == Reads::None || self.clock.now() < until)
@@ -179,7 +230,7 @@ impl<D: BlockDevice> Mirror<D> {
         let tracked = self.tracked()?;
         let (layout, tracker) = (tracked.layout(), tracked.tracker());
         let chunk = start..layout.map.size_bytes().min(start + CHUNK_BYTES);
-        if !chunk.is_empty() && (reads == Reads::AsNeeded || layout.is_lent()) {
+        if !chunk.is_empty() && (reads.are_unlimited() || layout.is_lent()) {
             boxed(self.settle_chunk(layout, tracker, chunk.clone(), reads)).await?;
         }
         Ok(tracker.is_settled(&chunk))
@@ -200,7 +251,7 @@ impl<D: BlockDevice> Mirror<D> {
         let is_mirrored = plexes.len() > 1;
         if tracker.is_retired()
             || tracker.is_settled(&chunk)
-            || is_mirrored && reads != Reads::AsNeeded
+            || is_mirrored && !reads.are_unlimited()
         {
             return Ok(false);
         }
@@ -214,6 +265,7 @@ impl<D: BlockDevice> Mirror<D> {
         };
         let evidence = layout.evidence(tracker, table, chunk.start, &old);
         let known: Option<Vec<Sum>> = evidence.iter().map(Evidence::known).collect();
+        let mut saved = Vec::new();
         let (new, examined) = match known.filter(|_| !is_mirrored) {
             Some(known) => (known, None),
             None if reads == Reads::None => return Ok(false),
@@ -229,7 +281,16 @@ impl<D: BlockDevice> Mirror<D> {
                 (vec![Sum::ZEROES; old.len()], None)
             }
             None => {
-                let examined = self.examine(layout, plexes, &chunk, &evidence).await;
+                let mut examined = self.examine(layout, plexes, &chunk, &evidence).await;
+                if let Some(table) = table
+                    && self.count_disputed(layout, table, &examined, &evidence)
+                {
+                    if reads == Reads::UnlessDisputed {
+                        return Ok(false);
+                    }
+                    let deciding = self.decide_disputed(layout, table, &mut examined, &evidence);
+                    saved = boxed(deciding).await;
+                }
                 if table.is_some_and(|it| !it.is_active()) {
                     // The checksums were turned off, so the data may be newer than they are.
                     drop(locked);
@@ -290,7 +351,7 @@ impl<D: BlockDevice> Mirror<D> {
             self.report_damage(layout, table, &damage, |_| true);
         }
         self.reports
-            .add_unverified(self.uuid, &accepted, &differing, Vec::new());
+            .add_unverified(self.uuid, &accepted, &differing, saved);
         tracker.note_settled(&chunk, unread);
         Ok(examined.is_some_and(|it| it.is_unanswered()))
     }

@@ -275,6 +275,36 @@ fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_h
 }
 
 #[test]
+fn after_a_power_cut_of_both_servers_a_disk_that_has_lost_its_last_writes_overwrites_nothing() {
+    for (plex, disk) in [(0, "a1"), (1, "b1")] {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (site, head) = with_stored_block(&world).await;
+            let record = head.pool.volume("v").unwrap().record();
+            let (disk, start) = (
+                site.net.disk(disk),
+                record.plexes[plex].columns[0].extents[0].offset_bytes,
+            );
+            let losing = Fault::new(Effect::Lose).on(Operations::CHANGES);
+            world.inject(disk, losing.range(start..start + MIB));
+            for block in 0..200 {
+                write(&head, block * 4096, 2).await;
+            }
+            ['a', 'b'].into_iter().for_each(|it| site.net.power_off(it));
+            world.clear_faults(disk);
+            ['a', 'b'].into_iter().for_each(|it| site.net.power_on(it));
+            let is_settled = async |pool: &LentPool| {
+                is_protected(pool).await && !pool.volume("v").unwrap().mirror().is_settling()
+            };
+            let head = site.until("the volume is settled", is_settled).await;
+            for block in 0..200 {
+                assert_eq!(read(&head, block * 4096).await, 2, "{plex}");
+            }
+        });
+    }
+}
+
+#[test]
 fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
     let world = SimWorld::seeded(1);
     world.run(async {

@@ -36,7 +36,7 @@ async fn cost(lab: &Lab, work: impl Future) -> Cost {
     }
 }
 
-async fn settle_all(volume: &Sim) {
+pub(super) async fn settle_all(volume: &Sim) {
     for region in volume.mirror().unsettled().iter() {
         volume
             .mirror()

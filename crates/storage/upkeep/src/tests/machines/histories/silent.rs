@@ -225,7 +225,7 @@ impl History {
 #[test]
 fn no_damaged_block_is_returned_and_no_good_one_is_refused_through_takeovers() {
     let counts = Rc::default();
-    let seeds = random::seeds(Checksums::FIRST_SEED..Checksums::FIRST_SEED + 350, 7);
+    let seeds = random::seeds(Checksums::FIRST_SEED..Checksums::FIRST_SEED + 350, 8);
     seeds
         .filter(|seed| Checksums::of(*seed) != Checksums::Off)
         .for_each(|seed| run(seed, 80, &counts));

@@ -1,0 +1,182 @@
+//! Keeps a disk that has lost acknowledged writes from overwriting the copy that has them.
+//!
+//! After a crash, a block is *disputed* if its copies differ, and neither a binding checksum nor a majority decides. The
+//! [judge](crate::mirror::judge) prefers the version that passes the old checksum. That is right for rot and for a write that
+//! was in flight. But a disk that has lost writes passes the old checksums too, and it does so in many blocks.
+//!
+//! So settling counts the writes that each disk lacks. A disk that lacks more than a few, and far more than the other disk,
+//! loses all disputed blocks. While they are few, the version that the old checksum replaces is saved.
+//!
+//! The job counts the whole volume before it decides a disputed block. A guest's read cannot wait for that, and uses the counts
+//! so far.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::atomic::AtomicBool;
+
+use block::join::boxed;
+use block::{BlockDevice, Ranges};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::format::BLOCK_BYTES;
+use super::table::Table;
+use crate::mirror::examine::{Examined, offsets};
+use crate::mirror::judge::{Evidence, Proof, Verdict};
+use crate::mirror::{Layout, Mirror, Plexes};
+use crate::reports::FEW_BLOCKS;
+use crate::translate::Area;
+
+/// What settling has learned about the disputed blocks of a volume.
+#[derive(Default)]
+pub(in crate::mirror) struct Disputes {
+    /// The job has counted all chunks.
+    pub(in crate::mirror) are_counted: AtomicBool,
+    /// Held while the job counts.
+    pub(in crate::mirror) turn: async_lock::Mutex<()>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// For each plex, the bytes for which another plex had newer checksums at the opening.
+    outdated: BTreeMap<Uuid, Ranges>,
+    /// The first bytes of the disputed chunks that are counted.
+    counted: BTreeSet<u64>,
+    /// The file of each block that was saved, so that another attempt does not save it again.
+    saved: BTreeMap<u64, Option<String>>,
+}
+
+impl Disputes {
+    /// Notes that a plex lacks the newest checksums of a range.
+    pub(super) fn note_outdated(&self, plex: Uuid, bytes: Range<u64>) {
+        let mut state = self.state.lock();
+        state.outdated.entry(plex).or_default().insert(bytes);
+    }
+
+    /// Whether the chunk that begins at `start` is disputed and counted.
+    pub(in crate::mirror) fn has_counted(&self, start: u64) -> bool {
+        self.state.lock().counted.contains(&start)
+    }
+
+    /// The plexes that lack a write to a disputed block, if its checksum shows that.
+    ///
+    /// Usually the checksum is older than the write, so the plexes that pass it lack the write. But if the other plexes have not
+    /// stored this checksum, they have missed later writes than those that pass it.
+    fn lacking<D>(&self, layout: &Layout<D>, at: u64, verdict: Verdict) -> Plexes {
+        if !matches!(verdict.winner, Some((_, Proof::OldChecksum))) {
+            return Plexes::NONE;
+        }
+        let state = self.state.lock();
+        let is_outdated = |plex: usize| {
+            let outdated = state.outdated.get(&layout.plexes[plex].uuid);
+            outdated.is_some_and(|it| it.covers(&(at..at + BLOCK_BYTES)))
+        };
+        match verdict.differ.iter().all(is_outdated) {
+            true => verdict.differ,
+            false => verdict.agree,
+        }
+    }
+}
+
+/// The offsets and the verdicts of the disputed blocks.
+fn disputed(examined: &Examined, evidence: &[Evidence]) -> Vec<(u64, Verdict)> {
+    let blocks = offsets(&examined.range).zip(evidence);
+    let in_doubt = blocks.filter(|(_, evidence)| evidence.binding.is_empty());
+    let verdicts = in_doubt.map(|(at, _)| (at, examined.verdict(at)));
+    Vec::from_iter(verdicts.filter(|(_, verdict)| {
+        matches!(verdict.winner, Some((_, Proof::OldChecksum | Proof::First)))
+            && !verdict.differ.is_empty()
+            && !verdict.is_damaged
+    }))
+}
+
+/// The device on which a plex has a block.
+fn device_at<D>(layout: &Layout<D>, plex: usize, at: u64) -> Option<Uuid> {
+    let plex = layout.plexes[plex].position;
+    let places = layout.map.translate(Area::Public { plex }, at, 1).ok()?;
+    places.first().map(|place| place.device)
+}
+
+impl<D: BlockDevice> Mirror<D> {
+    /// Counts the writes that each disk lacks in a chunk, unless they are counted. Returns whether the chunk is disputed.
+    pub(in crate::mirror) fn count_disputed(
+        &self,
+        layout: &Layout<D>,
+        table: &Table,
+        examined: &Examined,
+        evidence: &[Evidence],
+    ) -> bool {
+        let (blocks, disputes) = (disputed(examined, evidence), &table.disputes);
+        if !blocks.is_empty() && disputes.state.lock().counted.insert(examined.range.start) {
+            for (at, verdict) in &blocks {
+                let plexes = disputes.lacking(layout, *at, *verdict);
+                for device in plexes.iter().filter_map(|it| device_at(layout, it, *at)) {
+                    self.reports.count_lacking_write(device);
+                }
+            }
+        }
+        !blocks.is_empty()
+    }
+
+    /// How many writes the disk lacks on which a plex has a block.
+    fn lacking_writes(&self, layout: &Layout<D>, plex: usize, at: u64) -> usize {
+        device_at(layout, plex, at).map_or(0, |device| self.reports.lacking_writes(device))
+    }
+
+    /// Decides the disputed blocks of a chunk that is counted. Returns the files with the versions that it has saved.
+    pub(in crate::mirror) async fn decide_disputed(
+        &self,
+        layout: &Layout<D>,
+        table: &Table,
+        examined: &mut Examined,
+        evidence: &[Evidence],
+    ) -> Vec<String> {
+        let overruled = disputed(examined, evidence).into_iter();
+        let overruled = BTreeMap::from_iter(overruled.filter_map(|(at, verdict)| {
+            let lacks = |plex: usize| self.lacking_writes(layout, plex, at);
+            let other = verdict.differ.iter().min_by_key(|plex| lacks(*plex))?;
+            let most = FEW_BLOCKS.max(2 * lacks(other));
+            (lacks(verdict.winner?.0) > most).then_some((at, other))
+        }));
+        if !overruled.is_empty() {
+            let believed = |at: u64| overruled.get(&at).copied();
+            boxed(self.decide(layout, examined, evidence, &believed)).await;
+        }
+        self.save_losers(layout, table, examined, evidence).await
+    }
+
+    /// Saves the versions that the old checksum replaces, while the disk that lacks their writes lacks only a few.
+    async fn save_losers(
+        &self,
+        layout: &Layout<D>,
+        table: &Table,
+        examined: &Examined,
+        evidence: &[Evidence],
+    ) -> Vec<String> {
+        let (disputes, mut files) = (&table.disputes, Vec::new());
+        for (at, verdict) in disputed(examined, evidence) {
+            let lacking = disputes.lacking(layout, at, verdict).first();
+            let are_few =
+                lacking.is_some_and(|it| self.lacking_writes(layout, it, at) <= FEW_BLOCKS);
+            let loser = verdict.differ.first().filter(|_| are_few);
+            let Some(data) = loser.and_then(|plex| examined.of(plex)?.block(at)) else {
+                continue;
+            };
+            if !disputes.state.lock().saved.contains_key(&at) {
+                let data = Bytes::copy_from_slice(data);
+                match self.reports.save_displaced(self.uuid, at, data).await {
+                    Ok(file) => _ = disputes.state.lock().saved.insert(at, file),
+                    // Guests may be waiting for this chunk, and a full state directory must not let rot win.
+                    Err(error) => {
+                        tracing::warn!(volume = self.record().name, at, %error, "blocks are replaced although they cannot be saved");
+                        break;
+                    }
+                }
+            }
+            files.extend(disputes.state.lock().saved.get(&at).cloned().flatten());
+        }
+        files
+    }
+}
