@@ -67,7 +67,8 @@ impl<D: BlockDevice> Volume<D> {
     /// # Errors
     /// [`VolumeError`].
     pub async fn finish_intents(&self) -> Result<(), VolumeError> {
-        self.mirror().finish_unerased_intents().await?;
+        let write_thin = async |at, data| self.thin().repeat_stuck(at, data).await;
+        self.mirror().finish_unerased_intents(write_thin).await?;
         self.thin().replay(&|| false).await
     }
 

@@ -545,8 +545,7 @@ fn a_key_is_reported_until_the_failed_atomic_write_of_its_owner_is_finished() {
                 .pool
                 .volume("v0")
                 .unwrap()
-                .mirror()
-                .finish_unerased_intents()
+                .finish_intents()
                 .await
                 .unwrap();
             assert_eq!(keys(&a).await.1, [KEY_A]);

@@ -54,6 +54,9 @@ impl<D: BlockDevice> Mirror<D> {
             }
         }
         .await;
+        if pending.may_be_torn(&written) {
+            return written;
+        }
         let zeroes = aligned_buffer(HEADER_BYTES).freeze();
         layout.write_durably(log, slot_offset, zeroes).await?;
         pending.done();
@@ -107,6 +110,9 @@ impl<D: BlockDevice> Mirror<D> {
                     .await
             }
             .await;
+            if pending.may_be_torn(&written) {
+                return written;
+            }
             self.put_in_slot(&layout, &tracker, slot_offset, zeroes)
                 .await?;
             pending.done();

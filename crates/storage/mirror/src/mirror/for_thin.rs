@@ -83,8 +83,8 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Runs `in_place` while the logs have a durable intent of `owner`. If the intent cannot be erased afterwards, the write is
-    /// stuck like an atomic write of the mirror itself.
+    /// Runs `in_place` while the logs have a durable intent of `owner`. If that fails, or the intent cannot be erased
+    /// afterwards, the write is stuck like an atomic write of the mirror itself.
     pub async fn with_intent(
         &self,
         layout: &Layout<D>,
@@ -100,13 +100,19 @@ impl<D: BlockDevice> Mirror<D> {
         let resized = resized.transpose()?;
         let layout = resized.as_deref().unwrap_or(layout);
         let (slot_offset, record) = (slot.offset_bytes(), intent.encode(owner));
-        // It is never marked as durable, so the keeper only erases it, and writes nothing to these copies.
-        let pending = PendingIntent::new(self, slot, intent.offset_bytes, intent.data);
+        let mut pending = PendingIntent::new(self, slot, intent.offset_bytes, intent.data);
+        pending.is_thin = true;
         let written = async {
             self.put_in_logs(layout, slot_offset, record).await?;
+            pending.durable = true;
             in_place.await
         }
         .await;
+        if pending.may_be_torn(&written) {
+            return written;
+        }
+        // Nothing is left to repeat.
+        pending.durable = false;
         self.put_in_logs(layout, slot_offset, aligned_buffer(HEADER_BYTES).freeze())
             .await?;
         pending.done();

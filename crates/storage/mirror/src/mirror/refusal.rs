@@ -1,11 +1,13 @@
 //! Why a volume refuses writes, and how stuck atomic writes are finished.
 //!
-//! An atomic write is *stuck* when its intent could not be erased. The next opening would replay it over later writes. So until
-//! it is finished, the volume takes no writes, its range is not read, and no fence is confirmed.
+//! An atomic write is *stuck* when its write in place has failed, or its intent could not be erased. The next opening would replay
+//! it over later writes. So until it is finished, the volume takes no writes, its range is not read, and no fence is confirmed.
 //!
 //! Opening the volume finishes it, and so does `Volume::finish_intents`, which the keeper calls. If the write in place
 //! may have begun, both repeat it on all plexes. They then erase the intent everywhere, and the volume takes writes again.
 //! Initiators cannot distinguish this from a write that ended before its sender got the error.
+//!
+//! A device may work, and still refuse that one range for good. The write is then given up, because it would stop the whole volume.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -21,6 +23,9 @@ use pool_device::error::VolumeError;
 
 /// Why writes are refused while an intent is left.
 const STUCK: &str = "the intent of an atomic write could not be removed yet";
+
+/// How often working devices may refuse the write in place before it is given up. The keeper tries once a second.
+const ATTEMPTS: u32 = 30;
 
 /// Why a volume refuses writes.
 #[derive(Default)]
@@ -50,6 +55,10 @@ struct Stuck {
     range: Range<u64>,
     /// `None` if its intent was not durable yet, so that nothing was written in place.
     data: Option<Bytes>,
+    /// The range is one of a thin volume, so only the thin layer can repeat the write.
+    is_thin: bool,
+    /// How often devices have refused to finish it.
+    refusals: u32,
 }
 
 /// An atomic write in progress. It becomes stuck if this is dropped before its intent is erased.
@@ -61,6 +70,8 @@ pub(super) struct PendingIntent<'a, D: BlockDevice> {
     data: Bytes,
     /// Its intent is durable.
     pub(super) durable: bool,
+    /// The offset is one of a thin volume, whose data is in slabs.
+    pub(super) is_thin: bool,
 }
 
 impl<'a, D: BlockDevice> PendingIntent<'a, D> {
@@ -77,6 +88,23 @@ impl<'a, D: BlockDevice> PendingIntent<'a, D> {
             offset_bytes,
             data,
             durable: false,
+            is_thin: false,
+        }
+    }
+
+    /// Whether a write with this result may have reached only a part of its range. Its intent must stay then.
+    ///
+    /// A write to a part of a block that is damaged or unreadable does not count. It cannot succeed until a guest overwrites that
+    /// block, so it must not stop other writes.
+    pub(super) fn may_be_torn(&self, written: &Result<(), VolumeError>) -> bool {
+        match written {
+            Ok(()) | Err(VolumeError::Damaged { .. }) => false,
+            Err(
+                error @ VolumeError::Device {
+                    operation: "read", ..
+                },
+            ) if !error.is_outage() => false,
+            Err(_) => self.durable,
         }
     }
 
@@ -99,6 +127,8 @@ impl<D: BlockDevice> Drop for PendingIntent<'_, D> {
                 slot: slot.keep(),
                 range: self.offset_bytes..end,
                 data: self.durable.then_some(data),
+                is_thin: self.is_thin,
+                refusals: 0,
             });
         });
         // Writes that wait for a slot must see the refusal.
@@ -184,19 +214,53 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     /// Finishes the stuck atomic writes: see the [module](self). Only one call may run at a time. It waits like a client's
-    /// write.
+    /// write. `write_thin` durably repeats a write of a thin volume, with its offset and its data.
     ///
     /// # Errors
     /// [`VolumeError`]. Writes stay refused while any atomic write is stuck.
-    pub async fn finish_unerased_intents(&self) -> Result<(), VolumeError> {
+    pub async fn finish_unerased_intents(
+        &self,
+        write_thin: impl AsyncFn(u64, Bytes) -> Result<(), VolumeError>,
+    ) -> Result<(), VolumeError> {
         loop {
             let Some(stuck) = self.refusals.lock().stuck.first().cloned() else {
                 return Ok(());
             };
-            self.finish_intent(&stuck).await?;
+            let only_intent = Stuck {
+                data: None,
+                ..stuck.clone()
+            };
+            let finishing = async {
+                match stuck.data.clone().filter(|_| stuck.is_thin) {
+                    Some(data) => write_thin(stuck.range.start, data).await?,
+                    None => return self.finish_intent(&stuck).await,
+                }
+                self.finish_intent(&only_intent).await
+            };
+            if let Err(error) = finishing.await {
+                if !self.is_refused_for_good(stuck.slot, &error) {
+                    return Err(error);
+                }
+                // This succeeds only if the devices take other writes.
+                self.finish_intent(&only_intent).await?;
+                tracing::error!(volume = self.record().name, range = ?stuck.range, %error, "an atomic write is given up, and may be torn");
+            }
             self.change_refusals(|refusals| refusals.stuck.retain(|one| one.slot != stuck.slot));
             self.intent_slots.release(stuck.slot);
         }
+    }
+
+    /// Counts a failed attempt to finish the write in a slot, and returns whether there were too many. An outage does not count.
+    fn is_refused_for_good(&self, slot: u64, error: &VolumeError) -> bool {
+        if !matches!(error, VolumeError::Device { .. }) || error.is_outage() {
+            return false;
+        }
+        let mut refusals = self.refusals.lock();
+        let stuck = refusals.stuck.iter_mut().find(|it| it.slot == slot);
+        stuck.is_some_and(|it| {
+            it.refusals = it.refusals.saturating_add(1);
+            it.refusals >= ATTEMPTS
+        })
     }
 
     async fn finish_intent(&self, stuck: &Stuck) -> Result<(), VolumeError> {

@@ -446,6 +446,93 @@ fn settling_after_a_failed_write_does_not_spread_a_damaged_block() {
 }
 
 #[test]
+fn an_atomic_write_that_the_disks_refuse_in_part_is_completed_later() {
+    let plain = |plexes: &[&[usize]]| Lab::new(1, &[512; 3], plexes, BYTES);
+    let cases = [false, true]
+        .map(|crashes| [plain(&[&[0]]), plain(&[&[0], &[1]]), lab_of(1)].map(|lab| (lab, crashes)));
+    // It crosses the border of two extents, so each disk gets two writes.
+    let at = MIB - BLOCK as u64;
+    for (lab, crashes) in cases.into_iter().flatten() {
+        lab.world.run(async {
+            let (devices, volume) = lab.volume(true).await;
+            drop(simulation::spawn(lab.clone().keep(volume.clone(), devices)));
+            fill(&volume, at, 2 * BLOCK, 1).await;
+            let copies = 0..volume.record().plexes.len();
+            for (disk, refused) in copies.clone().map(|plex| place(&lab, plex, MIB)) {
+                let fault = Fault::new(Effect::Error).on(Operations::CHANGES);
+                lab.world.inject(disk, fault.range(block_at(refused)));
+            }
+            let written = volume.write_atomic(at, vec![2; 2 * BLOCK].into()).await;
+            assert!(written.is_err());
+            let torn = try_read(&volume, at, 2 * BLOCK).await;
+            assert!(matches!(torn, Err(VolumeError::Undecided { .. })));
+            assert!(volume.finish_intents().await.is_err());
+            copies.for_each(|disk| lab.world.clear_faults(disk));
+            if !crashes {
+                volume.finish_intents().await.unwrap();
+                assert_eq!(volume.writes_refused(), None);
+                assert!(read(&volume, at, 2 * BLOCK).await == [2; 2 * BLOCK]);
+            }
+        });
+        let lab = lab.after(Stop::PowerCut, 2);
+        lab.world.run(async {
+            let (_devices, volume) = lab.volume(false).await;
+            assert!(read(&volume, at, 2 * BLOCK).await == [2; 2 * BLOCK]);
+        });
+    }
+}
+
+#[test]
+fn an_atomic_write_is_given_up_only_if_its_disk_takes_other_writes() {
+    for lab in [Lab::new(1, &[512], &[&[0]], BYTES), lab_of(1)] {
+        lab.world.run(async {
+            let (devices, volume) = lab.volume(true).await;
+            drop(simulation::spawn(lab.clone().keep(volume.clone(), devices)));
+            let refusal = || Fault::new(Effect::Error).on(Operations::CHANGES);
+            let (disk, at) = place(&lab, 0, AT);
+            lab.world.inject(disk, refusal().range(block_at(at)));
+            let written = volume.write_atomic(AT, vec![2; BLOCK].into()).await;
+            assert!(written.is_err());
+            for _ in 0..29 {
+                assert!(volume.finish_intents().await.is_err());
+            }
+            lab.world
+                .inject(disk, refusal().range(LOG_AT..LOG_AT + MIB));
+            assert!(volume.finish_intents().await.is_err() && volume.has_stuck_intents());
+            lab.world.clear_faults(disk);
+            lab.world.inject(disk, refusal().range(block_at(at)));
+            volume.finish_intents().await.unwrap();
+            fill(&volume, 0, BLOCK, 3).await;
+        });
+    }
+}
+
+#[test]
+fn an_atomic_write_to_a_part_of_a_damaged_block_stops_no_other_write() {
+    let lab = written(1);
+    rot(&lab, 0, AT);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(false).await;
+        let written = volume.write_atomic(AT, vec![2; SECTOR].into()).await;
+        assert!(matches!(written, Err(VolumeError::Damaged { .. })));
+        assert_eq!(volume.writes_refused(), None);
+    });
+}
+
+#[test]
+fn an_atomic_write_to_a_part_of_an_unreadable_sector_stops_no_other_write() {
+    let lab = Lab::new(1, &[4096], &[&[0]], BYTES);
+    lab.world.run(async {
+        let (_devices, volume) = lab.volume(true).await;
+        let (disk, at) = place(&lab, 0, AT);
+        lab.world.damage(disk, at, simulation::Damage::PROMPT);
+        let written = volume.write_atomic(AT, vec![2; SECTOR].into()).await;
+        assert!(written.is_err());
+        fill(&volume, AT, BLOCK, 2).await;
+    });
+}
+
+#[test]
 fn a_stuck_atomic_write_to_a_damaged_block_can_be_finished() {
     let lab = written(1);
     rot(&lab, 0, AT);
@@ -465,7 +552,7 @@ fn a_stuck_atomic_write_to_a_damaged_block_can_be_finished() {
             .await
             .unwrap_err();
         assert!(volume.writes_refused().is_some());
-        volume.mirror().finish_unerased_intents().await.unwrap();
+        volume.finish_intents().await.unwrap();
         fill(&volume, AT, BLOCK, 2).await;
     });
 }

@@ -212,6 +212,14 @@ impl<D: BlockDevice> Thin<D> {
         Ok(())
     }
 
+    /// Repeats an atomic write that is stuck. It does nothing if the volume has become thick meanwhile.
+    pub(crate) async fn repeat_stuck(&self, at: u64, data: Bytes) -> Result<(), VolumeError> {
+        match self.is_on() {
+            true => boxed(self.own_branch()?.repeat_stuck(at, data)).await,
+            false => Ok(()),
+        }
+    }
+
     pub(crate) fn has_stuck_intents(&self) -> bool {
         self.has_intents.load(SeqCst) || self.below.has_unerased_intents()
     }

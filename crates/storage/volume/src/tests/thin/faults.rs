@@ -404,3 +404,29 @@ fn an_unmap_to_the_end_spares_what_is_written_after_a_growth() {
         },
     );
 }
+
+#[test]
+fn an_atomic_write_that_a_slab_refuses_in_part_is_completed_later() {
+    with_rig(Shape::SMALL, async |rig| {
+        let lun = rig.create(None).await;
+        // The slots of the chunks 0 and 1 are apart, so the disk gets two writes.
+        for chunk in [0, 2, 1] {
+            rig.fill(lun, chunk..chunk + 1, 1).await;
+        }
+        let (volume, slots) = (rig.volume(lun), Shape::SMALL.slots_on_disk(0));
+        let refusal = Fault::new(Effect::Error).on(Operations::CHANGES);
+        rig.world.inject(0, refusal.range(slots).after(1));
+        let written = volume.write_atomic(0, vec![2; 8192].into()).await;
+        assert!(written.is_err());
+        let torn = volume.read(0, buffer(8192, 0)).await.0;
+        assert!(matches!(torn, Err(VolumeError::Undecided { .. })));
+        assert!(volume.finish_intents().await.is_err());
+        rig.world.clear_faults(0);
+        rig.after(Stop::PowerCut, async |rig| {
+            assert_eq!(rig.bytes(lun, 0..3).await, [2, 2, 1]);
+        });
+        volume.finish_intents().await.unwrap();
+        assert_eq!(volume.writes_refused(), None);
+        assert_eq!(rig.bytes(lun, 0..3).await, [2, 2, 1]);
+    });
+}

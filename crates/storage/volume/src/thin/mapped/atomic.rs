@@ -47,6 +47,34 @@ impl<D: BlockDevice> Mapped<'_, D> {
         self.flush().await
     }
 
+    /// Writes the data of an atomic write that is stuck, durably. The volume refuses all other writes meanwhile.
+    pub(in crate::thin) async fn repeat_stuck(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+    ) -> Result<(), VolumeError> {
+        let change = Change {
+            bytes: self.bounds(offset_bytes, data.len() as u64)?,
+            content: Content::Data(data),
+            wanted: Written::Durable,
+        };
+        let mut patience = Patience::default();
+        let written = loop {
+            match self.plan_write(&change.bytes, &[]) {
+                Ok(mut plan) => break self.carry_out(&change, &mut plan, Writer::Patient).await,
+                Err(obstacle) => {
+                    self.overcome(obstacle, &mut patience, Writer::Patient)
+                        .await?
+                }
+            }
+        };
+        match written {
+            // It changes a part of a damaged block, and only a write of the whole block can do that.
+            Ok(()) | Err(VolumeError::Damaged { .. }) => self.flush().await,
+            Err(error) => Err(error),
+        }
+    }
+
     pub(super) async fn change_atomically(
         &self,
         offset_bytes: u64,
