@@ -105,10 +105,23 @@ impl Status {
                 Self::ACCESS_DENIED
             }
             (_, A::UNRECOVERED_READ_ERROR) => Self::READ_ERROR,
+            // A flush reports lost writes only once, so a retry would hide them.
+            (SenseKey::HardwareError, A::WRITE_ERROR) => Self(Self::WRITE_FAULT.0 | DO_NOT_RETRY),
             (SenseKey::MediumError, _) => Self::WRITE_FAULT,
             (SenseKey::Miscompare, _) => Self::COMPARE_FAILURE,
             (SenseKey::IllegalRequest, _) => Self::INVALID_FIELD,
             _ => Self::INTERNAL_ERROR,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_does_not_repeat_the_flush_that_reports_lost_writes() {
+        let lost = scsi::Sense::new(SenseKey::HardwareError, AdditionalSense::WRITE_ERROR);
+        assert_eq!(Status::of_sense(lost), Status(0x4280));
     }
 }

@@ -141,6 +141,9 @@ fn transfer<D: BlockDevice>(entries: &mut [Entry<D>]) {
                 continue;
             }
         };
+        if admitted.must_exclude() {
+            continue;
+        }
         let Attached { unit, nexus, .. } = &**task.attached();
         // A batch never waits, so one range of all blocks serves all its tasks.
         if range.is_none() {

@@ -70,6 +70,8 @@ impl GateWord {
     pub const WRITE_PROTECTED: u32 = 1 << 11;
     /// The nexus has been detached, or the logical unit removed.
     pub const GONE: u32 = 1 << 12;
+    /// Some nexus is registered with the logical unit.
+    pub const REGISTRATIONS: u32 = 1 << 13;
 
     /// A word with this grant and column, and no flags.
     pub fn new(grant: Grant, column: Column) -> Self {
@@ -182,9 +184,10 @@ impl Gate {
         }
     }
 
-    /// Publishes grant, column and [`GateWord::WINDOWED`] of `word`, leaving the other bits as they are.
+    /// Publishes grant, column, [`GateWord::WINDOWED`] and [`GateWord::REGISTRATIONS`] of `word`, leaving the other bits as they are.
     pub fn publish(&self, word: GateWord) {
-        const PUBLISHED: u32 = GateWord::GRANT | GateWord::COLUMN | GateWord::WINDOWED;
+        const PUBLISHED: u32 =
+            GateWord::GRANT | GateWord::COLUMN | GateWord::WINDOWED | GateWord::REGISTRATIONS;
         let mut current = self.word.load(SeqCst);
         while let Err(actual) = self.word.compare_exchange(
             current,

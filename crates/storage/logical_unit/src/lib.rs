@@ -22,6 +22,7 @@ mod ends;
 mod fencing;
 mod gate;
 mod limiter;
+mod lost_writes;
 mod policy;
 mod range_lock;
 mod reservations;

@@ -1,4 +1,5 @@
-//! Exclusion on ranges of logical blocks for COMPARE AND WRITE, ORWRITE and WRITE ATOMIC.
+//! Exclusion on ranges of logical blocks for COMPARE AND WRITE, ORWRITE and WRITE ATOMIC. Ordinary writes use it too, if they go
+//! through the page cache and the logical unit has a registration.
 //!
 //! An exclusive command waits only for commands that overlap it, so every transfer must say where it works. Ordinary I/O stays
 //! cheap because each nexus has its own list, a [`Transfers`], which usually only its own reactor touches.

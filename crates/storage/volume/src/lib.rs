@@ -52,8 +52,8 @@ pub use layer::{Layer, Writer};
 pub use maintenance::ClosedData;
 pub use mirror::{
     Awaited, ClientLoad, HANG_LIMIT, Layout, MAX_ATOMIC_BYTES, MIN_REGION_BYTES, Mirror,
-    PLEX_LOG_BYTES, atomic_write, checksums, chunks, damage, layer, map_sectors, region_bytes_for,
-    regions, reports, translate,
+    PLEX_LOG_BYTES, WriteCache, atomic_write, checksums, chunks, damage, layer, map_sectors,
+    region_bytes_for, regions, reports, translate,
 };
 pub use pool_device::queue::{Place, Work};
 pub use snapshots::{SnapshotReadError, SnapshotUsage};

@@ -17,6 +17,7 @@ use scsi::sense::SenseFormat;
 use scsi::unit_attention::UnitAttention;
 
 use crate::gate::Grant;
+use crate::lost_writes::{SessionCache, SessionCaches};
 use crate::response::Response;
 use crate::runtime::EventKind;
 use crate::scsi_target::commands;
@@ -34,6 +35,7 @@ pub(crate) struct Attached<D: BlockDevice> {
     pub(crate) node: Arc<TargetNode<D>>,
     /// See [`TargetNode::attach_at`].
     pub(crate) portal_port: u16,
+    pub(crate) cache: Arc<SessionCache>,
 }
 
 type Table<D> = Vec<Option<Arc<Attached<D>>>>;
@@ -104,6 +106,7 @@ pub struct NexusSession<D: BlockDevice> {
     peer: Arc<str>,
     tasks: Arc<TaskSet>,
     units: ArcSwap<Table<D>>,
+    caches: SessionCaches,
     /// Serialises changes of `units`.
     changing: Mutex<()>,
     asked: Arc<Asked>,
@@ -130,6 +133,7 @@ impl<D: BlockDevice> NexusSession<D> {
             peer,
             tasks: Arc::default(),
             units: ArcSwap::default(),
+            caches: SessionCaches::default(),
             changing: Mutex::new(()),
             asked: Arc::default(),
             announces_access_states: AtomicBool::new(false),
@@ -305,6 +309,7 @@ impl<D: BlockDevice> NexusSession<D> {
             )
         })?;
         let attached = Arc::new(Attached {
+            cache: self.caches.of(lun, unit.volume.mirror().write_cache()),
             unit,
             nexus,
             node: self.node.clone(),

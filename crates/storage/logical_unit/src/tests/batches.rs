@@ -96,7 +96,6 @@ fn a_fence_between_arrival_and_execution_refuses_only_the_writes() {
 fn a_fence_is_answered_when_the_last_of_a_batch_has_landed() {
     let world = run(world());
     let (a, b) = (run(world.initiator("a")), run(world.initiator("b")));
-    run(register(&a, KEY_A));
     let tasks = [0, 1, 2].map(|lba| arrived(&b, 0, &write(lba, 1), 0xbb));
     world.device.writes.close();
     std::thread::scope(|scope| {
@@ -105,6 +104,8 @@ fn a_fence_is_answered_when_the_last_of_a_batch_has_landed() {
             std::thread::yield_now();
         }
         world.device.writes.hold_those_waiting();
+        // With an earlier registration, these writes would not have run as a batch.
+        run(register(&a, KEY_A));
         let mut fence = pin!(pr_out(&a, Action::Reserve, WRITE_EXCLUSIVE, KEY_A, NO_KEY));
         let waits = run(stuck(fence.as_mut()));
         world.device.writes.open();

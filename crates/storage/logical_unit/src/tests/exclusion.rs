@@ -3,9 +3,10 @@
 use std::pin::pin;
 
 use futures_lite::future::zip;
-use scsi::cdb::CompareAndWrite;
+use scsi::cdb::{CompareAndWrite, PersistentReserveOutAction as Action};
 
 use super::copying::{copy, list};
+use super::reserving::{pr, register};
 use super::*;
 
 pub fn compare_and_write(lba: u64) -> Cdb {
@@ -90,5 +91,50 @@ fn a_copy_and_an_exclusive_command_over_both_its_ranges_do_not_wait_for_each_oth
             yield_now().await;
         }
         assert_eq!(ended, Some([Status::Good; 3]), "they wait for each other");
+    });
+}
+
+/// The page cache copies a write while a read of the same block runs, and the test device has one.
+#[test]
+fn a_read_waits_for_an_overlapping_write_only_while_the_volume_has_a_registration() {
+    run(async {
+        let world = World::new().await;
+        let (a, b) = (world.initiator("a").await, world.initiator("b").await);
+        let read_waits = async |lba| {
+            world.device.writes.close();
+            let mut writing = pin!(a.good(write(0, 2), &[0xaa; 1024]));
+            assert!(stuck(writing.as_mut()).await);
+            let mut reading = pin!(b.good(read(lba, 1), &[]));
+            let waits = stuck(reading.as_mut()).await;
+            world.device.writes.open();
+            writing.await;
+            if waits {
+                assert_eq!(reading.await, [0xaa; 512]);
+            }
+            waits
+        };
+        assert!(!read_waits(1).await);
+        register(&a, KEY_A).await;
+        assert!(read_waits(1).await && !read_waits(2).await);
+        pr(&a, Action::Register, NO_TYPE, KEY_A, NO_KEY).await;
+        assert!(!read_waits(1).await);
+    });
+}
+
+#[test]
+fn a_batch_leaves_out_its_writes_while_the_volume_has_a_registration() {
+    run(async {
+        let world = World::new().await;
+        let a = world.initiator("a").await;
+        let is_batched = |cdb: Cdb, data: &[u8]| {
+            let task = a.submit(0, &cdb.encode(), data.len() as u64, TaskAttribute::Simple);
+            let tried = batch([(task.unwrap(), BytesMut::from(data))]);
+            matches!(tried[..], [Tried::Ended(..)])
+        };
+        let at_once = &world.device.at_once;
+        at_once.store(true, std::sync::atomic::Ordering::SeqCst);
+        assert!(is_batched(write(0, 1), &[1; 512]));
+        register(&a, KEY_A).await;
+        assert!(is_batched(read(0, 1), &[]) && !is_batched(write(0, 1), &[1; 512]));
     });
 }

@@ -23,6 +23,7 @@ mod hung;
 mod identity;
 mod limits;
 mod lost;
+mod lost_cache;
 mod mailbox;
 mod queued;
 mod random;

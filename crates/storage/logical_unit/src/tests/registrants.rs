@@ -101,10 +101,10 @@ fn a_fence_in_the_middle_of_a_migration_stops_both_ends() {
         pr(&here, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
 
         world.device.writes.close();
-        let cdb = write(0, 1).encode();
+        let cdbs = [0, 2].map(|lba| write(lba, 1).encode());
         let (one, two) = ([0x11; 512], [0x22; 512]);
-        let mut first = pin!(here.raw(0, &cdb, &one));
-        let mut second = pin!(there.raw(0, &cdb, &two));
+        let mut first = pin!(here.raw(0, &cdbs[0], &one));
+        let mut second = pin!(there.raw(0, &cdbs[1], &two));
         assert!(stuck(first.as_mut()).await && stuck(second.as_mut()).await);
         assert_eq!(world.device.writes.waiting(), 2);
         world.device.writes.hold_those_waiting();

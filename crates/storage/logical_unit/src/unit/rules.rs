@@ -39,7 +39,9 @@ impl Rules {
         } else {
             column(&self.reservations, nexus)
         };
+        let registrants = &self.reservations.persistent.registrants;
         GateWord::new(self.grant(nexus), column)
+            .with(GateWord::REGISTRATIONS, !registrants.is_empty())
             .with(GateWord::WINDOWED, self.policy.windows.is_some())
     }
 

@@ -28,6 +28,7 @@ mod refusal;
 pub mod regions;
 pub mod reports;
 mod write;
+mod write_cache;
 mod write_table;
 
 use std::sync::Arc;
@@ -56,6 +57,7 @@ pub use awaited::Awaited;
 pub use control::ClientLoad;
 pub use layout::Layout;
 pub use plex_fan_out::HANG_LIMIT;
+pub use write_cache::WriteCache;
 
 /// A layout in use. In the common case it does not touch the layout's reference count.
 pub struct LayoutGuard<D>(arc_swap::Guard<Option<Arc<Layout<D>>>>);

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::checksums::ChecksumMemory;
 use super::regions::Ranges;
+use super::write_cache::WriteCaches;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use pool_config::change_marks::ChangeMarks;
@@ -139,6 +140,7 @@ pub struct Reports {
     better_blocks: AtomicUsize,
     /// For each device, the blocks in which settling has found that it lacks a write.
     lacking_writes: Mutex<BTreeMap<Uuid, usize>>,
+    pub(super) write_caches: WriteCaches,
     /// The daemon sets it before the keeper starts. A simulation has no files, and saves nothing.
     pub save_block: OnceLock<SaveBlock>,
     /// The memory for the checksums of all volumes.

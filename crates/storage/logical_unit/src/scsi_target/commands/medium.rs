@@ -12,7 +12,7 @@ use scsi::{Sense, defects, truncated};
 use super::Reply;
 use super::read_write::flush;
 use crate::response::Failure;
-use crate::scsi_target::task::Task;
+use crate::scsi_target::task::{Admitted, Task};
 
 /// READ CAPACITY(10).
 pub(crate) fn read_capacity_10<D: BlockDevice>(task: &Task<D>) -> Result<Reply, Failure> {
@@ -51,20 +51,33 @@ pub(crate) async fn synchronize_cache<D: BlockDevice>(
 ) -> Result<Reply, Failure> {
     let admitted = task.admit()?;
     if command.immediate {
-        let unit = task.attached().unit.clone();
+        admitted.cache().report_loss()?;
+        let (unit, cache) = (
+            task.attached().unit.clone(),
+            admitted.cache().shared.clone(),
+        );
         task.attached()
             .node
             .shared
             .runtime
             .spawn(Box::pin(async move {
-                if let Err(error) = unit.volume.flush().await {
+                if let Err(error) = cache.flush_with(unit.volume.flush()).await {
                     tracing::error!(lun = unit.lun, %error, "flush after IMMED");
                 }
             }));
         return Ok(Reply::good());
     }
-    flush(&admitted, command.lba).await?;
+    flush_for_guest(&admitted, command.lba).await?;
     Ok(Reply::good())
+}
+
+/// A flush that a guest has asked for. It fails if the cache has lost writes since the session's last such flush.
+async fn flush_for_guest<D: BlockDevice>(
+    admitted: &Admitted<'_, D>,
+    lba: u64,
+) -> Result<(), Failure> {
+    let flushed = flush(admitted, lba).await;
+    admitted.cache().report_loss().and(flushed)
 }
 
 /// PRE-FETCH(10), (16). It returns GOOD and not CONDITION MET, because no cache promises to hold all blocks (SBC-3 5.10).
@@ -98,7 +111,7 @@ pub(crate) async fn start_stop<D: BlockDevice>(
         return Err(Sense::invalid_field_in_cdb(4, Some(1)).into());
     }
     if !command.start && !command.no_flush {
-        flush(&admitted, 0).await?;
+        flush_for_guest(&admitted, 0).await?;
     }
     Ok(Reply::good())
 }

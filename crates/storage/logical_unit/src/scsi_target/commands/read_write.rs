@@ -262,6 +262,7 @@ pub(crate) async fn flush<D: BlockDevice>(
     admitted: &Admitted<'_, D>,
     lba: u64,
 ) -> Result<(), Failure> {
-    let result = admitted.io(admitted.unit().volume.flush()).await;
+    let (volume, cache) = (&admitted.unit().volume, &admitted.cache().shared);
+    let result = admitted.io(cache.flush_with(volume.flush())).await;
     result.map_err(|error| medium_failure(&error, lba, true))
 }

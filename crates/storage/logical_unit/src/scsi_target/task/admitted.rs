@@ -16,6 +16,7 @@ use volume_manager::volume::{Place, Work};
 use super::{Task, judge};
 use crate::access::{self, Row};
 use crate::gate::GateWord;
+use crate::lost_writes::SessionCache;
 use crate::range_lock::LockedBlocks;
 use crate::response::Failure;
 use crate::scsi_target::commands::{self, window};
@@ -34,6 +35,8 @@ pub(crate) struct Admitted<'a, D: BlockDevice> {
     id: CommandId,
     row: &'static Row,
     epoch: u8,
+    /// The logical unit had a registration when the task was admitted.
+    is_shared: bool,
     /// An I/O has been started and not completed.
     busy: Cell<bool>,
 }
@@ -61,6 +64,7 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
             id,
             row,
             epoch,
+            is_shared: word.has(GateWord::REGISTRATIONS),
             busy: Cell::new(false),
         };
         admitted.judge(word)?;
@@ -83,9 +87,27 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         &self.attached.unit
     }
 
-    /// Shares the blocks with other ordinary transfers, against COMPARE AND WRITE and the like.
+    /// The write cache of the logical unit, as this session knows it.
+    pub(crate) fn cache(&self) -> &SessionCache {
+        &self.attached.cache
+    }
+
+    /// Whether this is a write that must keep other commands out of its blocks.
+    ///
+    /// The page cache lets a read return a part of a write that runs at the same time. Only guests that share a volume read
+    /// what is being written, and those register. So other volumes do not pay for this.
+    #[inline]
+    pub(crate) fn must_exclude(&self) -> bool {
+        self.is_shared && self.row.writes_medium() && self.unit().volume.answers_now()
+    }
+
+    /// Shares the blocks with other ordinary transfers, against COMPARE AND WRITE and the like. A write that
+    /// [must exclude](Self::must_exclude) them gets its blocks for itself.
     pub(crate) async fn share(&self, lba: u64, blocks: u64) -> Result<LockedBlocks<'_>, Failure> {
         let Attached { unit, nexus, .. } = self.attached;
+        if self.must_exclude() {
+            return Box::pin(self.while_allowed(unit.ranges.exclusive(lba, blocks))).await;
+        }
         match unit.ranges.try_shared(&nexus.transfers, lba, blocks) {
             Some(range) => Ok(range),
             // The future is boxed, so that it does not enlarge ordinary I/O.
@@ -191,6 +213,9 @@ impl<F: Future> Future for Io<'_, F> {
 
 impl<D: BlockDevice> Drop for Admitted<'_, D> {
     fn drop(&mut self) {
+        if self.row.writes_medium() {
+            self.attached.cache.shared.note_write();
+        }
         if self.busy.get() {
             // The operation may still be running in the device. To leave the gate now would let a fence be
             // answered before it lands, so the fence has to wait forever.

@@ -585,3 +585,23 @@ fn deleted_volumes_and_stores_leave_no_records_and_no_checksums_in_memory() {
         assert_eq!(references[..3], [0; 3]);
     });
 }
+
+#[test]
+fn a_cached_thin_volume_loses_its_cache_only_with_the_last_copy_of_a_slab() {
+    for (on, losses) in [(&["d1"][..], 1), (&["d1", "d2"], 0)] {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (pool, _events) = pool(&world, &[48; 3]).await;
+            prepare(&pool).await;
+            let request = thin("v", 2, on.len(), on);
+            let volume = pool.volume_create(request).await.unwrap();
+            volume.write(0, vec![1; 4096].into()).await.unwrap();
+            let cache = volume.mirror().write_cache();
+            cache.note_write();
+            devices::fail_forced(&pool, "d1").await.unwrap();
+            let returned = devices::online(&pool, "d1", source(&world, 1));
+            returned.await.unwrap();
+            assert_eq!(cache.losses(), losses);
+        });
+    }
+}

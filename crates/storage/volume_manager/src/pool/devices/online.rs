@@ -251,6 +251,7 @@ pub async fn online<D: BlockDevice>(
     }
     offered.device.expect_history(&pool.recorded);
     let attached = detach_before_reopening(pool, uuid, name).await?;
+    note_lost_caches(pool, uuid, &attached.leaving);
     servers::await_other_disks(pool, &record).await;
     let early = let_changes_end(pool, &attached.only, uuid, &source).await?;
     let closed = close_to_reopen(pool, attached.only, uuid, name).await;
@@ -289,6 +290,20 @@ pub async fn online<D: BlockDevice>(
     }
     pool.keeper.wake();
     super::get(pool, name).await
+}
+
+/// Notes the loss of their unflushed writes for the cached volumes that still have attached data on a failed device. The next
+/// flush would succeed without those writes. The plexes of `leaving` do not count, because other copies have their data.
+fn note_lost_caches<D: BlockDevice>(pool: &Pool<D>, device: Uuid, leaving: &[Arc<Volume<D>>]) {
+    let needs_device = |part: &Arc<Volume<D>>| {
+        !attached_on(part, device).is_empty() && !leaving.iter().any(|it| Arc::ptr_eq(it, part))
+    };
+    for volume in pool.volumes().iter().filter(|it| !it.is_durable()) {
+        let slabs = thin::slabs_read_by(pool, &volume.record());
+        if slabs.iter().chain([volume]).any(needs_device) {
+            volume.mirror().write_cache().note_failed_device();
+        }
+    }
 }
 
 /// A change whose commit has failed keeps the locks of its volume until it knows the outcome, and that may need this device.

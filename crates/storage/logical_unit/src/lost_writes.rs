@@ -1,0 +1,50 @@
+//! Tells each session once that a cached volume may have lost acknowledged writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use parking_lot::Mutex;
+use scsi::Sense;
+use scsi::sense::{AdditionalSense, SenseKey};
+use volume_manager::volume::WriteCache;
+
+use crate::response::Failure;
+
+/// The write cache of a volume, as one session knows it.
+pub(crate) struct SessionCache {
+    pub(crate) shared: Arc<WriteCache>,
+    /// The losses that the session was told of, or that are older than its use of the volume.
+    known_losses: AtomicU64,
+}
+
+impl SessionCache {
+    /// Fails once after each loss. It is not a MEDIUM ERROR, because Linux would repeat the flush, and that would succeed.
+    pub(crate) fn report_loss(&self) -> Result<(), Failure> {
+        let losses = self.shared.losses();
+        match self.known_losses.fetch_max(losses, SeqCst) < losses {
+            true => Err(Sense::new(SenseKey::HardwareError, AdditionalSense::WRITE_ERROR).into()),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The caches that a session knows, by LUN. They outlast a logical unit, which is replaced when its volume is reopened.
+#[derive(Default)]
+pub(crate) struct SessionCaches(Mutex<BTreeMap<u16, Arc<SessionCache>>>);
+
+impl SessionCaches {
+    /// What the session knows of the cache of the volume at `lun`.
+    pub(crate) fn of(&self, lun: u16, shared: Arc<WriteCache>) -> Arc<SessionCache> {
+        let mut all = self.0.lock();
+        if let Some(known) = all.get(&lun).filter(|it| Arc::ptr_eq(&it.shared, &shared)) {
+            return known.clone();
+        }
+        let cache = Arc::new(SessionCache {
+            known_losses: AtomicU64::new(shared.losses()),
+            shared,
+        });
+        all.insert(lun, cache.clone());
+        cache
+    }
+}
