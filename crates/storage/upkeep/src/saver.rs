@@ -343,18 +343,7 @@ impl<D: BlockDevice> Saver<'_, D> {
                     },
                 ),
                 _,
-            ) => self.give_up_for_write(&text, 0).await,
-            // The store has no checksums to mark the damage with.
-            (
-                StoreError::Volume {
-                    chunk,
-                    error: VolumeError::Damaged { .. },
-                },
-                Some(store),
-            ) => {
-                self.give_up_for_write(&text, store.newest_entry(*chunk))
-                    .await
-            }
+            ) => self.give_up_for_write(&text).await,
             (
                 StoreError::Volume {
                     chunk,
@@ -376,19 +365,16 @@ impl<D: BlockDevice> Saver<'_, D> {
         }
     }
 
-    /// Gives up the snapshots after the generation `kept`, so that the waiting writes can continue. It refuses those writes
+    /// Gives up all snapshots, so that the waiting writes can continue. It refuses those writes
     /// instead if they would fail anyway, or belong to a rollback or a transfer.
-    async fn give_up_for_write(&self, detail: &str, kept: u32) {
+    async fn give_up_for_write(&self, detail: &str) {
         if self.owner.is_restoring()
             || self.owner.flush_in_time(HANG_LIMIT).await.is_err()
             || !has_data(&self.pool.device_view().await, &self.owner)
         {
             return self.refuse(detail);
         }
-        self.give_up(SnapshotState::Failed, detail, |generation| {
-            generation > kept
-        })
-        .await;
+        self.give_up(SnapshotState::Failed, detail, |_| true).await;
     }
 
     /// The waiting writes fail, and their initiators repeat them.
@@ -429,7 +415,7 @@ impl<D: BlockDevice> Saver<'_, D> {
             } else if now >= *due.get_or_insert(now + PATIENCE) {
                 due = None;
                 if self.store_disks().await == Disks::Dead && self.has_waiters() {
-                    self.give_up_for_write("a disk of the snapshot store has failed", 0)
+                    self.give_up_for_write("a disk of the snapshot store has failed")
                         .await;
                 }
             }

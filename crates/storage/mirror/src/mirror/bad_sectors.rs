@@ -9,7 +9,7 @@ use block::BlockDevice;
 use pool_device::error::VolumeError;
 use uuid::Uuid;
 
-use super::checksums::{FindingKind, is_rejected};
+use super::checksums::{Finding, FindingKind, is_rejected};
 use super::examine::offsets;
 use super::io::whole_blocks;
 use super::plex_fan_out::OperationKind;
@@ -69,7 +69,12 @@ impl<D: BlockDevice> Mirror<D> {
 
     /// Rewrites a range that a plex could not read, as far as the other plexes have it intact. If the write fails, the plex is
     /// reported. Returns false if that plex is detached or stale now.
-    pub(super) async fn rewrite(&self, plex: Uuid, range: &Range<u64>) -> bool {
+    pub(super) async fn rewrite(
+        &self,
+        plex: Uuid,
+        range: &Range<u64>,
+        is_bad_sector: bool,
+    ) -> bool {
         let Ok(layout) = self.layout().map(|it| it.counted()) else {
             return true;
         };
@@ -128,9 +133,14 @@ impl<D: BlockDevice> Mirror<D> {
             length_bytes = range.end - range.start, repaired = is_repaired,
             "a read failed and was served from another copy"
         );
-        for part in intact.iter().filter(|_| is_repaired) {
+        // Nothing was judged, so the event names all that the disk could not return. It may have more than the bad blocks.
+        for part in intact.iter().filter(|_| is_repaired && is_bad_sector) {
             if let Some(device) = layout.device_at(bad, part.start) {
-                self.report_finding(part.clone(), FindingKind::Repaired { plex, device });
+                self.reports.add_finding(Finding {
+                    volume: self.uuid,
+                    range: part.clone(),
+                    kind: FindingKind::Repaired { plex, device },
+                });
             }
         }
         true

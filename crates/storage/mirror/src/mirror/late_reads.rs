@@ -168,9 +168,9 @@ impl<D: BlockDevice> Mirror<D> {
         for late in all {
             let is_done = match (late.device.outcome_of(&late.read), &late.range) {
                 (LateOutcome::Pending, _) => false,
-                (LateOutcome::Excused, _) | (LateOutcome::Failed, None) => true,
-                (LateOutcome::Failed, Some(range)) => {
-                    self.rewrite(late.plex, range).await
+                (LateOutcome::Excused, _) | (LateOutcome::Failed { .. }, None) => true,
+                (LateOutcome::Failed { is_bad_sector }, Some(range)) => {
+                    self.rewrite(late.plex, range, is_bad_sector).await
                         || self.clock.now() > late.since + REWRITE_WITHIN
                 }
                 (LateOutcome::Hung, _) => {

@@ -214,8 +214,8 @@ impl<D: BlockDevice> Mirror<D> {
                 layout.note_seen(&range);
             }
             drop((locked, load));
-            for (plex, part) in served.failed {
-                boxed(self.rewrite(plex, &part)).await;
+            for (plex, part, is_bad_sector) in served.failed {
+                boxed(self.rewrite(plex, &part, is_bad_sector)).await;
             }
             return (result, buf);
         }
@@ -313,7 +313,9 @@ impl<D: BlockDevice> Mirror<D> {
                 Some((Err(error), same)) => {
                     // The last plex can be rewritten only from one that has failed too, at another block.
                     if !plexes.is_empty() || last_error.is_some() {
-                        served.failed.push((plex.uuid, run.clone()));
+                        served
+                            .failed
+                            .push((plex.uuid, run.clone(), error.is_bad_sector()));
                     }
                     (buf, last_error) = (same, Some(error));
                 }
@@ -394,8 +396,8 @@ impl<D: BlockDevice> Mirror<D> {
 pub(super) struct Served {
     /// Each run with the plex that it was read from, as its position in [`Layout::plexes`]. The last attempt counts.
     sources: SmallVec<[(Range<u64>, usize); 1]>,
-    /// The ranges that a plex could not read, and that are to be rewritten.
-    pub(super) failed: SmallVec<[(Uuid, Range<u64>); 1]>,
+    /// The ranges that a plex could not read, and that are to be rewritten. Each says whether it has met a bad sector.
+    pub(super) failed: SmallVec<[(Uuid, Range<u64>, bool); 1]>,
 }
 
 impl Served {

@@ -57,7 +57,7 @@ pub struct Report {
 /// What a read has found out about a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FindingKind {
-    /// A plex failed its checksums, and was rewritten from another one.
+    /// A plex failed its checksums or had a bad sector, and was rewritten from another one.
     Repaired {
         /// The plex.
         plex: Uuid,

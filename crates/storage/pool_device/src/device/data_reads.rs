@@ -30,7 +30,8 @@ type Read = (Result<(), VolumeError>, BytesMut);
 pub struct LateRead {
     range: Range<u64>,
     began: Duration,
-    has_failed: OnceLock<bool>,
+    /// Once it has ended: its failure, if any.
+    failure: OnceLock<Option<LateOutcome>>,
 }
 
 /// What has become of a [`LateRead`].
@@ -39,7 +40,10 @@ pub enum LateOutcome {
     /// The disk may still answer.
     Pending,
     /// It has failed, so its range should be written again.
-    Failed,
+    Failed {
+        /// See [`VolumeError::is_bad_sector`].
+        is_bad_sector: bool,
+    },
     /// It has waited behind a read that failed, or its device is out of use by now.
     Excused,
     /// The disk has not answered, or was that slow without an error.
@@ -142,15 +146,17 @@ impl<D: BlockDevice> Device<D> {
         let late = Arc::new(LateRead {
             range,
             began,
-            has_failed: OnceLock::new(),
+            failure: OnceLock::new(),
         });
         let (opened, ours) = (self.opened.load_full(), late.clone());
         opened
             .late_reads
             .rcu(|all| [&all[..], std::slice::from_ref(&late)].concat());
         self.clock.detach(Box::pin(async move {
-            let has_failed = reading.await.0.is_err();
-            ours.has_failed.get_or_init(|| has_failed);
+            let failure = reading.await.0.err().map(|error| LateOutcome::Failed {
+                is_bad_sector: error.is_bad_sector(),
+            });
+            ours.failure.get_or_init(|| failure);
             let others = |it: &&Arc<LateRead>| !Arc::ptr_eq(it, &ours);
             opened
                 .late_reads
@@ -166,19 +172,14 @@ impl<D: BlockDevice> Device<D> {
         all.iter().find(is_inside).cloned()
     }
 
-    /// Whether some [`LateRead`] has not ended.
-    pub fn has_late_reads(&self) -> bool {
-        !self.opened.load().late_reads.load().is_empty()
-    }
-
     /// What has become of one of its reads.
     pub fn outcome_of(&self, read: &LateRead) -> LateOutcome {
-        match read.has_failed.get() {
+        match read.failure.get() {
             _ if !self.is_online() => LateOutcome::Excused,
-            Some(true) => LateOutcome::Failed,
-            Some(false) if self.has_slow_error_since(read.began) => LateOutcome::Excused,
+            Some(Some(failure)) => *failure,
+            Some(None) if self.has_slow_error_since(read.began) => LateOutcome::Excused,
             None if self.clock.now() < read.began + LONGEST_READ => LateOutcome::Pending,
-            Some(false) | None => LateOutcome::Hung,
+            Some(None) | None => LateOutcome::Hung,
         }
     }
 

@@ -1,5 +1,6 @@
 //! Clients, failing disks, crashes: a mirrored volume against a model of what its sectors may hold.
 
+use crate::checksums::FindingKind;
 use crate::regions::compare::Repair;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -220,7 +221,7 @@ fn history(seed: u64, rounds: u32, has_checksums: bool) -> (u32, u32) {
     });
     for round in 0..rounds {
         let faults = random.within(0..3) > 0;
-        lab.world.clone().run(async {
+        let devices = lab.world.clone().run(async {
             let (devices, volume) = lab.volume(round == 0).await;
             let clock = lab.world.clock();
             drop(simulation::spawn(
@@ -245,7 +246,12 @@ fn history(seed: u64, rounds: u32, has_checksums: bool) -> (u32, u32) {
                 }
             }
             if faults {
-                let trouble = trouble(lab.clone(), volume.clone(), devices, clients.clone());
+                let trouble = trouble(
+                    lab.clone(),
+                    volume.clone(),
+                    devices.clone(),
+                    clients.clone(),
+                );
                 drop(simulation::spawn(trouble));
             }
             let sweeper = volume.clone();
@@ -270,9 +276,15 @@ fn history(seed: u64, rounds: u32, has_checksums: bool) -> (u32, u32) {
             } else {
                 futures_lite::future::or(ended, clock.sleep(limit)).await;
             }
+            devices
         });
-        // No disk damages data, so every finding would be false.
-        assert_eq!(lab.reports.take_findings(), Default::default());
+        // No disk damages data. So the only true finding is a range that was rewritten after a failed read.
+        for finding in lab.reports.take_findings().0 {
+            assert!(
+                matches!(finding.kind, FindingKind::Repaired { device, .. } if devices[&device].errors().reads > 0),
+                "{finding:?}"
+            );
+        }
         let stop = if random.within(0..2) == 0 {
             Stop::Kill
         } else {

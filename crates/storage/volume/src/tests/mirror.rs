@@ -1,6 +1,7 @@
 //! Volumes with several plexes.
 
 use crate::regions::compare::Repair;
+use pool_device::device::LONGEST_READ;
 use std::time::Duration;
 
 use super::lab::*;
@@ -163,8 +164,12 @@ fn a_hang_is_counted_for_the_device_that_hangs() {
             for at in (0..4 * MIB).step_by(MIB as usize / 4) {
                 zip(read(&volume, at, 4096), read(&volume, at, 4096)).await;
             }
-            assert_eq!(hangs(1 - hung), 0);
-            assert!(hangs(hung) > 0);
+            // Until then, the disk may still report a bad sector.
+            for (wait, is_counted) in [(Duration::ZERO, false), (LONGEST_READ, true)] {
+                lab.world.clock().sleep(wait).await;
+                volume.mirror().follow_late_reads().await;
+                assert_eq!((hangs(1 - hung), hangs(hung) > 0), (0, is_counted));
+            }
 
             let error = volume.flush_in_time(HANG_LIMIT).await.unwrap_err();
             let name = devices[&disk_uuid(hung)].name();

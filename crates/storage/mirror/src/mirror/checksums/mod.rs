@@ -92,7 +92,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    pub(in crate::mirror) fn report_finding(&self, range: Range<u64>, kind: FindingKind) {
+    fn report_finding(&self, range: Range<u64>, kind: FindingKind) {
         if !range.is_empty() {
             probes::show(self, &range, probes::Verdict::Found(kind));
             self.reports.add_finding(Finding {
