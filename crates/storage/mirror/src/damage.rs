@@ -41,7 +41,7 @@ pub fn mark_text() -> String {
 }
 
 /// Fills blocks with the content of a marked block.
-pub(crate) fn fill_with_marks(blocks: &mut [u8]) {
+pub fn fill_with_marks(blocks: &mut [u8]) {
     blocks.as_chunks_mut().0.fill(*MARK);
 }
 

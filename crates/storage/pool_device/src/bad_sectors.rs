@@ -48,6 +48,19 @@ pub(crate) async fn read_blocks<D: BlockDevice>(
     Some(bytes)
 }
 
+/// Whether the error of a read can come from the medium. Linux has other numbers for a lost path, a timeout, a reservation conflict
+/// and a lack of memory. A network disk has no number.
+pub(crate) fn is_medium_error(error: &io::Error) -> bool {
+    const EIO: i32 = 5;
+    const ENODATA: i32 = 61;
+    /// A sector fails the disk's own integrity check.
+    const EILSEQ: i32 = 84;
+    match error.raw_os_error() {
+        Some(number) => matches!(number, EIO | ENODATA | EILSEQ),
+        None => error.kind() == io::ErrorKind::Other && may_be_bad_sector(error),
+    }
+}
+
 /// False for an error that concerns the whole disk.
 pub(crate) fn may_be_bad_sector(error: &io::Error) -> bool {
     use io::ErrorKind::{TimedOut, UnexpectedEof};

@@ -14,7 +14,6 @@ use super::plex_fan_out::{Failure, OperationKind};
 use super::refusal::PendingIntent;
 use super::regions::RegionTracker;
 use super::write::{Change, push_writes};
-use super::write_table::Use;
 use super::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
 use crate::layer::Admission;
 use crate::translate::Area;
@@ -77,7 +76,7 @@ impl<D: BlockDevice> Mirror<D> {
                 return self.atomic_write_only(layout, offset_bytes, data).await;
             };
             let slot = self.slot().await?;
-            let locked = self.table.take(layout.locked(&range), Use::Write).await;
+            let locked = self.lock_for(layout.locked(&range), admission).await?;
             // The write that it waited for may be stuck.
             self.writable()?;
             if tracker.is_retired() {

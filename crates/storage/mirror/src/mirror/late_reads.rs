@@ -1,7 +1,7 @@
 //! Reads that a plex has not answered in time.
 //!
 //! Such a read goes on, and its plex stays attached. Guests read from the other plexes meanwhile. The keeper acts on the outcome:
-//! it rewrites the range of a guest's read that has failed, and reports a plex that has hung. A write finds a hang much sooner.
+//! it rewrites the range of a guest's read that has met a bad sector, and reports a plex that has hung. A write finds a hang much sooner.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -168,9 +168,9 @@ impl<D: BlockDevice> Mirror<D> {
         for late in all {
             let is_done = match (late.device.outcome_of(&late.read), &late.range) {
                 (LateOutcome::Pending, _) => false,
-                (LateOutcome::Excused, _) | (LateOutcome::Failed { .. }, None) => true,
-                (LateOutcome::Failed { is_bad_sector }, Some(range)) => {
-                    self.rewrite(late.plex, range, is_bad_sector).await
+                (LateOutcome::Excused, _) | (LateOutcome::BadSector, None) => true,
+                (LateOutcome::BadSector, Some(range)) => {
+                    self.rewrite(late.plex, range, true).await
                         || self.clock.now() > late.since + REWRITE_WITHIN
                 }
                 (LateOutcome::Hung, _) => {

@@ -17,7 +17,7 @@ use super::io::{whole_blocks, zero_range};
 use super::plex_fan_out::{OperationKind, PlexFanOut};
 use super::regions::{RegionTracker, Writing};
 use super::reports::Report;
-use super::write_table::Use;
+use super::write_table::{RangeGuard, Use};
 use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::layer::{Admission, bounds};
 use crate::translate::{Area, DeviceRange};
@@ -196,7 +196,7 @@ impl<D: BlockDevice> Mirror<D> {
             if tracker.lacks_room(&range) {
                 boxed(self.wait_for_room(tracker, &range, admission)).await?;
             }
-            let locked = self.table.take(layout.locked(&range), Use::Write).await;
+            let locked = self.lock_for(layout.locked(&range), admission).await?;
             if tracker.is_retired() {
                 drop((locked, layout));
                 let admitted = self.admit_change(offset_bytes, change.length_bytes(), admission);
@@ -207,6 +207,25 @@ impl<D: BlockDevice> Mirror<D> {
             layout.note_client();
             return self.write_locked(&layout, tracker, range, change).await;
         }
+    }
+
+    /// Locks the range of a write. A fence can withdraw it meanwhile, because a job may hold the range while it waits for a disk.
+    pub(super) async fn lock_for(
+        &self,
+        range: Range<u64>,
+        admission: impl Admission,
+    ) -> Result<RangeGuard<'_>, VolumeError> {
+        if let Some(locked) = self.table.take_now(range.clone(), Use::Write) {
+            return Ok(locked);
+        }
+        let locking = async { Ok(self.table.take(range, Use::Write).await) };
+        let withdrawn = async {
+            loop {
+                self.clock.pause().await;
+                admission.check()?;
+            }
+        };
+        boxed(futures_lite::future::or(locking, withdrawn)).await
     }
 
     /// Writes a range that the caller has locked.

@@ -15,7 +15,7 @@ use bytes::BytesMut;
 
 use super::failed_reads::{Advice, Failure, SLOW, whole_blocks};
 use super::{Device, Opened};
-use crate::bad_sectors::may_be_bad_sector;
+use crate::bad_sectors::is_medium_error;
 use crate::error::{BadSector, VolumeError};
 use crate::label::COPY_OFFSETS_BYTES;
 
@@ -30,8 +30,8 @@ type Read = (Result<(), VolumeError>, BytesMut);
 pub struct LateRead {
     range: Range<u64>,
     began: Duration,
-    /// Once it has ended: its failure, if any.
-    failure: OnceLock<Option<LateOutcome>>,
+    /// Set when it ends.
+    has_met_bad_sector: OnceLock<bool>,
 }
 
 /// What has become of a [`LateRead`].
@@ -39,52 +39,57 @@ pub struct LateRead {
 pub enum LateOutcome {
     /// The disk may still answer.
     Pending,
-    /// It has failed, so its range should be written again.
-    Failed {
-        /// See [`VolumeError::is_bad_sector`].
-        is_bad_sector: bool,
-    },
+    /// It has met a bad sector.
+    BadSector,
     /// It has waited behind a read that failed, or its device is out of use by now.
     Excused,
-    /// The disk has not answered, or was that slow without an error.
+    /// The disk has not answered, or was that slow for another reason.
     Hung,
 }
 
 impl<D: BlockDevice> Device<D> {
-    /// As [`Device::read`]. The error [is a bad sector](VolumeError::is_bad_sector) if the disk can still read its label.
+    /// As [`Device::read`]. The error [is a bad sector](VolumeError::is_bad_sector) if it can come from the medium, and the
+    /// disk can still read its label.
     ///
     /// A range with a known bad block fails at once. So does a long range that has just failed slowly. The caller then reads it
     /// block by block.
     pub async fn read_data(&self, offset_bytes: u64, buf: BytesMut) -> Read {
         let range = offset_bytes..offset_bytes + buf.len() as u64;
-        let mut earlier = None;
-        if self.opened.load().failed_reads.has_any() && self.is_online() {
-            let advice = self
-                .opened
-                .load()
-                .failed_reads
-                .advise(&range, self.clock.now());
-            match advice {
-                Advice::Read(failure) => earlier = failure,
-                Advice::Fail => {
-                    let problem = BadSector("an earlier read has failed there".into());
-                    return (Err(self.error("read", io::Error::other(problem))), buf);
-                }
-            }
-        }
+        let advice = {
+            let failed_reads = &self.opened.load().failed_reads;
+            (failed_reads.has_any() && self.is_online() && !self.is_unreadable())
+                .then(|| failed_reads.advise(&range, self.clock.now()))
+        };
         let began = self.clock.now();
-        match self.read(offset_bytes, buf).await {
-            (Ok(()), buf) => {
-                if earlier.is_some() {
-                    self.opened.load().failed_reads.note_success(&range);
-                }
-                (Ok(()), buf)
+        let (earlier, (result, buf)) = match advice {
+            None | Some(Advice::Read) => (None, self.read(offset_bytes, buf).await),
+            Some(Advice::ReadMedium(earlier)) => {
+                (earlier, boxed(self.read_near_failure(&range, buf)).await)
             }
-            (Err(error), buf) => {
+            Some(Advice::Fail) => {
+                let problem = BadSector("an earlier read has failed there".into());
+                return (Err(self.error("read", io::Error::other(problem))), buf);
+            }
+        };
+        match result {
+            Ok(()) => (Ok(()), buf),
+            Err(error) => {
                 let error = boxed(self.classify(error, range, earlier, began)).await;
                 (Err(error), buf)
             }
         }
+    }
+
+    /// Reads past the page cache, which fails all blocks of a folio for one bad sector.
+    async fn read_near_failure(&self, range: &Range<u64>, mut buf: BytesMut) -> Read {
+        let whole = whole_blocks(range);
+        let reading = self.read_medium(whole.start, (whole.end - whole.start) as usize);
+        let result = reading.await.map(|blocks| {
+            self.opened.load().failed_reads.note_success(&whole);
+            let within = (range.start - whole.start) as usize..(range.end - whole.start) as usize;
+            buf.copy_from_slice(&blocks[within]);
+        });
+        (result, buf)
     }
 
     async fn classify(
@@ -98,14 +103,17 @@ impl<D: BlockDevice> Device<D> {
         if let VolumeError::Device { source, .. } = &mut error
             && let Ok(opened) = self.opened("read")
             && !is_outage
-            && may_be_bad_sector(source)
+            && is_medium_error(source)
         {
             let now = self.clock.now();
             let took = now.saturating_sub(began);
-            if took >= SLOW {
-                *opened.last_slow_error.lock() = Some(now);
-            }
-            if opened.reads_label().await {
+            // It is set first, because the requests that have waited behind this one end now.
+            let before = (took >= SLOW).then(|| opened.last_slow_error.lock().replace(now));
+            if !opened.reads_label().await {
+                if let Some(before) = before {
+                    *opened.last_slow_error.lock() = before;
+                }
+            } else {
                 opened.failed_reads.note_failure(&range, earlier, took, now);
                 *source = io::Error::new(source.kind(), BadSector(source.to_string()));
             }
@@ -146,17 +154,15 @@ impl<D: BlockDevice> Device<D> {
         let late = Arc::new(LateRead {
             range,
             began,
-            failure: OnceLock::new(),
+            has_met_bad_sector: OnceLock::new(),
         });
         let (opened, ours) = (self.opened.load_full(), late.clone());
         opened
             .late_reads
             .rcu(|all| [&all[..], std::slice::from_ref(&late)].concat());
         self.clock.detach(Box::pin(async move {
-            let failure = reading.await.0.err().map(|error| LateOutcome::Failed {
-                is_bad_sector: error.is_bad_sector(),
-            });
-            ours.failure.get_or_init(|| failure);
+            let is_bad_sector = reading.await.0.is_err_and(|it| it.is_bad_sector());
+            ours.has_met_bad_sector.get_or_init(|| is_bad_sector);
             let others = |it: &&Arc<LateRead>| !Arc::ptr_eq(it, &ours);
             opened
                 .late_reads
@@ -174,16 +180,16 @@ impl<D: BlockDevice> Device<D> {
 
     /// What has become of one of its reads.
     pub fn outcome_of(&self, read: &LateRead) -> LateOutcome {
-        match read.failure.get() {
+        match read.has_met_bad_sector.get() {
             _ if !self.is_online() => LateOutcome::Excused,
-            Some(Some(failure)) => *failure,
-            Some(None) if self.has_slow_error_since(read.began) => LateOutcome::Excused,
+            Some(true) => LateOutcome::BadSector,
+            Some(false) if self.has_slow_error_since(read.began) => LateOutcome::Excused,
             None if self.clock.now() < read.began + LONGEST_READ => LateOutcome::Pending,
-            Some(None) | None => LateOutcome::Hung,
+            Some(false) | None => LateOutcome::Hung,
         }
     }
 
-    /// Whether a slow read has failed since that time. Most disks do nothing else while they try to read a bad sector.
+    /// Whether a slow read has met a bad sector since that time. Most disks do nothing else while they try to read a bad sector.
     pub fn has_slow_error_since(&self, time: Duration) -> bool {
         let last = *self.opened.load().last_slow_error.lock();
         last.is_some_and(|last| time <= last)

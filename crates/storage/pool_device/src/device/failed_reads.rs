@@ -1,6 +1,6 @@
 //! Remembers where reads have failed, so that a known bad sector is not read again and again.
 //!
-//! One failure proves nothing. A block is *known* to be bad when reads of it have failed three times in a row, or twice if the
+//! One failure proves nothing. A block is *known* to be bad when reads of it have failed five times in a row, or twice if the
 //! disk took long for it. Each of those reads must have begun after the one before had failed, with no write in between.
 
 use std::collections::BTreeMap;
@@ -12,8 +12,10 @@ use block::IO_ALIGNMENT_BYTES;
 use parking_lot::Mutex;
 
 const BLOCK: u64 = IO_ALIGNMENT_BYTES as u64;
+/// The largest unit that the page cache reads as a whole.
+const FOLIO: u64 = 2 << 20;
 /// An error that takes this long is slow.
-pub(super) const SLOW: Duration = Duration::from_millis(100);
+pub(super) const SLOW: Duration = Duration::from_secs(1);
 /// A failure is remembered for this many times as long as it took, and at most for [`LONGEST`].
 const REMEMBERED_TIMES: u32 = 500;
 const LONGEST: Duration = Duration::from_secs(3600);
@@ -34,8 +36,10 @@ pub(super) struct Failure {
 /// What the memory says before a read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Advice {
-    /// Ask the disk. This earlier failure overlaps the range.
-    Read(Option<Failure>),
+    /// Nothing has failed near the range.
+    Read,
+    /// A read has failed nearby, so the page cache must be bypassed. The given failure overlaps the range.
+    ReadMedium(Option<Failure>),
     /// The range has a known bad block. Or it is longer than a block and has failed slowly, so it must be read in blocks.
     Fail,
 }
@@ -62,7 +66,7 @@ pub(super) fn whole_blocks(range: &Range<u64>) -> Range<u64> {
 
 impl Failure {
     fn is_known(&self, start: u64) -> bool {
-        self.end - start == BLOCK && self.in_a_row >= if self.is_slow { 2 } else { 3 }
+        self.end - start == BLOCK && self.in_a_row >= if self.is_slow { 2 } else { 5 }
     }
 }
 
@@ -97,12 +101,15 @@ impl FailedReads {
 
     pub(super) fn advise(&self, range: &Range<u64>, now: Duration) -> Advice {
         let range = whole_blocks(range);
-        let found = self.change(|state| {
+        let near = range.start.saturating_sub(FOLIO)..range.end + FOLIO;
+        let (found, is_near) = self.change(|state| {
             if state.until <= now {
                 state.failures.clear();
             }
             state.remove(&range, |_, it| it.until <= now);
-            state.overlapping(&range)
+            let last = state.failures.range(..near.end).next_back();
+            let is_near = last.is_some_and(|(_, it)| near.start < it.end);
+            (state.overlapping(&range), is_near)
         });
         let is_long = range.end - range.start > BLOCK;
         let fails = |&(start, ref it): &(u64, Failure)| {
@@ -111,7 +118,8 @@ impl FailedReads {
         };
         match found.iter().any(fails) {
             true => Advice::Fail,
-            false => Advice::Read(found.first().map(|(_, it)| *it)),
+            false if is_near => Advice::ReadMedium(found.first().map(|(_, it)| *it)),
+            false => Advice::Read,
         }
     }
 
@@ -174,8 +182,10 @@ mod tests {
     const AROUND: Range<u64> = 0..8 * BLOCK;
 
     fn fail(reads: &FailedReads, range: &Range<u64>, took: Duration) {
-        let Advice::Read(earlier) = reads.advise(range, NOW) else {
-            panic!("{range:?} is not read");
+        let earlier = match reads.advise(range, NOW) {
+            Advice::Read => None,
+            Advice::ReadMedium(earlier) => earlier,
+            Advice::Fail => panic!("{range:?} is not read"),
         };
         reads.note_failure(range, earlier, took, NOW);
     }
@@ -185,14 +195,16 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_known_after_two_slow_failures_or_three_prompt_ones() {
-        for (took, times) in [(LATE, 2), (PROMPT, 3)] {
+    fn a_block_is_known_after_two_slow_failures_or_five_prompt_ones() {
+        for (took, times) in [(LATE, 2), (PROMPT, 5)] {
             let reads = FailedReads::default();
             (0..times).for_each(|_| fail(&reads, &BAD, took));
             assert!(!is_read(&reads, &BAD) && !is_read(&reads, &AROUND));
             assert!(!is_read(&reads, &(BAD.start + 512..BAD.start + 1024)));
             assert!(is_read(&reads, &(0..BAD.start)) && is_read(&reads, &(BAD.end..AROUND.end)));
-            assert_eq!(reads.advise(&BAD, took * 500), Advice::Read(None));
+            let advice = [BLOCK, 2 * FOLIO].map(|at| reads.advise(&(at..at + BLOCK), NOW));
+            assert_eq!(advice, [Advice::ReadMedium(None), Advice::Read]);
+            assert_eq!(reads.advise(&BAD, took * 500), Advice::Read);
             assert!(!reads.has_any());
         }
     }
@@ -213,7 +225,7 @@ mod tests {
     fn an_error_that_a_write_has_overtaken_confirms_nothing() {
         let reads = FailedReads::default();
         fail(&reads, &BAD, LATE);
-        let Advice::Read(earlier) = reads.advise(&BAD, NOW) else {
+        let Advice::ReadMedium(earlier) = reads.advise(&BAD, NOW) else {
             panic!("one failure proves nothing");
         };
         reads.note_write(BAD.start, BLOCK);

@@ -86,9 +86,10 @@ impl<D: BlockDevice> Mirror<D> {
         VolumeError::Device {
             device: format!("of volume {}", self.record().name),
             operation: "read",
-            source: std::io::Error::other(Outage(
-                "it does not answer, and no other copy is intact".into(),
-            )),
+            source: std::io::Error::new(
+                std::io::ErrorKind::TimedOut,
+                Outage("it does not answer, and no other copy is intact".into()),
+            ),
         }
     }
 

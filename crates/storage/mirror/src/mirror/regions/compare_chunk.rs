@@ -18,12 +18,14 @@ use crate::mirror::write::{Change, push_copies};
 use crate::mirror::{Layout, Mirror, Plexes};
 
 /// The plex from which `repair` rewrites the others.
-fn source(verdict: Verdict, repair: Repair) -> Option<usize> {
+fn source(verdict: Verdict, readable: Plexes, repair: Repair) -> Option<usize> {
     let (plex, proof) = verdict.winner?;
     let is_enough = match repair {
         Repair::No => false,
         // Where only bad sectors are rewritten, no version is lost.
-        Repair::ByChecksum => proof == Proof::Checksum || verdict.differ.is_empty(),
+        Repair::ByChecksum => {
+            proof == Proof::Checksum || readable - verdict.agree == verdict.unreadable
+        }
         Repair::ByMajority | Repair::Believing(_) => proof != Proof::First,
     };
     is_enough.then_some(plex)
@@ -94,7 +96,7 @@ impl<D: BlockDevice> Mirror<D> {
         {
             return Err(self.unanswered().into());
         }
-        let is_decided = |verdict: Verdict| source(verdict, Repair::ByMajority).is_some();
+        let is_decided = |verdict: Verdict| source(verdict, readable, Repair::ByMajority).is_some();
         let right = |at: u64| {
             examined
                 .winner(at)
@@ -115,7 +117,7 @@ impl<D: BlockDevice> Mirror<D> {
         for (range, verdict) in examined.runs().filter(|(_, it)| it.agree != readable) {
             let wrong = readable - verdict.agree;
             let by_checksum = matches!(verdict.winner, Some((_, Proof::Checksum)));
-            let source = source(verdict, repair).and_then(|plex| examined.of(plex));
+            let source = source(verdict, readable, repair).and_then(|plex| examined.of(plex));
             let is_believed = offsets(&range).all(|at| believed(at).is_some());
             if is_believed && table.is_some() && verdict.is_damaged && verdict.differ.is_empty() {
                 // No plex has anything that the operator could accept, so the blocks get the text of a lost block.
@@ -214,7 +216,8 @@ impl<D: BlockDevice> Mirror<D> {
         if let Some(table) = table {
             let new = |number: usize| {
                 let verdict = examined.verdicts[number];
-                let is_equal = source(verdict, repair).is_some() || verdict.agree == readable;
+                let is_equal =
+                    source(verdict, readable, repair).is_some() || verdict.agree == readable;
                 right(chunk.start + number as u64 * BLOCK_BYTES)
                     .filter(|_| is_equal)
                     .map_or(Sum::MISSING, Sum::of)

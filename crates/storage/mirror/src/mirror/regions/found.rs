@@ -16,6 +16,9 @@ use crate::translate::Area;
 /// The unit in which zeroes are deallocated, in bytes.
 const HOLE_BYTES: usize = 64 * 1024;
 
+/// How often a block is tried, to make up for a burst of errors. The device does not repeat an error that took long.
+const TRIES: usize = 4;
+
 /// What could be read of a range.
 pub(crate) struct Found {
     pub(in crate::mirror) range: Range<u64>,
@@ -145,9 +148,10 @@ impl<D: BlockDevice> Mirror<D> {
             let (block, mut is_read) = (at..at + part.len() as u64, false);
             for index in order.clone() {
                 let mut result = read(index, &block).await;
-                // The second try makes up for a short burst of errors. The device does not repeat a slow error.
-                if result.as_ref().is_err_and(VolumeError::is_bad_sector) {
-                    result = read(index, &block).await;
+                for _ in 1..TRIES {
+                    if result.as_ref().is_err_and(VolumeError::is_bad_sector) {
+                        result = read(index, &block).await;
+                    }
                 }
                 match result {
                     Ok(data) => {

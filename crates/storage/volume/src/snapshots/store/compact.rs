@@ -8,7 +8,7 @@ use block::join::{boxed, join_all};
 use bytes::{Bytes, BytesMut};
 
 use super::{Store, StoreError};
-use crate::damage::{Salvaged, find_marks};
+use crate::damage::{Salvaged, fill_with_marks, find_marks};
 use crate::snapshots::index::Place;
 use crate::snapshots::sector::{Entry, NO_SLOT, Site, verify_content};
 use pool_device::error::VolumeError;
@@ -108,7 +108,11 @@ impl<D: BlockDevice> Store<D> {
     async fn good_content(&self, slot: u32, crc: u32) -> Result<Option<Salvaged>, VolumeError> {
         // A second time, because a fault in transit must not cost the snapshot.
         for _ in 0..2 {
-            let content = self.salvage_slots(slot..slot + 1).await?;
+            let mut content = self.salvage_slots(slot..slot + 1).await?;
+            if !content.damaged.is_empty() && !self.volume.mirror().has_active_checksums() {
+                // Nothing can verify the other blocks of the chunk.
+                fill_with_marks(&mut content.data);
+            }
             let lost = match content.damaged.is_empty() {
                 true => verify_content(&content.data, crc),
                 // The checksum cannot tell whether the chunk had lost other blocks before it was saved.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use block::simulation::Damage;
+use volume::Layer;
 use volume::snapshots::store::SavedDamage;
 use volume_manager::pool::snapshots;
 
@@ -163,7 +164,8 @@ fn a_verification_repairs_exactly_the_bad_block_and_holds_no_guest_for_long() {
         let found = or(case.verify("v"), guest).await;
         assert_eq!((found.mismatched_bytes, found.repaired_bytes), (PAGE, PAGE));
         assert!(!case.world.is_unreadable(disk, &sector));
-        assert!(case.world.failed_sector_reads(disk) <= 3);
+        let most = if damage == Damage::PROMPT { 5 } else { 2 };
+        assert!(case.world.failed_sector_reads(disk) <= most);
         case.assert_no_hang();
     });
 }
@@ -190,7 +192,7 @@ fn overwriting_a_bad_sector_costs_the_snapshots_that_block() {
 }
 
 #[test]
-fn a_bad_sector_in_the_store_costs_the_snapshot_that_block() {
+fn a_bad_sector_in_the_store_costs_the_snapshot_that_block_or_its_chunk() {
     each_case(&["d0"], &[false, true], async |case, damage| {
         case.take("s").await;
         case.v.write(BAD, numbered(2, PAGE)).await.unwrap();
@@ -211,7 +213,12 @@ fn a_bad_sector_in_the_store_costs_the_snapshot_that_block() {
         }
         case.after_restart(async |case| {
             case.pass(130).await;
-            assert_eq!(damaged_in(&case.v, "s").await, [BAD]);
+            let lost = match case.v.record().checksums {
+                Some(_) => BAD..BAD + PAGE,
+                None => BAD / CHUNK * CHUNK..BAD.next_multiple_of(CHUNK),
+            };
+            let lost = Vec::from_iter(lost.step_by(PAGE as usize));
+            assert_eq!(damaged_in(&case.v, "s").await, lost);
             assert_eq!(case.states(), [SnapshotState::Good]);
         })
         .await;
@@ -322,5 +329,41 @@ fn a_rollback_without_checksums_says_how_it_can_end() {
         block_checksums::set(&case.pool, "v", true).await.unwrap();
         case.until_idle().await;
         assert_eq!(others(&case.v, 1).await, [(BAD, None)]);
+    });
+}
+
+#[test]
+fn a_write_that_waits_for_a_job_at_a_bad_sector_can_be_withdrawn() {
+    summed(1, 1, &["d0"], async |case| {
+        case.break_sector(0, BAD, Damage::VERY_LATE);
+        let guest = async {
+            case.pass(3).await;
+            let began = case.world.time();
+            let is_fenced = || case.world.time() > began + Duration::from_secs(1);
+            let written = Layer::write(
+                case.v.mirror(),
+                0,
+                numbered(2, PAGE),
+                Writer::Guest(&is_fenced),
+            )
+            .await;
+            assert!(
+                matches!(written, Err(VolumeError::Withdrawn)),
+                "{written:?}"
+            );
+            assert!(case.world.time() < began + Duration::from_secs(4));
+        };
+        futures_lite::future::zip(case.verify("v"), guest).await;
+        assert_eq!(others(&case.v, 1).await, [(BAD, None)]);
+    });
+}
+
+#[test]
+fn a_verification_without_checksums_leaves_a_copy_alone_that_does_not_answer() {
+    case(&[48; 3], 1, &["d0", "d1"], async |case| {
+        case.until_idle().await;
+        case.world.fail(0, true, false, false);
+        let found = case.verify("v").await;
+        assert_eq!((found.mismatched_bytes, found.repaired_bytes), (MIB, 0));
     });
 }
