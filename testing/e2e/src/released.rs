@@ -7,7 +7,7 @@ use tools::checkout;
 use tools::process::{command, run, run_within};
 
 /// The commit of the last release.
-pub const LAST: &str = "ac2e18be";
+pub const LAST: &str = "9d59cc4c";
 
 /// The program of a commit. It is built from the repository's history once, and kept in cargo's target folder.
 ///

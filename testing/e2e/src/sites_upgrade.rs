@@ -15,19 +15,29 @@ use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 use crate::wait::{QUICKLY, poll};
 
-/// The first version with replication.
-const RELEASED: &str = "6677d630";
+/// The last release, and the first version with replication.
+const RELEASED: [&str; 2] = [crate::released::LAST, "6677d630"];
 const VM: &str = "iqn.2026-11.com.example:vm1";
 const LIMIT: Duration = Duration::from_secs(120);
 /// Each turn writes its own chunk of each volume.
 const STRIDE_BLOCKS: u64 = 1024;
 
-/// The scenario, with the released version first as the site that creates the group, and then as the other one.
+/// The scenario, with each released version first as the site that creates the group, and then as the other one.
 ///
 /// # Errors
 /// A command fails, or a site lacks a write or a recovery point.
 pub fn run(context: &Context) -> Result<String> {
-    let (released, present) = (crate::released::binary(RELEASED)?, context.ringfence()?);
+    for commit in RELEASED {
+        run_from(context, commit)?;
+    }
+    Ok(format!(
+        "sites of {} send, receive and are upgraded",
+        RELEASED.join(" and ")
+    ))
+}
+
+fn run_from(context: &Context, commit: &str) -> Result<()> {
+    let (released, present) = (crate::released::binary(commit)?, context.ringfence()?);
     for old in 0..2 {
         let mut sites = Sites {
             daemons: Vec::new(),
@@ -40,7 +50,7 @@ pub fn run(context: &Context) -> Result<String> {
             } else {
                 present
             };
-            let folder = context.folder(&format!("sites-{old}-{number}"))?;
+            let folder = context.folder(&format!("sites-{commit}-{old}-{number}"))?;
             let mut daemon = Ringfence::new(binary, &folder, vec![sites.addresses[number]])?;
             daemon.start()?;
             daemon.add_device("d1", "2G")?;
@@ -48,11 +58,9 @@ pub fn run(context: &Context) -> Result<String> {
         }
         let result = sites.run(old, present);
         result
-            .with_context(|| format!("site {old} began with {RELEASED}; turn {}", sites.turns))?;
+            .with_context(|| format!("site {old} began with {commit}; turn {}", sites.turns))?;
     }
-    Ok(format!(
-        "a site of {RELEASED} sends, receives and is upgraded"
-    ))
+    Ok(())
 }
 
 struct Sites {

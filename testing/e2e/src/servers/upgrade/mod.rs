@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::heads::network::POOL_ADDRESS;
 
 /// The versions with pools of local disks. `RINGFENCE_FAULTS` selects among them.
-const RELEASED: [&str; 3] = ["ac2e18be", "6677d630", "00fb285"];
+const RELEASED: [&str; 4] = ["9d59cc4c", "ac2e18be", "6677d630", "00fb285"];
 
 /// The upgrade in two orders. In each, the servers have different versions while they switch and fail.
 ///
