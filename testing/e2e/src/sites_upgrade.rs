@@ -57,8 +57,7 @@ fn run_from(context: &Context, commit: &str) -> Result<()> {
             sites.daemons.push(daemon);
         }
         let result = sites.run(old, present);
-        result
-            .with_context(|| format!("site {old} began with {commit}; turn {}", sites.turns))?;
+        result.with_context(|| format!("site {old} began with {commit}; turn {}", sites.turns))?;
     }
     Ok(())
 }

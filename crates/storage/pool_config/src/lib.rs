@@ -19,7 +19,9 @@ pub use record::checksums::{ChecksumArea, ChecksumSettings, ChecksumsRecord, Poo
 pub use record::hidden::{
     DuplicateRecord, StoreKind, StoreRecord, SummedShape, VerifyRecord, VolumeKey,
 };
-pub use record::moves::{ConversionRecord, ConversionStep, RelocationGoal, RelocationRecord};
+pub use record::moves::{
+    ConversionRecord, ConversionStep, RelocationGoal, RelocationRecord, RelocationSource,
+};
 pub use record::pool::{PoolRecord, PoolVerificationRecord};
 pub use record::queue::{QueuedJob, QueuedOptions, QueuedWork};
 pub use record::replica::{Arriving, Basis, ReplicaRecord};

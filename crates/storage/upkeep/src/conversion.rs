@@ -303,6 +303,7 @@ async fn shrink<D: BlockDevice>(
             named: now.uuid,
             goal: Some(goal),
             previous_group: None,
+            source: None,
         });
         Ok(())
     })

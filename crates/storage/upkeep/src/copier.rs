@@ -23,7 +23,7 @@ use volume::regions::copy::{SyncError, Synced};
 use volume_manager::Pool;
 use volume_manager::pool::jobs::{self, move_stall, resync_bytes};
 use volume_manager::pool::keeper::{Pass, region_count, stale_in};
-use volume_manager::pool::{integrity, moves};
+use volume_manager::pool::{integrity, moves, thin};
 
 /// The most regions of one volume that are copied at the same time.
 const TOGETHER: usize = 8;
@@ -474,6 +474,11 @@ pub(super) fn follow_copy_jobs<D: BlockDevice>(
 
 /// Ends the job of a volume when everything is copied.
 pub(super) async fn end_job<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
+    if thin::keeps_old_copy(pool, volume) {
+        // Other parts of the same thin volumes are still being copied.
+        pool.clock().sleep(Duration::from_millis(500)).await;
+        return pool.keeper().wake();
+    }
     let outcome = jobs::finish_job(pool, volume).await;
     let mut known = pool.keeper().volume(volume.uuid());
     match outcome {

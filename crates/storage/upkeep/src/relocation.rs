@@ -9,8 +9,12 @@
 //!
 //! A clone gets the job with the commit that creates it. So all volumes of a family always have the same one, and none of them
 //! is converted meanwhile. The job can be [cancelled](moves::turn_back) until its last step.
+//!
+//! A move to one copy has [other steps](whole_slabs).
 
 mod in_place;
+mod slab_jobs;
+mod whole_slabs;
 
 use std::time::Duration;
 
@@ -134,6 +138,21 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
             return Ok(Round::Worked);
         }
     }
+    let left_bytes = thin::map(pool).bytes_to_move(thin.branch, Move::ToGroup(thin.group));
+    // Chunks that are gathered in slabs of their own are copied twice.
+    let is_gathered =
+        record.source.is_some() && record.previous_group.is_some_and(|it| it != thin.group);
+    let gathered_bytes = match is_gathered {
+        true => moves::stored_bytes(pool, &thin),
+        false => 0,
+    };
+    let moves_slabs = record.source.is_some() && left_bytes == 0;
+    if let Some(goal) = record.goal.as_ref().filter(|_| moves_slabs) {
+        let moving = whole_slabs::move_slabs(pool, job, thin.group, goal, gathered_bytes);
+        if let Some(round) = boxed(moving).await? {
+            return Ok(round);
+        }
+    }
     let next_slab = record
         .is_returning()
         .then(|| slab_to_leave(pool, thin))
@@ -143,13 +162,16 @@ async fn round<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Round, PoolE
         what: next_slab.map_or(Move::ToGroup(thin.group), Move::OutOf),
         group: thin.group,
         leaves_spare: true,
-        copies: pool
-            .volume_with(job.volume())
-            .map_or(usize::MAX, |it| moves::copies_wanted(&it.record())),
+        copies: match &record.source {
+            Some(source) => source.copies,
+            None => pool
+                .volume_with(job.volume())
+                .map_or(usize::MAX, |it| moves::copies_wanted(&it.record())),
+        },
     };
     // A job that only waits asks for no place, because the jobs of the own copies need those.
     if job.settings().paused && job.ready().await.is_err()
-        || move_pass(pool, job, chunks, thin.chunk_bytes.into()).await?
+        || move_pass(pool, job, chunks, thin.chunk_bytes.into(), gathered_bytes).await?
     {
         return Ok(Round::Worked);
     }
@@ -176,16 +198,18 @@ fn slab_to_leave<D: BlockDevice>(pool: &Pool<D>, thin: ThinRecord) -> Option<u16
         .map(|(_, number)| number)
 }
 
-/// Moves the chunks that lie elsewhere. Returns whether there were any.
+/// Moves the chunks that lie elsewhere. Returns whether there were any. The job has `later_bytes` to copy after them.
 async fn move_pass<D: BlockDevice>(
     pool: &Pool<D>,
     job: &Job,
     chunks: Chunks,
     chunk_bytes: u64,
+    later_bytes: u64,
 ) -> Result<bool, PoolError> {
     let left_bytes = thin::map(pool).bytes_to_move(chunks.branch, Move::ToGroup(chunks.group));
     let done_bytes = job.status().map_or(0, |status| status.done_bytes);
-    job.set_progress(done_bytes, done_bytes + left_bytes);
+    let later_bytes = if left_bytes > 0 { later_bytes } else { 0 };
+    job.set_progress(done_bytes, done_bytes + left_bytes + later_bytes);
     if thin::is_reclaim_held(pool) {
         return Err(MoveError::ReclaimHeld.into());
     }
@@ -201,7 +225,7 @@ async fn move_pass<D: BlockDevice>(
             job.unstall();
         }
         if let Some(branch) = moved.lacks_slot {
-            thin::provide_now(pool, branch, chunks.group).await?;
+            thin::provide_for_move(pool, branch, chunks.group).await?;
         }
         (next, has_moved) = (moved.next, has_moved || moved.bytes > 0);
     }
@@ -246,8 +270,17 @@ async fn end_relocation<D: BlockDevice>(pool: &Pool<D>, job: &Job) -> Result<Rou
                 .await
                 .map(|()| Round::Worked);
         }
+        if record.source.is_some() && !record.is_returning() {
+            drop(inner);
+            let relocation = Relocation { thin, record };
+            let waits = boxed(moves::leave_source(pool, job, &relocation)).await?;
+            return Ok(waits.map_or(Round::Worked, Round::Waits));
+        }
+        let slabs = moves::slabs_in(config, thin.group).filter(|it| moves::step_job(it).is_some());
         if let Some((volume, own)) = family
             .iter()
+            .copied()
+            .chain(slabs)
             .find_map(|it| Some((it.name.clone(), it.job.as_ref()?)))
         {
             return Ok(Round::Waits(MoveError::Waits {

@@ -40,14 +40,26 @@ pub struct RelocationRecord {
     /// What the volumes get. `None` if only chunks return after a cancellation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<RelocationGoal>,
-    /// The group that a cancellation returns to. `None` if this job undoes a cancelled one, or completes a conversion.
+    /// The group that a cancellation returns to. `None` if this job undoes a cancelled one, or completes a conversion or a move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_group: Option<Uuid>,
+    /// Where the data stays until the new copy is complete. With it, the job copies whole slabs. Versions up to 0.4.0 ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<RelocationSource>,
+}
+
+/// The place that thin volumes are leaving. Their new slabs are made there while the move can be cancelled.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocationSource {
+    /// The devices.
+    pub devices: Vec<Uuid>,
+    /// The number of copies on them.
+    pub copies: usize,
 }
 
 impl RelocationRecord {
-    /// Whether the job undoes a cancelled one, or completes a conversion. It cannot be cancelled, but another relocation may
-    /// replace it.
+    /// Whether the job undoes a cancelled one, or completes a conversion or a move. It cannot be cancelled, but another
+    /// relocation may replace it.
     pub fn is_returning(&self) -> bool {
         self.previous_group.is_none()
     }
@@ -117,6 +129,21 @@ impl VolumeRecord {
             .and_then(|it| it.previous_group);
         self.relocation_goal().is_some_and(|goal| goal.adds_copy)
             && self.thin.is_some_and(|thin| Some(thin.group) == previous)
+    }
+
+    /// The place that still keeps all data of a moving volume.
+    pub fn kept_source(&self) -> Option<&RelocationSource> {
+        let relocation = self.resume.relocation.as_ref()?;
+        relocation
+            .source
+            .as_ref()
+            .filter(|_| !relocation.is_returning())
+    }
+
+    /// Whether the slabs of its group do not have the copies of its goal yet. No other volume may join that group.
+    pub fn has_unfinished_slabs(&self) -> bool {
+        let relocation = self.resume.relocation.as_ref();
+        self.is_copied_in_place() || relocation.is_some_and(|it| it.source.is_some())
     }
 
     /// Its conversion or its relocation. It never has both.

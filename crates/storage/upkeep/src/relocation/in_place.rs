@@ -5,32 +5,25 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use block::join::boxed;
-use job_engine::{Job, JobState};
+use job_engine::Job;
 use pool_config::{JobKind, RelocationGoal, VolumeRecord};
 use uuid::Uuid;
 use volume::Volume;
 use volume_manager::pool::integrity::{self, Dropping};
-use volume_manager::pool::jobs::{self, JobControl, JobError};
+use volume_manager::pool::jobs::{self, JobControl};
 use volume_manager::pool::moves::{by_preference, own_parts, slabs_in};
 use volume_manager::pool::stores::lasting_plexes;
 use volume_manager::pool::{MoveError, block_checksums};
 use volume_manager::{Pool, PoolError};
 
 use super::POLL;
+use super::slab_jobs::{follow, unless_gone};
 
 /// The job that gives a slab one more copy.
 fn copy_job(slab: &VolumeRecord) -> Option<&pool_config::Job> {
     slab.job
         .as_ref()
         .filter(|it| it.kind == JobKind::AddMirror && !it.repair)
-}
-
-/// A step has nothing to do if its slab or the slab's job has just gone.
-fn unless_gone<T>(step: Result<T, PoolError>) -> Result<(), PoolError> {
-    match step {
-        Err(PoolError::Job(JobError::NoJob { .. }) | PoolError::NoSuchVolume { .. }) => Ok(()),
-        step => step.map(drop),
-    }
 }
 
 /// Starts or follows the job of the next slab that lacks its copy. Returns false if there is none, or if `job` is paused.
@@ -65,42 +58,7 @@ pub(super) async fn copy_slabs<D: BlockDevice>(
         }
         return Ok(!settings.paused);
     };
-    let controls = [
-        (
-            own.rate_bytes_per_second != settings.rate,
-            JobControl::Rate(settings.rate),
-        ),
-        (!own.paused && settings.paused, JobControl::Pause),
-        (own.paused && !settings.paused, JobControl::Resume),
-    ];
-    for (_, control) in controls.into_iter().filter(|(differs, _)| *differs) {
-        unless_gone(
-            Box::pin(jobs::control_of(
-                pool,
-                &record.name,
-                Some(own.uuid),
-                control,
-            ))
-            .await,
-        )?;
-    }
-    let info = jobs::job_info(pool, &pool.published().records, slab, &record);
-    job.set_progress(
-        done_bytes + info.as_ref().map_or(0, |it| it.done_bytes),
-        total_bytes,
-    );
-    let reason = match info.map(|it| it.state) {
-        Some(JobState::Stalled { reason, .. }) => Some(reason),
-        _ => slab.fault(),
-    };
-    if let Some(reason) = reason {
-        return Err(MoveError::SlabStalled {
-            slab: record.name.clone(),
-            reason,
-        }
-        .into());
-    }
-    pool.clock().sleep(POLL).await;
+    follow(pool, job, slab, own, done_bytes, total_bytes).await?;
     Ok(!settings.paused)
 }
 

@@ -268,7 +268,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         match purpose {
             Purpose::Store(store) if store.kind == StoreKind::Slab => {
-                record.placement = thin::placement_of(inner.config()?, store.owner);
+                thin::prepare_slab(self, inner.config()?, store.owner, record);
                 Ok(Vec::new())
             }
             Purpose::Store(store) => {
@@ -458,7 +458,10 @@ fn draft<D: BlockDevice>(
     key: VolumeKey,
 ) -> Result<Draft, PoolError> {
     check_identity(inner, request.identity.as_ref())?;
-    let placement = place::placement(inner, &request)?;
+    let placement = match key.is_slab() {
+        true => place::devices_of_slab(inner.config()?, &request),
+        false => place::placement(inner, &request)?,
+    };
     inner.machines().check_named_keys(&request.keys_on)?;
     let keys_placement = inner.named(&request.keys_on, None)?;
     if keys_placement.len() < request.keys_on.len() {

@@ -25,7 +25,7 @@ use super::lock::PoolGuard;
 use super::recover_pool::server;
 pub use super::snapshots::StoreSizes;
 use super::space::Reserved;
-pub use super::thin::FORMATS_AS_0_2_0;
+pub use super::thin::{FORMATS_AS_0_2_0, MOVES_AS_0_4_0};
 use super::{CreateVolume, Forecast, Inner, Pool, PoolError, SurvivingVolume, VolumeIdentity};
 
 /// The longest time between two visits of the keeper to a volume without work.

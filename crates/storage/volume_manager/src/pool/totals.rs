@@ -94,7 +94,7 @@ impl Totals {
     /// Where a volume with chunks is counted in `members`. The line is added if it is missing.
     fn line_of(&mut self, record: &VolumeRecord) -> Option<usize> {
         let (shape, group) = (Shape::of_member(record)?, record.written_branch()?.group);
-        let (mut lines, lacks_copy) = (self.members.iter(), record.is_copied_in_place());
+        let (mut lines, lacks_copy) = (self.members.iter(), record.has_unfinished_slabs());
         let found = lines
             .position(|it| it.group == group && it.shape == shape && it.lacks_copy == lacks_copy);
         Some(found.unwrap_or_else(|| {

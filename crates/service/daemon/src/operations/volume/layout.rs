@@ -165,6 +165,16 @@ impl VolumeOps {
         if let Some(reason) = skipped {
             warn_of_no_checksums(name, reason, &mut jobs);
         }
+        let is_exposed = kind == CommandKind::Migrate
+            && lookup::volume(&self.pool, name)
+                .is_ok_and(|it| moves::lacks_old_copy(&self.pool, &it.record()));
+        if let Some(job) = jobs.first_mut().filter(|_| is_exposed) {
+            job.warnings.push(format!(
+                "there is no room to keep all data of volume {name} on its old devices, so the chunks that have moved are lost \
+                 if a new device dies; to avoid that, run '{}', make room on the old devices, and start again",
+                advice::command!("job cancel {}", name)
+            ));
+        }
         Ok(jobs)
     }
 

@@ -13,6 +13,7 @@ mod dead_disks;
 mod faults;
 mod filling;
 mod incoming;
+mod old_disk;
 mod refusals;
 mod relocation;
 mod returning;
@@ -89,6 +90,14 @@ fn to(devices: &[&str], rate: Option<u64>) -> Migrate {
         rate,
         ..Migrate::default()
     }
+}
+
+/// Begins a move that goes chunk by chunk, as those of version 0.4.0 do, and those whose old devices have no room.
+async fn migrate_chunks(pool: &TestPool, volume: &str, request: Migrate) -> JobInfo {
+    testing::MOVES_AS_0_4_0.set(true);
+    let begun = jobs::migrate(pool, volume, request).await;
+    testing::MOVES_AS_0_4_0.set(false);
+    begun.unwrap()
 }
 
 fn refusal<T: std::fmt::Debug>(result: Result<T, PoolError>) -> MoveError {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use block::BlockDevice;
-use pool_config::{DeviceRole, Plex, StoreKind, VolumeKey, VolumeRecord};
+use pool_config::{Config, DeviceRole, Plex, StoreKind, VolumeKey, VolumeRecord};
 use uuid::Uuid;
 
 use super::check_request;
@@ -38,6 +38,17 @@ pub(super) fn placement<D: BlockDevice>(
         }
     }
     Ok(uuids)
+}
+
+/// The devices that the pool has chosen for a slab. One of them may be being emptied, and the slab then leaves it with the others.
+pub(super) fn devices_of_slab(config: &Config, request: &CreateVolume) -> Vec<Uuid> {
+    let find = |name: &String| config.devices.values().find(|it| it.name == *name);
+    request
+        .on
+        .iter()
+        .filter_map(find)
+        .map(|it| it.uuid)
+        .collect()
 }
 
 /// Takes the extents that a volume would get if it were created now.

@@ -1,6 +1,7 @@
 //! Devices that are closed to new data and keys: those that are being emptied, and those that have been.
 //!
-//! - The commit that begins `evacuate` or `replace` closes the device. Nothing can be placed on it while a job empties it.
+//! - The commit that begins `evacuate` or `replace` closes the device. Nothing can be placed on it while a job empties it,
+//!   except together with a job that moves it away.
 //! - When the last of these jobs has ended and the device is empty, it stays closed to automatic placement: new volumes, growth
 //!   and copies of keys. An operator opens it with `device online`, or by naming it for something new.
 //! - If a job was cancelled and something is left on the device, the evacuation has failed and the device is opened.

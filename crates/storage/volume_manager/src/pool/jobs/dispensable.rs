@@ -19,7 +19,7 @@ use crate::pool::keeper::{self, Decision, Trouble, region_count, stale_in};
 impl<D: BlockDevice> PlexesChange<'_, D> {
     /// The attached plexes of a volume that fail or do not answer now. It probes them, because the device of an idle volume can
     /// die unnoticed.
-    pub(super) async fn plexes_in_trouble(&self) -> BTreeSet<Uuid> {
+    pub(in crate::pool) async fn plexes_in_trouble(&self) -> BTreeSet<Uuid> {
         let (pool, volume) = (self.pool, &self.volume);
         let mut in_trouble: BTreeSet<Uuid> = volume
             .mirror()

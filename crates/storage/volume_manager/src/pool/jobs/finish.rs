@@ -17,7 +17,11 @@ use crate::pool::placement::keys_wanted_after;
 use crate::pool::{Pool, PoolError, block_checksums, moves};
 
 /// Whether every fresh plex is attached and complete.
-fn is_filled<D: BlockDevice>(volume: &Volume<D>, record: &VolumeRecord, job: &Job) -> bool {
+pub(in crate::pool) fn is_filled<D: BlockDevice>(
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    job: &Job,
+) -> bool {
     job.fresh.iter().all(|fresh| {
         let plex = record.plexes.iter().find(|plex| plex.uuid == *fresh);
         plex.is_some_and(|plex| plex.is_attached()) && stale_in(volume, record, *fresh).is_empty()

@@ -45,6 +45,7 @@ pub use error::JobError;
 pub use evacuate::{evacuate, replace};
 pub(super) use evacuate::{stale_in_replacement, volumes_on};
 pub use finish::finish_job;
+pub(super) use finish::is_filled;
 pub use job_engine::{DEFAULT_LIMIT, JobState};
 pub use kinds::{move_job, resync_job};
 pub(super) use kinds::{settings_of, stored_job};

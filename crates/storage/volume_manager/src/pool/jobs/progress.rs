@@ -158,6 +158,7 @@ pub async fn list<D: BlockDevice>(pool: &Pool<D>) -> Vec<JobInfo> {
 async fn each_once<D: BlockDevice>(pool: &Pool<D>, volumes: &[Arc<Volume<D>>]) -> Vec<JobInfo> {
     let mut jobs = of_volumes(pool, volumes).await;
     jobs.retain(|job| job.with.is_empty() || !moves::is_listed_elsewhere(pool, job));
+    jobs.retain(|job| !moves::is_step_of_move(pool, job));
     jobs
 }
 

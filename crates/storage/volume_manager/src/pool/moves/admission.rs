@@ -9,18 +9,20 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use parking_lot::Mutex;
-use pool_config::{Config, ThinRecord, VolumeRecord};
+use pool_config::{Config, RelocationGoal, ThinRecord, VolumeRecord};
+use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 use volume::PLEX_LOG_BYTES;
 use volume::thin::Move;
 
 use super::removal::own_parts;
+use super::whole_slabs::{has_arrived, source_of};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::place_plexes;
 use crate::pool::jobs::{devices_of, request_of};
 use crate::pool::placement::{Placing, PlexRequest, PlexSize};
 use crate::pool::space::some_of;
-use crate::pool::thin::{self, Shape, group_for, is_open};
+use crate::pool::thin::{self, Shape, group_for, is_open, layout_of};
 use crate::pool::{Inner, LayoutRequest, Pool, PoolError};
 
 /// The most that is added to a job's chunks for the slots that it leaves to guests. A small job gets an eighth of its size.
@@ -112,6 +114,12 @@ impl<D: BlockDevice> Trial<'_, D> {
         {
             return Ok(Some(needed_bytes));
         }
+        let source = Shape::of_source(record);
+        if let Some(goal) = record.relocation_goal().filter(|_| source.is_some())
+            && let Some(needed_bytes) = self.move_slabs(&shape, target.group, goal)?
+        {
+            return Ok(Some(needed_bytes));
+        }
         let free_bytes = self.free_bytes.entry(target.group).or_default();
         let lacking_bytes = bytes.saturating_sub(*free_bytes);
         *free_bytes = free_bytes.saturating_sub(bytes);
@@ -122,7 +130,12 @@ impl<D: BlockDevice> Trial<'_, D> {
         let log_bytes = needed_bytes.div_ceil(piece_bytes(needed_bytes)) * PLEX_LOG_BYTES;
         let total_bytes =
             needed_bytes + log_bytes.next_multiple_of(DATA_UNIT_BYTES) + DATA_UNIT_BYTES;
-        Ok((!self.add_slabs(&shape, needed_bytes)?).then_some(total_bytes))
+        for shape in source.iter().chain([&shape]) {
+            if !self.add_slabs(shape, needed_bytes)? {
+                return Ok(Some(total_bytes));
+            }
+        }
+        Ok(None)
     }
 
     /// The devices that a shape allows, the emptiest first.
@@ -158,6 +171,36 @@ impl<D: BlockDevice> Trial<'_, D> {
             }
         }
         Ok(true)
+    }
+
+    /// Takes the new copy of each slab that has not begun to move. If that fails, it returns their size.
+    fn move_slabs(
+        &mut self,
+        shape: &Shape,
+        group: Uuid,
+        goal: &RelocationGoal,
+    ) -> Result<Option<u64>, PoolError> {
+        let slabs = super::slabs_in(self.inner.config()?, group);
+        let slabs = slabs.filter(|it| it.job.is_none() && !has_arrived(it, goal));
+        let (sizes, on) = (
+            Vec::from_iter(slabs.map(PlexSize::of)),
+            self.devices(shape)?,
+        );
+        for size in &sizes {
+            match place_plexes(&mut self.placing, *size, layout_of(goal), 1, &on) {
+                Ok(_) => {}
+                Err(
+                    PoolError::NoSpace { .. }
+                    | PoolError::TooFewDevices { .. }
+                    | PoolError::Machines { .. },
+                ) => {
+                    let sizes = sizes.iter().map(|it| it.total_bytes() + PLEX_LOG_BYTES);
+                    return Ok(Some(sizes.sum()));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     /// Takes a copy of each slab of a group that lacks one. If that fails, it returns their size.
@@ -229,27 +272,43 @@ pub(super) fn bytes_to_store<D: BlockDevice>(pool: &Pool<D>, record: &VolumeReco
 }
 
 /// Returns the group for the relocation that `record` is about to get. That is its present one if the slabs get a copy in
-/// place.
+/// place, or move whole. It gives the relocation a source if it needs one, and if there is room for that.
 pub(super) fn admit_relocation<D: BlockDevice>(
     pool: &Pool<D>,
     inner: &Inner<D>,
-    record: &VolumeRecord,
+    record: &mut VolumeRecord,
     thin: ThinRecord,
 ) -> Result<Uuid, PoolError> {
     let config = inner.config()?;
-    let admit = |group| {
+    let admit = |record: &VolumeRecord, group| {
         let record = VolumeRecord {
             thin: Some(ThinRecord { group, ..thin }),
             ..record.clone()
         };
         check_room(pool, inner, &record, bytes_to_store(pool, &record)).map(|()| group)
     };
-    let by_moving = || admit(group_for(config, record, thin.chunk_bytes));
-    match record.is_copied_in_place()
-        && own_parts(config, record.uuid).is_ok()
-        && planted::keeps(planted::Rule::CopyInPlace)
+    let has_own_slabs = own_parts(config, record.uuid).is_ok();
+    if let Some(source) = source_of(config, record) {
+        let mut keeping = record.clone();
+        if let Some(relocation) = &mut keeping.resume.relocation {
+            relocation.source = Some(source);
+        }
+        // In a new group, the chunks first get slabs of their own on the old devices.
+        let present = has_own_slabs.then_some(thin.group);
+        for group in present.into_iter().chain([fresh_uuid()]) {
+            match admit(&keeping, group) {
+                Err(PoolError::NoSpace { .. }) => {}
+                admitted => {
+                    *record = keeping;
+                    return admitted;
+                }
+            }
+        }
+    }
+    let by_moving = || admit(record, group_for(config, record, thin.chunk_bytes));
+    match record.is_copied_in_place() && has_own_slabs && planted::keeps(planted::Rule::CopyInPlace)
     {
-        true => admit(thin.group).or_else(|refusal| by_moving().map_err(|_| refusal)),
+        true => admit(record, thin.group).or_else(|refusal| by_moving().map_err(|_| refusal)),
         false => by_moving(),
     }
 }

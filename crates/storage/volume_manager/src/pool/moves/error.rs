@@ -96,10 +96,10 @@ pub enum MoveError {
         /// The volume.
         volume: String,
     },
-    /// The job undoes a cancelled one, or completes a conversion.
+    /// The job undoes a cancelled one, or completes a conversion or a move.
     #[error(
-        "the job of volume {volume} undoes a cancelled job or completes a conversion, so it can be paused or limited, but not \
-         cancelled; `{}` replaces it",
+        "the job of volume {volume} undoes a cancelled job or completes a conversion or a move, so it can be paused or limited, \
+         but not cancelled; `{}` replaces it",
         advice::command!("volume migrate {} --to DEVICE", .volume)
     )]
     Returning {

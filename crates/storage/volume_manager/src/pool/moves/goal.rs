@@ -261,6 +261,12 @@ pub(super) async fn begin_relocation<D: BlockDevice>(
     let returning = super::job(pool, volume);
     commit_relocation(pool, &mut inner, thin.branch, thin.group, relocation).await?;
     drop(inner);
+    if super::lacks_old_copy(pool, &volume.record()) {
+        tracing::warn!(
+            volume = volume.record().name,
+            "there is no room to keep all data on the old devices, so the volume depends on the new ones during its move"
+        );
+    }
     returning
         .iter()
         .for_each(|job| job.end(job_engine::Outcome::Cancelled));
@@ -321,8 +327,9 @@ fn plan_relocation<D: BlockDevice>(
         named: record.uuid,
         goal: Some(goal),
         previous_group: Some(thin.group),
+        source: None,
     });
-    let group = admission::admit_relocation(pool, inner, &record, thin)?;
+    let group = admission::admit_relocation(pool, inner, &mut record, thin)?;
     Ok((ThinRecord { group, ..thin }, record.resume.relocation))
 }
 
@@ -334,7 +341,7 @@ pub(super) async fn commit_relocation<D: BlockDevice>(
     group: Uuid,
     relocation: Option<RelocationRecord>,
 ) -> Result<(), PoolError> {
-    let (mut edits, mut is_freed) = (Vec::new(), false);
+    let (mut edits, mut of_slabs) = (Vec::new(), None);
     for volume in family_of(inner.config()?, branch)
         .into_iter()
         .filter_map(|it| pool.volume_with(it.uuid))
@@ -345,7 +352,11 @@ pub(super) async fn commit_relocation<D: BlockDevice>(
             if relocation.is_none() && record.relocation_goal().is_some_and(|it| it.is_temporary) {
                 record.placement.clear();
                 record.job.iter_mut().for_each(|job| job.placement.clear());
-                is_freed = true;
+                of_slabs = Some(Vec::new());
+            }
+            let ending = record.resume.relocation.as_ref();
+            if relocation.is_none() && ending.is_some_and(|it| it.source.is_some()) {
+                of_slabs = Some(record.lasting_placement().to_vec());
             }
             record.resume.relocation.clone_from(&relocation);
             let begun = relocation.as_ref().map(|it| it.job.uuid);
@@ -353,9 +364,9 @@ pub(super) async fn commit_relocation<D: BlockDevice>(
             Ok(())
         })?);
     }
-    if is_freed {
+    if let Some(placement) = of_slabs {
         let slabs = Vec::from_iter(slabs_in(inner.config()?, group).map(|it| it.uuid));
-        edits.extend(with_placement(pool, inner, &slabs, &[])?);
+        edits.extend(with_placement(pool, inner, &slabs, &placement)?);
     }
     pool.commit(inner, edits, Vec::new()).await
 }

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `conversion` | making a volume thin or thick |
 //! | `goal`, `relocation` | giving thin volumes that share chunks other devices or copies |
+//! | `whole_slabs` | a relocation to one copy, whose old devices keep all data until its end |
 //! | `estimate`, `admission`, `yielding` | refusing a job whose chunks have no room, and cancelling one whose room a guest needs |
 //! | `removal` | removing a copy of thin volumes, without a job if the pool has no room for one |
 //! | `returning` | cancelling such a job, and undoing what it has done |
@@ -24,6 +25,7 @@ mod relocation;
 mod removal;
 mod restriction;
 mod returning;
+mod whole_slabs;
 mod yielding;
 
 use std::collections::BTreeMap;
@@ -61,6 +63,8 @@ pub use removal::{by_preference, own_parts};
 pub use restriction::restrict;
 pub(super) use restriction::{is_restricted, with_placement};
 pub use returning::turn_back;
+pub(super) use whole_slabs::is_step_of_move;
+pub use whole_slabs::{begin_slab_move, is_slab_copied, lacks_old_copy, leave_source, step_job};
 pub use yielding::{Way, end_cancelled, make_way_for_store};
 pub(super) use yielding::{YIELDED, make_way};
 
@@ -288,7 +292,15 @@ pub(super) async fn cancel<D: BlockDevice>(
         && before
             .relocation_goal()
             .is_some_and(|goal| goal.copies == now.plexes.len());
-    if group(&now) != previous || has_got_copy {
+    let first_copy = |record: &VolumeRecord| record.plexes.first().map(|plex| plex.uuid);
+    let has_left = before.kept_source().is_some()
+        && now.thin_job().is_none()
+        && first_copy(&now) != first_copy(&before)
+        && before.relocation_goal().is_some_and(|goal| {
+            let mut devices = now.plexes.iter().map(|plex| plex.log.device);
+            devices.all(|it| goal.placement.contains(&it))
+        });
+    if group(&now) != previous || has_got_copy || has_left {
         return Err(MoveError::TooLate {
             volume: volume_name(),
         }

@@ -5,13 +5,13 @@
 
 use block::BlockDevice;
 use job_engine::Job;
-use pool_config::{JobKind, PlexLayout, RelocationGoal, RelocationRecord, StoredJob, VolumeRecord};
+use pool_config::{PlexLayout, RelocationGoal, RelocationRecord, StoredJob, VolumeRecord};
 use pool_device::fresh_uuid::fresh_uuid;
 use uuid::Uuid;
 
 use super::goal::{self, family_of};
 use super::relocation::{self, Relocation, has_reached};
-use super::yielding;
+use super::{slabs_in, step_job, yielding};
 use crate::pool::jobs::{self, JobControl, JobError};
 use crate::pool::stores::{lasting_plexes, wanted_copies};
 use crate::pool::{Pool, PoolError};
@@ -36,18 +36,20 @@ fn goal_like(record: &VolumeRecord) -> RelocationGoal {
     }
 }
 
-/// Cancels the jobs with which a relocation moves the own copies of its volumes. They may wait for a device that is gone.
+/// Cancels the jobs with which a relocation moves slabs and the own copies of its volumes. They may wait for a device that is gone.
 pub(super) async fn cancel_own_moves<D: BlockDevice>(
     pool: &Pool<D>,
     relocation: Uuid,
 ) -> Result<(), PoolError> {
-    for volume in super::moving_with(pool, relocation) {
-        let record = volume.record();
-        let Some(own) = record
-            .job
-            .as_ref()
-            .filter(|it| it.kind == JobKind::Migrate && !it.repair)
-        else {
+    let mut parts = super::moving_with(pool, relocation);
+    if let Some(thin) = parts.first().and_then(|it| it.record().thin) {
+        let inner = pool.settled().await?;
+        let slabs = slabs_in(inner.config()?, thin.group);
+        parts.extend(slabs.filter_map(|it| pool.volume_with(it.uuid)));
+    }
+    for part in parts {
+        let record = part.record();
+        let Some(own) = step_job(&record) else {
             continue;
         };
         let cancelled = jobs::control_of(pool, &record.name, Some(own.uuid), JobControl::Cancel);
@@ -87,6 +89,7 @@ pub async fn turn_back<D: BlockDevice>(
         .max_by_key(|it| it.uuid == record.named)
         .map(goal_like);
     if before.is_none()
+        && record.source.is_none()
         && relocation::unfinished_slab(pool, config, &family, thin.group, 0).is_none()
     {
         return relocation::conclude(pool, &mut inner, job, thin).await;
@@ -117,6 +120,7 @@ pub async fn turn_back<D: BlockDevice>(
             ..goal
         }),
         previous_group: None,
+        source: None,
     };
     goal::commit_relocation(pool, &mut inner, thin.branch, group, Some(returning)).await?;
     let leader = pool.volume_with(record.named);

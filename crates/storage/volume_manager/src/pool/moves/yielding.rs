@@ -164,7 +164,7 @@ fn can_go_back<D: BlockDevice>(
     };
     let old_devices = inner.data_devices(&record.placement).unwrap_or_default();
     let slabs = thin::slabs(pool);
-    record.is_copied_in_place()
+    record.has_unfinished_slabs()
         || slabs
             .iter()
             .any(|it| it.group == previous && it.free_slots + it.freeing_slots > 0)
@@ -208,13 +208,16 @@ fn has_room_of<D: BlockDevice>(
     };
     let (is_returning, goal) = (is_returning(record), record.relocation_goal());
     if record.conversion_target().is_none() && !is_returning {
-        if !record.is_copied_in_place() && admission::bytes_to_store(pool, record) == 0 {
+        if !record.has_unfinished_slabs() && admission::bytes_to_store(pool, record) == 0 {
             return false;
         }
         if target.group == group {
             return true;
         }
     }
+    // Slabs that move whole keep their old copies. Those that chunks are still being gathered in are given up.
+    let kept = record.kept_source();
+    let kept = kept.filter(|_| admission::bytes_to_store(pool, record) == 0);
     let family = family_of(config, target.branch).into_iter().chain([record]);
     let numbers = slabs_of(config, family.flat_map(|it| it.branches()));
     numbers
@@ -226,6 +229,7 @@ fn has_room_of<D: BlockDevice>(
             // How many of its copies stay when the job is undone.
             let staying = match (is_returning, owner == Some(target.group), goal) {
                 (false, true, Some(goal)) if record.is_copied_in_place() => goal.copies - 1,
+                (false, true, _) if kept.is_some() => kept.map_or(0, |it| it.copies),
                 (true, true, Some(goal)) if goal.adds_copy => goal.copies,
                 (false, true, _) | (true, false, _) => 0,
                 _ => return false,

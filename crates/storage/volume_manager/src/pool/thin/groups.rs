@@ -59,6 +59,17 @@ impl Shape {
         Some(Shape::of(record, record.written_branch()?.chunk_bytes))
     }
 
+    /// The shape that a moving volume keeps until its new copy is complete.
+    pub(in crate::pool) fn of_source(record: &VolumeRecord) -> Option<Self> {
+        let source = record.kept_source()?;
+        Some(Shape {
+            copies: source.copies,
+            layout: record.plexes.first().map(request_of).unwrap_or_default(),
+            placement: source.devices.clone(),
+            ..Shape::of_member(record)?
+        })
+    }
+
     /// The shape of a group's new slabs. If its volumes differ, one that is moving there decides, or else the one with the most
     /// copies.
     pub(super) fn of_group(config: &Config, group: Uuid) -> Option<Self> {
@@ -151,7 +162,7 @@ pub(in crate::pool) fn group_for(config: &Config, record: &VolumeRecord, chunk_b
         .volumes
         .values()
         .filter(|it| it.uuid != record.uuid && it.tenant() == record.tenant());
-    own.filter(|other| Shape::of_member(other) == shape && !other.is_copied_in_place())
+    own.filter(|other| Shape::of_member(other) == shape && !other.has_unfinished_slabs())
         // The own copies of a volume that moves follow its chunks.
         .filter(|other| {
             record.relocation_goal().is_some()

@@ -9,6 +9,7 @@
 //! | `follow` | telling the map what is committed |
 //! | `copies` | the copies of a thin volume as operators see them |
 //! | `supply`, `sizes` | adding slabs, and listing them in branches |
+//! | `leaving` | the old devices of volumes with one copy, which keep all data until a move has ended |
 //! | `survey`, `merge` | removing slabs and branches that are no longer needed |
 //! | `full` | what happens when no slab can be added |
 //! | `quota` | snapshots of a tenant that stores more than its quota |
@@ -20,6 +21,7 @@ mod copies;
 mod follow;
 mod full;
 mod groups;
+mod leaving;
 mod loss;
 mod merge;
 mod own_copies;
@@ -57,6 +59,8 @@ pub use full::{
     Shortage, Waiting, delete_empty_slabs, end_shortage, is_short, note_waiting, relieve, shortages,
 };
 pub(super) use groups::{Shape, group_for, layout_of};
+pub use leaving::keeps_old_copy;
+pub(super) use leaving::prepare_slab;
 pub use loss::{SlabTrouble, give_up_lost_slabs, load, report_repairs, trouble};
 pub(super) use loss::{
     accept_reverted_slabs, is_slab_error, unmovable_slab_error, volumes_stopped_by,
@@ -72,9 +76,10 @@ pub use servers::on_two_servers;
 pub use sizes::ThinSizes;
 pub(super) use sizes::room_for_each;
 pub use supply::{
-    Want, free_bytes, is_open, is_outdated, is_oversized, provide, provide_now, supply, used_slots,
+    Want, free_bytes, is_open, is_outdated, is_oversized, provide, provide_for_move, provide_now,
+    supply, used_slots,
 };
-pub(super) use supply::{hold_spare, placement_of};
+pub(super) use supply::{hold_spare, placement_of, without_supply};
 pub use survey::{Found, survey, unrenewed_slabs};
 pub(super) use vacated::free_vacated_slab;
 pub use vacated::group_being_left;
@@ -253,4 +258,6 @@ pub async fn in_steps<D: BlockDevice>(
 thread_local! {
     /// New slabs get only one table.
     pub static FORMATS_AS_0_2_0: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    /// New moves to one copy go chunk by chunk.
+    pub static MOVES_AS_0_4_0: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }

@@ -11,10 +11,12 @@ use crate::pool::Pool;
 use crate::pool::jobs::devices_of;
 use crate::pool::stores::lasting_plexes;
 
-/// Which servers a new slab may be on.
+/// Which servers or devices a new slab may be on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// Those that its group depends on already.
+    /// The devices that its group is [leaving](super::leaving).
+    OldDevices,
+    /// The servers that its group depends on already.
     OwnServers,
     /// All. That is better than a write that fails.
     AllServers,

@@ -13,12 +13,14 @@ use pool_device::device::Device;
 use uuid::Uuid;
 use volume::thin::{Demand, Geometry, SlabState, SlabUsage};
 
-use super::full;
 use super::groups::{Shape, group_of, groups_with_checksums};
 use super::servers::{Reach, in_own_servers};
 use super::sizes::{ThinSizes, room_for_each};
+use super::{full, leaving};
 use crate::allocator::DATA_UNIT_BYTES;
 use crate::pool::create::Purpose;
+use crate::pool::jobs::devices_of;
+use crate::pool::moves::slabs_in;
 use crate::pool::space::Taking;
 use crate::pool::volumes::LUNS;
 use crate::pool::{CreateVolume, Inner, LayoutRequest, Pool, PoolError, tenants};
@@ -119,16 +121,37 @@ pub async fn provide_now<D: BlockDevice>(
     branch: u32,
     group: Uuid,
 ) -> Result<(), PoolError> {
+    provide_within(pool, branch, group, Reach::AllServers).await
+}
+
+/// [`provide_now`] for a relocation. If its old devices have to keep all data, it gets no slab elsewhere.
+pub async fn provide_for_move<D: BlockDevice>(
+    pool: &Pool<D>,
+    branch: u32,
+    group: Uuid,
+) -> Result<(), PoolError> {
+    provide_within(pool, branch, group, Reach::OldDevices).await
+}
+
+async fn provide_within<D: BlockDevice>(
+    pool: &Pool<D>,
+    branch: u32,
+    group: Uuid,
+    reach: Reach,
+) -> Result<(), PoolError> {
     let want = Want {
         branch,
         free_slots: 0,
         is_urgent: true,
     };
-    if supply(pool, group, vec![want]).await? {
+    if supply_within(pool, group, vec![want], reach).await? {
         return Ok(());
     }
     let inner = pool.inner.lock().await;
-    let devices = inner.data_devices(&placement_of(inner.config()?, group))?;
+    let devices = match leaving::old_shape(pool, &inner, group)? {
+        Some(old) if reach == Reach::OldDevices => old.placement,
+        _ => inner.data_devices(&placement_of(inner.config()?, group))?,
+    };
     Err(inner
         .placing()?
         .no_space("a slab", DATA_UNIT_BYTES, &devices))
@@ -140,13 +163,59 @@ pub async fn supply<D: BlockDevice>(
     group: Uuid,
     wants: Vec<Want>,
 ) -> Result<bool, PoolError> {
+    supply_within(pool, group, wants, Reach::AllServers).await
+}
+
+/// Runs `work` while no slab is added to a group.
+pub(in crate::pool) async fn without_supply<D: BlockDevice, T>(
+    pool: &Pool<D>,
+    group: Uuid,
+    work: impl Future<Output = T>,
+) -> T {
+    let turn = super::memory(pool).turns.entry(group).or_default().clone();
+    let _turn = turn.lock_arc().await;
+    work.await
+}
+
+/// Adds a slab where the group needs it. `reach` says how far a group may go whose old devices are full.
+async fn add_next_slab<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    is_urgent: bool,
+    reach: Reach,
+) -> Result<bool, PoolError> {
+    let inner = pool.settled().await?;
+    let is_leaving = leaving::old_shape(pool, &inner, group)?.is_some();
+    drop(inner);
+    if is_leaving {
+        match boxed(add_slab(pool, group, is_urgent, Reach::OldDevices, 0)).await {
+            Ok(true) => return Ok(true),
+            added if !is_urgent || reach == Reach::OldDevices => return added,
+            // A write must not fail while the new devices have room.
+            added => tracing::warn!(
+                %group,
+                error = ?added.err(),
+                "the old devices of a move cannot take a slab, so new chunks get no copy there"
+            ),
+        }
+    }
+    Ok(
+        add_slab(pool, group, is_urgent, Reach::OwnServers, 0).await?
+            || is_urgent && add_slab(pool, group, true, Reach::AllServers, 0).await?,
+    )
+}
+
+async fn supply_within<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    wants: Vec<Want>,
+    reach: Reach,
+) -> Result<bool, PoolError> {
     let turn = super::memory(pool).turns.entry(group).or_default().clone();
     let _turn = turn.lock_arc().await;
     let mut left = list_slabs(pool, group, wants).await?;
     let is_urgent = |wants: &[Want]| wants.iter().any(|want| want.is_urgent);
-    if add_slab(pool, group, is_urgent(&left), Reach::OwnServers, 0).await?
-        || is_urgent(&left) && add_slab(pool, group, true, Reach::AllServers, 0).await?
-    {
+    if add_next_slab(pool, group, is_urgent(&left), reach).await? {
         left = list_slabs(pool, group, left).await?;
     } else if is_urgent(&left) {
         list_for_unmap(pool, group, &left).await?;
@@ -374,7 +443,11 @@ fn room<D: BlockDevice>(
     lacking_copies: usize,
 ) -> Result<Option<Room>, PoolError> {
     let config = inner.config()?;
-    let Some(shape) = Shape::of_group(config, group) else {
+    let shape = match reach {
+        Reach::OldDevices => leaving::old_shape(pool, inner, group)?,
+        _ => Shape::of_group(config, group),
+    };
+    let Some(shape) = shape else {
         return Ok(None);
     };
     let is_allowed = |uuid: &Uuid| shape.placement.is_empty() || shape.placement.contains(uuid);
@@ -382,6 +455,9 @@ fn room<D: BlockDevice>(
     usable.retain(is_allowed);
     let own = in_own_servers(config, group, shape.copies, &usable);
     match reach {
+        // A device that is being emptied is closed.
+        Reach::OldDevices if usable.is_empty() => usable.clone_from(&shape.placement),
+        Reach::OldDevices => usable = own,
         Reach::OwnServers => usable = own,
         // These devices have just been tried.
         Reach::AllServers if own == usable => return Ok(None),
@@ -406,7 +482,7 @@ fn room<D: BlockDevice>(
     }
     let is_any_out = config.devices.values().any(|record| {
         record.role == DeviceRole::Data
-            && is_allowed(&record.uuid)
+            && (is_allowed(&record.uuid) || reach == Reach::OldDevices)
             && (record.closed || !inner.is_usable(record.uuid))
     });
     let mut members = config
@@ -430,13 +506,44 @@ fn room<D: BlockDevice>(
             available: 0,
         });
     }
+    let mut bytes = room_for_each(places.into_values().collect(), copies);
+    if reach == Reach::OldDevices {
+        // The slab has to fit on the new devices too. If they are full or dead, guests continue on the old ones.
+        let new_bytes = room_on_new_devices(pool, inner, group)?;
+        if new_bytes >= DATA_UNIT_BYTES {
+            bytes = bytes.min(new_bytes);
+        }
+    }
     Ok(Some(Room {
-        bytes: room_for_each(places.into_values().collect(), copies),
+        bytes,
         shape,
         copies,
         has_checksums: groups_with_checksums(config).contains(&group),
         devices,
     }))
+}
+
+/// What the devices that a group moves to will have free when its present slabs are copied.
+fn room_on_new_devices<D: BlockDevice>(
+    pool: &Pool<D>,
+    inner: &Inner<D>,
+    group: Uuid,
+) -> Result<u64, PoolError> {
+    let config = inner.config()?;
+    let new = inner.data_devices(&placement_of(config, group))?;
+    let free = inner.space.free_bytes(config)?;
+    let room_of = |uuid: &Uuid| {
+        let spare_bytes =
+            super::sizes(pool).spare_bytes(config.devices.get(uuid)?.data_length_bytes);
+        Some(free.get(uuid)?.for_data.saturating_sub(spare_bytes))
+    };
+    let is_waiting = |slab: &&VolumeRecord| {
+        slab.job.is_none() && devices_of(&slab.plexes).iter().any(|it| !new.contains(it))
+    };
+    let waiting = slabs_in(config, group).filter(is_waiting);
+    let waiting_bytes: u64 = waiting.map(|slab| slab.size_bytes).sum();
+    let room_bytes: u64 = new.iter().filter_map(room_of).sum();
+    Ok(room_bytes.saturating_sub(waiting_bytes))
 }
 
 async fn create_slab<D: BlockDevice>(

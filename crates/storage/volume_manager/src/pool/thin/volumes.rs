@@ -52,11 +52,16 @@ fn fork_of(config: &Config, source: Source) -> Option<(Point, ThinRecord)> {
 /// Gives the request for a thin clone the layout and the placement of its source.
 pub(in crate::pool) fn shape_like(config: &Config, source: Source, request: &mut CreateVolume) {
     request.thin = true;
-    if let Some(shape) = config
-        .volumes
-        .get(&source.volume)
-        .and_then(Shape::of_member)
-    {
+    let is_open = |uuid: &Uuid| {
+        let device = config.devices.get(uuid);
+        device.is_some_and(|it| !it.closed && it.failed.is_none())
+    };
+    // The clone of a volume that keeps its data on its old devices begins there too.
+    let shape_of = |owner: &VolumeRecord| {
+        let old = Shape::of_source(owner).filter(|it| it.placement.iter().all(is_open));
+        old.or_else(|| Shape::of_member(owner))
+    };
+    if let Some(shape) = config.volumes.get(&source.volume).and_then(shape_of) {
         let devices = shape
             .placement
             .iter()

@@ -174,9 +174,7 @@ fn a_move_that_has_lost_chunks_says_so_and_its_advice_works() {
     world.run(async {
         let (pool, _) = thin_pool(&world, &[64; 4]).await;
         written(&pool, thin("v", 8, 1, &["d0"])).await;
-        jobs::migrate(&pool, "v", to(&["d1"], Some(MIB)))
-            .await
-            .unwrap();
+        migrate_chunks(&pool, "v", to(&["d1"], Some(MIB))).await;
         world.clock().sleep(ms(1500)).await;
         world.die(1);
         world.clock().sleep(ms(30_000)).await;

@@ -51,8 +51,9 @@ fn volumes_that_share_chunks_move_together_and_still_share_them() {
         let job = jobs::migrate(&pool, "clone", to(&["d1"], Some(MIB))).await.unwrap();
         assert_eq!((job.with, job.to), (names(&["base"]), names(&["d1"])));
         world.clock().sleep(ms(1500)).await;
+        // The chunks are copied twice, because they need slabs of their own first.
         let listed = jobs::list(&pool).await;
-        assert!(matches!(&listed[..], [it] if it.volume == "clone" && it.done_bytes > 0 && it.total_bytes == 48 * CHUNK), "{listed:?}");
+        assert!(matches!(&listed[..], [it] if it.volume == "clone" && it.done_bytes > 0 && it.total_bytes == 2 * 48 * CHUNK), "{listed:?}");
         // Any of the volumes controls the job, and a clone that is made meanwhile joins it.
         assert_eq!(jobs::control(&pool, "base", JobControl::Pause).await.unwrap().id, job.id);
         assert_eq!(job_of(&pool, "clone").await.unwrap().state, JobState::Paused);
@@ -193,9 +194,7 @@ fn a_cancelled_move_returns_its_chunks() {
     world.run(async {
         let (pool, _) = family(&world, 1, &["d0"]).await;
         let before = pool.volume("base").unwrap().record();
-        jobs::migrate(&pool, "base", to(&["d1"], Some(MIB)))
-            .await
-            .unwrap();
+        migrate_chunks(&pool, "base", to(&["d1"], Some(MIB))).await;
         world.clock().sleep(ms(1500)).await;
         assert_eq!(copies_of(&pool, "base").await, ["d0+d1"]);
         jobs::control(&pool, "clone", JobControl::Cancel)

@@ -27,9 +27,7 @@ fn a_move_whose_devices_are_evacuated_can_be_cancelled_after_its_last_chunk() {
     let world = SimWorld::seeded(5900);
     world.run(async {
         let (pool, v) = small_volume(&world).await;
-        jobs::migrate(&pool, "v", to(&["d1"], Some(2 * CHUNK)))
-            .await
-            .unwrap();
+        migrate_chunks(&pool, "v", to(&["d1"], Some(2 * CHUNK))).await;
         world.clock().sleep(ms(1500)).await;
         jobs::control(&pool, "v", JobControl::Pause).await.unwrap();
         evacuate(&world, &pool, "d1").await;
@@ -77,9 +75,7 @@ fn a_cancellation_also_returns_a_clone_that_was_made_on_the_new_devices() {
     let world = SimWorld::seeded(5920);
     world.run(async {
         let (pool, _) = family(&world, 1, &["d0"]).await;
-        jobs::migrate(&pool, "base", to(&["d1"], Some(MIB)))
-            .await
-            .unwrap();
+        migrate_chunks(&pool, "base", to(&["d1"], Some(MIB))).await;
         world.clock().sleep(ms(1000)).await;
         let late = clone_of(&pool, "base", "s", "late").await;
         let placement = pool.volume("base").unwrap().record().placement.clone();
@@ -103,9 +99,7 @@ fn a_new_move_replaces_a_return_that_finds_no_room() {
         let (pool, _) = thin_pool(&world, &[64; 4]).await;
         let v = pool.volume_create(thin("v", 4, 1, &["d0"])).await.unwrap();
         put(&v, 0..40, 1).await;
-        jobs::migrate(&pool, "v", to(&["d1"], Some(MIB)))
-            .await
-            .unwrap();
+        migrate_chunks(&pool, "v", to(&["d1"], Some(MIB))).await;
         world.clock().sleep(ms(1000)).await;
         jobs::control(&pool, "v", JobControl::Cancel).await.unwrap();
         jobs::control(&pool, "v", JobControl::Pause).await.unwrap();

@@ -229,7 +229,7 @@ fn a_move_gives_its_room_to_its_guests() {
                 true => jobs::add_mirror(&pool, "v", &names(&["d1"]), None)
                     .await
                     .unwrap(),
-                false => jobs::migrate(&pool, "v", to(&["d1"], None)).await.unwrap(),
+                false => migrate_chunks(&pool, "v", to(&["d1"], None)).await,
             };
             leave_free(&pool, "d1", if adds_copy { 5 } else { 11 }).await;
             pool.engine().set_closed(false);
@@ -396,9 +396,7 @@ fn a_move_keeps_its_old_room_from_new_volumes_and_not_from_guests() {
             let guest = pool.volume_create(guest).await.unwrap();
             put(&v, 0..150, 1).await;
             let old_group = v.record().thin.unwrap().group;
-            jobs::migrate(&pool, "v", to(&["d1"], Some(MIB)))
-                .await
-                .unwrap();
+            migrate_chunks(&pool, "v", to(&["d1"], Some(MIB))).await;
             while job_of(&pool, "v").await.unwrap().done_bytes < 8 * MIB {
                 world.clock().sleep(ms(100)).await;
             }
