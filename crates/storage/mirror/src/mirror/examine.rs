@@ -155,8 +155,29 @@ impl<D: BlockDevice> Mirror<D> {
         evidence: &[Evidence],
     ) -> Examined {
         let mut examined = self.read_each(layout, valid, range).await;
+        let is_lacking = |at| {
+            examined
+                .contents
+                .iter()
+                .all(|(_, it)| it.block(at).is_none())
+        };
+        if valid.len() > 1 && examined.is_unanswered() && offsets(range).any(is_lacking) {
+            boxed(self.await_late_plexes(layout, &mut examined)).await;
+        }
         boxed(self.decide(layout, &mut examined, evidence, &|_| None)).await;
         examined
+    }
+
+    /// Reads the plexes again that were late, and waits for them. They are the last copies of a block that no other has returned.
+    async fn await_late_plexes(&self, layout: &Layout<D>, examined: &mut Examined) {
+        let (late, range) = (self.late_plexes(layout), &examined.range);
+        let contents = examined.contents.iter_mut();
+        let unanswered = contents.filter(|(plex, found)| found.is_unanswered && late.has(*plex));
+        let reads = unanswered.map(|(plex, found)| {
+            let only = Plexes::only(*plex);
+            boxed(async move { *found = self.read_awaiting(layout, only, only, range).await })
+        });
+        join_all(Vec::from_iter(reads)).await;
     }
 
     /// The first half of [`Mirror::examine`]. It reads all plexes at the same time.

@@ -33,6 +33,8 @@ pub(super) enum Reader {
     Guest,
     /// Anybody else who has another plex to ask.
     Brief,
+    /// Somebody who looks for the bad blocks of each plex. It waits for a disk that has just reported a late error.
+    Searching,
     /// No other plex has the data, so this waits for a late error too.
     Patient,
 }
@@ -84,9 +86,14 @@ impl<D: BlockDevice> Mirror<D> {
             offset_bytes..offset_bytes + buf.len() as u64,
             Cell::new(false),
         );
-        let keeps_waiting = || reader == Reader::Patient && !self.is_closed();
+        let lately = self.clock.now().saturating_sub(2 * HANG_LIMIT);
         let read = async |device: &Arc<Device<D>>, at: u64, buf: BytesMut| {
             let length = buf.len();
+            let keeps_waiting = || {
+                let is_searching =
+                    reader == Reader::Searching && device.has_slow_error_since(lately);
+                (reader == Reader::Patient || is_searching) && !self.is_closed()
+            };
             let reading = device.read_data_while(at, buf, HANG_LIMIT, keeps_waiting);
             reading.await.unwrap_or_else(|read| {
                 is_late.set(true);
@@ -117,6 +124,17 @@ impl<D: BlockDevice> Mirror<D> {
             true => Reader::Patient,
             false => Reader::Brief,
         };
+        self.read_area_as(layout, place, range, reader).await
+    }
+
+    /// [`Mirror::read_area`] for any reader.
+    pub(super) async fn read_area_as(
+        &self,
+        layout: &Layout<D>,
+        place: (usize, Area),
+        range: Range<u64>,
+        reader: Reader,
+    ) -> Result<BytesMut, VolumeError> {
         // Huge pages that are used again: a fresh buffer costs a page fault and a disk segment for each 4 KiB.
         let buf = buffers::to_fill((range.end - range.start) as usize);
         let read = self.read_in_time(layout, place, range.start, buf, reader);

@@ -14,6 +14,7 @@ use pool_config::DuplicateRecord;
 use pool_device::error::VolumeError;
 
 use super::Mirror;
+use super::late_reads::Reader;
 use crate::layer::{Layer, Writer};
 use crate::translate::Area;
 
@@ -306,8 +307,12 @@ impl<D: BlockDevice> Mirror<D> {
         let (valid, mut found) = (layout.readable_in(&range), Vec::new());
         for index in valid.iter() {
             let plex = layout.plexes[index].position;
-            let (place, is_last) = ((index, Area::Public { plex }), valid.len() == 1);
-            let read = self.read_area(&layout, place, range.clone(), is_last);
+            let reader = match valid.len() {
+                1 => Reader::Patient,
+                _ => Reader::Searching,
+            };
+            let place = (index, Area::Public { plex });
+            let read = self.read_area_as(&layout, place, range.clone(), reader);
             found.push((plex, read.await));
         }
         Ok(found)

@@ -115,6 +115,29 @@ impl<D: BlockDevice> Mirror<D> {
         plexes: Plexes,
         range: &Range<u64>,
     ) -> Found {
+        let valid = layout.readable_in(range);
+        let last = if valid.len() == 1 {
+            valid
+        } else {
+            Plexes::NONE
+        };
+        let found = self.read_awaiting(layout, plexes, last, range).await;
+        let late = self.late_plexes(layout) & (valid - last);
+        if found.unreadable.is_empty() || !(valid - plexes).is_empty() || late.is_empty() {
+            return found;
+        }
+        // No other plex has some block, so the late ones are its last copies.
+        block::join::boxed(self.read_awaiting(layout, plexes, valid, range)).await
+    }
+
+    /// [`Mirror::read_any`] that waits for the late errors of the `awaited` plexes.
+    pub(in crate::mirror) async fn read_awaiting(
+        &self,
+        layout: &Layout<D>,
+        plexes: Plexes,
+        awaited: Plexes,
+        range: &Range<u64>,
+    ) -> Found {
         let late = self.late_plexes(layout);
         let mut order = Vec::from_iter((plexes - late).iter().chain((plexes & late).iter()));
         let mut found = Found {
@@ -124,10 +147,9 @@ impl<D: BlockDevice> Mirror<D> {
             unreadable: Vec::new(),
             is_unanswered: false,
         };
-        let valid = layout.readable_in(range);
         let read = async |index: usize, range: &Range<u64>| -> Result<BytesMut, VolumeError> {
             let plex = layout.plexes[index].position;
-            let (place, is_last) = ((index, Area::Public { plex }), valid == Plexes::only(index));
+            let (place, is_last) = ((index, Area::Public { plex }), awaited.has(index));
             self.read_area(layout, place, range.clone(), is_last).await
         };
         if let Some(&first) = order.first() {
