@@ -339,20 +339,22 @@ impl<D: BlockDevice> Copier<'_, D> {
         end_resync_if_done(pool, volume, &work);
     }
 
-    /// Notes whether the next pass must wait, and why.
-    fn end(self) {
+    /// Notes whether the next pass must wait, and why. `was_listed` is the damage that was known when this pass began.
+    fn end(self, was_listed: &block::Ranges) {
         let (keeper, now) = (self.pool.keeper(), self.pool.clock().now());
         let record = self.volume.record();
         let (job_paused, resync_paused) = paused(self.pool, &record);
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
         let unreadable = merged(self.unreadable);
+        // The keeper now records the blocks that this pass has listed as damaged, and the next pass goes on without them.
+        let listed = listed_damage(self.volume);
+        let awaits_record = unreadable.iter().all(|it| listed.covers(it))
+            && !unreadable.iter().all(|it| was_listed.covers(it));
         let reason = match self.failure {
             None if !self.lost.is_empty() => Some("there is no valid copy of a part".into()),
-            None if !unreadable.is_empty() => Some(integrity::explain_unreadable(
-                self.pool,
-                self.volume,
-                &unreadable,
-            )),
+            None if !unreadable.is_empty() && !awaits_record => Some(
+                integrity::explain_unreadable(self.pool, self.volume, &unreadable),
+            ),
             failure => failure,
         };
         let lost = merged([self.lost, unreadable].concat());
@@ -368,6 +370,11 @@ impl<D: BlockDevice> Copier<'_, D> {
     }
 }
 
+fn listed_damage<D: BlockDevice>(volume: &Volume<D>) -> block::Ranges {
+    let status = volume.mirror().checksum_status();
+    status.into_iter().flat_map(|it| it.damaged).collect()
+}
+
 /// Runs one pass: until nothing more can be copied now, or the pass is stopped.
 pub(crate) async fn copy<D: BlockDevice>(
     pool: &Pool<D>,
@@ -378,6 +385,7 @@ pub(crate) async fn copy<D: BlockDevice>(
         return;
     }
     let pass = pool.keeper().volume(volume.uuid()).copying.begin_pass();
+    let was_listed = listed_damage(volume);
     let mut copier = Copier {
         pool,
         turns,
@@ -395,7 +403,7 @@ pub(crate) async fn copy<D: BlockDevice>(
     if let Some(job) = jobs::move_job(pool, volume).filter(|_| !pass.is_stopped()) {
         copier.run(&job).await;
     }
-    copier.end();
+    copier.end(&was_listed);
 }
 
 /// Whether an operator paused the job, and the resync.
