@@ -18,6 +18,8 @@ pub(crate) type Address = (Uuid, u64);
 pub(crate) enum Cause {
     /// A bit has flipped on the disk. No guest ever writes such data.
     Rot,
+    /// A sector cannot be read. The block keeps its bytes, so only the disk shows the damage.
+    Unreadable,
     /// A bit has flipped in one read.
     Transfer,
     /// A write was lost, or has landed here by mistake.

@@ -1,7 +1,8 @@
 //! Files that fail when told to: a FUSE file system of a few files, each kept in a real file beside it, whose reads and
 //! writes can be made to fail, to hang or to take long while a daemon uses them. A file can also lose its unflushed writes,
-//! or behave like a hard disk.
+//! have unreadable sectors, or behave like a hard disk.
 
+mod bad_sectors;
 mod hard_disk;
 mod tree;
 mod write_cache;
@@ -18,6 +19,7 @@ use anyhow::{Context as _, Result};
 use fuser::BackgroundSession;
 pub use fuser::Errno;
 
+use self::bad_sectors::BadSectors;
 use self::hard_disk::HardDisk;
 use self::tree::Tree;
 use self::write_cache::WriteCache;
@@ -66,6 +68,7 @@ struct Backed {
     held: Vec<Work>,
     cache: Arc<WriteCache>,
     hard_disk: Option<HardDisk>,
+    bad_sectors: BadSectors,
     written_bytes: u64,
     read_bytes: u64,
 }
@@ -122,6 +125,7 @@ impl FailingFiles {
             held: Vec::new(),
             cache: Arc::default(),
             hard_disk: None,
+            bad_sectors: BadSectors::default(),
             written_bytes: 0,
             read_bytes: 0,
         });
@@ -181,6 +185,23 @@ impl FailingFiles {
         for file in lock(&self.files).iter_mut().filter(|f| f.name == name) {
             file.fault = fault;
         }
+    }
+
+    /// Makes the sector with this byte unreadable until it is written again. Each read that touches it fails after `delay`.
+    pub fn make_unreadable(&self, name: &str, offset_bytes: u64, delay: Duration) {
+        for file in lock(&self.files).iter_mut().filter(|f| f.name == name) {
+            file.bad_sectors.add(offset_bytes, delay);
+        }
+    }
+
+    /// How many sectors of a file are unreadable.
+    pub fn unreadable_sectors(&self, name: &str) -> usize {
+        self.sum(name, |file| file.bad_sectors.count())
+    }
+
+    /// How many reads of a file have met an unreadable sector.
+    pub fn failed_sector_reads(&self, name: &str) -> u64 {
+        self.sum(name, |file| file.bad_sectors.failed_reads)
     }
 
     /// The real file behind a file.

@@ -48,6 +48,25 @@ fn files_fail_hang_and_recover_when_told() {
 
 #[test]
 #[ignore = "needs root and FUSE"]
+fn an_unreadable_sector_fails_late_until_it_is_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = FailingFiles::mount(folder.path()).unwrap();
+    let path = files.create("disk", 1).unwrap();
+    let file = File::options().read(true).write(true).open(&path).unwrap();
+    let is_read = |at, length| file.read_exact_at(&mut vec![0; length], at).is_ok();
+    let (delay, began) = (Duration::from_millis(50), Instant::now());
+    files.make_unreadable("disk", 5000, delay);
+    assert!(is_read(0, 4608) && is_read(5120, 512) && !is_read(4096, 4096));
+    assert!(began.elapsed() >= delay);
+    for (length, heals) in [(100, false), (512, true)] {
+        file.write_all_at(&vec![1; length], 4608).unwrap();
+        assert_eq!(is_read(4096, 4096), heals);
+    }
+    assert_eq!(files.failed_sector_reads("disk"), 2);
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
 fn a_hard_disk_keeps_its_rate_cannot_deallocate_and_fills_up() {
     use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 

@@ -102,6 +102,16 @@ impl Tree {
             Kind::Read => backed.read_bytes += length,
             Kind::Change | Kind::Flush => backed.written_bytes += length,
         }
+        if kind == Kind::Read
+            && backed.fault == Fault::None
+            && let Some(delay) = backed.bad_sectors.read(&bytes)
+        {
+            std::thread::spawn(move || {
+                std::thread::sleep(delay);
+                work(Err(Errno::EIO));
+            });
+            return;
+        }
         match backed.fault {
             Fault::Hangs => backed.held.push(work),
             Fault::FlushesHang if kind == Kind::Flush => backed.held.push(work),
@@ -122,6 +132,9 @@ impl Tree {
                     }
                     _ => Ok(()),
                 };
+                if kind != Kind::Read && outcome.is_ok() {
+                    backed.bad_sectors.heal(&bytes);
+                }
                 let finish = move || work(outcome.map(|()| &*file));
                 match &mut backed.hard_disk {
                     Some(disk) if disk.queues(length) => disk.transfer(length, finish),
@@ -274,6 +287,13 @@ impl Filesystem for Tree {
         let zeroes = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
         if mode.intersects(zeroes) && self.is_hard_disk(ino) {
             return reply.error(Errno::EOPNOTSUPP);
+        }
+        if mode.intersects(zeroes)
+            && let Some(index) = Self::index(ino)
+            && let Some(file) = lock(&self.0).get_mut(index)
+            && file.fault == Fault::None
+        {
+            file.bad_sectors.heal(&(offset..offset + length));
         }
         self.change(ino, Kind::Change, reply, move |file| {
             Ok(rustix::fs::fallocate(file, mode, offset, length)?)

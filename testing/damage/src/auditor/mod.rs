@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use block::simulation::{Access, Request, Silent, SimWorld, tamper};
+use block::simulation::{Access, Damage, Request, Silent, SimWorld, tamper};
 use pool_config::{Plex, VolumeRecord};
 use uuid::Uuid;
 use volume::checksums::probes::{Watcher, watch};
@@ -20,6 +20,9 @@ use crate::places::{BLOCK, Part, Spot, part_at, spot_of};
 use crate::{Scene, Served};
 
 pub use strike::{Faults, PageFaults};
+
+/// A copy that was detached while its disk was busy is back within this time.
+const AFTERMATH: Duration = Duration::from_secs(30);
 
 const ZEROES: &[u8] = &[0; BLOCK as usize];
 
@@ -35,6 +38,8 @@ pub struct Auditor {
     windows: RefCell<BTreeMap<Uuid, window::Window>>,
     last_refusal: Cell<Option<Duration>>,
     was_crowded: Cell<bool>,
+    /// When each disk ends its last read of a sector that fails late.
+    busy_until: RefCell<BTreeMap<usize, Duration>>,
 }
 
 /// Gives the verdicts back to the previous watcher when it is dropped, because the runs of crash points are nested.
@@ -119,6 +124,7 @@ impl Auditor {
             windows: RefCell::default(),
             last_refusal: Cell::new(None),
             was_crowded: Cell::new(false),
+            busy_until: RefCell::default(),
         })
     }
 
@@ -142,9 +148,45 @@ impl Auditor {
 
     /// Whether the pool has met a block without a good copy within the last minute. A request may have failed for that.
     pub fn has_just_refused(&self) -> bool {
+        self.note_unreadable_blocks();
         self.last_refusal
             .get()
             .is_some_and(|at| self.world.time() - at < Duration::from_secs(60))
+    }
+
+    /// Whether some disk is busy with a sector that fails late, or just was. It answers nothing else meanwhile.
+    pub fn has_busy_disk(&self) -> bool {
+        (0..self.world.disks()).any(|disk| self.is_busy(disk))
+    }
+
+    fn is_busy(&self, disk: usize) -> bool {
+        let until = self.busy_until.borrow().get(&disk).copied();
+        until.is_some_and(|until| self.world.time() < until + AFTERMATH)
+    }
+
+    fn may_be_unreadable(&self, disk: usize) -> bool {
+        self.scene.may_be_unreadable(disk) || self.is_busy(disk)
+    }
+
+    /// Counts it as a refusal if no current copy can read a block. A volume without checksums gives no verdict for that.
+    fn note_unreadable_blocks(&self) {
+        let is_refused = self.scene.volumes().iter().any(|volume| {
+            let (record, ledger) = (volume.record(), self.ledger.borrow());
+            let mut blocks = ledger
+                .wounds
+                .range((record.uuid, 0)..(record.uuid, u64::MAX));
+            blocks.any(|((_, at), wounds)| {
+                wounds.iter().any(|it| it.cause == Cause::Unreadable)
+                    && (!record.has_checksum_areas() || record.is_computing_checksums())
+                    && self
+                        .current_copies(&**volume, &record, *at)
+                        .all(|it| self.is_unreadable(it))
+            })
+        });
+        if is_refused {
+            self.last_refusal.set(Some(self.world.time()));
+            self.ledger.borrow_mut().has_refused = true;
+        }
     }
 
     /// Whether a write was refused because too many checksums were not stored.
@@ -152,7 +194,7 @@ impl Auditor {
         self.was_crowded.get()
     }
 
-    /// A flipped bit that a current copy of this volume still has, although another current copy is intact there.
+    /// A flipped bit or an unreadable sector that a current copy of this volume still has, although another current copy is intact there.
     pub fn repairable(&self, volume: &dyn Served) -> Option<String> {
         let (record, ledger) = (volume.record(), self.ledger());
         let mut blocks = ledger
@@ -160,13 +202,19 @@ impl Auditor {
             .range((record.uuid, 0)..(record.uuid, u64::MAX))
             .filter(|_| is_all_used(&record));
         blocks.find_map(|((_, at), wounds)| {
-            let copies = Vec::from_iter(
-                self.current_copies(volume, &record, *at)
-                    .map(|spot| self.held(spot)),
-            );
-            let mut flips = wounds.iter().filter(|wound| wound.cause == Cause::Rot);
+            let (unreadable, readable): (Vec<_>, Vec<_>) = self
+                .current_copies(volume, &record, *at)
+                .partition(|spot| self.is_unreadable(*spot));
+            let copies = Vec::from_iter(readable.into_iter().map(|spot| self.held(spot)));
+            let is_there = |wound: &Wound| match wound.cause {
+                Cause::Rot => copies.contains(&wound.bad),
+                Cause::Unreadable => unreadable.iter().any(|it| self.held(*it) == wound.good),
+                _ => false,
+            };
             let is_left = wounds.iter().all(|wound| !wound.is_exposed)
-                && flips.any(|wound| copies.contains(&wound.bad) && copies.contains(&wound.good));
+                && wounds
+                    .iter()
+                    .any(|it| is_there(it) && copies.contains(&it.good));
             is_left.then(|| format!("a copy of {} is still damaged at {at}", record.name))
         })
     }
@@ -175,6 +223,10 @@ impl Auditor {
         let mut block = vec![0; BLOCK as usize];
         self.world.peek(disk, offset_bytes, &mut block);
         block.into()
+    }
+
+    fn is_unreadable(&self, (disk, at): Spot) -> bool {
+        self.world.is_unreadable(disk, &(at..at + BLOCK))
     }
 
     fn data_spot(&self, plex: &Plex, offset_bytes: u64) -> Option<Spot> {
@@ -219,6 +271,17 @@ impl Auditor {
     }
 
     fn follow(&self, request: &Request<'_>) -> Option<Silent> {
+        if let Some(Damage::Unreadable(delay)) = self.faults.map(|it| it.damage)
+            && matches!(request.access, Access::Read)
+            && self.world.is_unreadable(request.disk, &request.range)
+        {
+            self.note_unreadable_blocks();
+            if !delay.is_zero() {
+                let mut all = self.busy_until.borrow_mut();
+                let until = all.entry(request.disk).or_default();
+                *until = self.world.time().max(*until) + delay;
+            }
+        }
         let target = self.target_of(request)?;
         self.expose_all();
         if target.part == Part::Data {
@@ -265,7 +328,7 @@ impl Auditor {
             return;
         }
         let held = self.held(spot);
-        if wounds.iter().any(|wound| wound.is_in(&held)) {
+        if self.is_unreadable(spot) || wounds.iter().any(|wound| wound.is_in(&held)) {
             self.was_damaged
                 .borrow_mut()
                 .insert(spot, self.world.time());
@@ -277,8 +340,11 @@ impl Auditor {
             matches!(wound.cause, Cause::Rot | Cause::Transfer) && wound.is_in(data)
         }) {
             let mut copies = self.current_copies(&*target.volume, &target.record, at);
-            let is_good =
-                |copy: Spot| !self.scene.may_be_unreadable(copy.0) && self.held(copy) == wound.good;
+            let is_good = |copy: Spot| {
+                !self.may_be_unreadable(copy.0)
+                    && !self.is_unreadable(copy)
+                    && self.held(copy) == wound.good
+            };
             if let Some((disk, _)) = copies.find(|copy| is_good(*copy)) {
                 let (name, to) = (&target.record.name, spot.0);
                 self.scene.violation(&format!("the damaged block at {at} of {name} is written to disk {to}, although disk {disk} has it intact"));

@@ -2,6 +2,7 @@
 //!
 //! - A bit flips on the disk, in data, leaves, the directory, the dirty page or the lists of the log. One time in six it hits the
 //!   same place of every copy.
+//! - In histories with unreadable sectors, half of that damage to data is such a sector instead.
 //! - A bit flips in one read of data, a leaf or the directory.
 //! - A write is lost. That hits data, zeroes, leaves, the missed list, and one of the two stored copies of the directory, the
 //!   dirty page and the active list. Repairs and resyncs lose writes too.
@@ -9,7 +10,7 @@
 
 use std::rc::Rc;
 
-use block::simulation::{Access, Request, Silent};
+use block::simulation::{Access, Damage, Request, Silent};
 use pool_config::VolumeRecord;
 
 use super::{Auditor, Target, is_snapshot_store, written};
@@ -39,6 +40,8 @@ pub struct Faults {
     pub pages_one_in: u64,
     /// What happens to the pages that are stored twice.
     pub pages: PageFaults,
+    /// The damage that data gets at rest, besides rot.
+    pub damage: Damage,
 }
 
 impl Auditor {
@@ -72,6 +75,7 @@ impl Auditor {
         let held = self.held(spot);
         let is_sound = at < record.plex_bytes()
             && self.is_at_rest(spot)
+            && !self.is_unreadable(spot)
             && self.scene.is_guest_data(record, at, &held)
             && !self.is_wounded(record, at, &held);
         is_sound.then_some(held)
@@ -85,7 +89,7 @@ impl Auditor {
         [bad, good]: [Rc<[u8]>; 2],
     ) {
         let record = volume.record();
-        let is_exposed = self.is_in_window(volume, &record, at);
+        let is_exposed = cause != Cause::Unreadable && self.is_in_window(volume, &record, at);
         self.scene.trace(format_args!(
             "{cause:?} damages {at} of {} on disk {}; exposed: {is_exposed}",
             record.name, spot.0
@@ -143,7 +147,8 @@ impl Auditor {
         Some(at + BLOCK * u64::from(self.one_in(8)))
     }
 
-    /// Flips a bit on a disk: in data, in checksums or in a dirty page. Sometimes it does so at the same place of all copies.
+    /// Flips a bit on a disk, in data, in checksums or in a dirty page, or makes a sector of data unreadable. Sometimes it does so
+    /// at the same place of all copies.
     pub fn rot(&self) {
         let Some(faults) = self.faults.filter(|_| self.scene.allows_faults()) else {
             return;
@@ -202,6 +207,17 @@ impl Auditor {
                 sector * 4096 + self.world.chance(0..4096)
             } else if let Some(good) = self.sound_block(&record, at, spot) {
                 let (bad, bit) = self.flipped(&good);
+                if faults.damage != Damage::Rot && self.one_in(2) {
+                    self.wound(
+                        &*volume,
+                        (at, spot),
+                        Cause::Unreadable,
+                        [good.clone(), good],
+                    );
+                    self.scene.count("fault: unreadable sector", 1);
+                    self.world.damage(spot.0, spot.1 + bit / 8, faults.damage);
+                    continue;
+                }
                 self.wound(&*volume, (at, spot), Cause::Rot, [bad, good]);
                 self.scene.count("fault: bit at rest", 1);
                 bit

@@ -7,8 +7,8 @@ use uuid::Uuid;
 use volume::checksums::FindingKind;
 use volume::checksums::probes::{Observation, Verdict};
 
-use super::{Auditor, ZEROES};
-use crate::ledger::Cause;
+use super::{Auditor, ZEROES, is_snapshot_store};
+use crate::ledger::{Cause, Wound};
 use crate::places::{BLOCK, FIRST_LEAF, LEAF_COVERS};
 
 /// A repair is reported within this time, even if it has waited for a disk that hangs.
@@ -60,11 +60,14 @@ impl Auditor {
             // The readable plexes are those of the first region.
             let is_known = !is_about_all
                 || at / seen.record.region_bytes == range.start / seen.record.region_bytes;
+            if is_about_all && is_known {
+                self.note_skipped(seen, at);
+            }
             if let Some(disk) = plexes
                 .iter()
                 .filter(|_| is_known)
                 .find_map(|plex| self.intact_on(seen, *plex, at))
-                && !(is_about_all && self.scene.may_be_unreadable(disk))
+                && !(is_about_all && self.may_be_unreadable(disk))
             {
                 let copies = self.describe_copies(seen.record, at);
                 self.scene.violation(&format!(
@@ -73,6 +76,30 @@ impl Auditor {
             }
         }
         self.scene.count(kind, (range.end - range.start) / BLOCK);
+    }
+
+    /// A resync skips a block that no current copy can read. A stale copy keeps its other bytes there, as after a lost write.
+    fn note_skipped(&self, seen: &Observation<'_>, at: u64) {
+        let (current, stale): (Vec<_>, Vec<_>) =
+            (seen.record.plexes.iter()).partition(|plex| seen.readable.contains(&plex.uuid));
+        let mut spots = current.iter().filter_map(|it| self.data_spot(it, at));
+        let Some(unreadable) = spots.find(|spot| self.is_unreadable(*spot)) else {
+            return;
+        };
+        let (good, mut ledger) = (self.held(unreadable), self.ledger.borrow_mut());
+        let wounds = ledger.wounds.entry((seen.record.uuid, at)).or_default();
+        for spot in stale.iter().filter_map(|it| self.data_spot(it, at)) {
+            let bad = self.held(spot);
+            if bad != good && !wounds.iter().any(|it| it.bad == bad && it.good == good) {
+                wounds.push(Wound {
+                    cause: Cause::Write,
+                    bad,
+                    good: good.clone(),
+                    is_exposed: false,
+                    is_in_snapshot_store: is_snapshot_store(seen.record),
+                });
+            }
+        }
     }
 
     /// The disk on which a plex has this block, if it is intact there for certain.
@@ -86,7 +113,8 @@ impl Auditor {
         let may_fail = ledger.at((seen.record.uuid, at)).iter().any(|wound| {
             wound.is_exposed
                 || wound.is_in(&held) && (is_about_all(seen.verdict) || wound.cause != Cause::Mark)
-        }) || self.was_damaged_within(spot, LONGEST_REPAIR)
+        }) || self.is_unreadable(spot)
+            || self.was_damaged_within(spot, LONGEST_REPAIR)
             || !is_followed;
         (!may_fail).then_some(spot.0)
     }
@@ -99,6 +127,7 @@ impl Auditor {
         let copies = spots.map(|spot| {
             let held = self.held(spot);
             let content = match wounds.iter().find(|wound| wound.is_in(&held)) {
+                _ if self.is_unreadable(spot) => "an unreadable sector".into(),
                 Some(wound) => format!("the damage of a {:?}", wound.cause),
                 None if wounds.iter().any(|it| it.good == held) => "the right data".into(),
                 None if *held == *ZEROES => "zeroes".into(),
@@ -118,7 +147,7 @@ impl Auditor {
             let spot = self
                 .data_spot(plex, range.start)
                 .filter(|_| plex.is_attached());
-            spot.is_none_or(|(disk, _)| self.scene.may_be_unreadable(disk))
+            spot.is_none_or(|(disk, _)| self.may_be_unreadable(disk))
         };
         let lacked_directory = self
             .ledger

@@ -15,6 +15,7 @@ use pool_config::VolumeRecord;
 
 use super::Auditor;
 use crate::Served;
+use crate::ledger::{Cause, Wound};
 
 /// A read that began before its block entered the window may still be under way for so long.
 const LONGEST_READ: Duration = Duration::from_secs(15);
@@ -142,7 +143,12 @@ impl Auditor {
             .wounds
             .range_mut((record.uuid, 0)..(record.uuid, u64::MAX));
         for ((_, at), wounds) in blocks.filter(|((_, at), _)| is_in_window(*at)) {
-            for wound in wounds.iter_mut().filter(|wound| !wound.is_exposed) {
+            let is_silent = |wound: &&mut Wound| wound.cause != Cause::Unreadable;
+            for wound in wounds
+                .iter_mut()
+                .filter(is_silent)
+                .filter(|it| !it.is_exposed)
+            {
                 let mut spots = record
                     .plexes
                     .iter()

@@ -246,7 +246,7 @@ fn compare(life: &Life, number: u32, data: &[u8]) -> Result<Option<Vec<Value>>, 
     Ok(Some(found))
 }
 
-/// Reads a snapshot. It may be lost only in a full pool, or to a block without a good copy, and then it stays lost.
+/// Reads a snapshot. It may be lost only in a full pool, or to exposed damage, and then it stays lost.
 pub async fn snapshot(life: &Life, number: u32, name: &str) {
     let Ok((volume, record)) = snapshots::get(&life.pool, &name_of(number), name) else {
         violation(&format!("the snapshot v{number}@{name} is gone"));
@@ -267,7 +267,7 @@ pub async fn snapshot(life: &Life, number: u32, name: &str) {
         is_damage,
     )
     .await;
-    let may_lose = life.has_met_damage()
+    let may_lose = life.may_lose_snapshots()
         || life.auditor.ledger().was_ever_crowded
         || life.model.borrow().has_evacuated;
     let may_lack_an_answer = life.may_lack_an_answer();
@@ -347,7 +347,7 @@ async fn holes_and_changes(
         let changes = match volume.snapshot_changes(snapshot.uuid, None, 0, 4096).await {
             Err(SnapshotReadError::Lost(_))
                 if life.may_be_full()
-                    || life.has_met_damage()
+                    || life.may_lose_snapshots()
                     || life.model.borrow().has_evacuated =>
             {
                 continue;

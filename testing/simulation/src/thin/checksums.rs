@@ -12,17 +12,20 @@
 //!   that was lost before.
 //! - A request fails only with a medium error, and only after the pool has met a block that no readable copy has intact. While a
 //!   disk does not answer, it may also fail as an outage.
+//! - A block without a good copy costs a snapshot only that block. Only exposed damage may cost it more.
 //! - A block that the pool marks as the copy of a damaged one counts against no device. Its text reaches no guest outside the
 //!   window.
 //! - A finding, or a device's count of errors, names only a block that is damaged on that copy.
 //! - Checksums are reported as lost only after a fault has hit their leaf or their directory.
 //! - A flipped bit of a thick volume is never written to any copy while a current copy has the block intact.
-//! - At the end, a verification leaves no flipped bit in a thick volume beside an intact copy, and all regions become clean.
+//! - At the end, a verification leaves no flipped bit and no unreadable sector in a thick volume beside an intact copy, and all
+//!   regions become clean.
 //! - A history without silent faults has no finding at all.
 //!
 //! A run of at least 1,000 crash points fails if it has hardly any faults of some kind, or hardly any blocks that were caught,
 //! repaired, refused or excused.
 
+use damage::Damage;
 use volume_manager::volume::checksums::probes::Rule;
 
 use super::history::run_plan;
@@ -78,6 +81,7 @@ const MEANINGFUL_CRASH_POINTS: u64 = 1000;
 /// What a run must count, and at most how many crash points may pass for each one.
 const EXPECTED: &[(&str, u64)] = &[
     ("fault: bit at rest", 10),
+    ("fault: unreadable sector", 100),
     ("fault: bit in a read", 100),
     ("fault: lost write", 100),
     ("fault: misdirected", 300),
@@ -107,8 +111,13 @@ impl Simulation for Checksums {
 
     fn run(&self, seed: u64) -> Result<Summary, Failure> {
         let broken = self.plant.map(Plant::rule);
+        // The seeds that find the broken rules are histories of rot.
+        let damage = match broken {
+            Some(_) => Damage::Rot,
+            None => Damage::KINDS[(seed % 3) as usize],
+        };
         run_plan(seed, self.length, &|random| {
-            Plan::with_silent_faults(random, broken)
+            Plan::with_silent_faults(random, damage, broken)
         })
     }
 

@@ -205,7 +205,7 @@ impl Life {
         self.has_failed_write.get() || self.auditor.was_crowded()
     }
 
-    /// Whether the pool has ever met a block without a good copy. That can stop a job, or cost a snapshot.
+    /// Whether the pool has ever met a block without a good copy. That can stop a job.
     pub fn has_met_damage(&self) -> bool {
         self.auditor.ledger().has_refused() || self.may_lose_snapshots()
     }
@@ -213,6 +213,7 @@ impl Life {
     /// Whether a request may fail, because one copy of a block is damaged and the other one does not answer.
     pub fn may_lack_an_answer(&self) -> bool {
         self.plan.faults.is_some() && self.model.borrow().failed_disk.is_some()
+            || self.auditor.has_busy_disk()
     }
 
     /// Whether a snapshot store may have damage that only its own checksums notice. It then gives a snapshot up.
@@ -227,14 +228,14 @@ impl Life {
                 .iter()
                 .any(|it| it.state == SnapshotState::Damaged);
             (is_recorded || volume.snapshots().look(|state| !state.damaged.is_empty()))
-                && (ledger.has_exposed(volume.uuid()) || ledger.has_refused())
+                && ledger.has_exposed(volume.uuid())
         };
         ledger.has_exposed_snapshot_store() || self.pool.volumes().iter().any(has_torn_chunk)
     }
 
     /// Whether the volume is a clone that reads through to a snapshot which may be lost.
     pub fn may_lose_origin(&self, volume: &Volume<SimDevice>) -> bool {
-        volume.record().origin.is_some() && self.has_met_damage()
+        volume.record().origin.is_some() && self.may_lose_snapshots()
     }
 
     /// Opens the devices to new data again whose evacuation has ended.

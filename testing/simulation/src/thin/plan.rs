@@ -1,6 +1,6 @@
 //! The settings of a history. They follow from its seed.
 
-use damage::{Faults, PageFaults};
+use damage::{Damage, Faults, PageFaults};
 use random::Random;
 use volume_manager::pool::SmallLogs;
 use volume_manager::volume::checksums::probes::Rule;
@@ -172,7 +172,7 @@ impl Plan {
     }
 
     /// A history about checksums. One in eight has no silent fault, so that any verdict is a false one.
-    pub fn with_silent_faults(random: &mut Random, broken: Option<Rule>) -> Plan {
+    pub fn with_silent_faults(random: &mut Random, damage: Damage, broken: Option<Rule>) -> Plan {
         let plan = Plan::new(random, None);
         let (hardship, disks) = match random.one_in(5) {
             true => (Hardship::FailingDisks, *random.one_of(&[3, 4])),
@@ -187,6 +187,7 @@ impl Plan {
                 PageFaults::LostWrites(0),
                 PageFaults::LostWrites(1),
             ]),
+            damage,
         };
         Plan {
             hardship,

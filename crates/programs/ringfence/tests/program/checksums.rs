@@ -409,3 +409,25 @@ fn volume_show_advises_a_higher_dirty_limit_while_writes_wait_for_the_log() {
         shown.contains("% of the latest writes; if that lasts, a higher dirty limit")
     });
 }
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    the_pools_schedule_repairs_what_nobody_reads_and_leaves_other_schedules_alone,
+    #[ignore = "needs root and FUSE"]
+    an_nvme_host_gets_a_read_error_until_the_damage_is_accepted,
+    #[ignore = "needs root and FUSE"]
+    a_tenant_chooses_checksums_at_creation_and_learns_of_its_damage,
+    #[ignore = "needs root and FUSE"]
+    a_damaged_snapshot_is_sent_and_rolled_back_only_on_request,
+    #[ignore = "needs root and FUSE"]
+    damage_is_not_given_up_unnoticed_while_a_copy_is_detached,
+    #[ignore = "needs root and FUSE"]
+    replacing_a_failed_device_names_the_blocks_that_only_it_may_have,
+}
+
+::damage::also_unreadable! {
+    late:
+    #[ignore = "needs root and FUSE"]
+    a_damaged_snapshot_is_sent_and_rolled_back_only_on_request,
+}

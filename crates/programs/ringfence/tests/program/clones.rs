@@ -157,7 +157,7 @@ fn a_view_is_read_only_for_all_and_health_follows_its_snapshot() {
     });
 }
 
-/// Changes a byte of one copy behind the daemon's back.
+/// Changes a byte of one copy behind the daemon's back. Its sector becomes unreadable too if the test runs with such damage.
 pub(crate) fn rot(daemon: &Daemon, volume: &str, copy: usize, offset_bytes: u64) {
     let map = daemon.json(&["volume", "map", volume]);
     let extent = map["extents"]
@@ -166,16 +166,18 @@ pub(crate) fn rot(daemon: &Daemon, volume: &str, copy: usize, offset_bytes: u64)
         .iter()
         .find(|it| it["region"] == "public" && it["copy"] == copy)
         .unwrap();
-    let device = daemon.json(&["device", "show", extent["device"].as_str().unwrap()]);
+    let name = extent["device"].as_str().unwrap();
+    let at = extent["device_offset_bytes"].as_u64().unwrap() + offset_bytes;
+    let device = daemon.json(&["device", "show", name]);
     let file = std::fs::File::options()
         .write(true)
         .open(device["path"].as_str().unwrap())
         .unwrap();
-    file.write_all_at(
-        &[0xee],
-        extent["device_offset_bytes"].as_u64().unwrap() + offset_bytes,
-    )
-    .unwrap();
+    // The write also ends a hole, which has no sector that could go bad.
+    file.write_all_at(&[0xee], at).unwrap();
+    if let damage::Damage::Unreadable(delay) = damage::kind() {
+        daemon.make_unreadable(name, at, delay);
+    }
 }
 
 #[test]
@@ -285,4 +287,10 @@ fn a_forced_deletion_names_the_clones_that_it_breaks() {
         !warnings.contains("the snapshots of clone first"),
         "{warnings}"
     );
+}
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    scheduled_verification_repairs_the_damaged_one_of_two_copies,
 }

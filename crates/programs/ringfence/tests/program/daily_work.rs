@@ -201,3 +201,9 @@ fn the_devices_that_a_volume_may_use_are_shown_and_can_be_changed() {
     shows(&daemon, "volume set v --on d2", "may use only d2");
     assert_eq!(events(&daemon, "volume-devices-set").len(), 2);
 }
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    the_verification_of_the_pool_survives_a_restart_and_every_run_is_recorded,
+}

@@ -434,3 +434,9 @@ fn an_older_point_is_drilled_and_promoted_and_only_named_initiators_keep_access(
             && refusal(&a, "replica sync db").contains("rejoin")
     );
 }
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    a_lost_block_is_marked_in_the_replica_and_stops_no_point,
+}

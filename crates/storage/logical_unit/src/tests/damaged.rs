@@ -1,6 +1,6 @@
-//! What initiators are told of blocks that fail their checksums.
+//! What initiators are told of blocks that fail their checksums, or cannot be read.
 
-use block::BlockDevice;
+use block::simulation::SimWorld;
 use scsi::cdb::{ByteCheck, Verify};
 use scsi::sense::SenseKey;
 use volume_manager::translate::Area;
@@ -19,7 +19,9 @@ fn content(blocks: std::ops::Range<u64>) -> Vec<u8> {
 }
 
 async fn damaged_world() -> (World, Initiator) {
-    let world = World::new().await;
+    let disks = SimWorld::default();
+    disks.add(256 << 20, 512);
+    let world = World::on(Arc::into_inner(TestDevice::simulated(&disks, 0)).unwrap()).await;
     world.target.remove_logical_unit(0).await.unwrap();
     world.pool.volume_delete("v0").await.unwrap();
     let request = CreateVolume {
@@ -38,8 +40,7 @@ async fn damaged_world() -> (World, Initiator) {
     let map = volume.map();
     let places = map.translate(Area::Public { plex: 0 }, DAMAGED * 512, 512);
     let offset = places.unwrap()[0].device_offset_bytes;
-    let noise = crate::chunk::repeated(&[0], 512);
-    world.device.write(offset, noise).await.unwrap();
+    disks.damage(0, offset, damage::kind());
     (world, a)
 }
 
@@ -131,4 +132,11 @@ fn only_a_write_of_the_whole_block_heals_it() {
         a.good(write(DAMAGED, 8), &[7; 4096]).await;
         assert_eq!(a.good(read(DAMAGED, 8), &[]).await, [7; 4096]);
     });
+}
+
+::damage::also_unreadable! {
+    at_once:
+    a_read_gets_the_blocks_before_the_first_damaged_one_and_its_address,
+    no_other_command_uses_a_damaged_block,
+    only_a_write_of_the_whole_block_heals_it,
 }

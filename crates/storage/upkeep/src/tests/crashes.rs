@@ -246,7 +246,7 @@ fn a_repair_that_was_told_of_outlives_a_power_cut() {
             client.fill().await;
             until(&world, 30, "idle", || volume.mirror().dirty().is_empty()).await;
             let damaged = volume.record().plexes[1].columns[0].extents[0].offset_bytes;
-            world.overwrite(1, damaged + MIB, &filled(99));
+            world.damage(1, damaged + MIB, damage::kind());
             let verified = volume_repair_believing(&pool, "v", "d0").await.unwrap();
             assert!(verified.repaired_bytes > 0);
             world.after(Stop::PowerCut, seed)
@@ -257,4 +257,8 @@ fn a_repair_that_was_told_of_outlives_a_power_cut() {
             assert_eq!(verified.mismatched_bytes, 0, "seed {seed}");
         });
     }
+}
+
+::damage::also_unreadable! {
+    a_repair_that_was_told_of_outlives_a_power_cut,
 }

@@ -9,7 +9,10 @@ fn rot(world: &SimWorld, volume: &Volume<SimDevice>, plex: usize, at: u64, byte:
         .map()
         .translate(Area::Public { plex }, at, 512)
         .unwrap()[0];
-    world.overwrite(plex, place.device_offset_bytes, &[byte; 512]);
+    match damage::kind() {
+        damage::Damage::Rot => world.overwrite(plex, place.device_offset_bytes, &[byte; 512]),
+        unreadable => world.damage(plex, place.device_offset_bytes, unreadable),
+    }
 }
 
 async fn filled_volume(pool: &TestPool, on: &[&str]) -> Client {
@@ -51,6 +54,16 @@ fn without_a_majority_nothing_is_written_until_a_device_is_believed() {
             for plex in 0..good {
                 rot(&world, &client.volume, plex, 4096, plex as u8 + 1);
             }
+            if !damage::is_rot() {
+                // Only one version can be read, so nobody has to choose.
+                let found = jobs::verify(&pool, "v", true).await.unwrap();
+                assert_eq!(
+                    (found.repaired_bytes, found.undecided_bytes),
+                    (4096 * good as u64, 0)
+                );
+                plexes_are_the_same(&world, &pool, &client.volume).await;
+                return client.check_all().await;
+            }
             for _ in 0..2 {
                 let found = jobs::verify(&pool, "v", true).await.unwrap();
                 let bytes = (
@@ -71,4 +84,9 @@ fn without_a_majority_nothing_is_written_until_a_device_is_believed() {
             client.check_all().await;
         });
     }
+}
+
+::damage::also_unreadable! {
+    two_good_copies_outvote_a_rotten_one_wherever_it_is,
+    without_a_majority_nothing_is_written_until_a_device_is_believed,
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use block::simulation::{self, Effect, Fault, Operations, Stop};
+use block::simulation::{self, Damage, Effect, Fault, Operations, Stop};
 
 use super::lab::*;
 use super::*;
@@ -35,9 +35,22 @@ fn place(lab: &Lab, plex: usize, at: u64) -> (usize, u64) {
     (disk.unwrap(), range.device_offset_bytes)
 }
 
+/// Damages a sector in the way that the test runs with.
 fn rot(lab: &Lab, plex: usize, at: u64) {
     let (disk, at) = place(lab, plex, at);
+    // The flip also ends a hole, which has no sector that could go bad.
     lab.world.rot(disk, at, 3);
+    if let unreadable @ Damage::Unreadable(_) = ::damage::kind() {
+        lab.world.damage(disk, at, unreadable);
+    }
+}
+
+/// So many damaged blocks count against a disk. Rot counts as checksum errors, and unreadable sectors as failed reads.
+fn assert_blamed(devices: &Devices, disk: usize, blocks: u64) {
+    let device = &devices[&disk_uuid(disk)];
+    let (errors, is_rot) = (device.errors(), ::damage::is_rot());
+    assert_eq!(device.checksum_errors(), if is_rot { blocks } else { 0 });
+    assert_eq!((errors.reads > 0, errors.hangs), (!is_rot, 0));
 }
 
 fn findings(lab: &Lab) -> Vec<(Range<u64>, FindingKind)> {
@@ -102,21 +115,22 @@ fn a_damaged_block_is_read_from_the_other_copy_and_repaired() {
         let expected = [[1; BLOCK], [1; BLOCK], [1; BLOCK], [0; BLOCK], [0; BLOCK]].concat();
         assert!(read(&volume, AT, 5 * BLOCK).await == expected);
         let found = findings(&lab);
-        assert_eq!(found.len(), 2, "{found:?}");
+        // After a read error, both copies are read at all five blocks.
+        let repaired = if ::damage::is_rot() { 2 } else { 4 };
+        assert_eq!(found.len(), repaired, "{found:?}");
         assert!(
             found
                 .iter()
                 .all(|(_, kind)| matches!(kind, FindingKind::Repaired { .. }))
         );
         let rest = verify(&volume, Repair::ByMajority).await;
-        assert_eq!(rest.mismatches.len(), 2);
+        assert_eq!(rest.mismatches.len(), 4 - repaired);
         assert!(
             rest.mismatches
                 .iter()
                 .all(|it| it.by_checksum && it.repaired)
         );
-        let errors = [0, 1].map(|disk| devices[&disk_uuid(disk)].checksum_errors());
-        assert_eq!(errors, [2, 2]);
+        (0..2).for_each(|disk| assert_blamed(&devices, disk, 2));
         for plex in 0..2 {
             assert!(lab.content(plex)[AT as usize..][..5 * BLOCK] == expected);
         }
@@ -139,7 +153,7 @@ fn a_block_without_a_good_copy_is_refused_until_it_is_written_or_accepted() {
                 [(block_at(AT), FindingKind::Damaged)],
                 "once"
             );
-            assert_eq!(devices[&disk_uuid(0)].checksum_errors(), 1);
+            assert_blamed(&devices, 0, 1);
             assert_eq!(read(&volume, AT + 4096, BLOCK).await, [1; BLOCK]);
             let part = volume.write(AT, vec![2; SECTOR].into()).await;
             assert!(
@@ -154,7 +168,9 @@ fn a_block_without_a_good_copy_is_refused_until_it_is_written_or_accepted() {
             assert_eq!(read(&volume, AT, BLOCK).await, [2; BLOCK]);
             let accepted = verify(&volume, Repair::Believing(plex_uuid(0))).await;
             assert_eq!((accepted.mismatches.len(), accepted.corrupt.len()), (1, 0));
-            assert_eq!(read(&volume, AT + 2 * 4096, 2).await, [9, 1]);
+            // An unreadable block has no data to believe, and gets the text of a lost block.
+            let expected = if ::damage::is_rot() { [9, 1] } else { *b"ri" };
+            assert_eq!(read(&volume, AT + 2 * 4096, 2).await, expected);
             assert_eq!(volume.mirror().checksum_status().unwrap().damaged, []);
         });
     }
@@ -401,6 +417,11 @@ fn a_copy_that_does_not_answer_has_not_failed() {
             disk,
             Fault::new(hang).on(Operations::READS).range(block_at(at)),
         );
+        if !::damage::is_rot() {
+            // It is the last copy that can be read, so the reader waits for it.
+            assert_eq!(read(&volume, AT, BLOCK).await, [1; BLOCK]);
+            return;
+        }
         assert!(try_read(&volume, AT, BLOCK).await.unwrap_err().is_outage());
         volume
             .mirror()
@@ -689,4 +710,21 @@ fn a_resync_gives_up_a_long_unreadable_range_which_stays_listed_after_a_crash() 
         assert!(try_read(&volume, 18 * MIB - 4096, BLOCK).await.is_err());
         assert_eq!(read(&volume, 18 * MIB, BLOCK).await, [1; BLOCK]);
     });
+}
+
+::damage::also_unreadable! {
+    a_damaged_block_is_read_from_the_other_copy_and_repaired,
+    a_block_without_a_good_copy_is_refused_until_it_is_written_or_accepted,
+    a_write_of_part_of_a_block_takes_the_rest_from_a_good_copy,
+    a_resync_keeps_the_good_block_of_the_stale_copy,
+    settling_keeps_the_copy_that_passes,
+    a_copy_that_does_not_answer_has_not_failed,
+    settling_after_a_failed_write_does_not_spread_a_damaged_block,
+    a_stuck_atomic_write_to_a_damaged_block_can_be_finished,
+}
+
+::damage::also_unreadable! {
+    very_late:
+    a_damaged_block_is_read_from_the_other_copy_and_repaired,
+    a_block_without_a_good_copy_is_refused_until_it_is_written_or_accepted,
 }

@@ -167,7 +167,8 @@ fn a_damaged_log_costs_time_and_nothing_else() {
         let both = seed % 2 == 0;
         for disk in 0..1 + usize::from(both) {
             for copy in 0..2 {
-                lab.world.rot(disk, log + copy * 4096 + 60 + seed, 1);
+                lab.world
+                    .damage(disk, log + copy * 4096 + 60 + seed, ::damage::kind());
             }
         }
         lab.world.run(async {
@@ -184,4 +185,10 @@ fn a_damaged_log_costs_time_and_nothing_else() {
             assert_eq!(read(&volume, 0, 4096).await, [1; 4096]);
         });
     }
+}
+
+// An opening does not wait for the late error of a log while the volume has another copy.
+::damage::also_unreadable! {
+    at_once:
+    a_damaged_log_costs_time_and_nothing_else,
 }

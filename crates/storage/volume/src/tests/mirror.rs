@@ -456,7 +456,7 @@ fn comparing_finds_what_rotted_and_repairs_it() {
                 .unwrap(),
             Default::default()
         );
-        lab.world.rot(1, 20 * MIB + 5000, 3);
+        lab.world.damage(1, 20 * MIB + 5000, ::damage::kind());
         let mismatch = |repaired| Mismatch {
             was_marked: false,
             range: 4096..8192,
@@ -470,14 +470,18 @@ fn comparing_finds_what_rotted_and_repairs_it() {
             .compare_region(0, Repair::No, &[], &Unpaced)
             .await
             .unwrap();
-        assert_eq!(found.mismatches, [mismatch(false)]);
+        let expected = |repaired| match ::damage::is_rot() {
+            true => (vec![mismatch(repaired)], vec![]),
+            false => (vec![], vec![(plex_uuid(1), 4096..8192, repaired)]),
+        };
+        assert_eq!((found.mismatches, found.unreadable), expected(false));
         let believed = Repair::Believing(plex_uuid(0));
         let found = volume
             .mirror()
             .compare_region(0, believed, &[], &Unpaced)
             .await
             .unwrap();
-        assert_eq!(found.mismatches, [mismatch(true)]);
+        assert_eq!((found.mismatches, found.unreadable), expected(true));
         let found = volume
             .mirror()
             .compare_region(0, believed, &[], &Unpaced)
@@ -658,4 +662,8 @@ fn deleting_a_volume_ends_what_waits_for_a_plex() {
             }
         });
     }
+}
+
+::damage::also_unreadable! {
+    comparing_finds_what_rotted_and_repairs_it,
 }

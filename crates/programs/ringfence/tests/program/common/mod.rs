@@ -5,6 +5,7 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
+use failing_files::FailingFiles;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -20,6 +21,8 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 /// A daemon and its files; both go when it is dropped.
 pub struct Daemon {
     daemon: tools::daemon::Daemon,
+    /// The devices of a test that runs with unreadable sectors.
+    failing_files: Mutex<Option<FailingFiles>>,
     _directory: tempfile::TempDir,
     /// Where it listens, by position.
     pub portals: Vec<String>,
@@ -51,6 +54,7 @@ impl Daemon {
         let directory = tempfile::tempdir().unwrap();
         Self {
             daemon: tools::daemon::Daemon::new(Path::new(BINARY), directory.path()).among_many(),
+            failing_files: Mutex::default(),
             _directory: directory,
             portals: Vec::new(),
             nvme: Vec::new(),
@@ -171,7 +175,29 @@ impl Daemon {
 
     /// Adds a device that is a new sparse file.
     pub fn add_device(&self, name: &str, size: &str) -> Value {
-        self.daemon.add_device(name, size).unwrap()
+        if damage::is_rot() {
+            return self.daemon.add_device(name, size).unwrap();
+        }
+        let size_mib = match size.split_at(size.len() - 1) {
+            (number, "M") => number.parse().unwrap(),
+            (number, "G") => number.parse::<u64>().unwrap() << 10,
+            _ => panic!("{size} is neither in MiB nor in GiB"),
+        };
+        let path = (self.failing_files.lock())
+            .get_or_insert_with(|| FailingFiles::mount(&self.path("")).unwrap())
+            .create(name, size_mib)
+            .unwrap();
+        std::os::unix::fs::symlink(&path, self.path(&format!("{name}.img"))).unwrap();
+        self.json(&["device", "add", name, text(&path), "--direct"])
+    }
+
+    /// Makes a sector of a device unreadable. The test must run with such damage.
+    pub fn make_unreadable(&self, device: &str, offset_bytes: u64, delay: Duration) {
+        let files = self.failing_files.lock();
+        files
+            .as_ref()
+            .unwrap()
+            .make_unreadable(device, offset_bytes, delay);
     }
 
     /// The same, and the device uses the page cache on any file system.

@@ -9,7 +9,7 @@ use scsi::Lun;
 use scsi::sense::SenseKey;
 use serde_json::Value;
 
-use crate::common::{Daemon, await_events, text, wait_for, wait_until};
+use crate::common::{Daemon, await_events, events, text, wait_for, wait_until};
 use crate::write_cache::log_in;
 
 /// Files whose faults a test chooses, and their folder.
@@ -82,6 +82,41 @@ fn health_names_a_slow_disk_and_its_advice_ends_the_waiting() {
     fill(&mut log_in(&daemon), 0, 1);
     files.set("d1", Fault::None);
     files.release("d1", failing_files::Release::Late);
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn a_sector_that_fails_after_seven_seconds_is_rewritten_and_is_no_hang() {
+    let (files, _folder) = &failing_files();
+    let daemon = mirrored(files);
+    let mut guest = log_in(&daemon);
+    fill(&mut guest, 0, 7);
+    let map = daemon.json(&["volume", "map", "v"]);
+    let mut extents = map["extents"].as_array().unwrap().iter();
+    let extent = extents.find(|it| it["region"] == "public" && it["device"] == "d1");
+    let at = extent.unwrap()["device_offset_bytes"].as_u64().unwrap() + 5000;
+    files.make_unreadable("d1", at, Duration::from_secs(7));
+    let mut read = || {
+        let data = guest.read(Lun::new(0).unwrap(), 0, 128, 512).unwrap();
+        assert!(data[..] == [7; 65536]);
+    };
+    wait_until("a read from d1", || {
+        read();
+        files.failed_sector_reads("d1") > 0
+    });
+    wait_until("the sector is rewritten", || {
+        files.unreadable_sectors("d1") == 0
+    });
+    let shown = daemon.json(&["device", "show", "d1"]);
+    assert!(shown["errors"]["read"].as_u64().unwrap() > 0, "{shown}");
+    assert!(
+        shown["errors"]["hang"] == 0 && shown["checksum_errors"] == 0,
+        "{shown}"
+    );
+    assert_eq!(events(&daemon, "plex-detached"), Vec::<Value>::new());
+    // Only the rewritten copy is left.
+    daemon.fail_device("d2");
+    read();
 }
 
 #[test]

@@ -54,3 +54,11 @@ fn a_rotten_copy_is_neither_sent_nor_moved_and_the_jobs_exit_with_0() {
     }
     assert!(content(&daemon, "db") == vec![1; 4 * MIB]);
 }
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    a_new_copy_gets_the_rot_of_neither_old_one,
+    #[ignore = "needs root and FUSE"]
+    a_rotten_copy_is_neither_sent_nor_moved_and_the_jobs_exit_with_0,
+}

@@ -253,6 +253,12 @@ fn a_comparison_without_checksums_names_the_range_and_holds_the_other_version() 
     let (a, b) = replicated();
     let good = last_point(&run(&b, "replica show db")).to_owned();
     rot(&a, "db", 0, 5000);
+    if !damage::is_rot() {
+        // The primary has no version to send, and no checksum proves that of the replica.
+        let said = failure(&a, 1, "replica sync db --compare");
+        assert!(said.contains("at byte 4096 are damaged"), "{said}");
+        return assert!(first_mib(&b, &good) == vec![1; MIB]);
+    }
     let disputed = &run(&a, "replica sync db --compare")["disputed"][0];
     assert!(
         disputed["volume"] == "db"
@@ -314,4 +320,22 @@ fn a_start_with_wait_for_sites_serves_nothing_until_the_other_site_answers() {
     assert!(!is_ready());
     b.restart(&PORTAL);
     wait_until("the volume", is_ready);
+}
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    a_replica_follows_checksums_and_its_damage_is_sent_again,
+    #[ignore = "needs root and FUSE"]
+    a_switch_is_refused_while_the_replica_has_damage_that_no_point_can_heal,
+    #[ignore = "needs root and FUSE"]
+    a_comparison_without_checksums_names_the_range_and_holds_the_other_version,
+    #[ignore = "needs root and FUSE"]
+    the_primary_fetches_a_lost_block_only_if_the_replica_has_its_present_version,
+}
+
+::damage::also_unreadable! {
+    late:
+    #[ignore = "needs root and FUSE"]
+    the_primary_fetches_a_lost_block_only_if_the_replica_has_its_present_version,
 }

@@ -121,10 +121,10 @@ fn known_damage_stays_unreadable_in_accepted_older_data() {
         }
         let (volume, _) = written(&pool, 1, &["d0"]).await;
         world.clock().sleep(2 * RECORDED).await;
-        world.rot(
+        world.damage(
             0,
             volume.record().plexes[0].columns[0].extents[0].offset_bytes,
-            3,
+            damage::kind(),
         );
         let image = world.image(0);
         assert!(read_block(&volume, 0).await.is_err());
@@ -161,4 +161,8 @@ fn known_damage_stays_unreadable_in_accepted_older_data() {
             .unwrap();
         read_block(&volume, 0).await.unwrap();
     });
+}
+
+::damage::also_unreadable! {
+    known_damage_stays_unreadable_in_accepted_older_data,
 }

@@ -30,9 +30,11 @@ fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged()
             assert_eq!([read(&head, 0).await, read(&head, 2 * MIB).await], [1, 2]);
             let volume = head.pool.volume("v").unwrap();
             let at = volume.record().plexes[1].columns[0].extents[0].offset_bytes + 2 * MIB;
-            world.rot(site.net.disk("b1"), at + 1000, 0);
+            let (disk, mut intact) = (site.net.disk("b1"), [0; 4096]);
+            world.peek(disk, at, &mut intact);
+            world.damage(disk, at + 1000, damage::kind());
             assert!(number_at(&volume, 2 * MIB).await.is_err());
-            world.rot(site.net.disk("b1"), at + 1000, 0);
+            world.overwrite(disk, at, &intact);
 
             write(&head, 0, 3).await;
             site.net.power_on('a');
@@ -62,7 +64,9 @@ async fn rot_beside_a_write(site: &Site, head: &Head, number: u64) {
     };
     let record = head.pool.volume("v").unwrap().record();
     let at = record.plexes[plex].columns[0].extents[0].offset_bytes;
-    site.net.world.rot(site.net.disk(disk), at + 100, 0);
+    site.net
+        .world
+        .damage(site.net.disk(disk), at + 100, damage::kind());
     write(head, 8192, number).await;
 }
 
@@ -117,7 +121,12 @@ fn a_standby_that_has_restarted_reports_the_rot_that_it_accepts() {
         site.net.power_off('a');
         site.net.kill('b');
         let (head, accepted_bytes) = after_failover(&site).await;
-        assert_eq!((read(&head, 8192).await, accepted_bytes), (2, 8192));
+        // An unreadable block has no data to accept.
+        let expected_bytes = if damage::is_rot() { 8192 } else { 4096 };
+        assert_eq!(
+            (read(&head, 8192).await, accepted_bytes),
+            (2, expected_bytes)
+        );
     });
 }
 
@@ -177,7 +186,7 @@ fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with
             site.net.power_off('a');
             match fault {
                 "lost" => {}
-                "rot" => world.rot(disk, block.start, 2),
+                "rot" => world.damage(disk, block.start, damage::kind()),
                 _ => make_unreadable(&world, (disk, block)),
             }
             if fault.ends_with("restart") {
@@ -377,15 +386,17 @@ fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_s
             site.stop('b');
             head.pool.close().await.unwrap();
             site.net.kill('a');
-            world.rot(
+            world.damage(
                 site.net.disk("b1"),
                 log + volume::regions::log_page::LOG_OFFSET + copy * 4096 + 60,
-                1,
+                damage::kind(),
             );
             site.on_opening(|head| head.pool.hold_keeper());
             let volume = site.head().await.pool.volume("v").unwrap();
             assert!(volume.mirror().dirty().is_empty());
-            assert_eq!(volume.mirror().complete_copies(), 2);
+            // An opening does not wait for the late error of a log while the volume has another copy.
+            let is_late = damage::kind() == damage::Damage::LATE;
+            assert_eq!(volume.mirror().complete_copies(), 2 - usize::from(is_late));
         });
     }
 }
@@ -422,4 +433,13 @@ fn a_dirty_block_that_two_current_copies_cannot_read_does_not_stall_a_third() {
         assert_eq!(read(&head, 4096).await, 2);
         assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
     });
+}
+
+::damage::also_unreadable! {
+    the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged,
+    a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_failover,
+    a_standby_that_has_restarted_reports_the_rot_that_it_accepts,
+    a_clean_stop_just_after_a_failover_accepts_no_rot,
+    a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with_the_other_server,
+    a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_second_copy,
 }

@@ -73,7 +73,7 @@ fn a_failover_onto_a_damaged_sector_of_a_table_loses_nothing() {
             let table = plex.columns[0].extents[0].offset_bytes + 4096;
 
             site.net.power_off('a');
-            world.rot(site.net.disk("b1"), table + 16, 0);
+            world.damage(site.net.disk("b1"), table + 16, damage::kind());
             assert_holds(&site.head().await.pool.volume("t").unwrap(), 0..4, 1).await;
             site.net.power_on('a');
             site.until("the pool is protected", is_protected).await;
@@ -224,4 +224,8 @@ fn the_first_write_succeeds_with_a_slow_standby_and_without_either_other_machine
             assert_holds(&t, 0..1, 1).await;
         });
     }
+}
+
+::damage::also_unreadable! {
+    a_failover_onto_a_damaged_sector_of_a_table_loses_nothing,
 }

@@ -197,7 +197,7 @@ async fn damage_each_sector(setup: Setup, case: &Case) {
                 match harm {
                     8 => world.overwrite(disk, at, &[0; PAGE as usize]),
                     9 => make_unreadable(&world, disk, at..at + PAGE),
-                    sector => world.rot(disk, at + sector * BLOCK + 33, 1),
+                    sector => world.damage(disk, at + sector * BLOCK + 33, damage::kind()),
                 }
                 world.run(async {
                     let (pool, events) = setup.start(&world, 0..world.disks()).await;
@@ -245,13 +245,16 @@ fn a_verification_repairs_each_block_and_records_that() {
         setup.run(async |case| {
             for (store, name) in STORES.into_iter().zip(["v", "c:clone", "z"]) {
                 for (disk, at) in blocks_of(&case.pool, store).await {
+                    // A write to the log would wait behind a late error, and detach the copy.
+                    case.world.clock().sleep(Duration::from_secs(30)).await;
                     let (events, before) = (watch(&case.pool), peek(&case.world, (disk, at)));
-                    case.world.rot(disk, at + BLOCK + 33, 1);
+                    case.world.damage(disk, at + BLOCK + 33, damage::kind());
                     let found = jobs::verify(&case.pool, name, false).await.unwrap();
                     assert_eq!(
                         (found.mismatched_bytes, found.repaired_bytes),
                         (PAGE, PAGE),
-                        "{setup:?} {store}"
+                        "{setup:?} {store} at {at} of d{disk}: {:?}",
+                        events.all()
                     );
                     assert_eq!(found.damaged, []);
                     assert!(peek(&case.world, (disk, at)) == before);
@@ -366,4 +369,10 @@ fn a_snapshot_with_a_damaged_table_is_unavailable_and_not_lost_while_a_copy_is_a
             });
         });
     }
+}
+
+::damage::also_unreadable! {
+    each_sector_may_be_bad_at_a_start,
+    a_mirror_without_duplicates_and_checksums_reads_its_other_copy,
+    a_verification_repairs_each_block_and_records_that,
 }

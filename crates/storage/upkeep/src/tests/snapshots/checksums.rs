@@ -76,7 +76,7 @@ impl Case {
     }
 
     /// Until no job runs, and all copies are complete and clean.
-    async fn until_idle(&self) {
+    pub(super) async fn until_idle(&self) {
         let is_idle = |volume: &TestVolume| {
             let record = volume.record();
             is_whole(volume)
@@ -93,15 +93,16 @@ impl Case {
     }
 
     /// The disk and the offset at which a copy has a byte of an area.
-    fn place(&self, volume: &TestVolume, area: Area, at: u64) -> (usize, u64) {
+    pub(super) fn place(&self, volume: &TestVolume, area: Area, at: u64) -> (usize, u64) {
         let place = &volume.map().translate(area, at, 1).unwrap()[0];
         let name = self.pool.published().records[&place.device].name.clone();
         (name[1..].parse().unwrap(), place.device_offset_bytes)
     }
 
+    /// Damages a sector in the way that the test runs with.
     fn damage(&self, volume: &TestVolume, plex: usize, at: u64) {
         let (disk, at) = self.place(volume, Area::Public { plex }, at + 100);
-        self.world.rot(disk, at, 1);
+        self.world.damage(disk, at, damage::kind());
     }
 
     fn damage_all(&self, volume: &TestVolume, at: u64) {
@@ -303,6 +304,7 @@ fn damage_outlasts_a_restart_until_it_is_overwritten() {
 #[test]
 fn many_findings_make_few_events() {
     summed(1, 2, &["d0"], async |case| {
+        let began = case.world.time();
         for at in (0..100).map(|number| 2 * number * PAGE) {
             case.damage(&case.v, 0, at);
             assert_eq!(page(&case.v, at).await, None);
@@ -318,7 +320,10 @@ fn many_findings_make_few_events() {
                     _ => None,
                 }),
         );
-        assert_eq!((sizes.len(), sizes.iter().sum()), (2, 100 * PAGE));
+        // There is at most one in 30 s. Late errors make the reads last for many minutes.
+        let most = (case.world.time() - began).as_secs() as usize / 30;
+        assert!((2..=most).contains(&sizes.len()), "{sizes:?}");
+        assert_eq!(sizes.iter().sum::<u64>(), 100 * PAGE);
         assert_eq!(integrity::counters(&case.pool).damaged_bytes, 100 * PAGE);
     });
 }
@@ -396,7 +401,9 @@ fn the_job_keeps_its_pause_over_a_restart_and_leaves_copies_that_differ() {
                 )),
                 1
             );
-            assert!((1..2 * MIB).contains(&case.state("v").unprotected_bytes));
+            // The job rewrites an unreadable block, because it has only one version.
+            let expected = if damage::is_rot() { 1..2 * MIB } else { 0..1 };
+            assert!(expected.contains(&case.state("v").unprotected_bytes));
             volume_repair_believing(&case.pool, "v", "d0")
                 .await
                 .unwrap();
@@ -461,7 +468,11 @@ fn a_saved_chunk_is_read_from_the_copy_of_the_store_that_passes() {
 
 #[test]
 fn a_damaged_table_of_a_store_costs_the_snapshots_only_without_a_good_copy() {
-    for (copies, state) in [(1, SnapshotState::Good), (2, SnapshotState::Damaged)] {
+    let lost = match damage::is_rot() {
+        true => SnapshotState::Damaged,
+        false => SnapshotState::Failed,
+    };
+    for (copies, state) in [(1, SnapshotState::Good), (2, lost)] {
         summed(2, 1, &["d0", "d1"], async |case| {
             case.take("s").await;
             case.v.write(0, numbered(2, BLOCK)).await.unwrap();
@@ -476,4 +487,24 @@ fn a_damaged_table_of_a_store_costs_the_snapshots_only_without_a_good_copy() {
             .await;
         });
     }
+}
+
+::damage::also_unreadable! {
+    a_verification_repairs_either_of_two_copies_and_lists_what_both_have_lost,
+    one_copy_and_one_attached_copy_are_verified,
+    a_verification_is_incomplete_if_it_loses_a_copy,
+    damage_is_not_accepted_while_a_copy_is_detached_and_its_return_repairs_it,
+    a_snapshot_is_named_although_the_keeper_looks_while_its_chunk_is_saved,
+    damage_outlasts_a_restart_until_it_is_overwritten,
+    many_findings_make_few_events,
+    lost_checksums_are_computed_again_and_count_until_a_verification,
+    the_job_keeps_its_pause_over_a_restart_and_leaves_copies_that_differ,
+    a_snapshot_store_follows_its_volume_and_its_free_space_needs_no_checksums,
+    a_saved_chunk_is_read_from_the_copy_of_the_store_that_passes,
+    a_damaged_table_of_a_store_costs_the_snapshots_only_without_a_good_copy,
+}
+
+::damage::also_unreadable! {
+    very_late:
+    a_verification_repairs_either_of_two_copies_and_lists_what_both_have_lost,
 }

@@ -1,9 +1,10 @@
 //! Random histories: clients write to two volumes, while an operator takes, deletes and rolls back snapshots, and changes the
 //! volumes' copies. At random writes to a disk, a copy of the history crashes, is opened again, and is compared with the
-//! [oracle].
+//! [oracle]. At the end, [a block goes bad](bad_block).
 //!
 //! `cargo xtask sim --snapshots` runs them until 100,000 crash points are checked.
 
+mod bad_block;
 mod clone;
 
 use block::simulation::trace::{assert_repeats, on_large_stack};
@@ -454,7 +455,7 @@ impl History {
 /// Runs a history. On average, one of `landings` writes to a disk is followed by a crash point.
 fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefCell<Counts>>) {
     let world = SimWorld::seeded(seed);
-    let _watching = damage::forbid_verdicts();
+    let watching = damage::forbid_verdicts();
     world.run(async {
         // In a full pool the writes to a thin volume fail, which these writers do not expect.
         let is_tight = seed % 4 == 3 && thin == THICK;
@@ -536,7 +537,7 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
         }
         (0..WRITERS).for_each(|writer| drop(spawn(history.clone().write_forever(writer))));
         let crashing = history.clone();
-        spawn(async move {
+        let crashes = spawn(async move {
             loop {
                 crashing
                     .world
@@ -556,6 +557,11 @@ fn run(disks: Disks, thin: [bool; 2], seed: u64, landings: u64, counts: &Rc<RefC
         history.check_snapshots().await;
         for name in VOLUMES.iter().filter(|_| !is_tight) {
             history.check_ranges(&history.volume(name)).await;
+        }
+        if !is_tight {
+            crashes.cancel();
+            drop(watching);
+            history.lose_a_block(&events, 4096 << (seed % 3)).await;
         }
         let mut counts = counts.borrow_mut();
         counts.histories += 1;

@@ -45,11 +45,19 @@ pub(super) struct Oracle {
     pub(super) groups: BTreeMap<String, Group>,
     /// The source of a rollback that was asked for and has not ended, and the snapshot that undoes it.
     pub(super) rollback: Option<(String, String)>,
+    /// The volume and the bytes that have gone bad on all copies: one block, or without checksums its chunk.
+    pub(super) excused: Option<(&'static str, Range<u64>)>,
 }
 
 impl Oracle {
     pub(super) fn begun(&self) -> [usize; WRITERS] {
         std::array::from_fn(|writer| self.writes[writer].len())
+    }
+
+    /// Whether the snapshots of a volume may have lost the block at this offset. Damage excuses nothing else.
+    pub(super) fn excuses(&self, volume: &str, offset_bytes: u64) -> bool {
+        let excused = self.excused.as_ref();
+        excused.is_some_and(|(name, bytes)| *name == volume && bytes.contains(&offset_bytes))
     }
 
     /// No write is under way, every snapshot has its shadow, and the volumes hold this.

@@ -207,7 +207,7 @@ fn a_verification_keeps_its_position_and_findings() {
                 .map()
                 .translate(Area::Public { plex: 1 }, offset_bytes, 1)
                 .unwrap()[0];
-            case.world.rot(1, at.device_offset_bytes, 1);
+            case.world.damage(1, at.device_offset_bytes, damage::kind());
         };
         damage(&case, 0);
         damage(&case, 23 * MIB);
@@ -453,4 +453,8 @@ fn a_verification_that_skips_a_part_is_not_done() {
             });
         assert_eq!(Vec::from_iter(failed), [true, true]);
     });
+}
+
+::damage::also_unreadable! {
+    a_verification_keeps_its_position_and_findings,
 }

@@ -242,10 +242,10 @@ fn a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_
         let after = world.after(Stop::Kill, 1);
         let geometry = volume::thin::Geometry::new(slab.size_bytes, CHUNK as u32, true).unwrap();
         for table in geometry.table_offsets() {
-            after.rot(
+            after.damage(
                 0,
                 slab.plexes[0].columns[0].extents[0].offset_bytes + table + BLOCK,
-                1,
+                damage::kind(),
             );
         }
         after
@@ -258,7 +258,8 @@ fn a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_
                 number => assert_eq!(number, chunk + 1),
             }
         }
-        assert_eq!(lost, 30);
+        // An unreadable sector costs the whole 4 KiB of the table.
+        assert_eq!(lost, if damage::is_rot() { 30 } else { 90 });
     };
     let world = world.run(async {
         let (pool, events) = restart(&world, &[0]).await;
@@ -269,7 +270,14 @@ fn a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_
         assert!(get(&pool.volume("a").unwrap(), 40).await.is_err());
         let volume = pool.volume_accept_rollback("a", None).await.unwrap();
         assert_rest(&pool).await;
-        assert!(events.any(|it| matches!(it, PoolEvent::SlabSectorsGivenUp { sectors: 1, .. })));
+        let lost = if damage::is_rot() { 1 } else { 8 };
+        assert!(
+            events.any(
+                |it| matches!(it, PoolEvent::SlabSectorsGivenUp { sectors, .. } if *sectors == lost)
+            ),
+            "{:?}",
+            events.all()
+        );
         put(&volume, 100..140, 7).await;
         world.after(Stop::PowerCut, 1)
     });
@@ -521,4 +529,8 @@ fn a_thin_volume_is_reopened_with_the_last_copy_of_its_mirrored_slab() {
         assert!(v.flush().await.is_err());
         assert_holds(&pool.volume("v").unwrap(), 1..2, 1).await;
     });
+}
+
+::damage::also_unreadable! {
+    a_lost_sector_of_a_table_costs_only_its_own_chunks_and_only_when_an_operator_says_so,
 }

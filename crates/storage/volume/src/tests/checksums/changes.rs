@@ -71,6 +71,13 @@ fn copies_that_differ_get_no_checksum_until_one_is_believed() {
         // Neither copy gets the rest of this block from the other.
         fill(&volume, AT + 512, 2 * BLOCK, 1).await;
         let compared = verify(&volume, Repair::ByMajority).await;
+        if !::damage::is_rot() {
+            // Only one version can be read, so nobody has to choose.
+            assert_eq!(compared.mismatches, []);
+            assert_eq!(volume.mirror().checksum_status().unwrap().missing_bytes, Some(0));
+            assert_eq!(read(&volume, AT, BLOCK).await, [1; BLOCK]);
+            return;
+        }
         assert!(matches!(&compared.mismatches[..], [one] if one.range == block_at(AT) && !one.is_decided));
         assert_eq!(volume.mirror().next_without_checksums(0).await.unwrap(), Some(4_096_000..8_192_000));
         verify(&volume, Repair::Believing(plex_uuid(1))).await;
@@ -126,4 +133,9 @@ fn a_shrink_that_is_not_committed_leaves_the_end_in_doubt() {
         assert!(read(&volume, AT, BLOCK).await == [2; BLOCK]);
     });
     assert_eq!(findings(&lab), []);
+}
+
+::damage::also_unreadable! {
+    copies_that_differ_get_no_checksum_until_one_is_believed,
+    new_space_has_checksums_even_where_the_volume_had_other_data_before_it_shrank,
 }

@@ -92,7 +92,12 @@ fn settling_writes_flushes_and_reports_only_the_blocks_that_differ() {
         // Each disk is flushed for the first chunk, and for the one that differs.
         assert_eq!((cost.changes, cost.flushes), (vec![4096; 2], 4));
         let found = lab.reports.take_unverified(volume.uuid()).unwrap();
-        assert_eq!((found.accepted_bytes, found.differing_bytes), (4096, 8192));
+        // An unreadable block has no version that could differ.
+        let differing_bytes = if ::damage::is_rot() { 8192 } else { 0 };
+        assert_eq!(
+            (found.accepted_bytes, found.differing_bytes),
+            (4096, differing_bytes)
+        );
     });
     for plex in 0..2 {
         assert!(lab.content(plex)[AT as usize..][..3 * BLOCK] == [1; 3 * BLOCK]);
@@ -278,4 +283,8 @@ fn a_bad_page_in_the_log_of_a_returning_copy_adds_nothing_to_its_resync() {
             assert!(lab.content(0) == lab.content(1));
         });
     }
+}
+
+::damage::also_unreadable! {
+    settling_writes_flushes_and_reports_only_the_blocks_that_differ,
 }

@@ -352,3 +352,10 @@ fn a_block_is_marked_when_an_abandoned_operation_on_its_disk_has_ended() {
         assert!(is_refused(&volume, AT).await);
     });
 }
+
+::damage::also_unreadable! {
+    lost_checksums_are_reported_and_computed_again,
+    a_copy_gets_its_checksums_back_from_the_other,
+    a_directory_that_only_the_cache_has_is_stored_again,
+    checksums_are_not_lost_while_the_copy_that_has_them_hangs,
+}

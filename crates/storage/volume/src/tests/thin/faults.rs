@@ -82,8 +82,9 @@ fn a_damaged_sector_is_repaired_from_its_copy_or_stops_only_its_volumes() {
                     .into_iter()
                     .flat_map(|disk| tables.iter().map(move |it| (disk, it.start))),
             );
-            let rot =
-                |world: &SimWorld, copy: usize| world.rot(copies[copy].0, copies[copy].1 + 30, 0);
+            let rot = |world: &SimWorld, copy: usize| {
+                world.damage(copies[copy].0, copies[copy].1 + 30, ::damage::kind())
+            };
             for first in 0..2 {
                 unloaded(&rig, async |rig| {
                     // A mirror compares the regions that were written, and would repair the damage before the table is read.
@@ -100,9 +101,15 @@ fn a_damaged_sector_is_repaired_from_its_copy_or_stops_only_its_volumes() {
                 });
             }
             (0..2).for_each(|copy| rot(&rig.world, copy));
-            assert!(
-                matches!(reload(&rig, 0).await, Err(SlabError::Damaged { sectors }) if sectors == [0])
-            );
+            match reload(&rig, 0).await {
+                Err(SlabError::Damaged { sectors }) if ::damage::is_rot() => {
+                    assert_eq!(sectors, [0])
+                }
+                Err(SlabError::Volume(error)) => {
+                    assert!(error.is_bad_sector() && !::damage::is_rot(), "{error}")
+                }
+                other => panic!("{:?}", other.err()),
+            }
             assert!(matches!(
                 rig.pool.slab(0).unwrap().state,
                 SlabState::Failed(_)
@@ -429,4 +436,8 @@ fn an_atomic_write_that_a_slab_refuses_in_part_is_completed_later() {
         assert_eq!(volume.writes_refused(), None);
         assert_eq!(rig.bytes(lun, 0..3).await, [2, 2, 1]);
     });
+}
+
+::damage::also_unreadable! {
+    a_damaged_sector_is_repaired_from_its_copy_or_stops_only_its_volumes,
 }

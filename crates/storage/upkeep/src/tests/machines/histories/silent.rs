@@ -2,7 +2,7 @@
 
 use std::rc::Weak;
 
-use damage::{Auditor, Faults, Ledger, PageFaults, Scene, Served};
+use damage::{Auditor, Damage, Faults, Ledger, PageFaults, Scene, Served};
 
 use super::*;
 use volume_manager::VolumeError;
@@ -147,6 +147,7 @@ impl Audit {
                 PageFaults::LostWrites(0),
                 PageFaults::LostWrites(1),
             ][seed as usize / 14 % 3],
+            damage: Damage::Rot,
         });
         let ledger = original.map_or_else(Ledger::default, |it| it.auditor.ledger().clone());
         let auditor = Auditor::new(world, stage.clone(), faults, ledger);

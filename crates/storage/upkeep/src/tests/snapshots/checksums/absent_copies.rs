@@ -319,3 +319,18 @@ fn a_cancel_verifies_up_to_the_position_of_the_copier_and_everything_if_that_is_
             .await;
     });
 }
+
+::damage::also_unreadable! {
+    a_write_under_a_snapshot_gives_up_no_block_and_other_chunks_take_writes,
+    a_block_that_was_lost_before_waits_for_no_copy,
+    a_rollback_waits_for_the_copy_or_is_refused_if_the_damage_is_known,
+    a_clone_waits_for_the_copy,
+    an_automatic_repair_keeps_the_copy_that_has_the_block,
+    a_repair_that_waits_ends_when_the_block_is_overwritten_or_the_device_is_evacuated,
+    a_copy_is_removed_only_after_it_has_repaired_the_volume_and_its_snapshots,
+    an_evacuation_waits_for_a_device_that_fails_after_it_has_begun,
+    removing_the_detached_copy_lets_the_write_continue,
+    a_cancelled_copy_repairs_what_the_old_one_has_lost_meanwhile,
+    a_job_keeps_a_detached_copy_for_damage_that_nobody_has_read,
+    a_cancelled_copy_repairs_from_a_region_that_it_has_only_in_part,
+}

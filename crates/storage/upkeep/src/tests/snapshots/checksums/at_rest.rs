@@ -126,6 +126,11 @@ fn a_mib_that_fails_them_in_every_copy_is_reported_and_stays_readable() {
         case.damage_all(&case.v, MIB);
         case.after_restart(async |case| {
             case.until_converted().await;
+            if !damage::is_rot() {
+                // The disks show which block is lost.
+                assert_eq!(case.state("v").damaged, [page_of("v", None, MIB)]);
+                return assert_eq!(others(&case.v, 3).await, [(MIB, None)]);
+            }
             let names_it = |event: &PoolEvent| matches!(event, PoolEvent::JobFailed { reason, .. } if reason.contains("1 MiB at 1 MiB"));
             assert_eq!(case.count(names_it), 1, "{:?}", case.events.all());
             assert_eq!(case.state("v"), ChecksumState { lost_bytes: MIB, ..ChecksumState::default() });
@@ -133,4 +138,9 @@ fn a_mib_that_fails_them_in_every_copy_is_reported_and_stays_readable() {
         })
         .await;
     });
+}
+
+::damage::also_unreadable! {
+    they_decide_between_copies_and_are_deleted,
+    a_mib_that_fails_them_in_every_copy_is_reported_and_stays_readable,
 }

@@ -317,11 +317,22 @@ fn an_operator_accepts_the_data_of_a_block_that_was_damaged_before_a_recovery() 
                 .unwrap();
             let problems = Vec::from_iter(found.mismatches.iter().map(|it| &it.problem));
             assert!(
-                problems.len() == 1 && !problems[0].contains("was lost"),
+                problems.len() == 1 && problems[0].contains("was lost") != damage::is_rot(),
                 "{found:?}"
             );
             assert_eq!(case.state("v").damaged, []);
         })
         .await;
     });
+}
+
+::damage::also_unreadable! {
+    damage_outlasts_crashes_while_its_region_is_written,
+    a_block_that_was_overwritten_just_before_a_crash_is_good,
+    accepting_a_mark_says_what_guests_read,
+    a_thin_volume_accepts_its_own_damage_and_does_not_count_that_of_its_neighbour,
+    seventy_damaged_ranges_outlast_a_crash,
+    a_recovery_names_the_damage_that_it_makes_final,
+    damage_outlasts_a_recovery_until_it_is_overwritten,
+    an_operator_accepts_the_data_of_a_block_that_was_damaged_before_a_recovery,
 }

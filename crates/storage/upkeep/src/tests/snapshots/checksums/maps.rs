@@ -18,7 +18,13 @@ fn the_bits_of_a_damaged_page_come_from_its_intact_sectors() {
         case.until_idle().await;
         case.damage(&case.v, 0, 0);
         case.damage(&case.v, 1, BLOCK);
-        assert_eq!(bits(&case.v).await.unwrap(), [0, 2]);
+        match bits(&case.v).await {
+            // A page is the least that is read from a disk.
+            Err(BitsError::Store(error)) if !damage::is_rot() => {
+                assert!(error.is_bad_sector(), "{error}")
+            }
+            found => assert_eq!(found.unwrap(), [0, 2]),
+        }
     });
 }
 
@@ -33,4 +39,8 @@ fn a_page_that_has_lost_a_write_is_damaged() {
         case.world.overwrite(disk, at, &old);
         assert!(matches!(bits(&case.v).await, Err(BitsError::Damaged(0))));
     });
+}
+
+::damage::also_unreadable! {
+    the_bits_of_a_damaged_page_come_from_its_intact_sectors,
 }

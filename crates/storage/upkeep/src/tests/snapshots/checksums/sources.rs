@@ -259,3 +259,18 @@ fn a_store_that_shrinks_leaves_a_damaged_chunk_damaged() {
         assert_eq!(damaged_in(&case.v, "s").await, [LOST]);
     });
 }
+
+::damage::also_unreadable! {
+    a_new_copy_gets_each_block_from_a_good_copy_and_a_lost_block_stalls_nothing,
+    damage_of_the_last_copy_stays_after_its_dead_mirror_is_rebuilt,
+    a_guest_heals_a_block_under_a_snapshot_and_a_rollback_brings_the_damage_back,
+    a_power_cut_at_any_write_of_a_save_leaves_the_block_damaged_in_the_snapshot,
+    a_clone_takes_the_good_blocks_and_marks_the_lost_one,
+    a_clone_without_checksums_stalls_at_a_lost_block_until_it_gets_them,
+    a_store_that_shrinks_leaves_a_damaged_chunk_damaged,
+}
+
+::damage::also_unreadable! {
+    very_late:
+    a_guest_heals_a_block_under_a_snapshot_and_a_rollback_brings_the_damage_back,
+}

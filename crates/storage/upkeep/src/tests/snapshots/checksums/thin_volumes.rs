@@ -40,7 +40,11 @@ impl Case {
     }
 
     /// The slab and the offset at which a volume has a page.
-    pub(super) fn in_slab(&self, volume: &TestVolume, at: u64) -> (TestVolume, u64) {
+    pub(in crate::tests::snapshots) fn in_slab(
+        &self,
+        volume: &TestVolume,
+        at: u64,
+    ) -> (TestVolume, u64) {
         let (map, wanted) = (
             volume_manager::pool::thin::map(&self.pool),
             Some(vec![SlabContent::Data(volume.uuid(), at..at + PAGE)]),
@@ -255,4 +259,13 @@ fn a_relocation_keeps_the_checksums_and_the_damage() {
         assert_eq!(others(&case.v, 1).await, [(LOST, None)]);
         assert_eq!(case.state("v").damaged, [page_of("v", None, LOST)]);
     });
+}
+
+::damage::also_unreadable! {
+    a_guest_heals_a_block_of_a_shared_chunk_and_the_other_damage_stays,
+    believing_one_volume_accepts_no_damage_of_another,
+    a_damaged_header_and_table_of_a_single_copy_are_rewritten,
+    conversions_keep_the_checksums_and_the_damage,
+    a_conversion_waits_for_a_detached_copy_that_has_a_lost_block,
+    a_relocation_keeps_the_checksums_and_the_damage,
 }

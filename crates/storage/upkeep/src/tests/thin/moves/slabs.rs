@@ -164,7 +164,7 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
             geometry.table_offsets().next().unwrap(),
             geometry.slot_offset(3),
         ] {
-            world.rot(1, start + offset_bytes + 100, 1);
+            world.damage(1, start + offset_bytes + 100, damage::kind());
         }
         let found = jobs::verify(&pool, "v", false).await.unwrap();
         assert_eq!(found.mismatches.len(), 2, "{found:?}");
@@ -172,7 +172,7 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
             found
                 .mismatches
                 .iter()
-                .all(|it| it.problem.starts_with("in slab:0: ") && !it.repaired)
+                .all(|it| it.problem.starts_with("in slab:0: ") && it.repaired != damage::is_rot())
         );
         let options = pool_config::VerifyOptions {
             repair: true,
@@ -183,7 +183,10 @@ fn a_verification_compares_tables_and_used_slots_and_skips_free_ones() {
             .run(&pool)
             .await
             .unwrap();
-        assert_eq!(repaired.repaired_bytes, found.mismatched_bytes);
+        assert_eq!(
+            found.repaired_bytes + repaired.repaired_bytes,
+            found.mismatched_bytes
+        );
         assert_eq!(
             jobs::verify(&pool, "v", false)
                 .await
@@ -222,4 +225,8 @@ fn a_clone_that_is_filled_gets_a_slab_while_its_own_has_a_few_slots_left() {
         .await;
         assert_holds(&clone, 0..64, 1).await;
     });
+}
+
+::damage::also_unreadable! {
+    a_verification_compares_tables_and_used_slots_and_skips_free_ones,
 }
