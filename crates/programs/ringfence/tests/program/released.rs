@@ -23,12 +23,13 @@ use crate::common::{Daemon, text, wait_for};
 const INITIATORS: &str = "iqn.2026-11.dev.ringfence.bar";
 const TARGET: &str = "iqn.2026-11.dev.ringfence:bar";
 /// The samples of a single server with keys, a fence and a job. All but the first have a backup, a token and an alert.
-const POOLS: [&str; 5] = [
+const POOLS: [&str; 6] = [
     "pool-8fa2bb6",
     "pool-181f6d8",
     "pool-00fb285",
     "pool-6677d630",
     "pool-ac2e18be",
+    "pool-9d59cc4c",
 ];
 /// Volumes with records in their first blocks.
 const WITH_RECORDS: [&str; 3] = ["plain", "mirror", "moving"];
@@ -290,6 +291,10 @@ fn restore_backup(sample: &str) {
             expected["volumes"][position]["checksums"] = true.into();
             expected["version"] = 3.into();
         }
+    }
+    // The new devices use the page cache.
+    for device in expected["devices"].as_array_mut().unwrap() {
+        device.as_object_mut().unwrap().remove("direct");
     }
     // HTTPS stays off.
     expected.as_object_mut().unwrap().remove("https");

@@ -1,10 +1,10 @@
-//! The sample of two servers and a witness, in which `b` has missed scattered writes to a volume of 1 TiB.
+//! The samples of two servers and a witness, in which `b` has missed scattered writes to a volume of 1 TiB.
 
 use serde_json::Value;
 use tools::daemon::Daemon;
 
 use super::{log_in_at, lun_of, namespaces, record, still_said};
-use crate::common::text;
+use crate::common::{text, wait_for};
 
 const FOLDER: &str = "/srv/ringfence-released/large";
 const LINK_PORT: u16 = 13300;
@@ -12,24 +12,48 @@ const PORTAL_PORT: u16 = 13310;
 
 #[test]
 #[ignore = "needs root, unshare, mount and ip"]
-fn a_server_gets_the_writes_that_it_missed_under_a_released_version() {
-    namespaces::run_inside(in_namespaces);
+fn a_server_gets_the_writes_that_it_missed_under_0_3_0() {
+    namespaces::run_inside(|| in_namespaces("large-ac2e18be"));
 }
 
-fn in_namespaces() {
-    let said = namespaces::unpack("large-ac2e18be", FOLDER);
+#[test]
+#[ignore = "needs root, unshare, mount and ip"]
+fn a_server_gets_the_writes_that_it_missed_under_0_4_0() {
+    namespaces::run_inside(|| in_namespaces("large-9d59cc4c"));
+}
+
+fn in_namespaces(sample: &str) {
+    let said = namespaces::unpack(sample, FOLDER);
     let start =
         |name, number| namespaces::start(FOLDER, name, LINK_PORT + number, PORTAL_PORT + number);
     let (mut a, _witness) = (start("a", 0), start("c", 2));
     let before = check(&a, PORTAL_PORT, &said);
 
     let b = start("b", 1);
+    wait_for_resync(&a);
     namespaces::wait_until_redundant(&a);
     a.kill().unwrap();
     assert!(
         check(&b, PORTAL_PORT + 1, &said) == before,
         "b has other data than a"
     );
+}
+
+/// Waits until `b` has all regions of `large`. Each step has its own time limit, so a slow computer passes and a stall does not.
+fn wait_for_resync(server: &Daemon) {
+    let stale_bytes = || {
+        let shown = server.cli_json(&["volume", "show", "large"]).ok()?;
+        let copies = shown["plexes"].as_array()?.iter();
+        copies
+            .map(|it| it["stale_bytes"].as_u64())
+            .sum::<Option<u64>>()
+    };
+    let mut left_bytes = u64::MAX;
+    while left_bytes > 0 {
+        left_bytes = wait_for("progress of the resync", || {
+            stale_bytes().filter(|now| *now < left_bytes)
+        });
+    }
 }
 
 /// Compares the pool with `snap.json`, as soon as this server serves it. Returns the written blocks and the snapshot.
