@@ -41,11 +41,13 @@ fn move_of_only_copy(record: &VolumeRecord) -> Option<&Job> {
 fn is_uncopied<D: BlockDevice>(part: &Volume<D>, device: Uuid) -> bool {
     let record = part.record();
     let leaves = |kind: JobKind| kind.leaves() == Some(device);
-    match &record.job {
-        None => record.plexes.len() == 1 && record.job_kinds().any(leaves),
+    match move_of_only_copy(&record) {
         // A job that is queued behind this one does not count, because the two could wait for each other.
-        Some(_) => move_of_only_copy(&record)
-            .is_some_and(|job| leaves(job.kind.clone()) && !is_filled(part, &record, job)),
+        Some(job) => leaves(job.kind.clone()) && !is_filled(part, &record, job),
+        None => {
+            matches!(&record.plexes[..], [only] if only.is_on(device))
+                && record.job_kinds().any(leaves)
+        }
     }
 }
 
@@ -109,9 +111,9 @@ pub(super) fn old_shape<D: BlockDevice>(
         },
         None => {
             let left = slabs_in(config, group).find_map(|slab| {
-                let device = move_of_only_copy(slab)?.kind.leaves()?;
-                let is_closed = config.devices.get(&device)?.closed;
-                (is_closed && is_uncopied(&*pool.volume_with(slab.uuid)?, device)).then_some(device)
+                let part = pool.volume_with(slab.uuid)?;
+                let mut devices = slab.job_kinds().filter_map(|kind| kind.leaves());
+                devices.find(|device| is_uncopied(&part, *device))
             });
             let left =
                 left.filter(|it| inner.is_usable(*it) && pool.may_write(Feature::QueuedJobs));

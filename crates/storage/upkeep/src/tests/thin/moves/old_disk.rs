@@ -26,7 +26,8 @@ async fn begin(pool: &TestPool, way: &str) {
                 .unwrap();
         }
         "evacuate" => {
-            jobs::evacuate(pool, "d2", None).await.unwrap();
+            // The data goes to the emptiest device.
+            leave_free(pool, "d2", 8).await;
             jobs::evacuate(pool, "d0", rate).await.unwrap();
         }
         _ => drop(jobs::replace(pool, "d0", "d1", rate).await.unwrap()),
@@ -104,6 +105,11 @@ fn a_migration_loses_nothing_with_its_new_disk() {
 #[test]
 fn a_restriction_loses_nothing_with_its_new_disk() {
     lose_the_new_disk("restrict");
+}
+
+#[test]
+fn an_evacuation_loses_nothing_with_its_new_disk() {
+    lose_the_new_disk("evacuate");
 }
 
 #[test]
