@@ -26,15 +26,7 @@ pub fn explain_unreadable<D: BlockDevice>(
         .plexes
         .iter()
         .any(|it| it.is_attached() && part.mirror().stale_count(it.uuid) > 0);
-    let leaves_source = |job: &pool_config::Job| {
-        record
-            .plexes
-            .iter()
-            .any(|it| it.is_attached() && job.retire.contains(&it.uuid))
-    };
-    if record.job.as_ref().is_some_and(leaves_source) {
-        ways.push("cancel the move".into());
-    } else if is_filling && record.checksums.is_none() {
+    if is_filling && record.checksums.is_none() {
         let reader = places
             .iter()
             .map(|it| &it.volume)
@@ -46,9 +38,13 @@ pub fn explain_unreadable<D: BlockDevice>(
             ),
             None => format!("turn checksums on for a volume that uses {}", record.name),
         };
-        ways.push(format!(
-            "{how}, which lists the blocks as damaged and lets the job end"
-        ));
+        ways.push(match record.job {
+            // A volume gets no checksums while it has a job.
+            Some(_) => format!(
+                "cancel the job, {how}, and start the job again, which then lists the blocks as damaged"
+            ),
+            None => format!("{how}, which lists the blocks as damaged and lets the job end"),
+        });
     }
     let what = match places.is_empty() {
         true => format!("unused blocks of {}", record.name),

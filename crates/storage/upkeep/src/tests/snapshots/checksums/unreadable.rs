@@ -276,6 +276,33 @@ fn a_replacement_and_a_move_end_without_the_block_and_do_not_read_it_again() {
 }
 
 #[test]
+fn a_replacement_and_a_move_without_checksums_end_after_their_advice() {
+    for on in [&["d0", "d1"][..], &["d0"]] {
+        case(&[48; 3], 1, on, async |case| {
+            case.break_sector(0, BAD, Damage::LATE);
+            if on.len() == 2 {
+                case.lose_second_copy().await;
+            }
+            let replace = async || jobs::replace(&case.pool, on[on.len() - 1], "d2", None).await;
+            replace().await.unwrap();
+            let advice = "cancel the job, run 'ringfence volume set v --checksums on', and start";
+            event(&case.world, &case.events, "advice", |it| {
+                it.to_string().contains(advice)
+            })
+            .await;
+            jobs::control(&case.pool, "v", JobControl::Cancel)
+                .await
+                .unwrap();
+            block_checksums::set(&case.pool, "v", true).await.unwrap();
+            replace().await.unwrap();
+            let has_ended = || case.v.record().job.is_none() && is_whole(&case.v);
+            until(&case.world, 300, "the job has ended", has_ended).await;
+            assert_eq!(others(&case.v, 1).await, [(BAD, None)]);
+        });
+    }
+}
+
+#[test]
 fn an_operator_accepts_an_unreadable_block_as_lost() {
     each_case(&["d0"], &[true], async |case, damage| {
         case.break_sector(0, BAD, damage);
