@@ -80,6 +80,7 @@ fn by_sense(sense: &Sense, refusals: u32) -> Verdict {
         }
         SenseKey::DataProtect => refused(ErrorKind::PermissionDenied),
         SenseKey::IllegalRequest => refused(ErrorKind::Unsupported),
+        SenseKey::MediumError => refused(ErrorKind::InvalidData),
         _ => refused(ErrorKind::Other),
     }
 }
@@ -170,7 +171,7 @@ mod tests {
                 Status::CheckCondition,
                 sense(K::MediumError, A::UNRECOVERED_READ_ERROR),
                 0,
-                "Other",
+                "InvalidData",
             ),
             (
                 Status::CheckCondition,

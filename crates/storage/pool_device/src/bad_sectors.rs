@@ -49,7 +49,7 @@ pub(crate) async fn read_blocks<D: BlockDevice>(
 }
 
 /// Whether the error of a read can come from the medium. Linux has other numbers for a lost path, a timeout, a reservation conflict
-/// and a lack of memory. A network disk has no number.
+/// and a lack of memory. An iSCSI LUN has no number, and reports MEDIUM ERROR as invalid data.
 pub(crate) fn is_medium_error(error: &io::Error) -> bool {
     const EIO: i32 = 5;
     const ENODATA: i32 = 61;
@@ -57,7 +57,7 @@ pub(crate) fn is_medium_error(error: &io::Error) -> bool {
     const EILSEQ: i32 = 84;
     match error.raw_os_error() {
         Some(number) => matches!(number, EIO | ENODATA | EILSEQ),
-        None => error.kind() == io::ErrorKind::Other && may_be_bad_sector(error),
+        None => error.kind() == io::ErrorKind::InvalidData && may_be_bad_sector(error),
     }
 }
 
@@ -67,4 +67,18 @@ pub(crate) fn may_be_bad_sector(error: &io::Error) -> bool {
     !matches!(error.kind(), TimedOut | UnexpectedEof)
         && !Disconnected::is_cause_of(error)
         && !Changed::is_cause_of(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_medium_can_be_bad_sectors() {
+        let is_medium = |number: &i32| is_medium_error(&io::Error::from_raw_os_error(*number));
+        // EIO, ENODATA and EILSEQ, but not ENOMEM, EBADE, ENOLINK or ETIMEDOUT.
+        assert_eq!(Vec::from_iter((1..134).filter(is_medium)), [5, 61, 84]);
+        assert!(is_medium_error(&io::ErrorKind::InvalidData.into()));
+        assert!(!is_medium_error(&io::Error::other("the session has ended")));
+    }
 }

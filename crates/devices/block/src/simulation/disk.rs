@@ -135,8 +135,9 @@ impl Fate {
     }
 }
 
+/// Like EIO, it does not say whether the medium or the whole disk has failed.
 pub(super) fn failure() -> io::Error {
-    io::Error::other("simulated failure")
+    io::Error::new(io::ErrorKind::InvalidData, "simulated failure")
 }
 
 impl Disk {
