@@ -78,6 +78,8 @@ pub struct Ledger {
     pub(crate) without_directory_at_crash: BTreeSet<Uuid>,
     /// The blocks that have got data of guests.
     pub(crate) written: BTreeSet<Address>,
+    /// The unreadable blocks that were given up in the window, although a stale copy may have had them.
+    pub(crate) given_up: BTreeSet<Address>,
     pub(crate) has_refused: bool,
     /// Whether a write was refused because too many checksums were not stored, in this life or an earlier one.
     pub was_ever_crowded: bool,

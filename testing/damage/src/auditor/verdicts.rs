@@ -86,6 +86,15 @@ impl Auditor {
         let Some(unreadable) = spots.find(|spot| self.is_unreadable(*spot)) else {
             return;
         };
+        // Without a checksum, nothing proves that a stale copy has the right data.
+        let mut volumes = self.scene.volumes().into_iter();
+        let is_unproven = volumes.any(|it| {
+            it.record().uuid == seen.record.uuid && self.is_in_window(&*it, seen.record, at)
+        });
+        if is_unproven && !stale.is_empty() {
+            let address = (seen.record.uuid, at);
+            self.ledger.borrow_mut().given_up.insert(address);
+        }
         let (good, mut ledger) = (self.held(unreadable), self.ledger.borrow_mut());
         let wounds = ledger.wounds.entry((seen.record.uuid, at)).or_default();
         for spot in stale.iter().filter_map(|it| self.data_spot(it, at)) {
@@ -114,6 +123,7 @@ impl Auditor {
             wound.is_exposed
                 || wound.is_in(&held) && (is_about_all(seen.verdict) || wound.cause != Cause::Mark)
         }) || self.is_unreadable(spot)
+            || is_about_all(seen.verdict) && ledger.given_up.contains(&(seen.record.uuid, at))
             || self.was_damaged_within(spot, LONGEST_REPAIR)
             || !is_followed;
         (!may_fail).then_some(spot.0)

@@ -33,6 +33,14 @@ impl Checksums {
     }
 }
 
+/// The damage of a history with silent faults. Each kind meets each choice of the other faults. The first two have only rot.
+fn damage_of(seed: u64) -> Damage {
+    match seed < Checksums::FIRST_SEED + 14 {
+        true => Damage::Rot,
+        false => Damage::KINDS[(seed / 7 + seed / 42) as usize % 3],
+    }
+}
+
 /// A history, as the oracle of silent faults sees it.
 pub(super) struct Stage {
     seed: u64,
@@ -147,7 +155,7 @@ impl Audit {
                 PageFaults::LostWrites(0),
                 PageFaults::LostWrites(1),
             ][seed as usize / 14 % 3],
-            damage: Damage::Rot,
+            damage: damage_of(seed),
         });
         let ledger = original.map_or_else(Ledger::default, |it| it.auditor.ledger().clone());
         let auditor = Auditor::new(world, stage.clone(), faults, ledger);
@@ -189,7 +197,8 @@ impl Audit {
     ) -> bool {
         let is_refusal =
             matches!(error, VolumeError::Damaged { .. }) && self.auditor.has_just_refused();
-        let is_unanswered = error.is_outage() && self.stage.is_troubled();
+        let is_unanswered =
+            error.is_outage() && (self.stage.is_troubled() || self.auditor.has_busy_disk());
         (is_refusal || is_unanswered) && self.auditor.ledger().was_hit(volume.uuid(), &bytes)
     }
 }
@@ -233,6 +242,24 @@ fn no_damaged_block_is_returned_and_no_good_one_is_refused_through_takeovers() {
     let counts = counts.borrow();
     assert!(counts.takeovers > counts.histories, "{counts:?}");
     counts.assert_damage_was_met();
+}
+
+#[test]
+#[ignore = "further histories: the gate runs them"]
+fn an_unreadable_sector_costs_only_its_block_through_takeovers() {
+    for kind in [Damage::PROMPT, Damage::LATE] {
+        let counts = Rc::<RefCell<Counts>>::default();
+        let has_it = |seed: &u64| {
+            Checksums::of(*seed) == Checksums::WithSilentFaults && damage_of(*seed) == kind
+        };
+        let seed = (Checksums::FIRST_SEED..).find(has_it).unwrap();
+        run(seed, 80, &counts);
+        let counts = counts.borrow();
+        assert!(
+            counts.damage.contains_key("fault: unreadable sector"),
+            "{counts:?}"
+        );
+    }
 }
 
 impl Counts {
