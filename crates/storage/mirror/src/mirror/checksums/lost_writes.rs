@@ -164,7 +164,8 @@ impl<D: BlockDevice> Mirror<D> {
             let Some(data) = loser.and_then(|plex| examined.of(plex)?.block(at)) else {
                 continue;
             };
-            if !disputes.state.lock().saved.contains_key(&at) {
+            let is_saved = disputes.state.lock().saved.contains_key(&at);
+            if !is_saved {
                 let data = Bytes::copy_from_slice(data);
                 match self.reports.save_displaced(self.uuid, at, data).await {
                     Ok(file) => _ = disputes.state.lock().saved.insert(at, file),
