@@ -5,7 +5,8 @@
 //! was in flight. But a disk that has lost writes passes the old checksums too, and it does so in many blocks.
 //!
 //! So settling counts the writes that each disk lacks. A disk that lacks more than a few, and far more than the other disk,
-//! loses all disputed blocks. While they are few, the version that the old checksum replaces is saved.
+//! loses all disputed blocks. The count can mislead, so the first versions that it overrules are saved. While a disk lacks few
+//! writes, the version that the old checksum replaces is saved.
 //!
 //! The job counts the whole volume before it decides a disputed block. A guest's read cannot wait for that, and uses the counts
 //! so far.
@@ -26,7 +27,9 @@ use crate::mirror::examine::{Examined, offsets};
 use crate::mirror::judge::{Evidence, Proof, Verdict};
 use crate::mirror::{Layout, Mirror, Plexes};
 use crate::reports::FEW_BLOCKS;
-use crate::translate::Area;
+
+/// The most blocks of a volume that are saved. Guests may be waiting for each of these files.
+const MOST_SAVED: usize = 256;
 
 /// What settling has learned about the disputed blocks of a volume.
 #[derive(Default)]
@@ -92,13 +95,6 @@ fn disputed(examined: &Examined, evidence: &[Evidence]) -> Vec<(u64, Verdict)> {
     }))
 }
 
-/// The device on which a plex has a block.
-fn device_at<D>(layout: &Layout<D>, plex: usize, at: u64) -> Option<Uuid> {
-    let plex = layout.plexes[plex].position;
-    let places = layout.map.translate(Area::Public { plex }, at, 1).ok()?;
-    places.first().map(|place| place.device)
-}
-
 impl<D: BlockDevice> Mirror<D> {
     /// Counts the writes that each disk lacks in a chunk, unless they are counted. Returns whether the chunk is disputed.
     pub(in crate::mirror) fn count_disputed(
@@ -112,7 +108,7 @@ impl<D: BlockDevice> Mirror<D> {
         if !blocks.is_empty() && disputes.state.lock().counted.insert(examined.range.start) {
             for (at, verdict) in &blocks {
                 let plexes = disputes.lacking(layout, *at, *verdict);
-                for device in plexes.iter().filter_map(|it| device_at(layout, it, *at)) {
+                for device in plexes.iter().filter_map(|it| layout.device_at(it, *at)) {
                     self.reports.count_lacking_write(device);
                 }
             }
@@ -122,7 +118,9 @@ impl<D: BlockDevice> Mirror<D> {
 
     /// How many writes the disk lacks on which a plex has a block.
     fn lacking_writes(&self, layout: &Layout<D>, plex: usize, at: u64) -> usize {
-        device_at(layout, plex, at).map_or(0, |device| self.reports.lacking_writes(device))
+        layout
+            .device_at(plex, at)
+            .map_or(0, |device| self.reports.lacking_writes(device))
     }
 
     /// Decides the disputed blocks of a chunk that is counted. Returns the files with the versions that it has saved.
@@ -140,32 +138,41 @@ impl<D: BlockDevice> Mirror<D> {
             let most = FEW_BLOCKS.max(2 * lacks(other));
             (lacks(verdict.winner?.0) > most).then_some((at, other))
         }));
+        let disputes = &table.disputes;
+        let losers = disputed(examined, evidence).into_iter();
+        let losers = losers.filter_map(|(at, verdict)| {
+            let lacking = disputes.lacking(layout, at, verdict).first()?;
+            let are_few = self.lacking_writes(layout, lacking, at) <= FEW_BLOCKS;
+            match overruled.contains_key(&at) {
+                true => Some((at, verdict.winner?.0)),
+                false => Some((at, verdict.differ.first().filter(|_| are_few)?)),
+            }
+        });
+        let files = self.save(disputes, examined, losers.collect()).await;
         if !overruled.is_empty() {
             let believed = |at: u64| overruled.get(&at).copied();
             boxed(self.decide(layout, examined, evidence, &believed)).await;
         }
-        self.save_losers(layout, table, examined, evidence).await
+        files
     }
 
-    /// Saves the versions that the old checksum replaces, while the disk that lacks their writes lacks only a few.
-    async fn save_losers(
+    /// Saves the version that a plex has of a block, for each of these pairs. Returns the files.
+    async fn save(
         &self,
-        layout: &Layout<D>,
-        table: &Table,
+        disputes: &Disputes,
         examined: &Examined,
-        evidence: &[Evidence],
+        losers: Vec<(u64, usize)>,
     ) -> Vec<String> {
-        let (disputes, mut files) = (&table.disputes, Vec::new());
-        for (at, verdict) in disputed(examined, evidence) {
-            let lacking = disputes.lacking(layout, at, verdict).first();
-            let are_few =
-                lacking.is_some_and(|it| self.lacking_writes(layout, it, at) <= FEW_BLOCKS);
-            let loser = verdict.differ.first().filter(|_| are_few);
-            let Some(data) = loser.and_then(|plex| examined.of(plex)?.block(at)) else {
+        let mut files = Vec::new();
+        for (at, plex) in losers {
+            let Some(data) = examined.of(plex).and_then(|it| it.block(at)) else {
                 continue;
             };
-            let is_saved = disputes.state.lock().saved.contains_key(&at);
-            if !is_saved {
+            let is_due = {
+                let saved = &disputes.state.lock().saved;
+                !saved.contains_key(&at) && saved.len() < MOST_SAVED
+            };
+            if is_due {
                 let data = Bytes::copy_from_slice(data);
                 match self.reports.save_displaced(self.uuid, at, data).await {
                     Ok(file) => _ = disputes.state.lock().saved.insert(at, file),

@@ -76,7 +76,9 @@ fn a_disk_that_has_lost_many_writes_overwrites_none_of_them() {
         put(&lab, 1 - bad, twice, 2);
         let (found, saved) = settled(&lab, &[&offsets[..], &[twice]].concat());
         assert!(found.iter().all(|it| *it == 2), "{bad}: {found:?}");
-        assert_eq!(saved, []);
+        let mut overruled = Vec::from_iter(offsets.iter().map(|at| (*at, 1)));
+        overruled.sort_unstable();
+        assert_eq!(saved, overruled);
     }
 }
 
