@@ -113,6 +113,10 @@ async fn turn_off<D: BlockDevice>(
 ) -> Result<(), PoolError> {
     let damaged = integrity::damaged_in(pool, volume);
     if let Err(error) = boxed(volume.mirror().mark_lost(&damaged)).await {
+        // A copy that is away or late answers again, or is detached. The command can then be repeated.
+        if error.is_outage() {
+            return Err(error.into());
+        }
         // Checksums that cannot be read or stored are a reason to turn them off, so this goes on.
         tracing::warn!(volume = volume.record().name, %error, "its lost blocks could not be marked, so guests may read older data there");
     }
