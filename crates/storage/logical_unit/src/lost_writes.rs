@@ -1,8 +1,8 @@
-//! Tells each session once that a cached volume may have lost acknowledged writes.
+//! Tells each initiator once that a cached volume may have lost acknowledged writes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use scsi::Sense;
@@ -11,10 +11,10 @@ use volume_manager::volume::WriteCache;
 
 use crate::response::Failure;
 
-/// The write cache of a volume, as one session knows it.
+/// The write cache of a volume, as one initiator knows it.
 pub(crate) struct SessionCache {
     pub(crate) shared: Arc<WriteCache>,
-    /// The losses that the session was told of, or that are older than its use of the volume.
+    /// The losses that the initiator was told of, or that are older than its use of the volume.
     known_losses: AtomicU64,
 }
 
@@ -29,12 +29,12 @@ impl SessionCache {
     }
 }
 
-/// The caches that a session knows, by LUN. They outlast a logical unit, which is replaced when its volume is reopened.
+/// The caches that an initiator knows, by LUN. They outlast a logical unit, which is replaced when its volume is reopened.
 #[derive(Default)]
 pub(crate) struct SessionCaches(Mutex<BTreeMap<u16, Arc<SessionCache>>>);
 
 impl SessionCaches {
-    /// What the session knows of the cache of the volume at `lun`.
+    /// What the initiator knows of the cache of the volume at `lun`.
     pub(crate) fn of(&self, lun: u16, shared: Arc<WriteCache>) -> Arc<SessionCache> {
         let mut all = self.0.lock();
         if let Some(known) = all.get(&lun).filter(|it| Arc::ptr_eq(&it.shared, &shared)) {
@@ -46,5 +46,23 @@ impl SessionCaches {
         });
         all.insert(lun, cache.clone());
         cache
+    }
+}
+
+/// The caches by initiator name. All paths and queues of a guest share them, or an idle path would report the loss days later.
+#[derive(Default)]
+pub(crate) struct AllCaches(Mutex<BTreeMap<Arc<str>, Weak<SessionCaches>>>);
+
+impl AllCaches {
+    /// They are forgotten when the last session of the initiator has ended.
+    pub(crate) fn of(&self, initiator: &Arc<str>) -> Arc<SessionCaches> {
+        let mut all = self.0.lock();
+        if let Some(caches) = all.get(initiator).and_then(Weak::upgrade) {
+            return caches;
+        }
+        all.retain(|_, caches| caches.strong_count() > 0);
+        let caches = Arc::default();
+        all.insert(initiator.clone(), Arc::downgrade(&caches));
+        caches
     }
 }

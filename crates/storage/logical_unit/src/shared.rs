@@ -49,6 +49,7 @@ pub(crate) struct Shared {
     pub(crate) pool_space: Mutex<BTreeMap<Uuid, PoolSpace>>,
     /// See [`Target::watch_shortages`](crate::Target::watch_shortages).
     pub(crate) is_full: OnceLock<Box<dyn Fn(Uuid) -> bool + Send + Sync>>,
+    pub(crate) caches: crate::lost_writes::AllCaches,
     pub(crate) next_session_id: std::sync::atomic::AtomicU64,
 }
 

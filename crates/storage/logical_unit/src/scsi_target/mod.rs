@@ -102,6 +102,7 @@ impl<D: BlockDevice> Target<D> {
                 failed: Mutex::default(),
                 marks: Arc::default(),
                 pool_space: Mutex::default(),
+                caches: Default::default(),
                 is_full: std::sync::OnceLock::new(),
                 arbiter: std::sync::OnceLock::new(),
                 next_session_id: AtomicU64::new(1),

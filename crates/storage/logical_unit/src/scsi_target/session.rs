@@ -106,7 +106,7 @@ pub struct NexusSession<D: BlockDevice> {
     peer: Arc<str>,
     tasks: Arc<TaskSet>,
     units: ArcSwap<Table<D>>,
-    caches: SessionCaches,
+    caches: Arc<SessionCaches>,
     /// Serialises changes of `units`.
     changing: Mutex<()>,
     asked: Arc<Asked>,
@@ -126,6 +126,7 @@ impl<D: BlockDevice> NexusSession<D> {
         peer: Arc<str>,
     ) -> Self {
         Self {
+            caches: node.shared.caches.of(&nexus.initiator.name),
             node,
             id,
             nexus,
@@ -133,7 +134,6 @@ impl<D: BlockDevice> NexusSession<D> {
             peer,
             tasks: Arc::default(),
             units: ArcSwap::default(),
-            caches: SessionCaches::default(),
             changing: Mutex::new(()),
             asked: Arc::default(),
             announces_access_states: AtomicBool::new(false),

@@ -59,7 +59,7 @@ async fn fail_and_return(world: &World, disk: DeviceSource<TestDevice>) {
 }
 
 #[test]
-fn the_next_flush_of_each_session_reports_the_loss() {
+fn the_next_flush_of_each_initiator_reports_the_loss() {
     for has_checksums in [false, true] {
         run(async {
             let (world, disk) = on_own_disk(has_checksums).await;
@@ -92,5 +92,38 @@ fn no_loss_is_reported_if_all_writes_were_flushed() {
         fail_and_return(&world, disk).await;
         a.good(write(0, 8), &[2; 4096]).await;
         a.good(synchronize(false), &[]).await;
+    });
+}
+
+#[test]
+fn neither_a_durable_write_nor_a_failed_one_can_be_lost() {
+    run(async {
+        let (world, disk) = on_own_disk(false).await;
+        let a = world.initiator("a").await;
+        let durable = scsi::cdb::Transfer {
+            fua: true,
+            ..transfer(0, 8)
+        };
+        a.good(Cdb::Write(durable), &[1; 4096]).await;
+        let published = world.pool.published();
+        let device = published.devices.values().find(|it| it.name() == "d1");
+        device.unwrap().fail("on purpose");
+        assert!(sense(&a.send(write(8, 8), &[2; 4096]).await).is_some());
+        fail_and_return(&world, disk).await;
+        a.settle().await;
+        a.good(synchronize(false), &[]).await;
+    });
+}
+
+#[test]
+fn a_guest_with_two_paths_is_told_once() {
+    run(async {
+        let (world, disk) = on_own_disk(false).await;
+        let first = super::registrants::session(&world, "guest", 1, 1).await;
+        let second = super::registrants::session(&world, "guest", 2, 2).await;
+        first.good(write(0, 8), &[1; 4096]).await;
+        fail_and_return(&world, disk).await;
+        assert!(sense(&first.send(synchronize(false), &[]).await).is_some());
+        second.good(synchronize(false), &[]).await;
     });
 }

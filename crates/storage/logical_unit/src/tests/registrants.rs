@@ -15,7 +15,7 @@ use super::reserving::{keys, pr, pr_out, register};
 use super::*;
 
 /// A session of an initiator with an ISID of its own.
-async fn session(world: &World, name: &str, isid: u8, target_port: u16) -> Initiator {
+pub(super) async fn session(world: &World, name: &str, isid: u8, target_port: u16) -> Initiator {
     let mut nexus = nexus(name);
     nexus.initiator.isid[5] = isid;
     nexus.target_port = target_port;

@@ -71,7 +71,7 @@ pub(crate) async fn synchronize_cache<D: BlockDevice>(
     Ok(Reply::good())
 }
 
-/// A flush that a guest has asked for. It fails if the cache has lost writes since the session's last such flush.
+/// A flush that a guest has asked for. It fails if the cache has lost writes since the initiator's last such flush.
 async fn flush_for_guest<D: BlockDevice>(
     admitted: &Admitted<'_, D>,
     lba: u64,

@@ -194,6 +194,9 @@ pub(crate) async fn write_from<D: BlockDevice>(
     let unit = admitted.unit();
     let mut offset = lba << unit.block_shift;
     let wanted = Written::durable_if(fua || unit.volume.is_durable());
+    if fua {
+        admitted.leave_cache_clean();
+    }
     // A command without data still flushes.
     let mut least = Written::durable_if(!data.is_empty());
     while !data.is_empty() {

@@ -39,6 +39,8 @@ pub(crate) struct Admitted<'a, D: BlockDevice> {
     is_shared: bool,
     /// An I/O has been started and not completed.
     busy: Cell<bool>,
+    /// It is a write that may be acknowledged before it is durable.
+    needs_flush: Cell<bool>,
 }
 
 impl<'a, D: BlockDevice> Admitted<'a, D> {
@@ -66,8 +68,10 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
             epoch,
             is_shared: word.has(GateWord::REGISTRATIONS),
             busy: Cell::new(false),
+            needs_flush: Cell::new(false),
         };
         admitted.judge(word)?;
+        admitted.needs_flush.set(row.writes_medium());
         Ok(admitted)
     }
 
@@ -87,7 +91,7 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         &self.attached.unit
     }
 
-    /// The write cache of the logical unit, as this session knows it.
+    /// The write cache of the logical unit, as this initiator knows it.
     pub(crate) fn cache(&self) -> &SessionCache {
         &self.attached.cache
     }
@@ -135,8 +139,14 @@ impl<'a, D: BlockDevice> Admitted<'a, D> {
         || self.recheck().is_err()
     }
 
+    /// Notes that this write is durable when it is acknowledged, or has failed. So a lost cache cannot break a promise about it.
+    pub(crate) fn leave_cache_clean(&self) {
+        self.needs_flush.set(false);
+    }
+
     /// What the initiator is told of a change of the medium that has failed at `lba`.
     pub(crate) fn write_failure(&self, error: &VolumeError, lba: u64) -> Failure {
+        self.leave_cache_clean();
         match (error, self.recheck()) {
             (VolumeError::Withdrawn, Err(failure)) => failure,
             (VolumeError::NoSlot { .. }, _) => Failure::NoSpace {
@@ -213,7 +223,7 @@ impl<F: Future> Future for Io<'_, F> {
 
 impl<D: BlockDevice> Drop for Admitted<'_, D> {
     fn drop(&mut self) {
-        if self.row.writes_medium() {
+        if self.needs_flush.get() {
             self.attached.cache.shared.note_write();
         }
         if self.busy.get() {
