@@ -297,6 +297,8 @@ fn a_rollback_without_undo_finds_unknown_damage_before_it_changes_anything() {
             !output.status.success() && said.contains(words),
             "{output:?}"
         );
+        let dry_run = daemon.run(&["snapshot", "rollback", "db@s", "--dry-run"]);
+        assert!(checksums == "on" || !dry_run.status.success());
         run(&daemon, "snapshot create db@now");
         let image = daemon.path("now.raw");
         let send = [

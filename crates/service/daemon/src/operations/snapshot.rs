@@ -70,9 +70,10 @@ api::handles! { Operations (self, operator, sink):
         for volume in &volumes {
             lookup::check_unprotected(&*lookup::volume(&self.pool, volume)?)?;
         }
-        if no_undo {
-            for volume in &volumes {
-                self.snapshots.check_damage(volume, &name, accept_damage)?;
+        for volume in &volumes {
+            // Without checksums, a damaged block stalls even a rollback that has an undo.
+            if no_undo || dry_run && lookup::volume(&self.pool, volume)?.record().checksums.is_none() {
+                self.snapshots.check_damage(volume, &name, accept_damage || !no_undo)?;
             }
         }
         match dry_run {
@@ -322,7 +323,7 @@ impl SnapshotOps {
         })
     }
 
-    /// Refuses a rollback without undo that would stop at damaged data, or bring back damage that the operator has not accepted.
+    /// Refuses a rollback that would stop at damaged data, or bring back damage that the operator has not accepted.
     fn check_damage(&self, volume: &str, name: &str, is_accepted: bool) -> Result<(), Failure> {
         let found = lookup::volume(&self.pool, volume)?;
         let (read, snapshot) = (Arc::clone(&found), name.to_owned());

@@ -77,7 +77,8 @@ fn damage_with_advice(volume: &str, may_return: bool) -> String {
     match may_return {
         true => damage,
         false => format!(
-            "{damage}; '{}' lists all damage; overwrite or accept it in the volume, and then take a new snapshot",
+            "{damage}; overwrite those bytes in the volume, and then take a new snapshot; if the volume has checksums, '{}' lists all \
+             damage",
             advice::command!("volume verify {}", volume)
         ),
     }

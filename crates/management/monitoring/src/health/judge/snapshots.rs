@@ -195,7 +195,8 @@ pub(super) fn of_volume(volume: &Volume) -> Vec<Finding> {
                 advice::command!("volume show {}", name)
             )),
             Some(reason) => Finding::new("rollback", name, Level::Critical, format!("{what}; that has stalled ({reason})")).advise(format!(
-                "bring missing devices back or make room; or accept a mixture of old and new data with '{}'",
+                "remove that cause, for example by bringing missing devices back or making room; as a last resort, accept a \
+                 mixture of old and new data with '{}'",
                 advice::command!("snapshot delete {}@{} --force", name, snapshot)
             )),
         });

@@ -155,8 +155,8 @@ async fn read_changes<D: BlockDevice>(
     }
     match damaged.first() {
         // Only checksums can mark a block as damaged.
-        Some(first) if !volume.mirror().has_active_checksums() => {
-            Err(SnapshotReadError::of_damage(name, first.clone(), false))
+        Some(_) if !volume.mirror().has_active_checksums() => {
+            Err(SnapshotReadError::NeedsChecksums { volume: name })
         }
         _ => Ok(damaged),
     }
