@@ -141,6 +141,8 @@ fn transfer<D: BlockDevice>(entries: &mut [Entry<D>]) {
                 continue;
             }
         };
+        // A write that is not done here is admitted again.
+        admitted.leave_cache_clean();
         if admitted.must_exclude() {
             continue;
         }
@@ -173,5 +175,8 @@ fn transfer<D: BlockDevice>(entries: &mut [Entry<D>]) {
     }
     if let Some(first) = in_flight.first() {
         first.unit().volume.batch_now(&mut batch);
+        if batch.iter().any(|one| one.writes() && *one.is_done) {
+            first.cache().shared.note_write();
+        }
     }
 }
