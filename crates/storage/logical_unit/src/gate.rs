@@ -184,7 +184,8 @@ impl Gate {
         }
     }
 
-    /// Publishes grant, column, [`GateWord::WINDOWED`] and [`GateWord::REGISTRATIONS`] of `word`, leaving the other bits as they are.
+    /// Publishes grant, column, [`GateWord::WINDOWED`] and [`GateWord::REGISTRATIONS`] of `word`, leaving the other bits as they
+    /// are.
     pub fn publish(&self, word: GateWord) {
         const PUBLISHED: u32 =
             GateWord::GRANT | GateWord::COLUMN | GateWord::WINDOWED | GateWord::REGISTRATIONS;

@@ -1,7 +1,8 @@
 //! When a damaged block is lost, and how data with lost blocks is copied to another address.
 //!
-//! A block that is unreadable or fails its checksum in every attached copy is *damaged*. It is *lost* only if none of the [`absent_copies`] can
-//! have it. Each error and each [`Salvaged`] says which of the two it is, and [`Salvaged::for_copy`] lets only lost blocks pass.
+//! A block that is unreadable or fails its checksum in every attached copy is *damaged*. It is *lost* only if none of the
+//! [`absent_copies`] can have it. Each error and each [`Salvaged`] says which of the two it is, and [`Salvaged::for_copy`] lets
+//! only lost blocks pass.
 //!
 //! An ordinary write would give such a block a checksum that it passes, and failing the copy would cost far more than the block.
 //! So the copy takes the intact blocks, and marks the others as damaged in their new place, before anybody can read that.

@@ -48,8 +48,8 @@ pub(crate) async fn read_blocks<D: BlockDevice>(
     Some(bytes)
 }
 
-/// Whether the error of a read can come from the medium. Linux has other numbers for a lost path, a timeout, a reservation conflict
-/// and a lack of memory. An iSCSI LUN has no number, and reports MEDIUM ERROR as invalid data.
+/// Whether the error of a read can come from the medium. Linux has other numbers for a lost path, a timeout, a reservation
+/// conflict and a lack of memory. An iSCSI LUN has no number, and reports MEDIUM ERROR as invalid data.
 pub(crate) fn is_medium_error(error: &io::Error) -> bool {
     const EIO: i32 = 5;
     const ENODATA: i32 = 61;

@@ -48,7 +48,8 @@ pub enum VolumeError {
         /// Length in bytes.
         length_bytes: u64,
     },
-    /// Every attached copy of some blocks is unreadable, or fails its checksum. Writing the whole blocks makes them readable again.
+    /// Every attached copy of some blocks is unreadable, or fails its checksum. Writing the whole blocks makes them readable
+    /// again.
     #[error("volume {volume}: {length_bytes} bytes at {offset_bytes} are {}", damage_in_words(*.may_return))]
     Damaged {
         /// Name of the volume.

@@ -152,8 +152,8 @@ impl<D: BlockDevice> Volume<D> {
     /// none of it (WRITE ATOMIC (16), SBC-4 5.48). The caller has to exclude concurrent reads and writes of the range.
     ///
     /// # Errors
-    /// [`VolumeError`]. The intent stays if the write in place has failed, or if it cannot be removed. Its replay would undo later
-    /// writes. So they are refused until the keeper has completed the write, or the pool is opened again.
+    /// [`VolumeError`]. The intent stays if the write in place has failed, or if it cannot be removed. Its replay would undo
+    /// later writes. So they are refused until the keeper has completed the write, or the pool is opened again.
     pub async fn write_atomic(&self, offset_bytes: u64, data: Bytes) -> Result<(), VolumeError> {
         self.write_atomic_as(offset_bytes, data, Writer::Patient)
             .await

@@ -194,7 +194,8 @@ impl Auditor {
         self.was_crowded.get()
     }
 
-    /// A flipped bit or an unreadable sector that a current copy of this volume still has, although another current copy is intact there.
+    /// A flipped bit or an unreadable sector that a current copy of this volume still has, although another current copy is
+    /// intact there.
     pub fn repairable(&self, volume: &dyn Served) -> Option<String> {
         let (record, ledger) = (volume.record(), self.ledger());
         let mut blocks = ledger

@@ -147,8 +147,8 @@ impl Auditor {
         Some(at + BLOCK * u64::from(self.one_in(8)))
     }
 
-    /// Flips a bit on a disk, in data, in checksums or in a dirty page, or makes a sector of data unreadable. Sometimes it does so
-    /// at the same place of all copies.
+    /// Flips a bit on a disk, in data, in checksums or in a dirty page, or makes a sector of data unreadable. Sometimes it does
+    /// so at the same place of all copies.
     pub fn rot(&self) {
         let Some(faults) = self.faults.filter(|_| self.scene.allows_faults()) else {
             return;

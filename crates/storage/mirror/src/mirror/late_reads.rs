@@ -1,7 +1,8 @@
 //! Reads that a plex has not answered in time.
 //!
 //! Such a read goes on, and its plex stays attached. Guests read from the other plexes meanwhile. The keeper acts on the outcome:
-//! it rewrites the range of a guest's read that has met a bad sector, and reports a plex that has hung. A write finds a hang much sooner.
+//! it rewrites the range of a guest's read that has met a bad sector, and reports a plex that has hung. A write finds a hang much
+//! sooner.
 
 use std::cell::Cell;
 use std::ops::Range;

@@ -1,13 +1,15 @@
 //! Why a volume refuses writes, and how stuck atomic writes are finished.
 //!
-//! An atomic write is *stuck* when its write in place has failed, or its intent could not be erased. The next opening would replay
-//! it over later writes. So until it is finished, the volume takes no writes, its range is not read, and no fence is confirmed.
+//! An atomic write is *stuck* when its write in place has failed, or its intent could not be erased. The next opening would
+//! replay it over later writes. So until it is finished, the volume takes no writes, its range is not read, and no fence is
+//! confirmed.
 //!
 //! Opening the volume finishes it, and so does `Volume::finish_intents`, which the keeper calls. If the write in place
 //! may have begun, both repeat it on all plexes. They then erase the intent everywhere, and the volume takes writes again.
 //! Initiators cannot distinguish this from a write that ended before its sender got the error.
 //!
-//! A device may work, and still refuse that one range for good. The write is then given up, because it would stop the whole volume.
+//! A device may work, and still refuse that one range for good. The write is then given up, because it would stop the whole
+//! volume.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;

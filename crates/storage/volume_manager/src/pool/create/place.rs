@@ -40,7 +40,8 @@ pub(super) fn placement<D: BlockDevice>(
     Ok(uuids)
 }
 
-/// The devices that the pool has chosen for a slab. One of them may be being emptied, and the slab then leaves it with the others.
+/// The devices that the pool has chosen for a slab. One of them may be being emptied, and the slab then leaves it with the
+/// others.
 pub(super) fn devices_of_slab(config: &Config, request: &CreateVolume) -> Vec<Uuid> {
     let find = |name: &String| config.devices.values().find(|it| it.name == *name);
     request

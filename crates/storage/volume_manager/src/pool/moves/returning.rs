@@ -36,7 +36,8 @@ fn goal_like(record: &VolumeRecord) -> RelocationGoal {
     }
 }
 
-/// Cancels the jobs with which a relocation moves slabs and the own copies of its volumes. They may wait for a device that is gone.
+/// Cancels the jobs with which a relocation moves slabs and the own copies of its volumes. They may wait for a device that is
+/// gone.
 pub(super) async fn cancel_own_moves<D: BlockDevice>(
     pool: &Pool<D>,
     relocation: Uuid,

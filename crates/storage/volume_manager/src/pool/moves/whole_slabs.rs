@@ -21,8 +21,8 @@ use crate::pool::jobs::{self, JobInfo, Migrate, devices_of, is_filled};
 use crate::pool::thin::{self, layout_of};
 use crate::pool::{Pool, PoolError};
 
-/// Whether a goal leaves a volume with one copy, on other devices than those that it `uses`. `remove-copy` does not count, because
-/// its operator has given the other copy up.
+/// Whether a goal leaves a volume with one copy, on other devices than those that it `uses`. `remove-copy` does not count,
+/// because its operator has given the other copy up.
 fn moves_only_copy(record: &VolumeRecord, goal: &RelocationGoal, uses: &BTreeSet<Uuid>) -> bool {
     let removes_copy = goal.keys_placement.is_none() && record.plexes.len() > 1;
     goal.copies == 1

@@ -101,8 +101,8 @@ pub async fn check_rollback<D: BlockDevice>(
     holes::room_for_old_data(pool, &change, name, holes).await
 }
 
-/// Reads all data that a rollback to the snapshot `name` would write back, and returns its damaged blocks. The rollback would mark
-/// those. A thin volume needs no such check, because its rollback is one commit.
+/// Reads all data that a rollback to the snapshot `name` would write back, and returns its damaged blocks. The rollback would
+/// mark those. A thin volume needs no such check, because its rollback is one commit.
 ///
 /// # Errors
 /// [`PoolError`], if the rollback would stop halfway. Without an undo, the volume would then have neither state.

@@ -1,7 +1,7 @@
 //! A thin volume with one copy keeps all its data on its old devices until its move has ended.
 //!
-//! Such a volume consists of several parts: its slabs, and its own copy. An ordinary job copies each part, and guests write to both
-//! sides. If each job ended alone, the death of the new disk would take the parts that have moved. So two rules hold:
+//! Such a volume consists of several parts: its slabs, and its own copy. An ordinary job copies each part, and guests write to
+//! both sides. If each job ended alone, the death of the new disk would take the parts that have moved. So two rules hold:
 //!
 //! - No part drops its old copy before all parts of the group are copied.
 //! - New slabs are made on the old devices, and are then copied like the others.

@@ -1,4 +1,5 @@
-//! The end of a history: a block goes bad on all its copies, and a guest overwrites it. That costs no snapshot more than the block.
+//! The end of a history: a block goes bad on all its copies, and a guest overwrites it. That costs no snapshot more than the
+//! block.
 
 use damage::Damage;
 
