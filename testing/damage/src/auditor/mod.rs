@@ -38,6 +38,8 @@ pub struct Auditor {
     windows: RefCell<BTreeMap<Uuid, window::Window>>,
     last_refusal: Cell<Option<Duration>>,
     was_crowded: Cell<bool>,
+    /// How many sectors it has made unreadable. `None` once it makes no more.
+    unreadable_sectors: Cell<Option<u32>>,
     /// When each disk ends its last read of a sector that fails late.
     busy_until: RefCell<BTreeMap<usize, Duration>>,
 }
@@ -124,6 +126,7 @@ impl Auditor {
             windows: RefCell::default(),
             last_refusal: Cell::new(None),
             was_crowded: Cell::new(false),
+            unreadable_sectors: Cell::new(Some(0)),
             busy_until: RefCell::default(),
         })
     }
@@ -152,6 +155,17 @@ impl Auditor {
         self.last_refusal
             .get()
             .is_some_and(|at| self.world.time() - at < Duration::from_secs(60))
+    }
+
+    /// Makes no further sector unreadable. Returns the time in which disks can report each earlier one twice.
+    pub fn stop_unreadable_sectors(&self) -> Duration {
+        match (
+            self.faults.map(|it| it.damage),
+            self.unreadable_sectors.take(),
+        ) {
+            (Some(block::simulation::Damage::Unreadable(delay)), Some(count)) => 2 * count * delay,
+            _ => Duration::ZERO,
+        }
     }
 
     /// Whether some disk is busy with a sector that fails late, or just was. It answers nothing else meanwhile.

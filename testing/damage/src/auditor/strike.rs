@@ -207,7 +207,11 @@ impl Auditor {
                 sector * 4096 + self.world.chance(0..4096)
             } else if let Some(good) = self.sound_block(&record, at, spot) {
                 let (bad, bit) = self.flipped(&good);
-                if faults.damage != Damage::Rot && self.one_in(2) {
+                if let Some(count) = self.unreadable_sectors.get()
+                    && faults.damage != Damage::Rot
+                    && self.one_in(2)
+                {
+                    self.unreadable_sectors.set(Some(count + 1));
                     self.wound(
                         &*volume,
                         (at, spot),

@@ -96,9 +96,33 @@ fn sense_codes<B: Backend>(lab: &mut Lab<'_, B>) -> Result<()> {
     }
     let mut mirror = lab.guest(Volume::Mirror)?;
     mirror.write(0..SECTORS, "mirrored", true)?;
-    relay.on_command(move |command| match is_of_guest(command, opcode::READ_16) {
-        true => Action::Sense(0x03, 0x11, 0x00),
-        false => Action::Forward,
+    let fail_long_reads = |key, code| {
+        relay.on_command(move |command| match is_of_guest(command, opcode::READ_16) {
+            true => Action::Sense(key, code, 0x00),
+            false => Action::Forward,
+        });
+    };
+    // Only a medium error makes the pool read again block by block.
+    fail_long_reads(0x03, 0x11);
+    guest.expect(0..SECTORS, "task set full")?;
+    fail_long_reads(0x04, 0x44);
+    expect_error(
+        guest.read(0..SECTORS).map(drop),
+        "a read with a hardware error",
+    )?;
+    // The first sector of each read of a guest is bad from then on.
+    let mut bad = std::collections::BTreeSet::new();
+    relay.on_command(move |command| {
+        if command.opcode() != opcode::READ_16 {
+            return Action::Forward;
+        }
+        let lba = u64::from_be_bytes(std::array::from_fn(|at| command.cdb[2 + at]));
+        bad.extend(is_of_guest(command, opcode::READ_16).then_some(lba));
+        let sectors = lba..lba + u64::from(command.length_bytes) / 512;
+        match bad.range(sectors).next() {
+            Some(_) => Action::Sense(0x03, 0x11, 0x00),
+            None => Action::Forward,
+        }
     });
     expect_error(
         guest.read(0..SECTORS).map(drop),

@@ -211,6 +211,11 @@ impl History {
                     .all(|it| it.online && it.closed.is_none() && it.config_current)
                 && is_protected(pool).await
         };
+        // New sectors that fail late would come faster than a disk can report them.
+        let reading = self.audit.auditor.stop_unreadable_sectors();
+        if !reading.is_zero() {
+            self.site.net.sleep(reading).await;
+        }
         let what = format!("seed {}: the pool is protected", self.seed);
         let head = loop {
             // A disconnection takes two seconds to show, and a takeover may be under way.
