@@ -38,7 +38,7 @@ pub struct Auditor {
     windows: RefCell<BTreeMap<Uuid, window::Window>>,
     last_refusal: Cell<Option<Duration>>,
     was_crowded: Cell<bool>,
-    /// How many sectors it has made unreadable. `None` once it makes no more.
+    /// How many sectors it has made unreadable. `None` during a pause.
     unreadable_sectors: Cell<Option<u32>>,
     /// When each disk ends its last read of a sector that fails late.
     busy_until: RefCell<BTreeMap<usize, Duration>>,
@@ -157,8 +157,8 @@ impl Auditor {
             .is_some_and(|at| self.world.time() - at < Duration::from_secs(60))
     }
 
-    /// Makes no further sector unreadable. Returns the time in which disks can report each earlier one twice.
-    pub fn stop_unreadable_sectors(&self) -> Duration {
+    /// Makes no sector unreadable for now. Returns the time in which disks can report each earlier one twice.
+    pub fn pause_unreadable_sectors(&self) -> Duration {
         match (
             self.faults.map(|it| it.damage),
             self.unreadable_sectors.take(),
@@ -166,6 +166,11 @@ impl Auditor {
             (Some(block::simulation::Damage::Unreadable(delay)), Some(count)) => 2 * count * delay,
             _ => Duration::ZERO,
         }
+    }
+
+    /// Ends that pause.
+    pub fn resume_unreadable_sectors(&self) {
+        self.unreadable_sectors.set(Some(0));
     }
 
     /// Whether some disk is busy with a sector that fails late, or just was. It answers nothing else meanwhile.

@@ -212,7 +212,7 @@ impl History {
                 && is_protected(pool).await
         };
         // New sectors that fail late would come faster than a disk can report them.
-        let reading = self.audit.auditor.stop_unreadable_sectors();
+        let reading = self.audit.auditor.pause_unreadable_sectors();
         if !reading.is_zero() {
             self.site.net.sleep(reading).await;
         }
@@ -226,6 +226,7 @@ impl History {
             }
         };
         self.site.note("protected".to_owned());
+        self.audit.auditor.resume_unreadable_sectors();
         for item in self.items() {
             if self.ask(&head, item, false).await.is_none() {
                 self.fail(format!("{item:?} is not served"));
