@@ -250,13 +250,21 @@ impl Table {
     /// [`Table::set`] with one value for all blocks.
     pub(in crate::mirror) fn fill(&self, bytes: &Range<u64>, sum: Sum, store: Store) {
         let mut state = self.lock();
+        self.put_all(&mut state, bytes, sum, store);
+        state.forget_damage(bytes);
+    }
+
+    /// Removes the checksums of blocks that a write has changed only in part. Their damage stays known, because a bad
+    /// sector may remain.
+    pub(super) fn note_partial_write(&self, bytes: &Range<u64>) {
+        self.put_all(&mut self.lock(), bytes, Sum::MISSING, Store::WithRegion);
+    }
+
+    fn put_all(&self, state: &mut State, bytes: &Range<u64>, sum: Sum, store: Store) {
         let blocks = ((bytes.end - bytes.start) / BLOCK_BYTES) as usize;
         for (leaf, entries, _) in format::parts(bytes.start, blocks) {
-            self.change(&mut state, leaf, store, |changes| {
-                changes.fill(entries, sum)
-            });
+            self.change(state, leaf, store, |changes| changes.fill(entries, sum));
         }
-        state.forget_damage(bytes);
         self.doubt.note_write(bytes);
     }
 

@@ -45,9 +45,8 @@ impl Table {
     ) {
         let whole = whole_blocks(range.start, range.end - range.start);
         match sums {
-            _ if has_failed || whole != *range => {
-                self.fill(&whole, Sum::MISSING, Store::WithRegion)
-            }
+            _ if has_failed => self.fill(&whole, Sum::MISSING, Store::WithRegion),
+            _ if whole != *range => self.note_partial_write(&whole),
             Some(sums) => self.set(range.start, &sums, Store::WithRegion),
             None => self.fill(range, Sum::ZEROES, Store::WithRegion),
         }
