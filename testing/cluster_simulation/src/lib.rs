@@ -14,6 +14,7 @@ mod guests;
 mod history;
 mod planted_bugs;
 mod replica;
+mod sick;
 mod storage;
 pub mod table;
 mod world;

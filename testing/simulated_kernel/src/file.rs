@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use random::Random;
 
-use crate::executor::{Notify, new_id, random, random_micros, sleep};
+use crate::executor::{Notify, new_id, now, random, random_micros, sleep};
 
 const SECTOR: u64 = 512;
 /// The unit in which file systems allocate.
@@ -16,6 +16,41 @@ const BLOCK: u64 = 4096;
 /// How much of a cache a power cut can lose.
 const LOST_PERMILLE: [u64; 5] = [0, 100, 500, 900, 1000];
 type Sector = Box<[u8; SECTOR as usize]>;
+
+/// What kind of disk a file is on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Hardware {
+    /// It does any number of requests at once, each in a fraction of a millisecond.
+    #[default]
+    Fast,
+    /// It does one request at a time, in 8 ms.
+    HardDisk,
+    /// A flush or a deallocation takes 10 ms, and other requests wait for it.
+    Ssd,
+}
+
+/// The kinds of requests that a disk needs different times for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    Transfer,
+    Flush,
+    Deallocation,
+}
+
+impl Hardware {
+    /// For how long a request keeps the disk from doing others.
+    fn time_of(self, operation: Operation, condition: Condition) -> Duration {
+        let usual = match self {
+            Self::HardDisk => Duration::from_millis(8),
+            Self::Ssd if operation != Operation::Transfer => Duration::from_millis(10),
+            Self::Ssd | Self::Fast => Duration::ZERO,
+        };
+        match condition {
+            Condition::TimesSlower(factor) => usual.max(Duration::from_micros(200)) * factor,
+            _ => usual,
+        }
+    }
+}
 
 /// How the disk of a file behaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,6 +60,8 @@ pub enum Condition {
     Sound,
     /// Each operation takes this much longer.
     Slow(Duration),
+    /// It does one request at a time, and needs so many times as long for each.
+    TimesSlower(u32),
     /// Each flush takes this much longer.
     SlowFlushes(Duration),
     /// Operations wait until the condition changes.
@@ -51,6 +88,9 @@ pub struct Inode {
     pub mode: u32,
     pub modified: Duration,
     pub condition: Condition,
+    hardware: Hardware,
+    /// When the disk has done the requests that it has got so far.
+    busy_until: Duration,
     /// The end of what `fallocate` has reserved.
     pub reserved: u64,
     /// The locks of `flock`. The value says whether a lock is exclusive.
@@ -61,7 +101,8 @@ pub struct Inode {
     sectors: BTreeMap<u64, Sector>,
     written_blocks: BTreeSet<u64>,
     unflushed: Vec<Unflushed>,
-    unreadable: BTreeSet<u64>,
+    /// For each bad sector, how long the disk tries to read it.
+    unreadable: BTreeMap<u64, Duration>,
 }
 
 fn sectors_of(offset: u64, length: u64) -> Range<u64> {
@@ -126,7 +167,7 @@ impl Inode {
         }
         let whole = offset.div_ceil(BLOCK)..(offset + length) / BLOCK;
         self.written_blocks.retain(|block| !whole.contains(block));
-        self.unreadable.retain(|sector| !range.contains(sector));
+        self.unreadable.retain(|sector, _| !range.contains(sector));
     }
 
     pub fn resize(&mut self, size: u64) {
@@ -134,11 +175,10 @@ impl Inode {
         (self.size, self.reserved) = (size, self.reserved.min(size));
     }
 
-    pub fn is_readable(&self, offset: u64, length: u64) -> bool {
-        self.unreadable
-            .range(sectors_of(offset, length))
-            .next()
-            .is_none()
+    /// If the range has a bad sector, how long the disk tries to read it.
+    pub fn time_to_fail(&self, offset: u64, length: u64) -> Option<Duration> {
+        let mut bad = self.unreadable.range(sectors_of(offset, length));
+        bad.next().map(|it| *it.1)
     }
 
     pub fn is_dirty(&self, offset: u64, length: u64) -> bool {
@@ -226,10 +266,22 @@ impl File {
         self.inode.borrow().mode & libc::S_IFMT == libc::S_IFDIR
     }
 
+    /// Waits for the earlier requests, and then keeps the disk busy for this long.
+    pub(crate) async fn occupy_disk(&self, time: Duration) {
+        let end = now().max(self.inode.borrow().busy_until) + time;
+        self.inode.borrow_mut().busy_until = end;
+        if end > now() {
+            sleep(end - now()).await;
+        }
+    }
+
     /// Takes the time of one operation.
-    pub(crate) async fn wait_for_disk(&self) -> Result<(), i32> {
+    pub(crate) async fn wait_for_disk(&self, operation: Operation) -> Result<(), i32> {
         let condition = || self.inode.borrow().condition;
         sleep(random_micros(10..200)).await;
+        let hardware = self.inode.borrow().hardware;
+        self.occupy_disk(hardware.time_of(operation, condition()))
+            .await;
         if let Condition::Slow(delay) = condition() {
             sleep(delay).await;
         }
@@ -249,7 +301,7 @@ impl File {
         if let Condition::SlowFlushes(delay) = condition {
             sleep(delay).await;
         }
-        let result = self.wait_for_disk().await;
+        let result = self.wait_for_disk(Operation::Flush).await;
         let mut inode = self.inode.borrow_mut();
         result.inspect_err(|_| inode.lose_cache())?;
         inode.unflushed.retain(|it| it.id > begun);
@@ -318,7 +370,18 @@ impl File {
 
     /// Reads of the sector at `offset` fail with EIO until it is written.
     pub fn make_unreadable(&self, offset: u64) {
-        self.inode.borrow_mut().unreadable.insert(offset / SECTOR);
+        self.make_unreadable_after(offset, Duration::ZERO);
+    }
+
+    /// The same, but the disk first tries for this long, and does nothing else meanwhile.
+    pub fn make_unreadable_after(&self, offset: u64, delay: Duration) {
+        let mut inode = self.inode.borrow_mut();
+        inode.unreadable.insert(offset / SECTOR, delay);
+    }
+
+    /// Puts it on another kind of disk.
+    pub fn set_hardware(&self, hardware: Hardware) {
+        self.inode.borrow_mut().hardware = hardware;
     }
 
     /// Changes how its disk behaves.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use libc::{EEXIST, ENOENT, ENOTEMPTY, S_IFDIR};
 
 use crate::executor::{new_id, random};
-use crate::file::File;
+use crate::file::{Condition, File};
 
 /// Names that change together, each with its file.
 type Entries = Vec<(PathBuf, Option<File>)>;
@@ -44,6 +44,15 @@ impl FileSystem {
         children
             .filter_map(|it| Some(it.0.file_name()?.to_str()?.to_owned()))
             .collect()
+    }
+
+    pub fn directory_of(&self, path: &Path) -> Result<File, i32> {
+        self.find(path.parent().ok_or(EEXIST)?)
+    }
+
+    /// It applies to all that is below `path`, also to what is created there later.
+    pub fn set_condition(&self, path: &Path, condition: Condition) {
+        self.tree(path).for_each(|it| it.1.set_condition(condition));
     }
 
     fn device_for(&self, path: &Path) -> Result<u64, i32> {
@@ -84,6 +93,7 @@ impl FileSystem {
     pub fn create(&mut self, path: &Path, mode: u32) -> Result<File, i32> {
         let file = File::new(self.device_for(path)?, mode);
         self.link(path, file.clone())?;
+        file.set_condition(self.directory_of(path)?.inode.borrow().condition);
         file.inode.borrow_mut().created = new_id();
         Ok(file)
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use crate::executor::{new_id, now, random};
-use crate::file::File;
+use crate::file::{Condition, File};
 use crate::machine::{Boot, Machine};
 use crate::process::Process;
 use crate::socket::{Address, Socket};
@@ -174,6 +174,12 @@ impl Host {
             .files
             .borrow_mut()
             .provide(path.as_ref(), libc::S_IFDIR | 0o755);
+    }
+
+    /// Changes how the disk of `/var` behaves. That includes the changes of names, and the files that are created later.
+    pub fn set_system_disk(&self, condition: Condition) {
+        let files = self.machine.files.borrow();
+        files.set_condition("/var".as_ref(), condition);
     }
 
     /// The names in a directory.

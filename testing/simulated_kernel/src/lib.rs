@@ -27,7 +27,7 @@ mod tracee;
 
 pub use async_task::Task;
 pub use executor::{Notify, Outcome, note, now, sleep, spawn, timeout};
-pub use file::{Condition, File};
+pub use file::{Condition, File, Hardware};
 pub use host::{Host, Stream};
 pub use network::{Link, set_link};
 pub use process::{Exit, Process};

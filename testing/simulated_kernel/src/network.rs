@@ -6,11 +6,14 @@ use std::net::Ipv4Addr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use crate::executor::random_micros;
+use crate::executor::{random, random_micros};
 use crate::machine::Machine;
 
 /// The data of a packet that fits an MTU of 1,500 bytes.
 const SMALL_PACKET_BYTES: usize = 1448;
+
+/// How long TCP waits before it sends a packet again, the first time.
+pub const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
 /// How packets travel from one address to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub enum Link {
     Slow(Duration),
     /// No packet arrives. TCP sends it again, so data can arrive after the repair.
     Cut,
+    /// So many percent of the packets are lost.
+    Lossy(u64),
     /// A switch has a smaller MTU than the hosts.
     DropsLargePackets,
 }
@@ -73,6 +78,12 @@ pub fn transit(
     match link.filter(|_| !Rc::ptr_eq(sender, &receiver)) {
         Some(Link::Cut) => None,
         Some(Link::DropsLargePackets) if bytes > SMALL_PACKET_BYTES => None,
+        Some(Link::Lossy(percent)) => {
+            let is_lost = || random(|it| it.permille(10 * percent));
+            // Later packets show at once that one is missing. TCP pauses only if that packet is lost a second time.
+            let pauses = (0..bytes / SMALL_PACKET_BYTES).filter(|_| is_lost() && is_lost());
+            (!is_lost()).then(|| FIRST_PAUSE * pauses.count() as u32 + random_micros(30..300))
+        }
         Some(Link::Slow(delay)) => Some(delay + random_micros(30..300)),
         _ => Some(random_micros(30..300)),
     }

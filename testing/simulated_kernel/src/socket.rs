@@ -10,14 +10,13 @@ use libc::{EAGAIN, ECONNREFUSED, ECONNRESET, ENOTCONN, EPIPE, ETIMEDOUT};
 
 use crate::executor::{Notify, new_id, now, sleep, spawn};
 use crate::machine::{Boot, Machine};
-use crate::network;
+use crate::network::{self, FIRST_PAUSE};
 
 /// How much a sender may be ahead of the process that reads.
 const WINDOW_BYTES: usize = 1 << 20;
 // Linux's defaults.
 const SYN_TRIES: u32 = 7;
 const DATA_TRIES: u32 = 16;
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -425,7 +424,13 @@ impl Endpoint {
             let ended = self
                 .changed
                 .until(|| (!self.is(State::Connected)).then_some(()));
-            crate::executor::timeout((FIRST_PAUSE * (1 << tries)).min(LONGEST_PAUSE), ended).await;
+            // Fast retransmit: three later segments have arrived.
+            let arrived = self.outgoing.borrow().iter().filter_map(|it| it.0).count();
+            let pause = match tries == 0 && arrival.is_none() && arrived >= 3 {
+                true => Duration::from_millis(1),
+                false => (FIRST_PAUSE * (1 << tries)).min(LONGEST_PAUSE),
+            };
+            crate::executor::timeout(pause, ended).await;
             tries += 1;
             if tries == DATA_TRIES {
                 self.fail(ETIMEDOUT);

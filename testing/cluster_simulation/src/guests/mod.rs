@@ -37,7 +37,7 @@ pub use late_write::late_write;
 use random::Random;
 pub use scripted::Client;
 use simulated_kernel::{Notify, sleep};
-pub use strict::{LONGEST_PAUSE, be_strict};
+pub use strict::{LONGEST_PAUSE, be_impatient, be_strict};
 pub use visitor::Visitor;
 use volume::Volume;
 pub use volume::{Place, insist};
@@ -56,6 +56,8 @@ struct Guests {
     has_domain: Cell<bool>,
     is_finishing: Cell<bool>,
     strict_since: Cell<Option<Duration>>,
+    /// For how long a strict guest waits.
+    longest_pause: Cell<Duration>,
     fences: Events,
     /// Of durable writes and of fences.
     acknowledgements: Events,
@@ -113,6 +115,7 @@ impl Guests {
             has_domain: Cell::default(),
             is_finishing: Cell::default(),
             strict_since: Cell::default(),
+            longest_pause: Cell::new(LONGEST_PAUSE),
             fences: Events::default(),
             acknowledgements: Events::default(),
         }

@@ -12,6 +12,8 @@ use crate::world::World;
 
 /// The default timeout of a SCSI or NVMe command in Linux.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// No read or write takes longer while one part is sick, and its partner is healthy.
+const BESIDE_A_SICK_PART: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The guests are strict until this is dropped.
@@ -19,9 +21,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct Strict(Rc<Guests>);
 
 pub fn be_strict(world: &World) -> Strict {
+    accept_pauses_up_to(world, LONGEST_PAUSE)
+}
+
+/// As [`be_strict`], while at most one part is sick.
+pub fn be_impatient(world: &World) -> Strict {
+    accept_pauses_up_to(world, BESIDE_A_SICK_PART)
+}
+
+fn accept_pauses_up_to(world: &World, longest: Duration) -> Strict {
     note("the guests are strict");
     let guests = Guests::of(world);
     assert!(guests.strict_since.replace(Some(now())).is_none());
+    guests.longest_pause.set(longest);
     Strict(guests)
 }
 
@@ -59,7 +71,7 @@ impl Disk {
             if !self.is_strict_since(sent) || !self.standing(guest).may_register() {
                 return answer;
             }
-            if now() - sent > LONGEST_PAUSE {
+            if now() - sent > self.guests.longest_pause.get() {
                 self.violation(format_args!(
                     "vm{guest} has waited since {sent:.3?}: {:?}",
                     answer.as_ref().err()

@@ -7,7 +7,7 @@ mod cell;
 mod commands;
 mod events;
 mod fault;
-mod rack;
+pub(crate) mod rack;
 mod shutdown;
 
 use std::path::Path;

@@ -32,9 +32,9 @@ listed! {
 listed! {
     /// Something that goes wrong.
     Fault:
-    PowerCut Kill Shutdown Freeze CutLink OneWayLink SlowLink LargePacketsLost ClockJump SlowThreads
+    PowerCut Kill Shutdown Freeze CutLink OneWayLink SlowLink LargePacketsLost LossyLink ClockJump SlowThreads
 
-    DataRot MetadataRot FullDisk SlowDisk FailingDisk
+    DataRot MetadataRot FullDisk SlowDisk FailingDisk SystemDisk
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

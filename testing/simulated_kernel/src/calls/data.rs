@@ -6,7 +6,7 @@ use super::waiting::blocking;
 use super::{Answer, Caller};
 use crate::descriptor::Kind;
 use crate::executor::{new_id, now, random, record_data};
-use crate::file::Condition;
+use crate::file::{Condition, Operation};
 
 /// An address and a length in the memory of the process.
 type Buffer = [u64; 2];
@@ -114,20 +114,21 @@ impl Caller {
         flags: i32,
     ) -> Answer {
         let (file, length) = (self.file(number)?, capacity(buffers));
-        let is_readable = || file.inode.borrow().is_readable(offset, length as u64);
+        let time_to_fail = || file.inode.borrow().time_to_fail(offset, length as u64);
         if flags & libc::RWF_NOWAIT == 0 {
-            file.wait_for_disk().await?;
+            file.wait_for_disk(Operation::Transfer).await?;
         } else if file.inode.borrow().condition != Condition::Sound
-            || !is_readable()
+            || time_to_fail().is_some()
             || random(|it| it.one_in(4))
         {
             // The data is not in the page cache.
             return Err(EAGAIN);
         }
-        match is_readable() {
-            true => Ok(self.scatter(buffers, &file.read(offset, length))),
-            false => Err(libc::EIO),
-        }
+        let Some(delay) = time_to_fail() else {
+            return Ok(self.scatter(buffers, &file.read(offset, length)));
+        };
+        file.occupy_disk(delay).await;
+        Err(libc::EIO)
     }
 
     /// Without an offset, it writes at the position of the descriptor.
@@ -146,7 +147,7 @@ impl Caller {
             return Err(libc::EOPNOTSUPP);
         }
         self.process.machine.count_disk_operation();
-        open.file.wait_for_disk().await?;
+        open.file.wait_for_disk(Operation::Transfer).await?;
         let (data, length) = (self.gather(buffers), capacity(buffers) as u64);
         let start = match descriptor.has(libc::O_APPEND) {
             true => open.file.size(),
@@ -163,7 +164,7 @@ impl Caller {
         if flags & libc::RWF_DSYNC != 0 || descriptor.has(libc::O_DSYNC) {
             // A power cut can tear the write until it has ended.
             self.process.machine.count_disk_operation();
-            open.file.wait_for_disk().await?;
+            open.file.wait_for_disk(Operation::Flush).await?;
             open.file.write(start, &open.file.read(start, data.len()));
         }
         Ok(length)
@@ -185,7 +186,7 @@ impl Caller {
             return Err(libc::EOPNOTSUPP);
         }
         if file.inode.borrow().is_dirty(offset, length) {
-            file.wait_for_disk().await?;
+            file.wait_for_disk(Operation::Transfer).await?;
         }
         Ok(0)
     }
@@ -199,7 +200,7 @@ impl Caller {
     ) -> Answer {
         let file = self.file(number)?;
         self.process.machine.count_disk_operation();
-        file.wait_for_disk().await?;
+        file.wait_for_disk(Operation::Deallocation).await?;
         let mut inode = file.inode.borrow_mut();
         if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             inode.zero(offset, length);

@@ -10,7 +10,7 @@ use libc::{EINVAL, O_CREAT, O_EXCL, S_IFMT, S_IFREG};
 use super::{Answer, Caller};
 use crate::descriptor::{Descriptor, Kind, OpenFile};
 use crate::executor::sleep;
-use crate::file::{Condition, File};
+use crate::file::{Condition, File, Operation};
 use crate::tracee::Plain;
 
 pub const ALLOWED_BY_UMASK: u32 = 0o755;
@@ -75,6 +75,40 @@ impl Caller {
             Ok(file)
         } else {
             self.process.machine.files.borrow().find(path)
+        }
+    }
+
+    /// The path that a call creates, truncates, renames or removes.
+    fn changed_path(&self, number: i64, [a, b, c, d]: [u64; 4]) -> Result<PathBuf, i32> {
+        let changes = |flags: u64| flags as i32 & (O_CREAT | libc::O_TRUNC) != 0;
+        match number {
+            libc::SYS_open if changes(b) => self.path(libc::AT_FDCWD as u64, a),
+            libc::SYS_mkdir | libc::SYS_unlink | libc::SYS_rmdir | libc::SYS_rename => {
+                self.path(libc::AT_FDCWD as u64, a)
+            }
+            libc::SYS_openat if changes(c) => self.path(a, b),
+            libc::SYS_unlinkat => self.path(a, b),
+            libc::SYS_renameat | libc::SYS_renameat2 | libc::SYS_linkat => self.path(c, d),
+            _ => Err(EINVAL),
+        }
+    }
+
+    /// A call that changes a directory needs the journal, so it hangs or fails with the disk.
+    pub(super) async fn wait_for_journal(
+        &self,
+        number: i64,
+        arguments: [u64; 4],
+    ) -> Result<(), i32> {
+        let path = self.changed_path(number, arguments);
+        let names = &self.process.machine.files;
+        let Ok(directory) = path.and_then(|it| names.borrow().directory_of(&it)) else {
+            return Ok(());
+        };
+        let condition = directory.inode.borrow().condition;
+        match condition {
+            Condition::Full if number == libc::SYS_mkdir => Err(libc::ENOSPC),
+            Condition::Sound | Condition::Full => Ok(()),
+            _ => directory.wait_for_disk(Operation::Transfer).await,
         }
     }
 

@@ -39,6 +39,7 @@ impl Caller {
         let path = |address| self.path(CURRENT_DIRECTORY, address);
         let names = || machine.files.borrow_mut();
         let milliseconds = |count: u64| u64::try_from(count as i32).ok().map(Duration::from_millis);
+        self.wait_for_journal(number, [a, b, c, d]).await?;
         match number {
             SYS_futex => self.futex(a, b as i32, c as u32, d).await,
             SYS_clock_nanosleep => self.sleep(a as i32, b as i32, self.duration(c)).await,

@@ -1,4 +1,4 @@
-//! What power cuts and cut cables do.
+//! What power cuts, slow disks and bad cables do.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::executor::new_id;
+use crate::file::Operation;
 use crate::file_system::FileSystem;
 use crate::socket::{Address, Socket};
-use crate::{Host, Link, Stream, run, set_link, sleep, spawn, timeout};
+use crate::{Condition, Hardware, Host, Link, Stream, now, run, set_link, sleep, spawn, timeout};
 
 const A: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const B: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
@@ -100,5 +101,64 @@ fn a_host_is_silent_without_power_and_resets_old_connections_after_its_boot() {
             client.receive().await.unwrap_err().raw_os_error(),
             Some(libc::ECONNRESET)
         );
+    });
+}
+
+#[test]
+fn a_disk_does_its_slow_requests_one_at_a_time() {
+    use {Condition::*, Hardware::*, Operation::*};
+    for (hardware, condition, operation, expected_ms) in [
+        (Fast, Sound, Flush, 0),
+        (Fast, TimesSlower(100), Transfer, 200),
+        (HardDisk, Sound, Transfer, 80),
+        (HardDisk, TimesSlower(10), Transfer, 800),
+        (Ssd, Sound, Transfer, 0),
+        (Ssd, Sound, Deallocation, 100),
+    ] {
+        let took = run(1, async move {
+            let (file, begun) = (Host::new("a", &[]).create_file("/disk/file", &[]), now());
+            file.set_hardware(hardware);
+            file.set_condition(condition);
+            let start =
+                |file: crate::File| spawn(async move { file.wait_for_disk(operation).await });
+            for request in [(); 10].map(|()| start(file.clone())) {
+                request.await.unwrap();
+            }
+            now() - begun
+        });
+        assert_eq!(
+            took.value.as_millis(),
+            expected_ms,
+            "{hardware:?}, {condition:?}"
+        );
+    }
+}
+
+#[test]
+fn a_lossy_cable_delays_some_data_and_loses_none() {
+    let delays = outcomes(async || {
+        let (_b, client, server) = connection().await;
+        set_link(A, B, Link::Lossy(25));
+        client.send(b"x").unwrap();
+        let begun = now();
+        let has_arrived = || (server.0.available() == 1).then_some(());
+        server.0.changed.until(has_arrived).await;
+        (now() - begun).as_millis()
+    });
+    assert_eq!(delays[..3], [0, 200, 600]);
+}
+
+#[test]
+fn a_new_file_has_the_fault_of_the_system_disk() {
+    run(1, async {
+        let host = Host::new("a", &[]);
+        host.set_system_disk(Condition::Failing);
+        let [state, data] = ["/var/lib/new/file", "/disk/file"].map(|it| host.create_file(it, &[]));
+        assert_eq!(
+            (state.flush().await, data.flush().await),
+            (Err(libc::EIO), Ok(()))
+        );
+        host.set_system_disk(Condition::Sound);
+        assert_eq!(state.flush().await, Ok(()));
     });
 }

@@ -1,0 +1,1 @@
+//! A state directory that is full, fails or hangs.
