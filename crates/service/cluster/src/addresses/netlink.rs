@@ -1,5 +1,7 @@
 //! The interfaces of this computer and their addresses, by rtnetlink(7).
 
+mod needed;
+
 use std::io;
 use std::net::IpAddr;
 
@@ -16,6 +18,8 @@ use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Route};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
+
+use self::needed::Needed;
 
 /// Room for one answer in bytes: the kernel sends at most so much at once.
 const ANSWER_BYTES: usize = 64 * 1024;
@@ -70,14 +74,14 @@ impl Netlink {
             self.socket.recv(&mut answer, 0)?;
             let mut rest = &answer[..];
             while !rest.is_empty() {
-                let part = NetlinkMessage::<Route>::deserialize(rest).map_err(io::Error::other)?;
+                let part = NetlinkMessage::<Needed>::deserialize(rest).map_err(io::Error::other)?;
                 let length = part.header.length as usize;
                 rest = rest
                     .get(length.next_multiple_of(4).max(4)..)
                     .unwrap_or_default();
                 match part.payload {
                     _ if part.header.sequence_number != self.sequence => {}
-                    NetlinkPayload::InnerMessage(inner) => found.push(inner),
+                    NetlinkPayload::InnerMessage(Needed(inner)) => found.extend(inner),
                     NetlinkPayload::Done(_) => return Ok(found),
                     // An acknowledgement is an error without a code.
                     NetlinkPayload::Error(error) => {
