@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use block::{Below, Condition, Place, Room};
+use block::{Below, BlockDevice, Changed, Condition, Place, Room};
 use rustix::fs::{IFlags, SeekFrom, fstat, fstatfs, fstatvfs, ioctl_getflags, seek};
 
 use super::io::{core, interrupted};
@@ -33,6 +33,22 @@ pub(super) async fn condition(device: &FileDevice) -> io::Result<Condition> {
     let work = move || look(fd.as_fd(), &path, kind);
     let looked = device.threads.run_if_wanted(work).await;
     looked.map_err(interrupted)?
+}
+
+/// Linux answers a write beyond the end of a block device with "no space", and a disk that was pulled has the size 0.
+pub(super) fn unless_shrunk(device: &FileDevice, error: io::Error) -> io::Error {
+    if device.kind != Kind::Block || error.kind() != ErrorKind::StorageFull {
+        return error;
+    }
+    let size = |fd: BorrowedFd<'_>| seek(fd, SeekFrom::End(0)).ok();
+    let known_bytes = device.size_bytes();
+    match device.file.hold().ok().and_then(|fd| size(fd.as_fd())) {
+        Some(size_bytes) if size_bytes < known_bytes => Changed::Other(format!(
+            "it has shrunk from {known_bytes} to {size_bytes} bytes"
+        ))
+        .into(),
+        _ => error,
+    }
 }
 
 fn look(fd: BorrowedFd<'_>, path: &Path, kind: Kind) -> io::Result<Condition> {

@@ -273,7 +273,12 @@ async fn read_in_thread(
     }
 }
 
-pub(super) async fn write(
+pub(super) async fn write(device: &FileDevice, offset_bytes: u64, data: Bytes) -> io::Result<()> {
+    let written = write_in_any_way(device, offset_bytes, data).await;
+    written.map_err(|error| super::condition::unless_shrunk(device, error))
+}
+
+async fn write_in_any_way(
     device: &FileDevice,
     offset_bytes: u64,
     mut data: Bytes,

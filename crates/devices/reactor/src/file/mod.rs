@@ -305,8 +305,10 @@ impl BlockDevice for FileDevice {
         offset_bytes: u64,
         data: Bytes,
     ) -> impl Future<Output = std::io::Result<()>> {
-        self.file
-            .watch(shared::write_through(self, offset_bytes, data))
+        self.file.watch(async move {
+            let written = shared::write_through(self, offset_bytes, data).await;
+            written.map_err(|error| condition::unless_shrunk(self, error))
+        })
     }
 
     fn write_durably(
@@ -315,7 +317,10 @@ impl BlockDevice for FileDevice {
         data: Bytes,
     ) -> impl Future<Output = std::io::Result<Written>> {
         // Boxed, so that the future of a cached write needs no room for it.
-        Box::pin(commit::write(self, offset_bytes, data))
+        Box::pin(async move {
+            let written = commit::write(self, offset_bytes, data).await;
+            written.map_err(|error| condition::unless_shrunk(self, error))
+        })
     }
 
     fn answers_now(&self) -> bool {

@@ -152,6 +152,41 @@ fn block_device_is_claimed_exclusively() {
 }
 
 #[test]
+#[ignore = "needs root, loop devices and io_uring"]
+fn a_block_device_whose_size_drops_to_zero_is_not_called_full() {
+    for options in [OpenOptions::default(), DIRECT] {
+        on_each(BOTH, || {
+            let folder = folder();
+            let file = sparse_file(folder.path(), DEVICE_BYTES);
+            let disk = LoopDevice::new(&file);
+            let device = FileDevice::open(&disk.path, options).unwrap();
+            std::fs::File::create(&file).unwrap();
+            let mut losetup = std::process::Command::new("losetup");
+            assert!(
+                losetup
+                    .arg("--set-capacity")
+                    .arg(&disk.path)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            async move {
+                let data = || vec![1; 4096].into();
+                let errors = [
+                    device.write(4096, data()).await.unwrap_err(),
+                    device.write_through(4096, data()).await.unwrap_err(),
+                    device.write_durably(4096, data()).await.unwrap_err(),
+                ];
+                for error in errors {
+                    assert!(error.to_string().contains("has shrunk"), "{error}");
+                }
+                drop((device, disk, folder));
+            }
+        });
+    }
+}
+
+#[test]
 fn second_opener_is_refused_until_the_first_is_gone() {
     let folder = folder();
     let path = sparse_file(folder.path(), DEVICE_BYTES);
