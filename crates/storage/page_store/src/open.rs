@@ -461,7 +461,10 @@ impl<D: BlockDevice> PageStore<D> {
                 written = self.rewrite_copies(index, &bad).await;
             }
             let damage = match other {
-                OtherCopy::Same => bad.first().map(BadCopy::to_string),
+                OtherCopy::Same => {
+                    let damaged = bad.iter().find(|it| !it.is_left_by_a_commit(&self.content));
+                    damaged.map(BadCopy::to_string)
+                }
                 OtherCopy::Damaged(problem) => Some(problem.clone()),
                 OtherCopy::Older => None,
             };

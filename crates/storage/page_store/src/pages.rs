@@ -24,6 +24,13 @@ pub(super) struct BadCopy {
     pub(super) is_readable: bool,
 }
 
+impl BadCopy {
+    /// Whether an interrupted commit explains it. A commit first overwrites the copy of a page that is not the current one.
+    pub(super) fn is_left_by_a_commit(&self, content: &Content) -> bool {
+        self.is_readable && self.copy != content.pages[self.page as usize].copy
+    }
+}
+
 impl std::fmt::Display for BadCopy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.is_readable {

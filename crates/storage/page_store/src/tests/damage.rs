@@ -69,6 +69,34 @@ fn what_an_opening_serves_after_a_crash_survives_a_bad_block() {
     });
 }
 
+#[test]
+fn an_opening_reports_damage_but_not_the_pages_of_an_interrupted_commit() {
+    for (is_current_copy, repairs) in [(false, 0), (true, 1)] {
+        let world = world(1);
+        block_on(async {
+            let (store, model) = filled(&world).await;
+            let (number, current, _) = store.current_pages().remove(0);
+            let copy = if is_current_copy {
+                current
+            } else {
+                1 - current
+            };
+            let geometry = Geometry::of(AREA_BYTES).unwrap();
+            world.overwrite(
+                0,
+                8192 + geometry.page_offset_bytes(number, copy),
+                &page(77),
+            );
+            let opened = open(&world, &[0]).await.unwrap();
+            assert_eq!(
+                opened.replicas[0].replica.device.take_repairs().len(),
+                repairs
+            );
+            survives_any_bad_block(&world, &model).await;
+        });
+    }
+}
+
 /// Leaves the store as a version without duplicates would have: header copy 0 is one commit behind.
 fn remove_duplicates(world: &SimWorld, store: &PageStore<SimDevice>) {
     let geometry = Geometry::of(AREA_BYTES).unwrap();
