@@ -116,6 +116,7 @@ pub(super) fn new_volume(
         provider_limits,
         is_mailbox: false,
         is_urgent: false,
+        refused_keys: Vec::new(),
         replica: None,
         thin: wanted.thin == Some(true),
         chunk_bytes: wanted.chunk_bytes,

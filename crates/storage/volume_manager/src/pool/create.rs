@@ -3,6 +3,7 @@
 //! The extents, the name and the LUN are reserved under the pool's lock. Without the lock, the extents are zeroed and the
 //! private region is created. One commit under the lock then creates the volume.
 
+mod keys;
 mod place;
 
 use std::cell::Cell;
@@ -17,7 +18,6 @@ use pool_config::{
     StoreRecord, VolumeKey, VolumeRecord,
 };
 use pool_device::fresh_uuid::fresh_uuid;
-use private_region::PrivateRegion;
 use uuid::Uuid;
 use volume::activities::Transfer;
 use volume::checksums::{Content, format_checksums};
@@ -36,8 +36,10 @@ use super::{
     CreateVolume, Feature, Inner, Pool, PoolError, VolumeIdentity, block_checksums, capacity,
     filling, region_logs, tenants, thin,
 };
+use keys::Dispensable;
 use place::place;
 
+pub use keys::RefusedKeys;
 pub(super) use place::{has_room_beside, place_ahead, place_plexes};
 
 /// Most plexes that a volume is created with, so that there is room for those of a job.
@@ -112,6 +114,35 @@ impl<D: BlockDevice> Pool<D> {
         purpose: Purpose,
         origin_of: OriginOf<'_, D>,
     ) -> Result<Arc<Volume<D>>, PoolError> {
+        // Each round leaves one more device out.
+        loop {
+            let mut dispensable = None;
+            let created = self.try_create(
+                request.clone(),
+                purpose.clone(),
+                origin_of,
+                &mut dispensable,
+            );
+            let error = match boxed(created).await {
+                Err(error) => error,
+                created => return created,
+            };
+            let Some(refused) = dispensable.and_then(|it| it.culprit(&error)) else {
+                return Err(error);
+            };
+            tracing::warn!(volume = request.name, %error, "a copy of the new keys cannot be made");
+            request.refused_keys.push(refused);
+        }
+    }
+
+    /// One attempt. It sets `dispensable` once the volume is placed.
+    async fn try_create(
+        &self,
+        mut request: CreateVolume,
+        purpose: Purpose,
+        origin_of: OriginOf<'_, D>,
+        dispensable: &mut Option<Dispensable<D>>,
+    ) -> Result<Arc<Volume<D>>, PoolError> {
         let name = request.name.clone();
         let mut inner = self.settled().await?;
         let source = match purpose {
@@ -184,7 +215,9 @@ impl<D: BlockDevice> Pool<D> {
         // A volume with an origin is filled before it is read, and so is each slot of a snapshot store or a slab.
         let is_filled = is_thick && record.origin.is_some()
             || matches!(key.kind, Some(StoreKind::Snapshots | StoreKind::Slab));
-        let extents = inner.on_devices(to_zero(&record, is_filled));
+        let dispensable = &*dispensable.insert(Dispensable::of(&inner, &record));
+        let mut extents = inner.on_devices(to_zero(&record, is_filled));
+        extents.retain(|(device, _)| !dispensable.has(device.uuid()));
         let content = if is_filled {
             Content::Unused
         } else {
@@ -194,14 +227,15 @@ impl<D: BlockDevice> Pool<D> {
         drop(inner);
         // Old data must be erased before the volume exists.
         let made = async {
-            zero(&extents).await?;
+            let (zeroed, erased) = zip(zero(&extents), dispensable.erase_keys(&record)).await;
+            zeroed.and(erased)?;
             // A guest's write may be waiting for this slab, and each step can be a round trip to another server.
             let logs = boxed(async {
                 take_space_of_logs(&devices, &record).await?;
                 format_checksums(&record, &map, &devices, content).await?;
                 Ok::<_, PoolError>(RegionTracker::create_if_needed(&record, &map, &devices).await?)
             });
-            let keys = PrivateRegion::create(record.uuid, replicas, self.boot_id, record.persist);
+            let keys = boxed(dispensable.create_keys(&record, replicas, self.boot_id));
             let (tracker, region) = zip(logs, keys).await;
             let (tracker, region) = (tracker?, region?);
             let layout = Layout::new(&record, map, &devices, tracker)
@@ -219,7 +253,10 @@ impl<D: BlockDevice> Pool<D> {
             }
         };
         self.settle(&mut inner).await?;
-        check_usable(&inner, &record)?;
+        if let Err(error) = check_usable(&inner, &record) {
+            reserved.freed();
+            return Err(error);
+        }
         // Another volume may have been created with this identity meanwhile.
         check_identity(&inner, given.as_ref())?;
         let edits = self.edits_beside(&inner, &purpose, &mut record)?;

@@ -167,6 +167,8 @@ pub struct CreateVolume {
     pub chunk_bytes: Option<u32>,
     /// Set if it is a replica from the start.
     pub replica: Option<pool_config::ReplicaRecord>,
+    /// The devices that count as absent for its keys. The pool fills this in when it has to place the volume again.
+    pub refused_keys: Vec<super::create::RefusedKeys>,
 }
 
 impl CreateVolume {

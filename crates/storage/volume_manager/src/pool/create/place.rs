@@ -106,9 +106,13 @@ pub(super) fn place<D: BlockDevice>(
         .map(|extent| extent.device)
         .collect();
     let named = [if is_named { placement } else { &[] }, keys_placement].concat();
-    let keys_on = inner.keys_devices_and(keys_placement, &first, &named)?;
+    let mut keys_on = inner.keys_devices_and(keys_placement, &first, &named)?;
+    let mut named_for_keys = keys_placement.to_vec();
+    for devices in [&mut keys_on, &mut named_for_keys] {
+        devices.retain(|device| request.refused_keys.iter().all(|it| it.device != *device));
+    }
     let keys_wanted = keys_wanted(keys_placement.len())?;
-    let mut keys = placing.all_keys(&[], keys_placement, &keys_on, keys_wanted)?;
+    let mut keys = placing.all_keys(&[], &named_for_keys, &keys_on, keys_wanted)?;
     // A store opens with any one place of its keys, so two are better than one. A pool of two devices needs both anyway.
     if let ([only], Some(_), 2..) = (&keys[..], key.kind, plexes.len())
         && keys_placement.is_empty()
@@ -120,9 +124,17 @@ pub(super) fn place<D: BlockDevice>(
         keys.extend(second.ok());
     }
     // The keys of a store are empty, and are made again if they are lost. The keeper adds the replicas that are missing.
-    let keys_may_wait = request.allow_degraded && placing.machines.is_any_away();
+    let refused = request.refused_keys.last();
+    let keys_may_wait =
+        request.allow_degraded && (placing.machines.is_any_away() || refused.is_some());
     if key.kind.is_none() && !keys_may_wait {
-        placing.machines.check_keys(plexes.len(), keys.len())?;
+        let checked = placing.machines.check_keys(plexes.len(), keys.len());
+        checked.map_err(|error| match refused {
+            Some(refused) => PoolError::Machines {
+                problem: format!("the keys of a mirrored volume require three copies, and one cannot be made: {}", refused.reason),
+            },
+            None => error,
+        })?;
     }
     Ok(Placed {
         plexes,

@@ -24,6 +24,8 @@ use crate::pool::{Inner, Pool, PoolError};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a device may take to report its condition.
 const CONDITION_PATIENCE: Duration = Duration::from_secs(3);
+/// The same for a device that hangs already. A disk over the network still tells at once why it is unreachable.
+const HUNG_CONDITION_PATIENCE: Duration = Duration::from_millis(200);
 
 /// By how many pages the configuration may grow on a full file system before that is reported. Half of the pages that are
 /// allocated ahead are left then.
@@ -211,10 +213,11 @@ pub async fn conditions<D: BlockDevice>(pool: &Pool<D>) -> BTreeMap<Uuid, Condit
     };
     let looks = devices.iter().map(|device| {
         boxed(async move {
-            let condition = pool
-                .clock
-                .at_most(CONDITION_PATIENCE, device.condition())
-                .await;
+            let patience = match device.abandoned() {
+                0 => CONDITION_PATIENCE,
+                _ => HUNG_CONDITION_PATIENCE,
+            };
+            let condition = pool.clock.at_most(patience, device.condition()).await;
             Some((device.uuid(), condition?.ok()?))
         })
     });
