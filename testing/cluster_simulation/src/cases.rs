@@ -5,6 +5,7 @@ use std::rc::Rc;
 use anyhow::Result;
 use futures_lite::future::BoxedLocal;
 
+use crate::sick::system_disk;
 use crate::world::{Plan, Topology, World};
 use crate::{aimed, failover, forecast, guests, replica, storage};
 
@@ -46,6 +47,26 @@ pub const CASES: &[Case] = &[
         name: "busy-witness",
         plan: || Plan::new(&[Topology::LocalDisks]),
         script: |world| Box::pin(forecast::busy_witness(world)),
+    },
+    Case {
+        name: "system-disk-of-active",
+        plan: || Plan::new(&[Topology::LocalDisks]),
+        script: |world| Box::pin(system_disk::each_condition(world, "a")),
+    },
+    Case {
+        name: "system-disk-of-standby",
+        plan: || Plan::new(&[Topology::LocalDisks]),
+        script: |world| Box::pin(system_disk::each_condition(world, "b")),
+    },
+    Case {
+        name: "system-disk-of-witness",
+        plan: || Plan::new(&[Topology::LocalDisks]),
+        script: |world| Box::pin(system_disk::each_condition(world, "c")),
+    },
+    Case {
+        name: "hung-system-disk-and-failures",
+        plan: || Plan::new(&[Topology::LocalDisks]),
+        script: |world| Box::pin(system_disk::hang_and_failures(world)),
     },
     Case {
         name: "late-write",

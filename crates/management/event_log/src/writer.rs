@@ -11,12 +11,13 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::events::{Event, LogEntry};
+use host::state_file::worker;
 use jiff::Timestamp;
 
 use super::fences::{FenceCounters, Fences};
@@ -138,13 +139,16 @@ impl EventLog {
         self.fences.read()
     }
 
-    /// Waits until everything recorded before is in the file.
+    /// Waits until everything recorded before is in the file, unless the state directory hangs.
     pub fn settle(&self) {
         let (done, wait) = channel();
         if self.sender.send(Message::Barrier(done)).is_ok() {
             self.thread.unpark();
-            // An error means that the log was stopped, and it stops with everything written.
-            let _ = wait.recv();
+            // Any other error means that the log was stopped, and it stops with everything written.
+            while worker::check(&self.directory).is_ok()
+                && wait.recv_timeout(worker::BRIEFLY) == Err(RecvTimeoutError::Timeout)
+            {
+            }
         }
     }
 

@@ -4,6 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::state_file::worker::{self, HANG_LIMIT};
+
 /// A restart that takes longer has failed. Its mark no longer counts.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -25,7 +27,8 @@ impl RestartMark {
     /// # Errors
     /// The state directory cannot be written.
     pub fn set(&self, resumes: bool) -> io::Result<()> {
-        std::fs::write(&self.0, if resumes { RESUMES } else { "" })
+        let (path, content) = (self.0.clone(), if resumes { RESUMES } else { "" });
+        worker::run(&self.0, HANG_LIMIT, move || std::fs::write(path, content))
     }
 
     /// Removes the mark, if it is set.
@@ -33,10 +36,13 @@ impl RestartMark {
     /// # Errors
     /// The state directory cannot be written.
     pub fn remove(&self) -> io::Result<()> {
-        match std::fs::remove_file(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        let path = self.0.clone();
+        worker::run(&self.0, HANG_LIMIT, move || {
+            match std::fs::remove_file(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed,
+            }
+        })
     }
 
     /// Whether a restart began less than [`PATIENCE`] ago, and has not ended.

@@ -1,7 +1,9 @@
 //! The files of the state directory. A crash leaves each with its old content or its new content.
 
+pub mod probe;
 pub mod room;
 mod typed;
+pub mod worker;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -11,13 +13,14 @@ use std::path::Path;
 pub use typed::{Layout, StateFile, Unusable};
 
 /// Replaces the file at `path`, durably. Only its owner can read the new file. On a full file system it uses the
-/// [reserve](room).
+/// [reserve](room). It is refused in a state directory that is known to hang.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     room::with_reserve(|| replace_if_room(path, content))
 }
 
 /// As [`replace`], for a file that the daemon can do without. It leaves the reserve alone.
 fn replace_if_room(path: &Path, content: &[u8]) -> io::Result<()> {
+    worker::check(path)?;
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
     let mut file = OpenOptions::new()

@@ -17,7 +17,7 @@ use crate::state_file::{StateFile, Unusable};
 /// The file in the state directory.
 pub const FILE: &str = "tokens.json";
 const VERSION: u32 = 1;
-const TOKENS: StateFile<Content> = StateFile::new(FILE).version(VERSION);
+const TOKENS: StateFile<Content> = StateFile::new(FILE).version(VERSION).queued();
 /// The beginning of every token, by which a leaked one is recognized.
 const PREFIX: &str = "ringfence_";
 /// Random bytes in each token. It cannot be guessed, so a plain hash protects it.

@@ -20,6 +20,7 @@ use api::protocol::{
     Answer, Encoding, Envelope, Frame, Handler, PROTOCOL_VERSION, Pieces, Request, Sink, greeting,
 };
 use host::connection_limit::{Close, ConnectionLimit, Slot};
+use host::state_file::worker;
 use parking_lot::RwLock;
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
@@ -98,7 +99,10 @@ impl Server {
 
     /// Takes the socket away, so that no new client comes.
     pub fn close(&self) {
-        if let Err(error) = std::fs::remove_file(&self.path) {
+        // The pool is closed after this, so a state directory that hangs must not hold it up.
+        let path = self.path.clone();
+        let remove = move || std::fs::remove_file(path);
+        if let Err(error) = worker::run(&self.path, worker::HANG_LIMIT, remove) {
             tracing::warn!(path = %self.path.display(), %error, "the control socket could not be removed");
         }
     }

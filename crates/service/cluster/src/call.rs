@@ -45,6 +45,9 @@ pub enum Call {
     },
     /// Asks a server or the witness which run of its daemon this is: see [`crate::maintenance::process`].
     Process,
+    /// Asks the witness what is wrong with its state directory. The answer is a [`host::state_file::probe::Fault`], or null.
+    /// Versions up to 0.4.0 refuse it.
+    StateDirectory,
     /// Lists the computer's unused disks.
     AvailableDisks,
     /// Creates a file for a device.

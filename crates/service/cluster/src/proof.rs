@@ -68,6 +68,9 @@ pub struct Proof {
     pub pool_addresses: Vec<Attempt>,
     /// What decides a login there. Versions up to 0.2.0 do not say.
     pub logins: Option<crate::logins::Logins>,
+    /// What is wrong with its state directory. The problems or the notes have it too. Versions up to 0.4.0 do not say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state_directory: Option<host::state_file::probe::Fault>,
     /// What it serves under the pool's CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub https: Option<crate::https::Served>,

@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::document::{Document, id_of, token_id};
 
 /// This server's copy.
-pub const FILE: StateFile<Cache> = StateFile::new("credentials.json");
+pub const FILE: StateFile<Cache> = StateFile::new("credentials.json").queued();
 
 /// The content of `credentials.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

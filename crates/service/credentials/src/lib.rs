@@ -183,7 +183,7 @@ impl Credentials {
             Some((_, why)) => Err(Failure::failed(format!(
                 "the change is in force, but a restart would undo it: {why}"
             ))
-            .advise("make room in the state directory; the change is then saved automatically")),
+            .advise("make room in the state directory, or repair its disk; the change is then saved automatically")),
             None => Ok(()),
         }
     }

@@ -68,6 +68,7 @@ fn may_save(
 
 /// Returns the path of the new file, which only the daemon's user can read.
 fn write(state: &Path, name: &str, data: &[u8]) -> io::Result<String> {
+    host::state_file::worker::check(state)?;
     let (folder, now) = (state.join(FOLDER), jiff::Timestamp::now().as_millisecond());
     DirBuilder::new()
         .recursive(true)

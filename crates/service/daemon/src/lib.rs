@@ -46,6 +46,7 @@ use disks::explain;
 use event_log::Limits;
 use event_log::writer::EventLog;
 use host::output::Output;
+use host::state_file::worker;
 use portals::open_files;
 use running::Running;
 use server::control::Server;
@@ -70,6 +71,14 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
     }
     state_dir::prepare(state)?;
     let _lock = state_dir::StateLock::take(state)?;
+    worker::start(state).map_err(|error| {
+        Failure::failed(format!(
+            "cannot start a thread for the state directory: {error}"
+        ))
+    })?;
+    if let Some(fault) = worker::condition(state).fault(state) {
+        tracing::warn!("the {fault}");
+    }
     restart::keep_mark_in(state);
     let (log, log_thread) = EventLog::start(state, Limits::default()).map_err(|error| {
         Failure::failed(format!(
@@ -88,6 +97,7 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
         }
     }
     log_thread.stop();
+    worker::drain(state);
     if !result.as_ref().is_ok_and(|ended| ended.again.is_some()) {
         restart::end_wait();
     }

@@ -45,10 +45,6 @@ impl Listeners {
         handler: Arc<dyn Handler>,
         open_https: impl FnOnce(Web) -> Arc<Ports>,
     ) -> Result<Self, Failure> {
-        // Every kind of daemon begins here, and the control socket is the first thing that needs room.
-        if let Some(shortage) = room::keep(state) {
-            tracing::warn!("the {}", shortage.what);
-        }
         let relay = Arc::new(Relay::new(handler));
         let handler = Arc::new(WithSupport::new(Arc::clone(&relay) as Arc<_>, args));
         let start = || Server::start(state, Arc::clone(&handler) as Arc<_>);

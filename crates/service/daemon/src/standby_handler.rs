@@ -21,6 +21,7 @@ use cluster::talk::Ask;
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
 use event_log::writer::EventLog;
+use host::state_file::worker::{BRIEFLY, Reading};
 use jiff::Timestamp;
 use links::Links;
 use monitoring::health::{Facts, with_alerts};
@@ -34,6 +35,8 @@ use crate::locked_disks::LockedDisks;
 
 /// Answers for a standby.
 pub struct StandbyHandler {
+    /// The problem of its own disks that are locked.
+    pub locked: Reading<Option<Problem>>,
     /// The state directory.
     pub state: PathBuf,
     /// What is known.
@@ -94,13 +97,17 @@ impl StandbyHandler {
 
     /// The problem of this server's own disks that are locked.
     fn locked_disks(&self) -> Option<Problem> {
-        let (view, list) = (self.view(), DeviceList::load(&self.state).ok()?);
-        let locked = LockedDisks::listed(&self.state, list.entries(), &view.name);
-        locked.problem(
-            Level::Warning,
-            "this server cannot use all of its disks",
-            view.since,
-        )
+        let view = self.view();
+        self.locked
+            .get((&self.state, "locked disks"), BRIEFLY, move |state| {
+                let list = DeviceList::load(state).ok()?;
+                let locked = LockedDisks::listed(state, list.entries(), &view.name);
+                locked.problem(
+                    Level::Warning,
+                    "this server cannot use all of its disks",
+                    view.since,
+                )
+            })
     }
 
     /// In a pool of local disks that no server serves: what this server knows of their votes.

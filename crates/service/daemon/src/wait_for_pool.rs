@@ -76,6 +76,7 @@ impl ThisServer<'_> {
             log: self.log.clone(),
             credentials: Arc::clone(&self.credentials),
             https: Arc::clone(&self.https),
+            locked: Default::default(),
         });
         let listeners = self.open_listeners(Arc::clone(&handler) as Arc<_>)?;
         self.say_that_it_stands_by()?;
@@ -87,6 +88,7 @@ impl ThisServer<'_> {
                 portals,
             } => {
                 // The standby has recorded the devices that were added meanwhile.
+                host::state_file::worker::drain(self.state);
                 files.devices = DeviceList::load(self.state)?;
                 if before.is_some() {
                     // Another server has served since this daemon last ended, so a crash then says nothing about the pool now.
@@ -144,6 +146,7 @@ impl ThisServer<'_> {
             orders: signals.sender(),
             log: self.log.clone(),
             since: Timestamp::now(),
+            files: Default::default(),
         }))?;
         restart::end_wait();
         notify::notify("READY=1");

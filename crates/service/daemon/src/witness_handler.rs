@@ -16,10 +16,10 @@ use cluster::local_disks::probe::Probes;
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
 use event_log::writer::EventLog;
-use host::state_file::room;
+use host::state_file::worker::{self, BRIEFLY, Reading};
 use jiff::Timestamp;
 use links::Links;
-use monitoring::health::Facts;
+use monitoring::health::{Facts, own_state_directory};
 use monitoring::metrics::Metrics;
 use monitoring::usage::Sample;
 
@@ -43,6 +43,16 @@ pub struct WitnessHandler {
     pub log: EventLog,
     /// When the daemon started.
     pub since: Timestamp,
+    /// What its files have shown last.
+    pub files: Reading<Files>,
+}
+
+/// What is wrong with the files of a witness.
+#[derive(Clone, Default)]
+pub struct Files {
+    locked: Option<Problem>,
+    is_missing: bool,
+    log_fault: Option<String>,
 }
 
 impl WitnessHandler {
@@ -55,18 +65,29 @@ impl WitnessHandler {
             since: self.since,
         };
         let serving = self.probes.serving().filter(|(_, ago)| *ago < UNSERVED);
-        let locked = LockedDisks::among(&self.state, [self.links.witness_file()]);
+        let (file, since) = (self.links.witness_file(), self.since);
+        let files = self
+            .files
+            .get((&self.state, "files of a witness"), BRIEFLY, move |state| {
+                Files {
+                    is_missing: matches!(file.try_exists(), Ok(false)),
+                    locked: LockedDisks::among(state, [file]).problem(
+                        Level::Warning,
+                        "this witness has no vote",
+                        since,
+                    ),
+                    log_fault: event_log::fault(state),
+                }
+            });
         let found = if self.probes.is_removed() {
             Some(problem(
                 "machine-removed",
                 "this computer was removed from its pool",
                 "run 'ringfence server leave' here",
             ))
-        } else if let Some(locked) =
-            locked.problem(Level::Warning, "this witness has no vote", self.since)
-        {
+        } else if let Some(locked) = files.locked {
             Some(locked)
-        } else if !self.links.witness_file().exists() {
+        } else if files.is_missing {
             let advice = "remove this witness ('ringfence server remove' on a server), and let it join again";
             Some(problem(
                 "witness-file",
@@ -89,12 +110,20 @@ impl WitnessHandler {
             })
         };
         let head = serving.map(|(head, _)| head).unwrap_or_default();
-        let shortage = room::shortage(&self.state)
-            .map(|it| problem("state-directory", &format!("the {}", it.what), room::ADVICE));
-        let log = event_log::fault(&self.state)
+        let fault = worker::condition_now(&self.state).fault(&self.state);
+        let directory = fault.map(|fault| {
+            let finding = own_state_directory("this witness", &fault);
+            problem(
+                &finding.id,
+                &finding.what,
+                &finding.advice.unwrap_or_default(),
+            )
+        });
+        let log = files
+            .log_fault
             .map(|what| problem("event-log", &format!("the {what}"), event_log::FAULT_ADVICE));
         Health::new(
-            found.into_iter().chain(shortage).chain(log).collect(),
+            found.into_iter().chain(directory).chain(log).collect(),
             &format!("witness; {head} serves the pool"),
         )
     }

@@ -7,10 +7,12 @@ pub mod known;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use api::failure::Failure;
 use host::state_file::{Layout, StateFile};
 use known::Known;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::address;
@@ -62,6 +64,18 @@ pub struct DeviceList {
     state: PathBuf,
     entries: Vec<Entry>,
     known: Option<Known>,
+    published: Published,
+}
+
+/// The entries of a [`DeviceList`] as they were stored last. Reading them waits neither for the list nor for its file.
+#[derive(Clone, Debug, Default)]
+pub struct Published(Arc<Mutex<Vec<Entry>>>);
+
+impl Published {
+    /// The entries.
+    pub fn entries(&self) -> Vec<Entry> {
+        self.0.lock().clone()
+    }
 }
 
 impl DeviceList {
@@ -73,6 +87,7 @@ impl DeviceList {
             .map_or_else(Vec::new, |content| content.devices);
         Ok(Self {
             state: state.to_owned(),
+            published: Published(Arc::new(Mutex::new(entries.clone()))),
             entries,
             known: Known::load(state),
         })
@@ -97,6 +112,7 @@ impl DeviceList {
                 state: state.to_owned(),
                 entries: Vec::new(),
                 known: Some(known),
+                published: Published::default(),
             };
             list.store(entries).map_err(|error| unwritten(&error))?;
         }
@@ -116,6 +132,11 @@ impl DeviceList {
     /// The entries.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
+    }
+
+    /// A view that follows this list.
+    pub fn published(&self) -> Published {
+        self.published.clone()
     }
 
     /// The entry of `path`.
@@ -180,6 +201,7 @@ impl DeviceList {
             devices: entries,
         };
         FILE.write(&self.state, &content)?;
+        self.published.0.lock().clone_from(&content.devices);
         self.entries = content.devices;
         let followed = match self.known.take() {
             None => Ok(()),

@@ -13,7 +13,7 @@ use rustix::fs::{Access, FallocateFlags, access, fallocate, statvfs};
 use rustix::io::Errno;
 
 /// The name of the file in the state directory.
-const NAME: &str = "reserve";
+pub(super) const NAME: &str = "reserve";
 const RESERVE_BYTES: u64 = 4 << 20;
 /// The file grows in steps of this size.
 const STEP_BYTES: u64 = 256 << 10;
@@ -27,27 +27,23 @@ static RESERVE: Mutex<Option<PathBuf>> = Mutex::new(None);
 /// What is wrong with the file system of a state directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// In words, beginning with "state directory".
+    /// In words, such as "has only 12 KiB free".
     pub what: String,
     /// Even what must be durable may not be stored.
     pub blocks_writes: bool,
 }
 
-/// What to do about a [`Shortage`].
-pub const ADVICE: &str = "make room on that file system, or make it writable again; until then, events and changes of devices or \
-                          credentials may not be recorded";
-
 /// Keeps a reserve in `state` from now on, and checks its file system. The caller holds the lock of that directory.
-pub fn keep(state: &Path) -> Option<Shortage> {
+pub(super) fn keep(state: &Path) -> Option<Shortage> {
     *RESERVE.lock() = Some(state.join(NAME));
     shortage(state)
 }
 
 /// Checks the file system of `state`. If that has room, the reserve is filled up.
-pub fn shortage(state: &Path) -> Option<Shortage> {
+pub(super) fn shortage(state: &Path) -> Option<Shortage> {
     let found = |what: &str, blocks_writes| {
         Some(Shortage {
-            what: format!("state directory {} {what}", state.display()),
+            what: what.to_owned(),
             blocks_writes,
         })
     };

@@ -10,6 +10,8 @@ use api::failure::Failure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::worker;
+
 /// A larger file is neither read nor written. Real files are far smaller.
 const MAX_BYTES: u64 = 256 << 20;
 
@@ -24,6 +26,7 @@ pub struct StateFile<T> {
     version: Option<u32>,
     layout: Layout,
     uses_reserve: bool,
+    is_queued: bool,
     quotes_errors: bool,
     content: PhantomData<fn() -> T>,
 }
@@ -71,6 +74,7 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
             version: None,
             layout: Layout::Indented,
             uses_reserve: true,
+            is_queued: false,
             quotes_errors: false,
             content: PhantomData,
         }
@@ -97,6 +101,13 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
     /// The daemon can do without the file, so writing it does not use the [reserve](super::room).
     pub const fn expendable(mut self) -> Self {
         self.uses_reserve = false;
+        self
+    }
+
+    /// All its writes go through the [worker], in order. So [`write`](Self::write) waits for a limited time, and can be mixed with
+    /// [`write_soon`](Self::write_soon). A write that has timed out is still made when the disk returns.
+    pub const fn queued(mut self) -> Self {
+        self.is_queued = true;
         self
     }
 
@@ -179,6 +190,26 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
     /// # Errors
     /// Those of the file system.
     pub fn write(&self, state: &Path, content: &T) -> io::Result<()> {
+        let write = self.writing(state, content)?;
+        match self.is_queued {
+            true => worker::run(&self.path(state), worker::HANG_LIMIT, write),
+            false => write(),
+        }
+    }
+
+    /// As [`write`](Self::write), but it waits only briefly. After that the file is written in the background.
+    ///
+    /// # Errors
+    /// Those of the file system, if they come in time. Later ones are logged.
+    pub fn write_soon(&self, state: &Path, content: &T) -> io::Result<()> {
+        worker::run_soon(&self.path(state), self.writing(state, content)?)
+    }
+
+    fn writing(
+        &self,
+        state: &Path,
+        content: &T,
+    ) -> io::Result<Box<dyn FnOnce() -> io::Result<()> + Send>> {
         let mut bytes = match self.layout {
             Layout::Compact => serde_json::to_vec(content)?,
             Layout::Indented | Layout::Text => serde_json::to_vec_pretty(content)?,
@@ -187,10 +218,11 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
             bytes.push(b'\n');
         }
         check_size(bytes.len() as u64).map_err(io::Error::other)?;
-        match self.uses_reserve {
-            true => super::replace(&self.path(state), &bytes),
-            false => super::replace_if_room(&self.path(state), &bytes),
-        }
+        let (path, uses_reserve) = (self.path(state), self.uses_reserve);
+        Ok(Box::new(move || match uses_reserve {
+            true => super::replace(&path, &bytes),
+            false => super::replace_if_room(&path, &bytes),
+        }))
     }
 
     /// As [`write`](Self::write).

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 /// The name of the file in the state directory.
 pub const FILE: &str = "alerts.json";
 const VERSION: u32 = 1;
-const ALERTS: StateFile<Content> = StateFile::new(FILE).version(VERSION);
+const ALERTS: StateFile<Content> = StateFile::new(FILE).version(VERSION).queued();
 /// A daemon that has not checked its health for this long sends no heartbeat.
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(120);
 
@@ -155,7 +155,7 @@ impl Alerts {
             }
         }
         self.changed.notify_all();
-        started.and(self.store(&state))
+        started.and(ALERTS.store(&self.directory, &state.content()))
     }
 
     /// Sends a test message now. A failure counts like that of any other message.
@@ -238,19 +238,15 @@ impl Alerts {
         if !changed {
             return;
         }
-        if let Err(failure) = self.store(state) {
-            tracing::warn!(%failure, "a restart may lose queued alerts");
+        if let Err(error) = self.store_soon(state) {
+            tracing::warn!(%error, "a restart may lose queued alerts");
         }
         self.changed.notify_all();
     }
 
-    /// Durable when it returns. Only the daemon's user can read the file, which has secrets.
-    fn store(&self, state: &State) -> Result<(), Failure> {
-        let content = Content {
-            version: VERSION,
-            alerts: state.alerts.values().cloned().collect(),
-        };
-        ALERTS.store(&self.directory, &content)
+    /// No message waits for a state directory that hangs. Only the daemon's user can read the file, which has secrets.
+    fn store_soon(&self, state: &State) -> std::io::Result<()> {
+        ALERTS.write_soon(&self.directory, &state.content())
     }
 
     /// Adds an alert and starts its thread.
@@ -330,15 +326,22 @@ impl Alerts {
         }
         let why = result.as_ref().err().map(|failure| failure.why.clone());
         if (alert.tried(message, why) || *message == Message::Test)
-            && let Err(failure) = self.store(&state)
+            && let Err(error) = self.store_soon(&state)
         {
-            tracing::warn!(%failure, "a restart may repeat an alert");
+            tracing::warn!(%error, "a restart may repeat an alert");
         }
         self.changed.notify_all();
     }
 }
 
 impl State {
+    fn content(&self) -> Content {
+        Content {
+            version: VERSION,
+            alerts: self.alerts.values().cloned().collect(),
+        }
+    }
+
     fn numbered(&mut self, number: u64) -> Option<&mut Alert> {
         self.alerts
             .values_mut()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::health::Problem;
 use api::health::incident::{Causes, is_device_fault, is_volume_effect, kind_and_object};
-use api::model::{Head, HeadCause, Machine, Volume};
+use api::model::{Head, HeadCause, Machine, MachineRole, RiskCause, Volume};
 use jiff::SignedDuration;
 
 /// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
@@ -60,9 +60,14 @@ impl Failure<'_> {
                 let standby = heads.iter().filter(|head| head.head == object);
                 let mut unusable = standby.flat_map(|head| &head.unusable_devices);
                 let mut own = machines.iter().filter(|it| it.name == object);
+                // The witness's file may be readable, and only lack the latest commits.
+                let lacks_vote = kind_and_object(&self.problem.id).0 == "state-directory"
+                    && heads
+                        .iter()
+                        .any(|it| it.head == object && it.cause == Some(HeadCause::NoMajority));
                 let lacks_it = unusable.any(|device| self.takes(device))
                     || own.any(|it| it.devices.iter().any(|device| self.takes(device)));
-                self.machine == Some(object) || is_new && lacks_it
+                self.machine == Some(object) || is_new && lacks_it || lacks_vote
             }
             _ => is_new && POOL_EFFECTS.contains(&kind),
         }
@@ -78,8 +83,11 @@ pub fn causes(
 ) -> Causes {
     let mut failures = Vec::new();
     for problem in problems {
-        if let ("machine", name) = kind_and_object(&problem.id) {
-            let machine = machines.iter().find(|machine| machine.name == name);
+        let (kind, name) = kind_and_object(&problem.id);
+        let machine = machines.iter().find(|machine| machine.name == name);
+        if kind == "machine"
+            || kind == "state-directory" && has_sick_witness_file(machine, problems)
+        {
             let devices = machine.into_iter().flat_map(|machine| &machine.devices);
             failures.push(Failure {
                 problem,
@@ -110,7 +118,9 @@ pub fn causes(
     };
     let mut causes: Causes = problems.iter().filter_map(cause_of).collect();
     for problem in problems {
-        if let Some(state) = explaining_state(problem, heads)
+        let state = explaining_state(problem, heads)
+            .or_else(|| explaining_directory(problem, problems, machines));
+        if let Some(state) = state
             && problems.iter().any(|it| it.id == state)
             && !causes.contains_key(state)
         {
@@ -120,6 +130,38 @@ pub fn causes(
         }
     }
     causes
+}
+
+/// The file of a witness is in its state directory.
+fn has_sick_witness_file(machine: Option<&Machine>, problems: &[Problem]) -> bool {
+    let witness = machine.filter(|it| it.role == MachineRole::Witness);
+    let faults = problems.iter().filter(|it| is_device_fault(&it.id));
+    let mut devices = faults.map(|it| kind_and_object(&it.id).1);
+    witness.is_some_and(|it| devices.any(|device| it.devices.iter().any(|own| own == device)))
+}
+
+/// The id of the problem of a standby's state directory that explains `problem`.
+fn explaining_directory<'a>(
+    problem: &Problem,
+    problems: &'a [Problem],
+    machines: &[Machine],
+) -> Option<&'a str> {
+    let named = |name: &str| machines.iter().find(|it| it.name == name);
+    let explains = |id: &&str| {
+        let ("state-directory", standby) = kind_and_object(id) else {
+            return false;
+        };
+        match kind_and_object(&problem.id) {
+            ("head-standby", name) => name == standby,
+            ("heads", _) => !standby.is_empty(),
+            ("machine-loss", name) => {
+                named(name).is_some_and(|it| it.risk_cause == Some(RiskCause::NoStandby))
+                    && named(standby).is_some_and(|it| it.role == MachineRole::Server)
+            }
+            _ => false,
+        }
+    };
+    problems.iter().map(|it| it.id.as_str()).find(explains)
 }
 
 /// The id of the problem of the whole pool that would explain `problem`, although nothing has failed.

@@ -48,8 +48,8 @@ impl Differences {
             0 => found.skipped_bytes == 0 && self.volumes.remove(&volume).is_some(),
             _ => self.volumes.insert(volume, difference) != Some(difference),
         };
-        if has_changed && let Err(failure) = FILE.store(&self.state, &self.volumes) {
-            tracing::warn!(%failure, "the result of the verification will not survive a restart");
+        if has_changed && let Err(error) = FILE.write_soon(&self.state, &self.volumes) {
+            tracing::warn!(%error, "the result of the verification will not survive a restart");
         }
     }
 

@@ -12,6 +12,7 @@ mod replicas;
 mod servers;
 mod shared_disks;
 mod snapshots;
+pub(super) mod state_directories;
 mod thin;
 
 use std::path::Path;
@@ -87,6 +88,8 @@ pub struct Facts {
     pub heads: Vec<Head>,
     /// The machines, if the pool is made of local disks.
     pub machines: Vec<Machine>,
+    /// The other servers and witnesses whose state directories are not well, by name.
+    pub state_directories: Vec<(String, host::state_file::probe::Fault)>,
     /// How the pool is set up for failover.
     pub sharing: Sharing,
     /// Certificates that the daemon knows.
@@ -207,8 +210,8 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
             .advise("no schedule runs; a newer version of ringfence may have written them")
     }));
     found.extend(local_disks::machines(facts));
-    // In a pool of several machines, their findings say more exactly why no head would take over.
-    found.extend(servers::heads(&facts.heads, facts.machines.len() < 2));
+    found.extend(servers::heads(&facts.heads, &facts.machines));
+    found.extend(state_directories::of_others(facts));
     found.extend(servers::sharing(&facts.sharing));
     found.extend(facts.certificates.iter().filter_map(certificate));
     found.extend(alerts::alerts(&facts.alerts));
@@ -397,6 +400,17 @@ fn device(device: &Device) -> Vec<Finding> {
     let said = |verb: &str| format!("device {name} {verb} ({reason})");
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     found.extend(match device.state {
+        // The file of a witness or a tiebreaker is in a state directory, and has no data.
+        DeviceStatus::Failed if device.role == DeviceRole::Witness && device.head.is_some() => {
+            Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
+                "its file is in the state directory of {}; run '{}' when that works again",
+                device.head.as_deref().unwrap_or_default(),
+                advice::command!("device online {}", name)
+            )))
+        }
+        DeviceStatus::Full if device.role == DeviceRole::Witness => {
+            Some(one("device-full", Level::Warning, format!("device {name} is full: {reason}")))
+        }
         DeviceStatus::Failed => Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
             "run '{}' if it works again; otherwise replace it{}: '{}'",
             advice::command!("device online {}", name),

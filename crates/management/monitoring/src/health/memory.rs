@@ -81,7 +81,7 @@ impl Memory {
         let Some(state) = &self.state else {
             return Ok(());
         };
-        FILE.write(state, &self.content)
+        FILE.write_soon(state, &self.content)
     }
 }
 

@@ -406,6 +406,26 @@ fn a_disk_that_fails_under_many_volumes_is_one_message() {
 }
 
 #[test]
+fn a_state_directory_that_hangs_is_reported_and_holds_up_no_alert() {
+    let (daemon, receiver) = (Daemon::start(), Receiver::start());
+    for name in ["d1", "d2", "d3"] {
+        daemon.add_device(name, "64M");
+    }
+    daemon.json(&["alert", "add", "chat", "--webhook", &receiver.url("/")]);
+    // Opening a pipe for writing waits for a reader.
+    for name in ["probe", "health.json.new", "alerts.json.new"] {
+        let pipe = daemon.state().join("pipe");
+        let made = std::process::Command::new("mkfifo").arg(&pipe).status();
+        assert!(made.unwrap().success());
+        std::fs::rename(pipe, daemon.state().join(name)).unwrap();
+    }
+    receiver.until("does not answer");
+    assert_eq!(problems(&daemon), ["state-directory"]);
+    daemon.fail_device("d1");
+    receiver.until("device d1 has failed");
+}
+
+#[test]
 fn fences_are_reported_to_those_who_subscribe() {
     let (daemon, subscribed, other) = (Daemon::start(), Receiver::start(), Receiver::start());
     daemon.add_device("d1", "128M");

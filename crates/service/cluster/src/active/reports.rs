@@ -6,6 +6,8 @@ use std::time::Instant;
 
 use api::failure::Failure;
 use event_log::copies::{Copies, Message};
+use host::state_file::probe::Fault;
+use host::state_file::worker;
 use parking_lot::Mutex;
 
 use super::ActiveServer;
@@ -51,6 +53,22 @@ impl ActiveServer {
         self.reports.heard.lock().clone()
     }
 
+    /// What is wrong with the state directories of the standbys and the witness that answer, by name.
+    pub fn sick_state_directories(&self) -> Vec<(String, Fault)> {
+        let mut found = self.parts.probes.sick_witnesses();
+        let heard = self.reports.heard.lock();
+        let recent = heard
+            .iter()
+            .filter(|(_, it)| it.at.elapsed() < super::SILENT);
+        found.extend(recent.filter_map(|(name, it)| {
+            Some((
+                name.clone(),
+                it.says.proof.as_ref()?.state_directory.clone()?,
+            ))
+        }));
+        found
+    }
+
     /// When this standby has reported last.
     pub(crate) fn reported_at(&self, name: &str) -> Option<Instant> {
         self.reports.heard.lock().get(name).map(|heard| heard.at)
@@ -83,13 +101,13 @@ impl ActiveServer {
 
     /// Copies the new events of a standby, and answers with those that it lacks.
     pub(crate) fn exchange_events(&self, theirs: &Message) -> Result<Message, Failure> {
-        let copies = self
-            .reports
-            .events
-            .get_or_init(|| Copies::new(&self.parts.log, self.name(), self.key()));
-        let answer = copies
-            .receive(theirs)
-            .and_then(|()| copies.message(Some(theirs)));
+        // The standby asks again and again. Each request would leave a thread that hangs.
+        let answer = worker::check(self.parts.log.directory()).and_then(|()| {
+            let new = || Copies::new(&self.parts.log, self.name(), self.key());
+            let copies = self.reports.events.get_or_init(new);
+            copies.receive(theirs)?;
+            copies.message(Some(theirs))
+        });
         answer.map_err(|error| Failure::failed(format!("the events cannot be copied: {error}")))
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use api::events::{Event, HeadEvent};
 use api::failure::{Failure, FailureKind};
 use event_log::writer::EventLog;
+use host::state_file::probe::Fault;
 use links::{Links, Peer, Roster};
 use parking_lot::Mutex;
 
@@ -17,6 +18,8 @@ use crate::local_disks::member;
 const EVERY: Duration = Duration::from_secs(1);
 /// How often the active server sends large packets.
 const LARGE_EVERY: Duration = Duration::from_secs(5);
+/// How often it asks the witness about its state directory.
+const DIRECTORY_EVERY: Duration = Duration::from_secs(5);
 /// A computer or link counts as down after this many checks in a row have failed. One failure may be a restart.
 const FAILURES: u32 = 2;
 
@@ -33,6 +36,8 @@ pub struct Found {
     disowns: bool,
     /// When it last said that it serves the pool.
     served: Option<Instant>,
+    /// What is wrong with the state directory of a witness.
+    state_directory: Option<Fault>,
 }
 
 impl Found {
@@ -169,7 +174,37 @@ impl Probes {
     /// Checks from now on.
     pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
         self.repeat("link-checks", EVERY, Self::check_all)?;
+        self.repeat("witness-checks", DIRECTORY_EVERY, Self::ask_witnesses)?;
         self.repeat("link-mtu", LARGE_EVERY, Self::check_large_packets)
+    }
+
+    /// A witness sends no proof, so the active server asks it.
+    fn ask_witnesses(&self) {
+        let roster = self.links.term().and_then(|_| self.links.roster());
+        for peer in roster
+            .iter()
+            .flat_map(|it| &it.machines)
+            .filter(|it| it.is_witness)
+        {
+            let ask = |mut channel: links::Channel| channel.ask(&peer.name, &Call::StateDirectory);
+            let fault = match self.links.call(peer).and_then(ask) {
+                Err(failure) if failure.kind == FailureKind::Unreachable => continue,
+                // An older version does not know the question. Its device shows the trouble.
+                answer => answer.unwrap_or_default(),
+            };
+            if let Some(found) = self.found.lock().get_mut(&peer.name) {
+                found.state_directory = fault;
+            }
+        }
+    }
+
+    /// The witnesses that answer, and whose state directories are not well.
+    pub fn sick_witnesses(&self) -> Vec<(String, Fault)> {
+        let found = self.found.lock();
+        let answering = found.iter().filter(|(_, it)| it.unreachable().is_none());
+        let sick =
+            answering.filter_map(|(name, it)| Some((name.clone(), it.state_directory.clone()?)));
+        sick.collect()
     }
 
     /// It waits for lost packets, so it does not share the thread of the other checks.

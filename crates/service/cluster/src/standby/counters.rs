@@ -39,10 +39,10 @@ pub fn save(state: &Path, counters: Counters, saved: &mut Counters) {
     if counters == *saved {
         return;
     }
-    match FILE.store(state, &counters) {
+    match FILE.write_soon(state, &counters) {
         Ok(()) => *saved = counters,
-        Err(failure) => {
-            tracing::warn!(%failure, "the counters of the devices were not saved")
+        Err(error) => {
+            tracing::warn!(%error, "the counters of the devices were not saved")
         }
     }
 }

@@ -15,12 +15,13 @@ use std::time::{Duration, Instant};
 
 use api::failure::Failure;
 use block::BlockDevice;
-use disks::device_list::{DeviceList, Entry, unwritten};
+use disks::device_list::{DeviceList, Entry, LIST_NAME, unwritten};
 use disks::disk::{Address, Disk, address, kept_form};
 use disks::encryption::locks::Locks;
 use disks::find_disk;
 use disks::on_reactor::on_reactor;
 use disks::opener::Opener;
+use host::state_file::worker;
 use links::Links;
 use reactor::Handle;
 use uuid::Uuid;
@@ -421,14 +422,15 @@ impl Devices {
 
     fn record_devices_with(&self, notice: Option<&Notice>) {
         if self.links.is_in_pool()
-            && let Err(failure) = self.list_devices(notice)
+            && let Err(error) = worker::run_soon(&self.state.join(LIST_NAME), self.listing(notice))
         {
-            tracing::warn!(%failure, "the devices are not recorded for the next start");
+            tracing::warn!(%error, "the devices are not recorded for the next start");
         }
     }
 
-    /// Records the devices. Nobody names them to a server of a pool of local disks, and the next start may not reach a notice.
-    fn list_devices(&self, notice: Option<&Notice>) -> Result<(), Failure> {
+    /// The job that records the devices. Nobody names them to a server of a pool of local disks, and the next start may not reach a
+    /// notice.
+    fn listing(&self, notice: Option<&Notice>) -> impl FnOnce() -> std::io::Result<()> + use<> {
         let open = self.open.iter().map(|open| &open.entry);
         let mut entries: Vec<Entry> = open
             .chain(self.away.values().map(|away| &away.entry))
@@ -436,14 +438,15 @@ impl Devices {
             .collect();
         entries.sort_by(|a, b| a.path.cmp(&b.path));
         entries.dedup_by(|a, b| a.path == b.path);
-        let mut list = DeviceList::load(&self.state)?;
-        if list.entries() != entries {
-            list.replace_all(entries)
-                .map_err(|error| unwritten(&error))?;
-        }
         let known = notice.map(|notice| lent::known(self.opener.pool, notice));
-        known.map_or(Ok(()), |known| {
-            list.know(known).map_err(|error| unwritten(&error))
-        })
+        let state = self.state.clone();
+        move || {
+            let loaded = DeviceList::load(&state);
+            let mut list = loaded.map_err(|failure| std::io::Error::other(failure.message))?;
+            if list.entries() != entries {
+                list.replace_all(entries)?;
+            }
+            known.map_or(Ok(()), |known| list.know(known))
+        }
     }
 }

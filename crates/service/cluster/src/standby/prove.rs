@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use api::failure::{Failure, FailureKind};
 use api::head_line::VALID;
 use api::model::Head;
-use host::state_file::room;
+use host::state_file::probe::Condition;
+use host::state_file::worker::{self, Reading};
 use volume_manager::standby::STILL;
 
 use crate::addresses::Reach;
@@ -30,6 +31,8 @@ pub(super) struct Prover {
     trials: Trials,
     /// Tries the pool addresses.
     reach: Reach,
+    /// Which file of the event log cannot be opened.
+    log_fault: Reading<Option<String>>,
     /// When the latest proof was made.
     made: Option<Instant>,
     sending: Option<JoinHandle<Reply>>,
@@ -151,16 +154,27 @@ impl Standby {
         blockers.extend(self.prover.trials.problems().iter().cloned());
         blockers.extend(self.portals.blockers(&notice.addresses));
         let mut proof = Proof::default();
+        let (state, log_fault) = (&*self.me.state, &self.prover.log_fault);
+        let log_fault = log_fault.get(
+            (state, "log of a standby"),
+            Duration::ZERO,
+            event_log::fault,
+        );
         proof
             .notes
-            .extend(event_log::fault(&self.me.state).map(|what| format!("its {what}")));
-        if let Some(shortage) = room::shortage(&self.me.state) {
-            let what = format!("its {}", shortage.what);
-            // Only with local disks does a takeover have to store something there: the ballot.
-            match shortage.blocks_writes && self.links.is_in_pool() {
-                true => blockers.push(what),
-                false => proof.notes.push(what),
-            }
+            .extend(log_fault.map(|what| format!("its {what}")));
+        let condition = worker::condition(state);
+        proof.state_directory = condition.fault(state);
+        let is_blocker = match condition {
+            // Only with local disks does a takeover need room there, for the ballot.
+            Condition::Full(shortage) => shortage.blocks_writes && self.links.is_in_pool(),
+            Condition::Failing(_) | Condition::Hung(_) => true,
+            Condition::Well => false,
+        };
+        let fault = proof.state_directory.as_ref().map(|it| format!("its {it}"));
+        match is_blocker {
+            true => blockers.extend(fault),
+            false => proof.notes.extend(fault),
         }
         match self
             .prover

@@ -8,6 +8,7 @@ use api::events::Event;
 use api::failure::Failure;
 use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
+use host::state_file::worker;
 use volume_manager::lease::LEASE;
 use volume_manager::mark::Mark;
 use volume_manager::pool::servers;
@@ -127,6 +128,10 @@ impl Standby {
         still: Vec<Mark>,
         alone: bool,
     ) -> Result<Outcome, Failure> {
+        // It would hang too, and could no longer report that nobody serves the pool.
+        if let Err(error) = worker::check(&self.me.state) {
+            return Ok(self.not_taken_over(&error));
+        }
         let before = self.devices.before();
         self.portals.hold();
         if self.takeover.failure.is_none() {

@@ -220,7 +220,7 @@ impl BackupOps {
     }
 
     fn backup_devices(&self, infos: Vec<DeviceInfo>) -> Result<Vec<BackupDevice>, Failure> {
-        let entries = self.devices.device_entries()?;
+        let entries = self.devices.device_entries();
         let devices = infos
             .into_iter()
             .filter(|info| info.role == DeviceRole::Data);

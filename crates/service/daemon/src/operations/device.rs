@@ -157,6 +157,8 @@ pub(crate) struct DeviceOps {
 
     /// Which devices to open at startup.
     list: Mutex<DeviceList>,
+    /// The same without its lock, whose holder may be waiting for a device.
+    listed: disks::device_list::Published,
     /// The target name of an imported pool, once it has been logged.
     renamed_from: Mutex<Option<String>>,
     /// What the event log knows of the devices.
@@ -174,6 +176,7 @@ impl DeviceOps {
         encryption: &Arc<EncryptionOps>,
         list: Mutex<DeviceList>,
     ) -> Arc<Self> {
+        let listed = super::lock(&list).published();
         Arc::new(Self {
             pool: Arc::clone(&context.pool),
             threads: context.threads.clone(),
@@ -194,6 +197,7 @@ impl DeviceOps {
             disk_health: Arc::clone(disk_health),
             encryption: Arc::clone(encryption),
             list,
+            listed,
             renamed_from: Default::default(),
             told: Default::default(),
             reverted: Default::default(),
@@ -359,7 +363,7 @@ impl DeviceOps {
     }
 
     pub(super) fn device_list(&self) -> Result<Vec<Device>, Failure> {
-        let entries = self.device_entries()?;
+        let entries = self.device_entries();
         let pool = Arc::clone(&self.pool);
         let (infos, conditions) = self.threads.run(move || async move {
             (devices::list(&pool).await, devices::conditions(&pool).await)
@@ -380,12 +384,12 @@ impl DeviceOps {
             .run(move || async move { devices::conditions(&pool).await })?;
         self.disk_health.refresh(std::slice::from_ref(&info))?;
         let condition = conditions.get(&info.uuid);
-        Ok(self.describe(&self.device_entries()?, info, condition))
+        Ok(self.describe(&self.device_entries(), info, condition))
     }
 
-    /// The list as it is on disk: whoever changes it may be waiting for a device.
-    pub(super) fn device_entries(&self) -> Result<Vec<Entry>, Failure> {
-        Ok(DeviceList::load(&self.state)?.entries().to_vec())
+    /// The list as it was stored last.
+    pub(super) fn device_entries(&self) -> Vec<Entry> {
+        self.listed.entries()
     }
 
     /// Does what the new number of devices asks for at once, so that the command's end is the end of it.
@@ -644,7 +648,15 @@ impl DeviceOps {
             self.encryption.admit_path(&path)?;
         }
         let known = list.get(&path).cloned();
-        list.put(entry).map_err(|error| unwritten(&error))?;
+        // A disk that returns to its old place does not depend on the state directory.
+        let settled = Entry {
+            unsettled: false,
+            ..entry.clone()
+        };
+        let is_listed = path == before && known.as_ref() == Some(&settled);
+        if !is_listed {
+            list.put(entry).map_err(|error| unwritten(&error))?;
+        }
         let source = DeviceSource {
             path: path.display().to_string(),
             device: Arc::new(device),
@@ -654,6 +666,7 @@ impl DeviceOps {
             .threads
             .run(move || async move { devices::online(&pool, &owned, source).await })?;
         match taken {
+            Ok(_) if is_listed => {}
             Ok(_) => {
                 list.settle(&path).map_err(|error| unwritten(&error))?;
                 // Two disks may have exchanged their names.
@@ -663,6 +676,7 @@ impl DeviceOps {
             }
             Err(error) => {
                 let undone = match known {
+                    _ if is_listed => Ok(()),
                     Some(entry) => list.put(entry),
                     None => list.remove(&path),
                 };

@@ -21,6 +21,7 @@ use cluster::active::ActiveServer;
 use credentials::Credentials;
 use daemon_process::timer::{Next, Task, Timer};
 use disks::disk::Disk;
+use host::state_file::worker::Reading;
 use jiff::Timestamp;
 use logical_unit::Target;
 use monitoring::alert::Alerts;
@@ -91,6 +92,7 @@ pub(crate) struct Watch {
     /// The time of the last event before this daemon's.
     last_event: Option<Timestamp>,
     clock: Mutex<Clock>,
+    state_files: Reading<Vec<Finding>>,
     inspections: Inspections<Result<Inspection, Failure>>,
 }
 
@@ -104,6 +106,7 @@ impl Watch {
             without_tls: OnceLock::new(),
             last_event: event_log::last_time(state),
             clock: Mutex::default(),
+            state_files: Reading::default(),
             inspections: Inspections::default(),
         }
     }
@@ -268,6 +271,12 @@ impl HealthOps {
             }
             Inspected::Stopped => return Err(Failure::refused("the daemon is stopping")),
         };
+        // A pool that hangs may hang because of the state directory, so this is no part of the inspection.
+        findings.extend(state_directory::findings(
+            (&self.state, self.servers.name()),
+            !facts.devices.is_empty(),
+            &self.watch.state_files,
+        ));
         findings.extend(self.access.stuck_io(now).iter().map(guests::stuck));
         let problems = lock(&self.watch.memory).note(findings, now);
         let causes =
@@ -332,10 +341,6 @@ impl HealthOps {
                 .iter()
                 .filter_map(|it| self.pool_space_finding(it)),
         );
-        findings.extend(state_directory::findings(
-            &self.state,
-            !facts.devices.is_empty(),
-        ));
         findings.extend(self.whole_pool.record_findings()?);
         findings.extend(self.watch.without_portals.get().cloned());
         findings.extend(self.watch.without_tls.get().cloned());
@@ -416,6 +421,7 @@ impl HealthOps {
             schedules: schedules.unwrap_or_default(),
             heads: self.servers.server_list()?,
             machines: self.servers.computer_list()?,
+            state_directories: self.servers.sick_state_directories(),
             sharing: self.servers.sharing()?,
             certificates: self.certificates.list(),
             alerts: self.credentials.facts(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::head_line::VALID;
-use api::model::{Head, HeadCause, HeadState};
+use api::model::{Head, HeadCause, HeadState, Machine, Reachability};
 
 use super::{Finding, Level};
 
@@ -54,7 +54,17 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
     found
 }
 
-pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
+pub(super) fn heads(heads: &[Head], machines: &[Machine]) -> Vec<Finding> {
+    // In a pool of several machines, their findings say more exactly why no head would take over.
+    let needs_standby = machines.len() < 2;
+    let answers = |name: &str| {
+        let mut online = machines
+            .iter()
+            .filter(|it| it.state == Reachability::Online);
+        online.any(|it| it.name == name)
+    };
+    let active = heads.iter().find(|it| it.serving);
+    let active = active.map_or("the active server", |it| &it.head);
     // Right after a takeover the others have had no time to report.
     let grace = |head: &Head| match head.seen_ms {
         None => VALID,
@@ -87,6 +97,18 @@ pub(super) fn heads(heads: &[Head], needs_standby: bool) -> Vec<Finding> {
                 Level::Critical,
                 format!("server {name} serves no initiator: {problems}"),
             )),
+            HeadState::Silent | HeadState::Fenced if answers(name) => Some(
+                one(
+                    if head.state == HeadState::Fenced { "head-fenced" } else { "head-silent" },
+                    Level::Warning,
+                    format!("server {name} answers, but its reports do not reach {active}"),
+                )
+                .advise(format!(
+                    "check that the firewall of {active} lets connections to its links in; 'ringfence health' on {name} shows \
+                     what that server sees"
+                ))
+                .after(grace(head)),
+            ),
             HeadState::Silent => Some(
                 one(
                     "head-silent",

@@ -450,3 +450,28 @@ fn the_cause_of_a_device_decides_and_not_its_words() {
         "{advice}"
     );
 }
+
+#[test]
+fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
+    let advice = |machine_state: &str| {
+        let head = |name: &str, state: &str| {
+            let head = json!({"head": name, "state": state, "methods": [], "serving": state == "active", "automatic": false});
+            serde_json::from_value(head).unwrap()
+        };
+        let machine = json!({
+            "name": "b", "role": "server", "state": machine_state, "reason": null, "serving": false, "votes": true, "devices": [],
+            "links": [], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
+        });
+        let facts = Facts {
+            heads: vec![head("a", "active"), head("b", "silent")],
+            machines: vec![serde_json::from_value(machine).unwrap()],
+            ..Facts::default()
+        };
+        let mut findings = judge(&facts, now()).into_iter();
+        let silent = findings.find(|it| it.id == "head-silent:b");
+        silent.unwrap().advice.unwrap()
+    };
+    assert!(advice("unreachable").contains("server remove b"));
+    let answering = advice("online");
+    assert!(answering.contains("firewall of a") && !answering.contains("remove"));
+}

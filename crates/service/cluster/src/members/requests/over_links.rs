@@ -164,6 +164,10 @@ impl Service for Requests {
                     .and_then(|links| search.here(&links, path)),
             ),
             Call::Process => channel.send(&caller.head().map(|_| crate::maintenance::process())),
+            Call::StateDirectory => channel.send(&caller.head().map(|_| {
+                let links = self.links.upgrade()?;
+                host::state_file::worker::condition(links.state()).fault(links.state())
+            })),
             Call::AvailableDisks => channel.send(
                 &self
                     .about_disks(caller)

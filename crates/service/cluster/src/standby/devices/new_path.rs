@@ -6,8 +6,9 @@ use std::sync::mpsc;
 
 use api::failure::{Code, Failure};
 use api::model::{Device, DeviceRole, DeviceStatus};
-use disks::device_list::Entry;
+use disks::device_list::{Entry, LIST_NAME, unwritten};
 use disks::disk::{kept_form, lent};
+use host::state_file::worker;
 use links::Address;
 
 use super::{Devices, OpenDevice, PoolOpener};
@@ -109,6 +110,8 @@ impl Devices {
                 self.open.push(offered);
             }
         }
-        self.list_devices(self.notice.as_ref())
+        let listing = self.listing(self.notice.as_ref());
+        worker::run(&self.state.join(LIST_NAME), worker::HANG_LIMIT, listing)
+            .map_err(|error| unwritten(&error))
     }
 }

@@ -207,7 +207,7 @@ fn state(info: &DeviceInfo, condition: Option<&Condition>) -> (DeviceStatus, Opt
             );
         }
         if let Some(room) = is_full(condition) {
-            return (DeviceStatus::Full, Some(full_reason(room)));
+            return (DeviceStatus::Full, Some(full_reason(info, room)));
         }
     }
     if !info.config_current {
@@ -221,7 +221,13 @@ fn state(info: &DeviceInfo, condition: Option<&Condition>) -> (DeviceStatus, Opt
     }
 }
 
-fn full_reason(room: Room) -> String {
+fn full_reason(info: &DeviceInfo, room: Room) -> String {
+    if info.role == DeviceRole::Witness {
+        return format!(
+            "its file is in a state directory that has {} free: new volumes may get no copy of their keys there. Make room there",
+            HumanSize(room.free_bytes)
+        );
+    }
     format!(
         "its file system has {} free: guest writes to unallocated blocks fail. Make room there, or move volumes to other devices \
          ('ringfence volume migrate')",

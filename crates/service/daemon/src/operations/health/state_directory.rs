@@ -5,22 +5,31 @@ use std::path::Path;
 use api::health::Level;
 use cluster::standby::counters;
 use disks::device_list::{DeviceList, LIST_NAME, known};
-use host::state_file::room;
-use monitoring::health::Finding;
+use host::state_file::worker::{self, BRIEFLY, Reading};
+use monitoring::health::{Finding, own_state_directory};
 
-pub(in crate::operations) fn findings(
-    state: &Path,
+/// The problems of the state directory of the server `name`. It waits only briefly for that directory.
+pub(super) fn findings(
+    (state, name): (&Path, &str),
     has_pool: bool,
-) -> impl Iterator<Item = Finding> {
+    of_files: &Reading<Vec<Finding>>,
+) -> Vec<Finding> {
+    let read = move |state: &Path| problems_of_files(state, has_pool);
+    let mut found = of_files.get((state, "files of a server"), BRIEFLY, read);
+    let fault = worker::condition_now(state).fault(state);
+    found.extend(fault.map(|it| own_state_directory(&format!("server {name}"), &it)));
+    found
+}
+
+fn problems_of_files(state: &Path, has_pool: bool) -> Vec<Finding> {
     let warning = |kind, what| Finding::new(kind, "", Level::Warning, format!("the {what}"));
     let found = [
-        room::shortage(state).map(|it| warning("state-directory", it.what).advise(room::ADVICE)),
         event_log::fault(state)
             .map(|what| warning("event-log", what).advise(event_log::FAULT_ADVICE)),
         lost_list(state).filter(|_| !has_pool),
         lost_counters(state),
     ];
-    found.into_iter().flatten()
+    found.into_iter().flatten().collect()
 }
 
 fn lost_list(state: &Path) -> Option<Finding> {
