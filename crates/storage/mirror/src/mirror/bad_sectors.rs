@@ -44,11 +44,11 @@ impl<D: BlockDevice> Mirror<D> {
         for chunk in whole.start / CHUNK_BYTES..whole.end.div_ceil(CHUNK_BYTES) {
             let part =
                 whole.start.max(chunk * CHUNK_BYTES)..whole.end.min((chunk + 1) * CHUNK_BYTES);
-            let found = self
-                .read_any(layout, layout.readable_in(&part), &part)
-                .await;
+            let readable = layout.readable_in(&part);
+            let found = self.read_any(layout, readable, &part).await;
             if let Some(blocks) = found.unreadable.first() {
-                return Err(match found.is_unanswered {
+                let has_other = found.is_unanswered || self.has_new_plex(layout, &part, readable);
+                return Err(match has_other {
                     true => self.unanswered(),
                     false => self.unreadable_error(blocks.clone()),
                 });

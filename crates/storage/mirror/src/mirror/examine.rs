@@ -10,7 +10,7 @@ use super::checksums::probes::{Rule, keeps};
 use super::checksums::{BLOCK_BYTES, Sum};
 use super::judge::{Evidence, Proof, Standing, Unread, Verdict, Version, judge};
 use super::regions::found::Found;
-use super::{Layout, Mirror, Plexes};
+use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::translate::Area;
 
 /// The first bytes of the blocks of a range.
@@ -22,6 +22,10 @@ pub(super) fn offsets(range: &Range<u64>) -> impl Iterator<Item = u64> + use<> {
 pub(super) struct Examined {
     pub(super) range: Range<u64>,
     valid: Plexes,
+    /// The plexes that were readable there when the reads began.
+    readable: Plexes,
+    /// Some block looks damaged, but a plex has returned or become valid during the reads, and was not asked.
+    pub(super) lacks_new_plex: bool,
     /// What each plex has returned. Stale ones come last.
     pub(super) contents: Vec<(usize, Found)>,
     /// One for each block, after [`Mirror::decide`].
@@ -57,7 +61,7 @@ impl Examined {
 
     /// Whether a plex was away or late, so that it may have a version which was not judged.
     pub(super) fn is_unanswered(&self) -> bool {
-        self.contents.iter().any(|(_, found)| found.is_unanswered)
+        self.lacks_new_plex || self.contents.iter().any(|(_, found)| found.is_unanswered)
     }
 
     /// Whether a block would be called damaged without the answer of some plex.
@@ -193,13 +197,14 @@ impl<D: BlockDevice> Mirror<D> {
         Examined {
             range: range.clone(),
             valid,
+            readable: layout.readable_in(range),
+            lacks_new_plex: false,
             contents: join_all(valid.iter().map(read)).await,
             verdicts: Vec::new(),
         }
     }
 
-    /// The second half. It reads blocks again that may have been damaged on their way, and asks the stale plexes for those that
-    /// no valid one has intact. `believed` gives the operator's choice for a block.
+    /// The second half. It judges each block. `believed` gives the operator's choice for a block.
     pub(super) async fn decide(
         &self,
         layout: &Layout<D>,
@@ -208,9 +213,37 @@ impl<D: BlockDevice> Mirror<D> {
         believed: &dyn Fn(u64) -> Option<usize>,
     ) {
         examined.judge_all(layout, evidence, believed);
-        if layout.active_checksums().is_none() {
-            return;
+        if layout.active_checksums().is_some() {
+            self.look_further(layout, examined, evidence, believed)
+                .await;
         }
+        examined.lacks_new_plex = examined.verdicts.iter().any(|it| it.is_damaged)
+            && self.has_new_plex(layout, &examined.range, examined.readable);
+    }
+
+    /// Whether a range has a plex now that a reader has not asked. That reader has taken `layout`, in which these plexes were
+    /// `readable`. It may have waited for late errors since.
+    pub(super) fn has_new_plex(
+        &self,
+        layout: &Layout<D>,
+        range: &Range<u64>,
+        readable: Plexes,
+    ) -> bool {
+        let is_attached_since =
+            |now: LayoutGuard<D>| now.plexes.iter().any(|it| layout.plex(it.uuid).is_none());
+        !(layout.readable_in(range) - readable).is_empty()
+            || self.layout().is_ok_and(is_attached_since)
+    }
+
+    /// Reads blocks again that may have been damaged on their way, and asks the stale plexes for those that no valid one has
+    /// intact.
+    async fn look_further(
+        &self,
+        layout: &Layout<D>,
+        examined: &mut Examined,
+        evidence: &[Evidence],
+        believed: &dyn Fn(u64) -> Option<usize>,
+    ) {
         if let Some(range) = examined
             .unconfirmed(evidence)
             .filter(|_| keeps(Rule::SecondRead))

@@ -13,6 +13,7 @@ use crate::translate::Area;
 
 mod changes;
 mod lost_writes;
+mod returning;
 mod settling;
 mod table;
 

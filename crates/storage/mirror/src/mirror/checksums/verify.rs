@@ -208,12 +208,6 @@ impl<D: BlockDevice> Mirror<D> {
         has_other && sums.iter().any(|sum| *sum != Sum::DAMAGED)
     }
 
-    /// Whether a plex was attached after a request took `layout`, for example while it waited for a late error.
-    fn has_gained_plex(&self, layout: &Layout<D>) -> bool {
-        let is_new = |it: &crate::mirror::layout::PlexView| layout.plex(it.uuid).is_none();
-        self.layout().is_ok_and(|now| now.plexes.iter().any(is_new))
-    }
-
     /// Has the blocks of `found` judged that are unreadable or may be wrong, and puts the winners in their places. `source_at`
     /// gives the plex that a block came from.
     ///
@@ -253,7 +247,6 @@ impl<D: BlockDevice> Mirror<D> {
                 return Ok(Damage::default());
             }
             found.is_unanswered |= examined.is_unanswered();
-            let lacks_answer = examined.is_unanswered() || self.has_gained_plex(layout);
             for &at in suspects {
                 let (mut verdict, evidence) = (examined.verdict(at), &evidence[number(at)]);
                 if let Some(data) = found.block(at).filter(|_| verdict.at_fault.is_empty()) {
@@ -274,7 +267,8 @@ impl<D: BlockDevice> Mirror<D> {
                         *plex = (verdict.at_fault & verdict.agree).first().unwrap_or(*plex);
                     }
                 }
-                if verdict.is_damaged && evidence.stored != Sum::DAMAGED && lacks_answer {
+                if verdict.is_damaged && evidence.stored != Sum::DAMAGED && examined.is_unanswered()
+                {
                     return Err(self.unanswered());
                 }
                 damage.add(at..at + BLOCK_BYTES, verdict);

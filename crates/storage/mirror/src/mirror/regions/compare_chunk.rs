@@ -33,7 +33,7 @@ fn source(verdict: Verdict, readable: Plexes, repair: Repair) -> Option<usize> {
 
 impl<D: BlockDevice> Mirror<D> {
     /// `stored` is the chunk's checksum at rest. A copy is believed only in `within`. It returns `None`, and changes nothing, if
-    /// a plex is late.
+    /// a plex is late or has just returned.
     pub(super) async fn compare_chunk(
         &self,
         layout: &Layout<D>,
@@ -88,7 +88,7 @@ impl<D: BlockDevice> Mirror<D> {
             compared.stopped = true;
             return Ok(Some(compared));
         }
-        if examined.is_unanswered() && self.awaits_late_read() {
+        if examined.lacks_new_plex || examined.is_unanswered() && self.awaits_late_read() {
             return Ok(None);
         }
         if table.is_some()

@@ -37,7 +37,7 @@ impl Checksums {
 fn damage_of(seed: u64) -> Damage {
     match seed < Checksums::FIRST_SEED + 14 {
         true => Damage::Rot,
-        false => [Damage::Rot, Damage::PROMPT, Damage::Rot][(seed / 7 + seed / 42) as usize % 3],
+        false => Damage::KINDS[(seed / 7 + seed / 42) as usize % 3],
     }
 }
 
@@ -247,17 +247,19 @@ fn no_damaged_block_is_returned_and_no_good_one_is_refused_through_takeovers() {
 #[test]
 #[ignore = "further histories: the gate runs them"]
 fn an_unreadable_sector_costs_only_its_block_through_takeovers() {
-    let counts = Rc::<RefCell<Counts>>::default();
-    let has_it = |seed: &u64| {
-        Checksums::of(*seed) == Checksums::WithSilentFaults && damage_of(*seed) == Damage::PROMPT
-    };
-    let seed = (Checksums::FIRST_SEED..).find(has_it).unwrap();
-    run(seed, 80, &counts);
-    let counts = counts.borrow();
-    assert!(
-        counts.damage.contains_key("fault: unreadable sector"),
-        "{counts:?}"
-    );
+    for kind in [Damage::PROMPT, Damage::LATE] {
+        let counts = Rc::<RefCell<Counts>>::default();
+        let has_it = |seed: &u64| {
+            Checksums::of(*seed) == Checksums::WithSilentFaults && damage_of(*seed) == kind
+        };
+        let seed = (Checksums::FIRST_SEED..).find(has_it).unwrap();
+        run(seed, 80, &counts);
+        let counts = counts.borrow();
+        assert!(
+            counts.damage.contains_key("fault: unreadable sector"),
+            "{counts:?}"
+        );
+    }
 }
 
 impl Counts {
