@@ -21,7 +21,7 @@ pub mod translate;
 
 pub use mirror::{
     Awaited, ClientLoad, HANG_LIMIT, Layout, LayoutGuard, Mirror, WriteCache, atomic_write,
-    checksums, map_sectors, regions, reports,
+    checksums, is_refusal, map_sectors, regions, reports,
 };
 
 /// The longest atomic write in bytes (MAXIMUM ATOMIC TRANSFER LENGTH of the Block Limits VPD page, SBC-4 6.6.4, in

@@ -67,9 +67,9 @@ impl<D: BlockDevice> Volume<D> {
     /// # Errors
     /// [`VolumeError`].
     pub async fn finish_intents(&self) -> Result<(), VolumeError> {
+        self.thin().replay(&|| false).await?;
         let write_thin = async |at, data| self.thin().repeat_stuck(at, data).await;
-        self.mirror().finish_unerased_intents(write_thin).await?;
-        self.thin().replay(&|| false).await
+        self.mirror().finish_unerased_intents(write_thin).await
     }
 
     /// How much of the data in its own copies has no checksums. `None` if that is not known. Slabs answer for themselves.

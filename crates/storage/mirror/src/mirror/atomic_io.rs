@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, INTENT_SLOTS, Intent};
 use super::map_sectors::is_bad_block;
 use super::plex_fan_out::{Failure, OperationKind};
-use super::refusal::PendingIntent;
+use super::refusal::{PendingIntent, is_refusal};
 use super::regions::RegionTracker;
 use super::write::{Change, push_writes};
 use super::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
@@ -20,6 +20,7 @@ use crate::translate::Area;
 use block::join::boxed;
 use block::{BlockDevice, Written, aligned_buffer};
 use page_store::{QUORUM_PATIENCE, READ_PATIENCE};
+use pool_device::device::LONGEST_READ;
 use pool_device::error::VolumeError;
 
 impl<D: BlockDevice> Mirror<D> {
@@ -149,7 +150,7 @@ impl<D: BlockDevice> Mirror<D> {
     }
 
     /// Replays the intents that a crash left behind. It runs before the volume is served. A plex that fails is marked for
-    /// detaching.
+    /// detaching. A write that all valid plexes refuse becomes [stuck](super::refusal).
     pub async fn replay_thick_intents(&self) -> Result<u32, VolumeError> {
         let layout = self.layout()?;
         let Some(tracker) = &layout.tracker else {
@@ -158,9 +159,17 @@ impl<D: BlockDevice> Mirror<D> {
         let mut replayed = 0;
         for slot in 0..INTENT_SLOTS {
             let slot_offset = slot * INTENT_SLOT_BYTES;
+            let mut is_stuck = false;
             for intent in layout.intents_in(tracker, slot_offset, self.uuid).await {
-                self.replay_everywhere(&layout, tracker, intent).await?;
-                replayed += 1;
+                if self.replay_everywhere(&layout, tracker, &intent).await? {
+                    replayed += 1;
+                } else {
+                    self.keep_refused_intent(slot, intent, false);
+                    is_stuck = true;
+                }
+            }
+            if is_stuck {
+                continue;
             }
             // Erase the slot even if it has no intact intent.
             for plex in &layout.plexes {
@@ -188,15 +197,16 @@ impl<D: BlockDevice> Mirror<D> {
             .all(|plex| !tracker.is_logged(plex.uuid))
     }
 
+    /// Returns false if all valid plexes have refused the write.
     async fn replay_everywhere(
         &self,
         layout: &Layout<D>,
         tracker: &RegionTracker<D>,
-        intent: Intent,
-    ) -> Result<(), VolumeError> {
+        intent: &Intent,
+    ) -> Result<bool, VolumeError> {
         // A write outside the volume was never acknowledged.
         let range = self.bounds(layout, intent.offset_bytes, intent.data.len() as u64)?;
-        let change = Change::Data(intent.data);
+        let change = Change::Data(intent.data.clone());
         // If the crash came before the write in place, its regions may not be dirty yet. They must be, because a detached plex
         // misses the replay.
         let regions = tracker.regions_of(&range);
@@ -229,10 +239,22 @@ impl<D: BlockDevice> Mirror<D> {
                 tracker.change(|it| it.fail_at_open(plex, why));
             }
         };
-        fan_out.for_keeper().await.unwrap_or_else(fail);
+        let valid = layout.readable_in(&range) & logged();
+        if let Err(failed) = fan_out.for_keeper().await {
+            let has_failed =
+                layout.select(|plex| failed.iter().any(|(uuid, _)| *uuid == plex.uuid));
+            // A write that hangs could land after the stuck one was finished.
+            let hangs = |index: usize| layout.abandoned(layout.plexes[index].position) > 0;
+            if !valid.is_empty() && (valid - has_failed).is_empty() && !has_failed.iter().any(hangs)
+            {
+                tracker.unsettle(&range);
+                return Ok(false);
+            }
+            fail(failed);
+        }
         let flushes = self.flushes(layout, tracker, logged(), 0..0);
         flushes.for_keeper().await.unwrap_or_else(fail);
-        Ok(())
+        Ok(true)
     }
 
     async fn replay_only(&self, layout: &Layout<D>) -> Result<u32, VolumeError> {
@@ -240,16 +262,16 @@ impl<D: BlockDevice> Mirror<D> {
         let mut replayed = 0;
         for slot in 0..INTENT_SLOTS {
             // There is no other copy to fall back on, so it gets the same time limit as the keys.
-            let replaying = self.replay_slot(layout, slot * INTENT_SLOT_BYTES);
+            let replaying = self.replay_slot(layout, slot);
             let found = layout.on_log(position, QUORUM_PATIENCE, replaying).await?;
             replayed += u32::from(found);
         }
         Ok(replayed)
     }
 
-    /// True when there was an intent.
-    async fn replay_slot(&self, layout: &Layout<D>, slot_offset: u64) -> Result<bool, VolumeError> {
-        let log = layout.log_of_only();
+    /// Returns whether it has replayed an intent.
+    async fn replay_slot(&self, layout: &Layout<D>, slot: u64) -> Result<bool, VolumeError> {
+        let (log, slot_offset) = (layout.log_of_only(), slot * INTENT_SLOT_BYTES);
         let header = boxed(read_header(layout, log, slot_offset)).await?;
         if Intent::decode_header(&header, self.uuid).is_none() {
             return Ok(false);
@@ -258,14 +280,17 @@ impl<D: BlockDevice> Mirror<D> {
         let found = intent.is_some();
         if let Some(intent) = intent {
             // A write outside the volume was never acknowledged, and translation refuses it.
-            layout
-                .write_only(
-                    &self.table,
-                    intent.offset_bytes,
-                    intent.data,
-                    Written::Cached,
-                )
-                .await?;
+            let (at, data) = (intent.offset_bytes, intent.data.clone());
+            match layout
+                .write_only(&self.table, at, data, Written::Cached)
+                .await
+            {
+                Err(error) if is_refusal(&error) => {
+                    self.keep_refused_intent(slot, intent, false);
+                    return Ok(false);
+                }
+                written => _ = written?,
+            }
             layout.flush(layout.only()).await?;
         }
         erase(layout, log, slot_offset).await?;
@@ -289,8 +314,17 @@ impl<D: BlockDevice> Layout<D> {
             let log = Area::Log {
                 plex: plex.position,
             };
+            // The last complete plex is awaited, because its disk may report a bad sector late.
+            let is_complete = |uuid| {
+                tracker.is_logged(uuid) && tracker.stale(uuid).is_some_and(|it| it.is_empty())
+            };
+            let mut others = self.plexes.iter().filter(|it| it.uuid != plex.uuid);
+            let patience = match others.any(|it| is_complete(it.uuid)) {
+                true => READ_PATIENCE,
+                false => LONGEST_READ,
+            };
             let reading = read_intent(self, log, slot_offset, owner);
-            match self.on_log(plex.position, READ_PATIENCE, reading).await {
+            match self.on_log(plex.position, patience, reading).await {
                 Ok(Some(intent)) if !intents.contains(&intent) => intents.push(intent),
                 Ok(_) => {}
                 Err(error) => tracker.change(|it| it.fail_at_open(plex.uuid, error.to_string())),

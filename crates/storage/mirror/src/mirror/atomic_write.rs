@@ -120,6 +120,13 @@ impl IntentSlots {
         })
     }
 
+    /// Reserves the slot with this number. Returns false if it is not free.
+    pub fn reserve(&self, number: u64) -> bool {
+        let mut free = self.free.lock();
+        let position = free.iter().position(|it| *it == number);
+        position.map(|it| free.remove(it)).is_some()
+    }
+
     /// Listens for a released slot. Call it before [`IntentSlots::take`], so that no release is missed.
     pub fn listen(&self) -> EventListener {
         self.released.listen()

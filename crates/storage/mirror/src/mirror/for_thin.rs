@@ -119,17 +119,20 @@ impl<D: BlockDevice> Mirror<D> {
         written
     }
 
-    /// The intact intents of `owner`. A copy whose log cannot be read is marked for detaching.
-    pub async fn find_intents(&self, owner: Uuid) -> Result<Vec<Intent>, VolumeError> {
+    /// The intact intents of `owner`, each with its slot. A copy whose log cannot be read is marked for detaching.
+    pub async fn find_intents(&self, owner: Uuid) -> Result<Vec<(u64, Intent)>, VolumeError> {
         let (layout, mut intents) = (self.layout()?.counted(), Vec::new());
-        for slot_offset in (0..INTENT_SLOTS).map(|slot| slot * INTENT_SLOT_BYTES) {
+        for slot in 0..INTENT_SLOTS {
+            let (slot_offset, in_slot) = (slot * INTENT_SLOT_BYTES, |intent| (slot, intent));
             let Some(tracker) = &layout.tracker else {
                 let position = layout.plexes.first().map_or(0, |plex| plex.position);
                 let reading = read_intent(&layout, layout.log_of_only(), slot_offset, owner);
-                intents.extend(layout.on_log(position, QUORUM_PATIENCE, reading).await?);
+                let found = layout.on_log(position, QUORUM_PATIENCE, reading).await?;
+                intents.extend(found.map(in_slot));
                 continue;
             };
-            intents.extend(layout.intents_in(tracker, slot_offset, owner).await);
+            let found = layout.intents_in(tracker, slot_offset, owner).await;
+            intents.extend(found.into_iter().map(in_slot));
         }
         match &layout.tracker {
             Some(tracker) if self.has_no_plex_left(&layout, tracker) => Err(self.no_copy()),
@@ -137,9 +140,10 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
-    /// Erases all intents, durably. No atomic write is in flight.
-    pub async fn erase_intents(&self) -> Result<(), VolumeError> {
-        for slot_offset in (0..INTENT_SLOTS).map(|slot| slot * INTENT_SLOT_BYTES) {
+    /// Erases the intents durably, except those in the slots that are `kept`. No atomic write is in flight.
+    pub async fn erase_intents(&self, kept: &[u64]) -> Result<(), VolumeError> {
+        let slots = (0..INTENT_SLOTS).filter(|slot| !kept.contains(slot));
+        for slot_offset in slots.map(|slot| slot * INTENT_SLOT_BYTES) {
             let (layout, zeroes) = (
                 self.layout()?.counted(),
                 aligned_buffer(HEADER_BYTES).freeze(),

@@ -66,11 +66,7 @@ fn is_intact(data: &[u8], rank: Rank<'_>) -> bool {
 
 /// Whether an error may concern only the block that was read.
 pub(super) fn is_bad_block(error: &VolumeError) -> bool {
-    matches!(
-        error,
-        VolumeError::Device { .. } | VolumeError::Damaged { .. }
-    ) && !error.is_outage()
-        && !error.is_hang()
+    super::is_refusal(error) || matches!(error, VolumeError::Damaged { .. })
 }
 
 impl Place {

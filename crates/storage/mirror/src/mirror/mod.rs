@@ -57,6 +57,7 @@ pub use awaited::Awaited;
 pub use control::ClientLoad;
 pub use layout::Layout;
 pub use plex_fan_out::HANG_LIMIT;
+pub use refusal::is_refusal;
 pub use write_cache::WriteCache;
 
 /// A layout in use. In the common case it does not touch the layout's reference count.

@@ -6,7 +6,8 @@
 //!
 //! Opening the volume finishes it, and so does `Volume::finish_intents`, which the keeper calls. If the write in place
 //! may have begun, both repeat it on all plexes. They then erase the intent everywhere, and the volume takes writes again.
-//! Initiators cannot distinguish this from a write that ended before its sender got the error.
+//! Initiators cannot distinguish this from a write that ended before its sender got the error. If the devices refuse the replay
+//! at an opening, the volume opens with the write stuck again.
 //!
 //! A device may work, and still refuse that one range for good. The write is then given up, because it would stop the whole
 //! volume.
@@ -17,7 +18,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::Mirror;
-use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, IntentSlot};
+use super::atomic_write::{HEADER_BYTES, INTENT_SLOT_BYTES, Intent, IntentSlot};
 use super::write::Change;
 use super::write_table::Use;
 use block::{BlockDevice, Written, aligned_buffer};
@@ -28,6 +29,11 @@ const STUCK: &str = "the intent of an atomic write could not be removed yet";
 
 /// How often working devices may refuse the write in place before it is given up. The keeper tries once a second.
 const ATTEMPTS: u32 = 30;
+
+/// Whether a device that answers has failed an operation. Nothing of that operation can land later.
+pub fn is_refusal(error: &VolumeError) -> bool {
+    matches!(error, VolumeError::Device { .. }) && !error.is_outage() && !error.is_hang()
+}
 
 /// Why a volume refuses writes.
 #[derive(Default)]
@@ -147,6 +153,29 @@ impl<D: BlockDevice> Mirror<D> {
         let undecided = !refusals.stuck.is_empty();
         self.is_undecided.store(undecided, Ordering::Release);
         self.change_mark.note();
+    }
+
+    /// Makes an atomic write stuck whose replay the devices have refused. Its intent is in `slot`, and must stay there.
+    pub fn keep_refused_intent(&self, slot: u64, intent: Intent, is_thin: bool) {
+        if !self.intent_slots.reserve(slot) {
+            return;
+        }
+        let Intent { offset_bytes, data } = intent;
+        let range = offset_bytes..offset_bytes.saturating_add(data.len() as u64);
+        tracing::warn!(
+            volume = self.record().name,
+            ?range,
+            "an interrupted atomic write is refused, and is repeated later"
+        );
+        self.change_refusals(|refusals| {
+            refusals.stuck.push(Stuck {
+                slot,
+                range,
+                data: Some(data),
+                is_thin,
+                refusals: 0,
+            });
+        });
     }
 
     /// Why every write is refused now, if it is. A stuck atomic write may still be replayed, so its sender must not be reported

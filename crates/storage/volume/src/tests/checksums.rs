@@ -505,6 +505,61 @@ fn an_atomic_write_that_the_disks_refuse_in_part_is_completed_later() {
 }
 
 #[test]
+fn an_atomic_write_that_the_disks_still_refuse_after_a_restart_is_stuck_again() {
+    let plain = |plexes: &[&[usize]]| Lab::new(1, &[512; 3], plexes, BYTES);
+    let labs = || [plain(&[&[0]]), plain(&[&[0], &[1]]), lab_of(1), lab_of(2)];
+    let at = MIB - BLOCK as u64;
+    let refuse = |lab: &Lab| {
+        let copies = lab.record.lock().plexes.len();
+        for (disk, refused) in (0..copies).map(|plex| place(lab, plex, MIB)) {
+            let fault = Fault::new(Effect::Error).on(Operations::CHANGES);
+            lab.world.inject(disk, fault.range(block_at(refused)));
+        }
+    };
+    let stuck = async |lab: &Lab| {
+        refuse(lab);
+        let (_devices, volume) = lab.volume(false).await;
+        let torn = try_read(&volume, at, 2 * BLOCK).await;
+        assert!(matches!(torn, Err(VolumeError::Undecided { .. })));
+        assert!(volume.write(AT, vec![3; BLOCK].into()).await.is_err());
+        assert_eq!(read(&volume, AT, BLOCK).await, [0; BLOCK]);
+        volume
+    };
+    for lab in labs() {
+        lab.world.run(async {
+            let (_devices, volume) = lab.volume(true).await;
+            refuse(&lab);
+            let written = volume.write_atomic(at, vec![2; 2 * BLOCK].into()).await;
+            assert!(written.is_err());
+        });
+        // The first restart must keep the intent for the second.
+        let lab = lab.after(Stop::PowerCut, 2);
+        lab.world.run(async { drop(stuck(&lab).await) });
+        for recovers in [true, false] {
+            let lab = lab.after(Stop::PowerCut, 3);
+            lab.world.run(async {
+                let volume = stuck(&lab).await;
+                for _ in 0..29 {
+                    assert!(volume.finish_intents().await.is_err());
+                }
+                if recovers {
+                    (0..3).for_each(|disk| lab.world.clear_faults(disk));
+                }
+                volume.finish_intents().await.unwrap();
+                assert!(!recovers || read(&volume, at, 2 * BLOCK).await == [2; 2 * BLOCK]);
+                fill(&volume, at, BLOCK, 3).await;
+                volume.flush().await.unwrap();
+            });
+            let lab = lab.after(Stop::PowerCut, 4);
+            lab.world.run(async {
+                let (_devices, volume) = lab.volume(false).await;
+                assert_eq!(read(&volume, at, BLOCK).await, [3; BLOCK]);
+            });
+        }
+    }
+}
+
+#[test]
 fn an_atomic_write_is_given_up_only_if_its_disk_takes_other_writes() {
     for lab in [Lab::new(1, &[512], &[&[0]], BYTES), lab_of(1)] {
         lab.world.run(async {

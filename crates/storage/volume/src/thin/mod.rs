@@ -84,8 +84,8 @@ pub struct Thin<D> {
     view: ArcSwapOption<View<D>>,
     /// There are `intents`. No data is served until they are replayed.
     has_intents: AtomicBool,
-    /// The atomic writes that a crash has interrupted, and their branch.
-    intents: async_lock::Mutex<(u32, Vec<Intent>)>,
+    /// The branch of the atomic writes that a crash has interrupted, and those writes with their slots.
+    intents: async_lock::Mutex<(u32, Vec<(u64, Intent)>)>,
 }
 
 impl<D: BlockDevice> Thin<D> {
@@ -199,13 +199,18 @@ impl<D: BlockDevice> Thin<D> {
             };
             // A rollback may have made them pointless.
             let branch = self.context.record().thin.map(|it| it.branch);
-            if branch == Some(intents.0) && !intents.1.is_empty() {
-                self.own_branch()?.replay(&intents.1, writer).await?;
-            }
+            let refused = match branch == Some(intents.0) && !intents.1.is_empty() {
+                true => self.own_branch()?.replay(&intents.1, writer).await?,
+                false => Vec::new(),
+            };
             if self.has_intents.load(SeqCst) {
-                self.below.erase_intents().await?;
+                self.below.erase_intents(&refused).await?;
             }
-            intents.1.clear();
+            for (slot, intent) in intents.1.drain(..) {
+                if refused.contains(&slot) {
+                    self.below.keep_refused_intent(slot, intent, true);
+                }
+            }
             self.has_intents.store(false, SeqCst);
             self.below.mark_changed();
         }

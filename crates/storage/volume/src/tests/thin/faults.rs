@@ -438,6 +438,51 @@ fn an_atomic_write_that_a_slab_refuses_in_part_is_completed_later() {
     });
 }
 
+#[test]
+fn an_atomic_write_that_a_slab_still_refuses_after_a_restart_is_stuck_again() {
+    let refuse = |rig: &Rig| {
+        let refusal = Fault::new(Effect::Error).on(Operations::CHANGES);
+        let slots = Shape::SMALL.slots_on_disk(0);
+        rig.world.inject(0, refusal.range(slots));
+    };
+    with_rig(Shape::SMALL, async |rig| {
+        let lun = rig.create(None).await;
+        rig.fill(lun, 0..3, 1).await;
+        refuse(&rig);
+        let data = vec![2; 8192].into();
+        assert!(rig.volume(lun).write_atomic(0, data).await.is_err());
+        for recovers in [true, false] {
+            rig.after(Stop::PowerCut, async |rig| {
+                refuse(rig);
+                let volume = rig.volume(lun);
+                assert_eq!(rig.bytes(lun, 2..3).await, [1]);
+                let torn = volume.read(0, buffer(8192, 0)).await.0;
+                assert!(matches!(torn, Err(VolumeError::Undecided { .. })));
+                rig.after(Stop::PowerCut, async |rig| {
+                    rig.world.clear_faults(0);
+                    assert_eq!(rig.bytes(lun, 0..3).await, [2, 2, 1]);
+                });
+                for _ in 0..29 {
+                    assert!(volume.finish_intents().await.is_err());
+                }
+                if recovers {
+                    rig.world.clear_faults(0);
+                }
+                volume.finish_intents().await.unwrap();
+                assert_eq!(volume.writes_refused(), None);
+                let byte = 1 + u8::from(recovers);
+                assert_eq!(rig.bytes(lun, 0..3).await, [byte, byte, 1]);
+                rig.world.clear_faults(0);
+                rig.fill(lun, 0..1, 3).await;
+                volume.flush().await.unwrap();
+                rig.after(Stop::PowerCut, async |rig| {
+                    assert_eq!(rig.bytes(lun, 0..1).await, [3]);
+                });
+            });
+        }
+    });
+}
+
 ::damage::also_unreadable! {
     a_damaged_sector_is_repaired_from_its_copy_or_stops_only_its_volumes,
 }

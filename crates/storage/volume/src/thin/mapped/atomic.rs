@@ -17,12 +17,13 @@ pub(in crate::thin) fn intent_owner(volume: Uuid, branch: u32) -> Uuid {
 }
 
 impl<D: BlockDevice> Mapped<'_, D> {
-    /// Writes the data of interrupted atomic writes, durably. The volume has no other writes meanwhile.
+    /// Writes the data of interrupted atomic writes, durably. The volume has no other writes meanwhile. Returns the slots
+    /// of those that the devices have refused.
     pub(in crate::thin) async fn replay(
         &self,
-        intents: &[Intent],
+        intents: &[(u64, Intent)],
         writer: Writer<'_>,
-    ) -> Result<(), VolumeError> {
+    ) -> Result<Vec<u64>, VolumeError> {
         let set_replaying = |is_replaying| {
             if let Some(writing) = self
                 .view
@@ -36,15 +37,17 @@ impl<D: BlockDevice> Mapped<'_, D> {
             }
         };
         set_replaying(true);
-        for Intent { offset_bytes, data } in intents {
+        let mut refused = Vec::new();
+        for (slot, Intent { offset_bytes, data }) in intents {
             match self.write(*offset_bytes, data.clone(), writer).await {
                 // It changes a part of a damaged block, so it would have failed without the crash too.
                 Err(VolumeError::Damaged { .. }) => {}
+                Err(error) if mirror::is_refusal(&error) => refused.push(*slot),
                 written => _ = written?,
             }
         }
         set_replaying(false);
-        self.flush().await
+        self.flush().await.map(|()| refused)
     }
 
     /// Writes the data of an atomic write that is stuck, durably. The volume refuses all other writes meanwhile.
