@@ -169,6 +169,11 @@ impl Page {
         Link(self.entries[(leaf % ENTRIES as u64) as usize])
     }
 
+    /// Whether a directory page says that its plex had an older one at a crash, which was not settled yet.
+    pub(super) fn was_outdated(&self) -> bool {
+        self.stamp % 2 == 1
+    }
+
     pub(super) fn set_link(&mut self, leaf: u64, link: Link) {
         self.entries[(leaf % ENTRIES as u64) as usize] = link.0;
     }

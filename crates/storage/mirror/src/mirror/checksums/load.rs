@@ -291,10 +291,14 @@ impl<D: BlockDevice> Mirror<D> {
         if let Some(table) = table.filter(|_| !merged.is_uniform && self.is_settling()) {
             // The directory is about to be written again, and settling must still know which plex had an older one.
             let size_bytes = layout.map.size_bytes();
-            for (index, own) in plexes.iter().zip(pages.chunks(2)) {
-                let (plex, own) = (layout.plexes[*index].uuid, format::merge(own).page);
+            let own = Vec::from_iter(pages.chunks(2).map(|it| format::merge(it).page));
+            // Older versions wrote odd numbers too, but to all plexes alike.
+            let has_even = own.iter().any(|it| it.stamp != 0 && !it.was_outdated());
+            for (index, own) in plexes.iter().zip(&own) {
+                let (plex, was_outdated) =
+                    (layout.plexes[*index].uuid, has_even && own.was_outdated());
                 format::leaves_of(number, size_bytes)
-                    .filter(|leaf| own.link(*leaf) != merged.page.link(*leaf))
+                    .filter(|leaf| was_outdated || own.link(*leaf) != merged.page.link(*leaf))
                     .map(|leaf| format::bytes_of(leaf, size_bytes))
                     .for_each(|bytes| table.disputes.note_outdated(plex, bytes));
             }

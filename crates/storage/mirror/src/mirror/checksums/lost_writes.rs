@@ -10,6 +10,9 @@
 //!
 //! The job counts the whole volume before it decides a disputed block. A guest's read cannot wait for that, and uses the counts
 //! so far.
+//!
+//! The count needs to know which plex had an older directory at the crash, also after another restart. So until its ranges are
+//! settled, that plex gets its directory pages with an odd sequence number. All other pages are written with an even one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,6 +28,7 @@ use super::format::BLOCK_BYTES;
 use super::table::Table;
 use crate::mirror::examine::{Examined, offsets};
 use crate::mirror::judge::{Evidence, Proof, Verdict};
+use crate::mirror::regions::RegionTracker;
 use crate::mirror::{Layout, Mirror, Plexes};
 use crate::reports::FEW_BLOCKS;
 
@@ -56,6 +60,18 @@ impl Disputes {
     pub(super) fn note_outdated(&self, plex: Uuid, bytes: Range<u64>) {
         let mut state = self.state.lock();
         state.outdated.entry(plex).or_default().insert(bytes);
+    }
+
+    /// Whether a plex lacked the newest checksums of some part of `bytes` that is still in doubt.
+    pub(super) fn is_outdated_in<D>(
+        &self,
+        plex: Uuid,
+        bytes: &Range<u64>,
+        tracker: &RegionTracker<D>,
+    ) -> bool {
+        let state = self.state.lock();
+        let outdated = state.outdated.get(&plex);
+        outdated.is_some_and(|it| it.within(bytes).any(|part| tracker.is_in_doubt(&part)))
     }
 
     /// Whether the chunk that begins at `start` is disputed and counted.

@@ -304,16 +304,21 @@ impl<D: BlockDevice> Mirror<D> {
             .iter_mut()
             .filter(|(number, _)| numbers.contains(number))
         {
-            let stamp = floor.max(page.stamp + 1);
+            // The odd number below it is for an outdated plex.
+            let stamp = (floor.max(page.stamp + 1) + 1).next_multiple_of(2);
             Arc::make_mut(page).stamp = stamp;
             pages.push((*number, page.clone()));
         }
         let of_plex = |index: usize| {
-            directory_runs(
-                layout.plexes[index].uuid,
-                layout.plexes[index].attachment,
-                &pages,
-            )
+            let (plex, mut pages) = (&layout.plexes[index], pages.clone());
+            for (number, page) in &mut pages {
+                let bytes =
+                    *number * DIRECTORY_COVERS_BYTES..(*number + 1) * DIRECTORY_COVERS_BYTES;
+                if table.disputes.is_outdated_in(plex.uuid, &bytes, tracker) {
+                    Arc::make_mut(page).stamp -= 1;
+                }
+            }
+            directory_runs(plex.uuid, plex.attachment, &pages)
         };
         self.write_durably(layout, of_plex).await?;
         let mut state = table.lock();

@@ -108,7 +108,7 @@ fn the_old_checksum_decides_if_both_disks_lack_many_writes() {
 /// The good copy then passes the stored checksums, which must not count against it.
 #[test]
 fn a_disk_that_has_also_lost_the_new_checksums_overwrites_nothing() {
-    for bad in 0..2 {
+    for (bad, restarts) in [(0, 0), (1, 0), (0, 1), (1, 2)] {
         let offsets = offsets(200);
         let lab = with_ones(&offsets);
         let before = lab.world.run(async {
@@ -123,8 +123,17 @@ fn a_disk_that_has_also_lost_the_new_checksums_overwrites_nothing() {
             volume.mirror().close_clean().await.unwrap();
             before
         });
-        let lab = lab.after(Stop::PowerCut, 2);
+        let mut lab = lab.after(Stop::PowerCut, 2);
         lab.world.swap(bad, before);
+        // The daemon gives both disks the newest directory, and stops before it has settled anything.
+        for _ in 0..restarts {
+            lab.world.run(async {
+                let (_devices, volume) = lab.volume(false).await;
+                volume.mirror().store_checksums().await.unwrap();
+                assert!(volume.mirror().is_settling());
+            });
+            lab = lab.after(Stop::PowerCut, 3);
+        }
         assert_eq!(settled(&lab, &offsets), (vec![2; 200], Vec::new()));
     }
 }
