@@ -11,6 +11,7 @@
 //! - After a commit whose outcome is unknown nothing more is committed until the store has been opened again.
 #![forbid(unsafe_code)]
 
+mod bad_blocks;
 mod commit;
 mod distrust;
 #[cfg(test)]
@@ -86,7 +87,7 @@ impl<D> Replica<D> {
 /// Where a read takes its bytes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// The page cache, if it has them.
+    /// The page cache, if it has them. A block that the device knows to be bad fails at once.
     Cache,
     /// The disk itself.
     Medium,
@@ -108,8 +109,32 @@ impl<D: BlockDevice> Replica<D> {
             return Box::pin(self.device.read_medium(place, length_bytes as usize)).await;
         }
         let buf = aligned_buffer(length_bytes as usize);
-        let (result, buf) = self.device.read(place, buf).await;
+        let (result, buf) = Box::pin(self.device.read_data(place, buf)).await;
         result.map(|()| buf)
+    }
+
+    /// [`Replica::read`] with a time limit. A late read of an opening goes on, and is not abandoned. Otherwise one bad sector
+    /// would keep the other stores on that device from opening.
+    ///
+    /// # Errors
+    /// The outer error says that the device has not answered in time.
+    async fn read_in_time(
+        &self,
+        source: Source,
+        offset_bytes: u64,
+        length_bytes: u64,
+        limit: std::time::Duration,
+    ) -> Result<Result<BytesMut, VolumeError>, VolumeError> {
+        let device = &self.device;
+        let (Source::Cache, Ok(place)) = (source, self.place(offset_bytes, length_bytes)) else {
+            let reading = self.read(source, offset_bytes, length_bytes);
+            return device.in_time(limit, "read", reading).await;
+        };
+        let buf = aligned_buffer(length_bytes as usize);
+        match device.read_data_while(place, buf, limit, || false).await {
+            Ok((result, buf)) => Ok(result.map(|()| buf)),
+            Err(_) => Err(VolumeError::hang(device.name(), "read", limit)),
+        }
     }
 }
 

@@ -59,8 +59,7 @@ pub(super) async fn scan<D: BlockDevice>(
     };
     // The outer error is a hang.
     let read = |offset_bytes, length_bytes| {
-        let reading = replica.read(source, offset_bytes, length_bytes);
-        Box::pin(replica.device.in_time(patience, "read", reading))
+        Box::pin(replica.read_in_time(source, offset_bytes, length_bytes, patience))
     };
     let mut bad = Vec::new();
     while let Some(&first) = pages.first() {

@@ -108,7 +108,8 @@ impl<D: BlockDevice> PageStore<D> {
         let state = &mut self.replicas[index];
         let device = state.replica.device.clone();
         let reading = read_replica(&state.replica, state.geometry, self.identity, Source::Cache);
-        let copy = device.in_time(limit, "read", reading).await?;
+        let copy = device.in_time(limit, "read", reading).await;
+        let copy = copy.inspect_err(|_| state.replica.search_bad_blocks())?;
         let refused = |why: String| {
             Err(StoreError::NotRepairable {
                 device: device.name(),

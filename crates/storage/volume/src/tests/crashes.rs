@@ -172,11 +172,15 @@ fn a_damaged_log_costs_time_and_nothing_else() {
             }
         }
         lab.world.run(async {
-            let (_devices, volume) = lab.volume(false).await;
+            let (devices, volume) = lab.volume(false).await;
             assert_eq!(volume.fault(), None);
             assert!(volume.mirror().to_detach().is_empty());
+            assert!(devices.values().all(|it| it.errors().hangs == 0));
             let unsettled = volume.mirror().unsettled().to_vec();
-            if both {
+            if ::damage::kind() == ::damage::Damage::LATE {
+                // An opening waits for the late errors of a log only until it has read another one.
+                assert!(volume.mirror().complete_copies() >= 1);
+            } else if both {
                 assert_eq!(unsettled, [0, 1, 2, 3], "nothing is proven");
             } else {
                 assert_eq!(unsettled, [2], "the other log is whole");
@@ -187,8 +191,6 @@ fn a_damaged_log_costs_time_and_nothing_else() {
     }
 }
 
-// An opening does not wait for the late error of a log while the volume has another copy.
 ::damage::also_unreadable! {
-    at_once:
     a_damaged_log_costs_time_and_nothing_else,
 }

@@ -129,10 +129,11 @@ pub async fn read<D: BlockDevice>(pool: &Pool<D>, document: Uuid) -> Result<Vec<
     let _quorum = turn(pool).await;
     let (replica, device) = replica(pool, document).await?;
     let read = async {
-        let store = PageStore::open(identity(document), vec![replica], false).await?;
+        let store = PageStore::open(identity(document), vec![replica.clone()], false).await?;
         content(&store)
     };
-    device.in_time(QUORUM_LIMIT, "read", read).await?
+    let ended = device.in_time(QUORUM_LIMIT, "read", read).await;
+    ended.inspect_err(|_| replica.search_bad_blocks())?
 }
 
 /// Durably writes the content of a document's quorum region, at most [`QUORUM_MAX_BYTES`].
@@ -152,7 +153,7 @@ pub async fn write<D: BlockDevice>(
     let _quorum = turn(pool).await;
     let (replica, device) = replica(pool, document).await?;
     let write = async {
-        let mut store = PageStore::open(identity(document), vec![replica], false).await?;
+        let mut store = PageStore::open(identity(document), vec![replica.clone()], false).await?;
         let count = pages.len() as u32;
         let gone: Vec<u32> = store.used_pages().filter(|page| *page >= count).collect();
         let written = (0..count).zip(pages.into_iter().map(PageChange::Write));
@@ -161,7 +162,8 @@ pub async fn write<D: BlockDevice>(
         store.commit([0; RECORD_BYTES], changes).await?;
         Ok(())
     };
-    device.in_time(QUORUM_LIMIT, "write", write).await?
+    let ended = device.in_time(QUORUM_LIMIT, "write", write).await;
+    ended.inspect_err(|_| replica.search_bad_blocks())?
 }
 
 async fn replica<D: BlockDevice>(

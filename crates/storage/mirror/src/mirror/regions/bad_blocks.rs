@@ -1,6 +1,9 @@
 //! Reads a region log around its bad blocks, and writes those again.
 
+use std::sync::Arc;
+
 use block::{BlockDevice, aligned_buffer};
+use bytes::BytesMut;
 use page_store::READ_PATIENCE;
 use pool_config::{Plex, VolumeRecord};
 use pool_device::device::{Device, LONGEST_READ, Metadata};
@@ -22,22 +25,33 @@ fn all_blocks() -> Vec<u64> {
         .collect()
 }
 
-/// Reads a log, with a time limit. A log of which nothing can be read is an error, unless the volume has no other plex.
+/// Reads the log of a plex that is opened or returns. A disk may report a bad sector late, so the read has a time limit only
+/// while `has_other` holds. A read that is given up counts as no hang. The device remembers its result, so that a later attempt
+/// gets past the sector.
 pub(super) async fn read_log<D: BlockDevice>(
-    device: &Device<D>,
+    device: &Arc<Device<D>>,
     offset_bytes: u64,
+    (record, plex): (&VolumeRecord, &Plex),
+    has_other: impl Fn() -> bool,
+) -> Result<LogPages, VolumeError> {
+    let read = async |at: u64, length: usize| {
+        let (at, buf) = (offset_bytes + at, aligned_buffer(length));
+        let reading = device.read_data_while(at, buf, READ_PATIENCE, || !has_other());
+        match reading.await {
+            Ok((result, buf)) => result.map(|()| buf),
+            Err(_) => Err(VolumeError::hang(device.name(), "read", READ_PATIENCE)),
+        }
+    };
+    read_log_with(device, record, plex, read).await
+}
+
+/// Reads a log through `read`. A log of which nothing can be read is an error, unless the volume has no other plex.
+async fn read_log_with<D: BlockDevice>(
+    device: &Device<D>,
     record: &VolumeRecord,
     plex: &Plex,
+    read: impl AsyncFn(u64, usize) -> Result<BytesMut, VolumeError>,
 ) -> Result<LogPages, VolumeError> {
-    // The last plex is awaited, because its disk may report a bad sector late.
-    let patience = match record.plexes.iter().filter(|it| it.is_attached()).count() {
-        1 => LONGEST_READ,
-        _ => READ_PATIENCE,
-    };
-    let read = async |at: u64, length: usize| {
-        let reading = device.read_medium(offset_bytes + at, length);
-        device.in_time(patience, "read", reading).await?
-    };
     let mut bad_blocks = Vec::new();
     let bytes = match read(LOG_OFFSET, ALL_BYTES).await {
         Err(error) if is_bad_block(&error) => {
@@ -83,7 +97,12 @@ impl<D: BlockDevice> Mirror<D> {
             let Some((device, offset_bytes)) = tracker.image().log_place(plex.uuid) else {
                 continue;
             };
-            let bad_blocks = match read_log(&device, offset_bytes, &record, plex).await {
+            // Nothing is locked, so this can wait for a late error.
+            let read = async |at: u64, length: usize| {
+                let reading = device.read_medium(offset_bytes + at, length);
+                device.in_time(LONGEST_READ, "read", reading).await?
+            };
+            let bad_blocks = match read_log_with(&device, &record, plex, read).await {
                 Ok(log) => log.bad_blocks,
                 Err(error) if is_bad_block(&error) => all_blocks(),
                 // The writes report a device that is away or hangs.

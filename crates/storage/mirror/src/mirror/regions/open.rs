@@ -1,5 +1,6 @@
 //! Creating, reading and extending the region log.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -220,7 +221,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             let mut missed = Ranges::from_iter(self.geometry.ranges_of(&set));
             if self.slot(plex.uuid).is_some() {
                 // Where it had writes in flight when it left, it may have data that the others lack.
-                let mut own = read_log(&device, offset_bytes, next, plex).await?;
+                let mut own = read_log(&device, offset_bytes, (next, plex), || true).await?;
                 self.image().drop_known_lists(plex.uuid, &mut own);
                 let (regions, ranges) = own_losses(&own, plex.uuid, next, self.geometry);
                 set.union(&regions);
@@ -278,13 +279,15 @@ pub(super) async fn read_image<D: BlockDevice>(
         .enumerate()
         .filter(|(_, plex)| plex.is_attached())
         .collect();
+    let has_log = &Cell::new(false);
     let reads = attached.iter().map(|(position, plex)| {
         boxed(async move {
             let (device, offset_bytes) = match log_of(map, *position, devices) {
                 Some(found) if is_there(map, *position, devices) => found,
                 _ => return (plex.uuid, Err("a device of it is missing".to_owned())),
             };
-            let pages = read_log(&device, offset_bytes, record, plex).await;
+            let pages = read_log(&device, offset_bytes, (record, plex), || has_log.get()).await;
+            has_log.set(has_log.get() || pages.is_ok());
             let log = match pages {
                 Ok(pages) => Ok((device, offset_bytes, pages)),
                 Err(error) => Err(format!("its region log: {error}")),

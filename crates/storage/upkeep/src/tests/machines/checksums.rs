@@ -402,6 +402,20 @@ fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_s
 }
 
 #[test]
+fn a_standby_with_a_damaged_page_in_its_log_takes_over_with_its_only_copy() {
+    let world = SimWorld::seeded(1);
+    world.run(async {
+        let (site, head) = with_stored_block(&world).await;
+        let record = head.pool.volume("v").unwrap().record();
+        let page = record.plexes[1].log.offset_bytes + volume::regions::log_page::LOG_OFFSET;
+        world.damage(site.net.disk("b1"), page + 60, damage::kind());
+        site.net.power_off('a');
+        let (head, _) = after_failover(&site).await;
+        assert_eq!(read(&head, 0).await, 1);
+    });
+}
+
+#[test]
 fn a_dirty_block_that_two_current_copies_cannot_read_does_not_stall_a_third() {
     let world = SimWorld::seeded(1);
     world.run(async {
@@ -442,4 +456,5 @@ fn a_dirty_block_that_two_current_copies_cannot_read_does_not_stall_a_third() {
     a_clean_stop_just_after_a_failover_accepts_no_rot,
     a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with_the_other_server,
     a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_second_copy,
+    a_standby_with_a_damaged_page_in_its_log_takes_over_with_its_only_copy,
 }

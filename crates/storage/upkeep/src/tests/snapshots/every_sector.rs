@@ -1,6 +1,7 @@
 //! Each used sector of a pool's metadata is damaged in turn. Data, keys, grants and fences must stay as they were.
 
-use block::simulation::Image;
+use block::simulation::{Damage, Image};
+use page_store::ReplicaHealth;
 use pool_config::{Access, DocumentRecord};
 
 use super::*;
@@ -75,10 +76,18 @@ async fn fill_pool(world: &SimWorld, disks: usize) -> (TestPool, Arc<EventList>)
 
 /// Opens the pool, and says what differs from what [`fill_pool`] has left.
 async fn check(world: &SimWorld) -> Result<(), Box<dyn std::error::Error>> {
-    let ensure = |holds: bool, what: &str| holds.then_some(()).ok_or(format!("wrong {what}"));
+    check_open(&opened(world).await?).await
+}
+
+async fn opened(world: &SimWorld) -> Result<TestPool, PoolError> {
     let sources = (0..world.disks()).map(|disk| source(world, disk)).collect();
     let pool = Arc::new(Pool::open(sources, BOOT, world.clock()).await?);
     keep(&pool);
+    Ok(pool)
+}
+
+async fn check_open(pool: &TestPool) -> Result<(), Box<dyn std::error::Error>> {
+    let ensure = |holds: bool, what: &str| holds.then_some(()).ok_or(format!("wrong {what}"));
     let sectors = |first, second| [[first; 128], [second; 128]].concat();
     for name in VOLUMES {
         let volume = pool.volume(name)?;
@@ -90,12 +99,29 @@ async fn check(world: &SimWorld) -> Result<(), Box<dyn std::error::Error>> {
         ensure(live(&volume).await? == sectors(2, 1), "data")?;
         ensure(content(&volume, "s").await? == sectors(1, 1), "snapshot")?;
     }
-    let domain = documents::get(&pool, "domain", "web").await;
+    let domain = documents::get(pool, "domain", "web").await;
     ensure(domain.is_some_and(|it| it.body == b"fenced"), "fence")?;
     Ok(ensure(
-        quorum::read(&pool, DOMAIN).await? == b"fenced",
+        quorum::read(pool, DOMAIN).await? == b"fenced",
         "quorum region",
     )?)
+}
+
+/// The disks that are failed, and the copies of data, keys and configuration that are not current.
+async fn incomplete(pool: &TestPool) -> Vec<String> {
+    let mut found = Vec::new();
+    for device in devices::list(pool).await {
+        if !device.online || !device.config_current {
+            found.push(format!("{device:?}"));
+        }
+    }
+    for volume in pool.volumes_and_stores() {
+        let keys = volume.private_region().unwrap().health().await;
+        if !is_whole(&volume) || keys.iter().any(|it| it.health != ReplicaHealth::Current) {
+            found.push(format!("volume {}: {keys:?}", volume.record().name));
+        }
+    }
+    found
 }
 
 /// The sectors of the first disk that hold something, and no data of a guest.
@@ -186,6 +212,55 @@ fn no_bad_sector_undoes_anything_on_two_disks() {
     damage_each_sector(2);
 }
 
+/// A copy whose error comes late may be left out at the opening. It must become current again without a command.
+#[test]
+fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
+    let mut failures = Vec::new();
+    for disks in 1..=3 {
+        let world = SimWorld::seeded(63);
+        world.run(async { fill_pool(&world, disks).await.0.close().await.unwrap() });
+        let images: Vec<Image> = (0..disks).map(|disk| world.image(disk)).collect();
+        let sectors = metadata_sectors(&world);
+        let mut kinds = BTreeMap::<_, u32>::new();
+        for block in sectors.chunk_by(|a, b| a / 4096 == b / 4096) {
+            let (at, mut magic) = (block[0], [0; 7]);
+            images[0].read(at, &mut magic);
+            // The sample has the first two blocks of each kind in each area.
+            let kind = if magic.starts_with(b"R") {
+                magic
+            } else {
+                [0; 7]
+            };
+            let count = kinds.entry((kind, (at / MIB).min(5))).or_default();
+            *count += 1;
+            if *count > 2 && !random::is_long() {
+                continue;
+            }
+            let world = world.with_images(images.clone());
+            let problems = world.run(async {
+                world.damage(0, at, Damage::LATE);
+                let (pool, mut problems) = (opened(&world).await.unwrap(), Vec::new());
+                for _ in 0..30 {
+                    problems = match check_open(&pool).await {
+                        Ok(()) => incomplete(&pool).await,
+                        Err(error) => vec![error.to_string()],
+                    };
+                    // A request may fail while the disk tries the sector, but nothing may ever be wrong.
+                    if problems.first().is_none_or(|it| it.starts_with("wrong")) {
+                        break;
+                    }
+                    world.clock().sleep(Duration::from_secs(10)).await;
+                }
+                problems
+            });
+            let magic = magic.escape_ascii();
+            let describe = |it: &String| format!("{disks} disks, at {at} ({magic}): {it}");
+            failures.extend(problems.first().map(describe));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
 /// Damages the label, the configuration and the keys of an open pool, and expects `verify` to repair them.
 fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
     let world = SimWorld::seeded(64);
@@ -219,7 +294,7 @@ fn an_open_pool_repairs_metadata_without_a_command() {
 }
 
 #[test]
-fn an_unreadable_slot_for_atomic_writes_stops_no_volume() {
+fn a_damaged_slot_for_atomic_writes_stops_no_volume() {
     let world = SimWorld::seeded(65);
     let slots = world.run(async {
         let pool = fill_pool(&world, 1).await.0;
@@ -233,9 +308,13 @@ fn an_unreadable_slot_for_atomic_writes_stops_no_volume() {
     for (name, at) in VOLUMES.into_iter().zip(slots) {
         let world = world.with_images(vec![world.image(0)]);
         let checked = world.run(async {
-            make_unreadable(&world, at);
+            world.damage(0, at, damage::kind());
             check(&world).await
         });
         assert!(checked.is_ok(), "{name}: {checked:?}");
     }
+}
+
+::damage::also_unreadable! {
+    a_damaged_slot_for_atomic_writes_stops_no_volume,
 }
