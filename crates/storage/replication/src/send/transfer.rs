@@ -350,7 +350,7 @@ impl<'a, D: BlockDevice, S: Services, P: Peer> Transfer<'a, D, S, P> {
                 continue;
             }
             let permit = self.permit(FRAME_BYTES).await?;
-            let content = in_background(boxed(self.read(*volume, &piece))).await?;
+            let content = in_background(boxed(self.read_to_compare(*volume, &piece))).await?;
             drop(permit);
             if !content.damaged.is_empty() {
                 boxed(self.copy_around_loss(source, at, content)).await?;

@@ -253,13 +253,13 @@ fn a_comparison_without_checksums_names_the_range_and_holds_the_other_version() 
     let (a, b) = replicated();
     let good = last_point(&run(&b, "replica show db")).to_owned();
     rot(&a, "db", 0, 5000);
-    if !damage::is_rot() {
-        // The primary has no version to send, and no checksum proves that of the replica.
-        let said = failure(&a, 1, "replica sync db --compare");
-        assert!(said.contains("at byte 4096 are damaged"), "{said}");
-        return assert!(first_mib(&b, &good) == vec![1; MIB]);
-    }
-    let disputed = &run(&a, "replica sync db --compare")["disputed"][0];
+    let group = run(&a, "replica sync db --compare");
+    // The primary has no version of an unreadable block to send, so the replica keeps its own.
+    assert_eq!(
+        first_mib(&b, last_point(&group)) == vec![1; MIB],
+        !damage::is_rot()
+    );
+    let disputed = &group["disputed"][0];
     assert!(
         disputed["volume"] == "db"
             && disputed["offset_bytes"] == 0

@@ -42,8 +42,35 @@ impl<D: BlockDevice, S: Services, P: Peer> Transfer<'_, D, S, P> {
         Ok(())
     }
 
-    /// Reads a range of the point, and first heals the damaged blocks that the replica has intact.
+    /// [`Transfer::read_healed`] for data that is sent as a whole.
     pub(super) async fn read(&self, volume: usize, range: &Range<u64>) -> Result<Salvaged> {
+        let content = self.read_healed(volume, range).await?;
+        self.sources[volume].check_loss(range, content)
+    }
+
+    /// [`Transfer::read_healed`] for a comparison. A replica that cannot mark a lost block can still keep its own version, unless a
+    /// guest has changed the block since their common point. No checksum proves that version, so the range is disputed.
+    pub(super) async fn read_to_compare(
+        &self,
+        volume: usize,
+        range: &Range<u64>,
+    ) -> Result<Salvaged> {
+        let (source, content) = (
+            &self.sources[volume],
+            self.read_healed(volume, range).await?,
+        );
+        if content.damaged.is_empty()
+            || source.plan.takes_lost
+            || !source.is_unchanged(range).await?
+        {
+            return source.check_loss(range, content);
+        }
+        self.note_difference(volume, range).await?;
+        Ok(content)
+    }
+
+    /// Reads a range of the point, and first heals the damaged blocks that the replica has intact.
+    async fn read_healed(&self, volume: usize, range: &Range<u64>) -> Result<Salvaged> {
         let (source, mut has_healed) = (&self.sources[volume], false);
         let mut content = source.salvage(range).await?;
         for it in &content.damaged {
@@ -53,7 +80,7 @@ impl<D: BlockDevice, S: Services, P: Peer> Transfer<'_, D, S, P> {
         if has_healed {
             content = source.salvage(range).await?;
         }
-        source.check_loss(range, content)
+        Ok(content)
     }
 
     /// Returns whether it has healed any block.
