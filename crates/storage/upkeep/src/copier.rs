@@ -347,7 +347,7 @@ impl<D: BlockDevice> Copier<'_, D> {
         let is_open = Work::of(self.volume, &record).is_open(job_paused, resync_paused);
         let unreadable = merged(self.unreadable);
         // The keeper now records the blocks that this pass has listed as damaged, and the next pass goes on without them.
-        let listed = listed_damage(self.volume);
+        let listed = block::Ranges::from_iter(integrity::damaged_in(self.pool, self.volume));
         let awaits_record = unreadable.iter().all(|it| listed.covers(it))
             && !unreadable.iter().all(|it| was_listed.covers(it));
         let reason = match self.failure {
@@ -370,11 +370,6 @@ impl<D: BlockDevice> Copier<'_, D> {
     }
 }
 
-fn listed_damage<D: BlockDevice>(volume: &Volume<D>) -> block::Ranges {
-    let status = volume.mirror().checksum_status();
-    status.into_iter().flat_map(|it| it.damaged).collect()
-}
-
 /// Runs one pass: until nothing more can be copied now, or the pass is stopped.
 pub(crate) async fn copy<D: BlockDevice>(
     pool: &Pool<D>,
@@ -385,7 +380,7 @@ pub(crate) async fn copy<D: BlockDevice>(
         return;
     }
     let pass = pool.keeper().volume(volume.uuid()).copying.begin_pass();
-    let was_listed = listed_damage(volume);
+    let was_listed = block::Ranges::from_iter(integrity::damaged_in(pool, volume));
     let mut copier = Copier {
         pool,
         turns,
