@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use anyhow::Result;
+use block::simulation::Damage;
 use futures_lite::future::BoxedLocal;
 
 use crate::sick::system_disk;
@@ -81,22 +82,31 @@ pub const CASES: &[Case] = &[
     Case {
         name: "rot-after-a-fence",
         plan: || storage::cases::plan(1),
-        script: |world| Box::pin(storage::cases::rot_after_a_fence(world)),
+        script: |world| Box::pin(storage::cases::rot_after_a_fence(world, Damage::Rot)),
     },
     Case {
         name: "intact-copy-returns",
         plan: || storage::cases::plan(3),
-        script: |world| Box::pin(storage::cases::intact_copy_returns(world)),
+        script: |world| Box::pin(storage::cases::intact_copy_returns(world, Damage::Rot)),
     },
     Case {
         name: "bad-sector-in-a-resync",
         plan: || storage::cases::plan(3),
-        script: |world| Box::pin(aimed::damage::bad_sector_in_a_resync(world)),
+        script: |world| Box::pin(aimed::damage::bad_sector_in_a_resync(world, Damage::PROMPT)),
     },
     Case {
         name: "rot-in-a-failover",
         plan: || Plan::new(&[Topology::LocalDisks]),
-        script: |world| Box::pin(aimed::damage::rot_in_a_failover(world)),
+        script: |world| Box::pin(aimed::damage::rot_in_a_failover(world, Damage::Rot)),
+    },
+    Case {
+        name: "misplaced-store",
+        plan: || {
+            let mut plan = Plan::new(&[Topology::LocalDisks]);
+            (plan.sites[0].disks, plan.sites[0].disk_bytes) = (1, 64 << 20);
+            plan
+        },
+        script: |world| Box::pin(storage::cases::misplaced_store(world)),
     },
     Case {
         name: "second-thin-copy",
@@ -106,6 +116,6 @@ pub const CASES: &[Case] = &[
     Case {
         name: "damaged-replica",
         plan: || Plan::new(&[Topology::Single; 2]),
-        script: |world| Box::pin(replica::damaged_replica(world)),
+        script: |world| Box::pin(replica::damaged_replica(world, Damage::Rot)),
     },
 ];

@@ -5,6 +5,7 @@
 #![cfg(target_arch = "x86_64")]
 
 mod aimed;
+mod bad_sectors;
 mod cases;
 mod crash_images;
 mod failover;
@@ -22,6 +23,7 @@ mod world;
 use std::rc::Rc;
 use std::time::Duration;
 
+pub use bad_sectors::BAD_SECTOR_CASES;
 pub use cases::{CASES, Case};
 use futures_lite::future::or;
 pub use planted_bugs::{all_cases, case_that_finds};

@@ -1,8 +1,10 @@
 //! Which case finds each planted bug.
 
+use block::simulation::Damage;
 use planted::Rule;
 
 use crate::aimed::{crashes, damage, extents, fences, late};
+use crate::bad_sectors::BAD_SECTOR_CASES;
 use crate::cases::{CASES, Case};
 use crate::storage::cases::plan;
 use crate::world::{Plan, Topology};
@@ -102,7 +104,7 @@ const AIMED: &[Case] = &[
     Case {
         name: "rotten-copies",
         plan: || plan(3),
-        script: |world| Box::pin(damage::rotten_copies(world)),
+        script: |world| Box::pin(damage::rotten_copies(world, Damage::Rot)),
     },
     Case {
         name: "overtaken-read",
@@ -138,7 +140,11 @@ const AIMED: &[Case] = &[
 
 /// The short cases, and those that aim at planted bugs.
 pub fn all_cases() -> impl Iterator<Item = &'static Case> {
-    CASES.iter().chain(AIMED).chain(crate::table::EVENTS)
+    CASES
+        .iter()
+        .chain(BAD_SECTOR_CASES)
+        .chain(AIMED)
+        .chain(crate::table::EVENTS)
 }
 
 /// The case that fails when the daemon breaks a rule.

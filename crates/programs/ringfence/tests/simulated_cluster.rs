@@ -1,7 +1,7 @@
 //! A short fixed set of histories of this program on the simulated kernel. `cargo xtask sim --cluster` runs others.
 #![cfg(target_arch = "x86_64")]
 
-use cluster_simulation::{CASES, Outcome, Product, Report, Script, table};
+use cluster_simulation::{BAD_SECTOR_CASES, CASES, Outcome, Product, Report, Script, table};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_ringfence");
 const IMAGE_EVERY: u64 = 8;
@@ -37,6 +37,14 @@ fn a_fence_holds_through_a_failover() {
 #[ignore = "further histories: the gate runs them"]
 fn every_case_passes() {
     for case in CASES {
+        passes(1, Script::Case(case));
+    }
+}
+
+#[test]
+#[ignore = "further histories: the gate runs them"]
+fn every_case_with_an_unreadable_sector_passes() {
+    for case in BAD_SECTOR_CASES {
         passes(1, Script::Case(case));
     }
 }

@@ -1,9 +1,10 @@
-//! Disks that change data without an error.
+//! Disks that change data without an error, or cannot read a sector.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use block::simulation::Damage;
 use simulated_kernel::{Condition, sleep};
 
 use super::{
@@ -11,34 +12,37 @@ use super::{
     start, verify,
 };
 use crate::guests::Client;
+use crate::storage::damage;
 use crate::world::{Disk, World, eventually};
 
 /// Damages the last sector that is filled with this byte.
-fn rot(disk: &Disk, byte: u8) -> Result<()> {
-    disk.file.write(sector_with(disk, byte)?, &[!byte]);
+fn rot(disk: &Disk, byte: u8, kind: Damage) -> Result<()> {
+    damage(disk, sector_with(disk, byte)?, kind);
     Ok(())
 }
 
-/// Each copy has rotten blocks. Two are read, two are written in part, and two get a new copy, which then is the only one.
-pub async fn rotten_copies(world: Rc<World>) -> Result<()> {
+/// Each copy has damaged blocks. Two are read, two are written in part, and two get a new copy, which then is the only one.
+pub async fn rotten_copies(world: Rc<World>, kind: Damage) -> Result<()> {
     let site = world.site();
     create(&world, MIRROR).await?;
     let guest = client(&world).await?;
     for byte in 1..=6 {
         guest.fill(block(byte.into()), byte).await?;
-        rot(&site.disks[usize::from(byte % 2)], byte)?;
+        rot(&site.disks[usize::from(byte % 2)], byte, kind)?;
     }
     for byte in [1, 2] {
         guest.expect(block(byte.into()), byte).await?;
         let start = block((byte + 2).into()).start;
         guest.fill(start..start + 512, byte + 2).await?;
     }
-    site.command(&format!("volume add-copy {VOLUME} --on a3"))
+    // The job may stall for a moment while a disk tries one sector after the other.
+    site.command(&format!("volume add-copy {VOLUME} --on a3 --detach"))
         .await?;
+    super::settle(&world).await?;
     for disk in &site.disks[..2] {
         // The removal of a copy would rescue what only that copy has intact.
         for byte in [5, 6] {
-            rot(disk, byte)?;
+            rot(disk, byte, kind)?;
         }
     }
     for byte in 1..=6 {
@@ -49,7 +53,7 @@ pub async fn rotten_copies(world: Rc<World>) -> Result<()> {
 
 /// A block rots on the standby, a guest writes next to it, and the active server dies. The rot reaches no guest, and the server
 /// that returns repairs it.
-pub async fn rot_in_a_failover(world: Rc<World>) -> Result<()> {
+pub async fn rot_in_a_failover(world: Rc<World>, kind: Damage) -> Result<()> {
     const OLD: u8 = 0x5a;
     let site = world.site();
     let (active, standby) = (&site.servers[0], &site.servers[1]);
@@ -65,6 +69,7 @@ pub async fn rot_in_a_failover(world: Rc<World>) -> Result<()> {
             .find(has_it)
             .context("the standby has no copy")?,
         OLD,
+        kind,
     )?;
     guest.fill(block(1), 2).await?;
     active.kill();
@@ -86,16 +91,14 @@ pub async fn rot_in_a_failover(world: Rc<World>) -> Result<()> {
 }
 
 /// A sector of one copy becomes unreadable, and the other copy misses a write next to it. The resync keeps both blocks.
-pub async fn bad_sector_in_a_resync(world: Rc<World>) -> Result<()> {
+pub async fn bad_sector_in_a_resync(world: Rc<World>, kind: Damage) -> Result<()> {
     const OLD: u8 = 0x5a;
     let site = world.site();
     let (unreadable, away) = (&site.disks[0], &site.disks[1].name);
     create(&world, MIRROR).await?;
     let guest = client(&world).await?;
     guest.fill(block(0), OLD).await?;
-    unreadable
-        .file
-        .make_unreadable(sector_with(unreadable, OLD)?);
+    rot(unreadable, OLD, kind)?;
     site.command(&format!("device fail {away}")).await?;
     guest.fill(block(1), 2).await?;
     site.command(&format!("device online {away}")).await?;

@@ -17,12 +17,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use block::simulation::Damage;
 pub use group::pair;
 use group::{Group, NAME, VOLUMES};
 use serde_json::{Value, json};
 use simulated_kernel::{Task, now, sleep, spawn};
 
 use crate::guests::{self, Content, Disk, Place, insist, is_guest_data};
+use crate::storage::damage;
 use crate::world::{Fault, RECOVERY_TIME, World, items};
 
 const BLOCK: u64 = 4096;
@@ -115,18 +117,19 @@ pub async fn remove(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// A block of the replica rots, and a verification finds it. After the next point and a switch, the guests must read it.
-pub async fn damaged_replica(world: Rc<World>) -> Result<()> {
+/// A block of the replica is damaged, and a verification finds it. After the next point and a switch, the guests must read it.
+pub async fn damaged_replica(world: Rc<World>, kind: Damage) -> Result<()> {
     let mut group = Group::create(&world, true).await?;
     group.disks[0].write(BLOCK, BLOCK).await?;
     group.sync(false).await?;
-    let file = &world.sites[1].disks[0].file;
+    let disk = &world.sites[1].disks[0];
+    let file = &disk.file;
     let sector = file
         .used_sectors()
         .into_iter()
         .find(|it| is_guest_data(&file.read(*it, 512)));
     drop(world.fault(Fault::DataRot));
-    file.write(sector.context("the replica has no data")?, b"rot");
+    damage(disk, sector.context("the replica has no data")?, kind);
     let found = world.sites[1]
         .request(json!({"op": "volume-verify", "name": VOLUMES[0]}))
         .await?;

@@ -4,16 +4,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use block::simulation::Damage;
 use serde_json::json;
 use simulated_kernel::sleep;
 
 use super::data_rot::{VICTIM, WRITTEN_BYTES, sectors_with};
-use super::metadata_rot::flip_bit;
+use super::metadata_rot::damage;
 use super::pool::{Pool, number};
 use super::snapshots::Snapshot;
 use super::{BLOCK, MIB, ending};
 use crate::guests::{self, Content, Disk, Place};
-use crate::world::{Plan, Topology, World, items};
+use crate::world::{Plan, Topology, World, eventually, items};
 
 const VOLUME: &str = "db";
 
@@ -46,8 +47,8 @@ async fn snapshot(pool: &Pool, guest: &Disk) -> Result<Snapshot> {
         .context("the snapshot was refused")
 }
 
-/// On a single disk, a bit rots in the header that a PREEMPT has written. The fence must hold.
-pub async fn rot_after_a_fence(world: Rc<World>) -> Result<()> {
+/// On a single disk, the header that a PREEMPT has written is damaged. The fence must hold.
+pub async fn rot_after_a_fence(world: Rc<World>, kind: Damage) -> Result<()> {
     let site = world.site();
     let (server, disk) = (&site.servers[0], &site.disks[0]);
     let guest = create(&world, "--size 2M").await?;
@@ -73,7 +74,7 @@ pub async fn rot_after_a_fence(world: Rc<World>) -> Result<()> {
         disk.file.read(newest, 7) == b"RINGFPS",
         "the keys have no header at byte {newest}"
     );
-    flip_bit(disk, newest + 200);
+    damage(disk, newest + 200, kind);
     server.start();
     site.wait_until_open().await?;
     guest.resume();
@@ -81,8 +82,8 @@ pub async fn rot_after_a_fence(world: Rc<World>) -> Result<()> {
     Ok(())
 }
 
-/// A shared chunk is written while one copy has a rotten block in it, and the other copy is away. That one must heal the block.
-pub async fn intact_copy_returns(world: Rc<World>) -> Result<()> {
+/// A shared chunk is written while one copy has a damaged block in it, and the other copy is away. That one must heal the block.
+pub async fn intact_copy_returns(world: Rc<World>, kind: Damage) -> Result<()> {
     let pool = Pool::new(&world);
     let (rotten, away) = (&pool.site.disks[0], &pool.site.disks[1]);
     let guest = create(
@@ -96,11 +97,12 @@ pub async fn intact_copy_returns(world: Rc<World>) -> Result<()> {
     write(&guest, 0, WRITTEN_BYTES).await?;
     let snapshot = snapshot(&pool, &guest).await?;
     let block = snapshot.read(&pool, &[VICTIM]).await?;
-    flip_bit(
+    damage(
         rotten,
         *sectors_with(rotten, &block[0].1)
             .first()
             .context("the disk lacks the block")?,
+        kind,
     );
     pool.site
         .command(&format!("device fail {}", away.name))
@@ -117,6 +119,59 @@ pub async fn intact_copy_returns(world: Rc<World>) -> Result<()> {
     guest.resume();
     guests::finish(&world).await;
     Ok(())
+}
+
+/// A volume leaves the server of its snapshot store, and its new server has no room for the store. `health` must say so until the
+/// pool has moved the store.
+pub async fn misplaced_store(world: Rc<World>) -> Result<()> {
+    let (site, pool) = (world.site(), Pool::new(&world));
+    let has_ended = async || {
+        let volume = site.command(&format!("volume show {VOLUME}")).await?;
+        ensure!(volume["job"].is_null(), "{volume}");
+        Ok(())
+    };
+    let warning = async || {
+        let health = site.request(json!({"op": "health"})).await?;
+        let id = format!("store-misplaced:{VOLUME}:snapshots");
+        let mut problems = items(&health["problems"]);
+        Ok::<_, anyhow::Error>(problems.find(|it| it["id"] == id).map(|it| it.to_string()))
+    };
+    site.wait_for_standby().await?;
+    let guest = create(&world, "--size 4M --copies 1 --on b1").await?;
+    write(&guest, 0, MIB).await?;
+    let snapshot = snapshot(&pool, &guest).await?;
+    write(&guest, 0, BLOCK).await?;
+    // A store does not follow while its volume has a job.
+    site.command(&format!(
+        "volume add-copy {VOLUME} --on a1 --rate 4K --detach"
+    ))
+    .await?;
+    let free_bytes = number(&site.command("device show a1").await?["free_bytes"]);
+    for mib in (1..=free_bytes / MIB).rev() {
+        let filler = format!("volume create filler --size {mib}M --copies 1 --on a1");
+        if site.command(&filler).await.is_ok() {
+            break;
+        }
+    }
+    site.command(&format!("job rate {VOLUME} auto")).await?;
+    eventually("the copy is added", has_ended).await?;
+    site.command(&format!("volume remove-copy {VOLUME} --on b1"))
+        .await?;
+    sleep(Duration::from_secs(10)).await;
+    let said = warning()
+        .await?
+        .context("health names no misplaced store")?;
+    ensure!(said.contains("make room on a"), "{said}");
+
+    site.command("volume delete filler --yes").await?;
+    eventually("the store has moved", async || {
+        warning().await?.map_or(Ok(()), |it| Err(anyhow!(it)))
+    })
+    .await?;
+    site.servers[1].stop().await;
+    write(&guest, MIB / 2, BLOCK).await?;
+    let found = snapshot.check(&pool).await?;
+    found.context("the snapshot is lost").map(drop)
 }
 
 /// A thin volume that fills most of its disk gets a copy on an empty one. That may cost neither a snapshot nor a write.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context, Result};
+use block::simulation::Damage;
 use random::Random;
 use serde_json::{Value, json};
 use simulated_kernel::note;
@@ -16,25 +17,37 @@ use crate::world::{Disk, Fault, Topology, items};
 const FRONT: Range<u64> = 0..MIB;
 const CONFIGURATION: Range<u64> = MIB..5 * MIB;
 
-pub fn flip_bit(disk: &Disk, offset: u64) {
-    note(format_args!(
-        "a bit of byte {offset} rots on disk {}",
-        disk.name
-    ));
-    disk.file.write(offset, &[disk.file.read(offset, 1)[0] ^ 1]);
+/// Flips a bit of this byte, or makes its sector unreadable.
+pub fn damage(disk: &Disk, offset: u64, kind: Damage) {
+    match kind {
+        Damage::Rot => {
+            note(format_args!(
+                "a bit of byte {offset} rots on disk {}",
+                disk.name
+            ));
+            disk.file.write(offset, &[disk.file.read(offset, 1)[0] ^ 1]);
+        }
+        Damage::Unreadable(delay) => {
+            note(format_args!(
+                "the sector with byte {offset} of disk {} becomes unreadable, and fails after {delay:?}",
+                disk.name
+            ));
+            disk.file.make_unreadable_after(offset, delay);
+        }
+    }
 }
 
-/// Flips a bit of a sector, or makes the sector unreadable.
+/// Flips a bit of a sector, or makes the sector unreadable. Half of those sectors fail late.
 pub fn spoil(pool: &Pool, disk: &Disk, sector: u64, random: &mut Random) {
     // The array would fail its whole device.
     if pool.site.plan.topology != Topology::SharedDisks && random.one_in(3) {
-        note(format_args!(
-            "the sector at byte {sector} of disk {} becomes unreadable",
-            disk.name
-        ));
-        disk.file.make_unreadable(sector);
+        damage(
+            disk,
+            sector,
+            *random.one_of(&[Damage::PROMPT, Damage::LATE]),
+        );
     } else {
-        flip_bit(disk, sector + random.below(512));
+        damage(disk, sector + random.below(512), Damage::Rot);
     }
 }
 

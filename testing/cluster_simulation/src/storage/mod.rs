@@ -13,6 +13,7 @@ mod snapshots;
 use std::rc::Rc;
 
 use anyhow::{Result, ensure};
+pub use metadata_rot::damage;
 use operator::Operator;
 use pool::Pool;
 use serde_json::json;

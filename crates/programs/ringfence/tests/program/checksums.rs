@@ -323,7 +323,11 @@ fn rot_first_block_of(daemon: &Daemon, byte: u8) {
         .chunks(4096)
         .position(|it| it == [byte; 4096]);
     let file = std::fs::File::options().write(true).open(path).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, &[0], block.unwrap() as u64 * 4096).unwrap();
+    let at = block.unwrap() as u64 * 4096;
+    std::os::unix::fs::FileExt::write_all_at(&file, &[0], at).unwrap();
+    if let damage::Damage::Unreadable(delay) = damage::kind() {
+        daemon.make_unreadable("d1", at, delay);
+    }
 }
 
 #[test]
@@ -422,6 +426,8 @@ fn volume_show_advises_a_higher_dirty_limit_while_writes_wait_for_the_log() {
     a_tenant_chooses_checksums_at_creation_and_learns_of_its_damage,
     #[ignore = "needs root and FUSE"]
     a_damaged_snapshot_is_sent_and_rolled_back_only_on_request,
+    #[ignore = "needs root and FUSE"]
+    a_rollback_without_undo_finds_unknown_damage_before_it_changes_anything,
     #[ignore = "needs root and FUSE"]
     damage_is_not_given_up_unnoticed_while_a_copy_is_detached,
     #[ignore = "needs root and FUSE"]

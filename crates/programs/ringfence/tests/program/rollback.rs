@@ -307,12 +307,11 @@ fn rot(daemon: &Daemon, device: &str) {
     let map = daemon.json(&["volume", "map", "v"]);
     let mut extents = map["extents"].as_array().unwrap().iter();
     let first = extents.find(|extent| extent["region"] == "public" && extent["device"] == device);
-    put(
-        daemon,
-        device,
-        first.unwrap()["device_offset_bytes"].as_u64().unwrap(),
-        &[0xdd; 512],
-    );
+    let at = first.unwrap()["device_offset_bytes"].as_u64().unwrap();
+    put(daemon, device, at, &[0xdd; 512]);
+    if let damage::Damage::Unreadable(delay) = damage::kind() {
+        daemon.make_unreadable(device, at, delay);
+    }
 }
 
 /// The exit code, the results, and the error of `volume verify`.
@@ -334,6 +333,15 @@ fn verify_repairs_by_majority_and_asks_whom_to_believe_without_one() {
     daemon.json(&["volume", "create", "w", "--size", "1M"]);
     rot(&daemon, "d1");
     let (code, found, error) = verify(&daemon, &["--all"]);
+    if !damage::is_rot() {
+        // An unreadable block has no version that could be right, so it needs neither a majority nor `--repair`.
+        assert_eq!(
+            (code, &found[0]["repaired_bytes"]),
+            (0, &4096.into()),
+            "{error}"
+        );
+        return reads(&daemon, 1);
+    }
     assert_eq!((code, found.len()), (1, 2), "{error}");
     assert_eq!(found[0]["mismatched_bytes"], 4096);
     assert!(error.contains("volume verify v --repair"), "{error}");
@@ -398,4 +406,10 @@ fn an_imported_copy_leaves_the_files_of_the_original_alone() {
         drill.restart(&PORTAL);
     }
     assert!(fs::read(original.path("d2.img")).unwrap() == left_out);
+}
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    verify_repairs_by_majority_and_asks_whom_to_believe_without_one,
 }

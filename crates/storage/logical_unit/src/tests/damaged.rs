@@ -18,10 +18,19 @@ fn content(blocks: std::ops::Range<u64>) -> Vec<u8> {
     Vec::from_iter(blocks.flat_map(|lba| [(lba % 251) as u8 + 1; 512]))
 }
 
-async fn damaged_world() -> (World, Initiator) {
-    let disks = SimWorld::default();
+/// Runs a test on the clock of a simulated disk, so that a late error takes no real time.
+fn with_damage(test: impl AsyncFnOnce(World, Initiator)) {
+    let disks = SimWorld::seeded(1);
     disks.add(256 << 20, 512);
-    let world = World::on(Arc::into_inner(TestDevice::simulated(&disks, 0)).unwrap()).await;
+    disks.run(with_spawned(async {
+        let (world, a) = damaged_world(&disks).await;
+        test(world, a).await;
+    }));
+}
+
+async fn damaged_world(disks: &SimWorld) -> (World, Initiator) {
+    let device = Arc::into_inner(TestDevice::simulated(disks, 0)).unwrap();
+    let world = World::with_clock(device, BlockSize::B512, disks.clock()).await;
     world.target.remove_logical_unit(0).await.unwrap();
     world.pool.volume_delete("v0").await.unwrap();
     let request = CreateVolume {
@@ -79,8 +88,7 @@ fn read_error_at(response: &Response) -> Option<u64> {
 
 #[test]
 fn a_read_gets_the_blocks_before_the_first_damaged_one_and_its_address() {
-    run(async {
-        let (_world, a) = damaged_world().await;
+    with_damage(async |_world, a| {
         for (lba, blocks) in [
             (0, WRITTEN_BLOCKS),
             (DAMAGED - 77, 200),
@@ -101,8 +109,7 @@ fn a_read_gets_the_blocks_before_the_first_damaged_one_and_its_address() {
 
 #[test]
 fn no_other_command_uses_a_damaged_block() {
-    run(async {
-        let (world, a) = damaged_world().await;
+    with_damage(async |world, a| {
         let verify = Cdb::Verify(Verify {
             size: scsi::cdb::TransferSize::Sixteen,
             lba: 5,
@@ -122,8 +129,7 @@ fn no_other_command_uses_a_damaged_block() {
 
 #[test]
 fn only_a_write_of_the_whole_block_heals_it() {
-    run(async {
-        let (_world, a) = damaged_world().await;
+    with_damage(async |_world, a| {
         let inside = a.send(write(DAMAGED + 2, 1), &[7; 512]).await;
         assert_eq!(read_error_at(&inside), Some(DAMAGED + 2));
         // The address of the damaged block would tell Linux that the blocks before it were written.
@@ -135,7 +141,6 @@ fn only_a_write_of_the_whole_block_heals_it() {
 }
 
 ::damage::also_unreadable! {
-    at_once:
     a_read_gets_the_blocks_before_the_first_damaged_one_and_its_address,
     no_other_command_uses_a_damaged_block,
     only_a_write_of_the_whole_block_heals_it,

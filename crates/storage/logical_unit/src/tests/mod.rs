@@ -111,8 +111,13 @@ impl Runtime for TestRuntime {
 
 /// Drives `future` and everything spawned on this thread until `future` is ready.
 pub fn run<T>(future: impl Future<Output = T>) -> T {
+    block_on(with_spawned(future))
+}
+
+/// [`run`] for another executor.
+async fn with_spawned<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
-    block_on(poll_fn(|context| {
+    poll_fn(|context| {
         if let Poll::Ready(value) = future.as_mut().poll(context) {
             return Poll::Ready(value);
         }
@@ -121,7 +126,8 @@ pub fn run<T>(future: impl Future<Output = T>) -> T {
         spawned.retain_mut(|task| task.as_mut().poll(context).is_pending());
         SPAWNED.with_borrow_mut(|list| list.splice(0..0, spawned).for_each(drop));
         Poll::Pending
-    }))
+    })
+    .await
 }
 
 /// Polls `future` and all background work as far as they get. Returns true if `future` is still waiting.
@@ -171,14 +177,14 @@ impl World {
     }
 
     async fn on_with(device: TestDevice, block_size: BlockSize) -> Self {
+        let clock = block::Clock::new(device::TestTime::default());
+        Self::with_clock(device, block_size, clock).await
+    }
+
+    async fn with_clock(device: TestDevice, block_size: BlockSize, clock: block::Clock) -> Self {
         let device = Arc::new(device);
-        let pool = Pool::open(
-            Vec::new(),
-            uuid::Uuid::from_u128(1),
-            block::Clock::new(device::TestTime::default()),
-        )
-        .await
-        .unwrap();
+        let pool = Pool::open(Vec::new(), uuid::Uuid::from_u128(1), clock);
+        let pool = pool.await.unwrap();
         let source = DeviceSource {
             path: "memory".into(),
             device: device.clone(),

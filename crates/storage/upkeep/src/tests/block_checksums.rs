@@ -51,9 +51,9 @@ async fn read_block(volume: &TestVolume, at: u64) -> Result<bytes::BytesMut, Vol
     read.map(|()| data)
 }
 
-/// Whether a read fails while all attached copies of the block at `at` have a flipped bit.
+/// Whether a read fails while all attached copies of the block at `at` are damaged. The block is intact again afterwards.
 async fn notices_damage(world: &SimWorld, pool: &TestPool, volume: &TestVolume, at: u64) -> bool {
-    let flip = || {
+    let spoil = || {
         let record = volume.record();
         for (plex, _) in record
             .plexes
@@ -65,12 +65,21 @@ async fn notices_damage(world: &SimWorld, pool: &TestPool, volume: &TestVolume, 
                 .map()
                 .translate(Area::Public { plex }, at, 1)
                 .unwrap()[0];
-            world.rot(disk_of(pool, place.device), place.device_offset_bytes, 3);
+            let disk = disk_of(pool, place.device);
+            world.damage(disk, place.device_offset_bytes, damage::kind());
         }
     };
-    flip();
+    let intact = match damage::is_rot() {
+        true => None,
+        false => Some(read_block(volume, at).await.unwrap()),
+    };
+    spoil();
     let read = read_block(volume, at).await;
-    flip();
+    match intact {
+        // The same bit flips back.
+        None => spoil(),
+        Some(block) => volume.write(at, block.freeze()).await.unwrap(),
+    }
     matches!(read, Err(VolumeError::Damaged { .. }))
 }
 

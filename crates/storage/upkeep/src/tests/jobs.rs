@@ -411,11 +411,11 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
         client.fill().await;
         let clean = jobs::verify(&pool, "v", false).await.unwrap();
         assert_eq!((clean.checked_bytes, clean.mismatched_bytes), (24 * MIB, 0));
-        // Wrong bytes in the second copy, in two places.
+        // Damage in the second copy, in two places.
         let map = volume.map();
         for at in [5 * MIB, 5 * MIB + 4096, 7 * MIB + 8192] {
             let place = map.translate(Area::Public { plex: 1 }, at, 512).unwrap()[0];
-            world.overwrite(1, place.device_offset_bytes, &[0xdd; 512]);
+            world.damage(1, place.device_offset_bytes, damage::kind());
         }
         let found = jobs::verify(&pool, "v", false).await.unwrap();
         let places: Vec<_> = found
@@ -427,9 +427,14 @@ fn copies_are_compared_repaired_and_may_go_meanwhile() {
             places,
             [(5 * MIB, 8192, vec![1]), (7 * MIB + 8192, 4096, vec![1])]
         );
-        assert_eq!((found.mismatched_bytes, found.repaired_bytes), (12_288, 0));
+        // An unreadable sector is rewritten at once, because no version of its block is lost.
+        let left_bytes = if damage::is_rot() { 12_288 } else { 0 };
+        assert_eq!(
+            (found.mismatched_bytes, found.repaired_bytes),
+            (12_288, 12_288 - left_bytes)
+        );
         let repaired = volume_repair_believing(&pool, "v", "d0").await.unwrap();
-        assert_eq!(repaired.repaired_bytes, 12_288);
+        assert_eq!(repaired.repaired_bytes, left_bytes);
         let clean = jobs::verify(&pool, "v", false).await.unwrap();
         assert!(clean.mismatches.is_empty());
         plexes_are_the_same(&world, &pool, &volume).await;
@@ -651,4 +656,8 @@ fn a_job_begins_while_keys_come_to_the_new_disk() {
         });
     }
     assert!(beside > 0, "no keys came beside a job that began");
+}
+
+::damage::also_unreadable! {
+    copies_are_compared_repaired_and_may_go_meanwhile,
 }

@@ -180,3 +180,7 @@ fn they_are_turned_on_while_a_copy_is_away_but_not_while_one_moves() {
         stays_protected(&world, &[0, 1, 2, 3], &client);
     });
 }
+
+::damage::also_unreadable! {
+    checksums_that_are_alone_on_a_device_move_off_it,
+}

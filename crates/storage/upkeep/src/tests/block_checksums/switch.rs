@@ -281,3 +281,8 @@ fn the_slabs_of_a_new_thin_volume_have_checksums_before_its_first_write() {
         }
     });
 }
+
+::damage::also_unreadable! {
+    a_commit_that_is_found_only_later_still_has_the_region_log_that_it_needs,
+    a_conversion_takes_the_checksums_from_the_own_copies_and_gives_them_back,
+}
