@@ -10,7 +10,7 @@ use block::{BlockDevice, aligned_buffer};
 
 use super::{PAGE_BYTES, Replica};
 
-/// The search ends after this many good blocks have taken longer than [`SLOW`]. The whole disk is slow then, and needs no more load.
+/// The search ends after this many good blocks have taken longer than [`SLOW`]. The whole disk is slow then.
 const MOST_SLOW_READS: u32 = 8;
 const SLOW: Duration = Duration::from_millis(200);
 

@@ -48,8 +48,8 @@ impl<D: BlockDevice, S: Services, P: Peer> Transfer<'_, D, S, P> {
         self.sources[volume].check_loss(range, content)
     }
 
-    /// [`Transfer::read_healed`] for a comparison. A replica that cannot mark a lost block can still keep its own version, unless a
-    /// guest has changed the block since their common point. No checksum proves that version, so the range is disputed.
+    /// [`Transfer::read_healed`] for a comparison. A replica that cannot mark a lost block can still keep its own version, unless
+    /// a guest has written to the range since their common point. No checksum proves that version, so the range is disputed.
     pub(super) async fn read_to_compare(
         &self,
         volume: usize,
