@@ -5,6 +5,7 @@ use std::rc::Rc;
 use anyhow::Result;
 use block::simulation::Damage;
 use futures_lite::future::BoxedLocal;
+use simulated_kernel::Condition;
 
 use crate::sick::system_disk;
 use crate::world::{Plan, Topology, World};
@@ -67,7 +68,12 @@ pub const CASES: &[Case] = &[
     Case {
         name: "hung-system-disk-and-failures",
         plan: || Plan::new(&[Topology::LocalDisks]),
-        script: |world| Box::pin(system_disk::hang_and_failures(world)),
+        script: |world| Box::pin(system_disk::with_failures(world, Condition::Hung)),
+    },
+    Case {
+        name: "failing-system-disk-and-failures",
+        plan: || Plan::new(&[Topology::LocalDisks]),
+        script: |world| Box::pin(system_disk::with_failures(world, Condition::Failing)),
     },
     Case {
         name: "late-write",

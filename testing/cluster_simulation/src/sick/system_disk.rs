@@ -168,21 +168,21 @@ async fn wait_for_health(server: &Server, words: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// The system disk of the active server hangs. The standby dies and returns, and the operator then switches to it. The new
-/// standby's disk hangs too when the active server dies, and it takes over once that disk answers.
-pub async fn hang_and_failures(world: Rc<World>) -> Result<()> {
+/// The system disk of the active server hangs or fails. The standby dies and returns, and the operator then switches to it. The
+/// new standby's disk is sick again when the active server dies, and it takes over once that disk works.
+pub async fn with_failures(world: Rc<World>, condition: Condition) -> Result<()> {
     let rack = &Rack::empty(&world);
     let (a, b) = (rack.computer("a"), rack.computer("b"));
     let disk = attach(rack, json!({"name": "db"})).await?;
     rack.wait_until_sound().await?;
     let _fault = world.fault(Fault::SystemDisk);
-    a.host.set_system_disk(Condition::Hung);
+    a.host.set_system_disk(condition);
     let strict = guests::be_impatient(&world);
     b.cut_power();
     disk.write(0, 4096).await?;
     wait_for_health(
         a,
-        &["of server a does not answer", "server b is unreachable"],
+        &["/var/lib/ringfence of server a", "server b is unreachable"],
     )
     .await?;
     ask_promptly(a, "pool-show").await?;
@@ -197,7 +197,7 @@ pub async fn hang_and_failures(world: Rc<World>) -> Result<()> {
 
     a.host.set_system_disk(Condition::Sound);
     rack.wait_until_sound().await?;
-    a.host.set_system_disk(Condition::Hung);
+    a.host.set_system_disk(condition);
     sleep(TIME_TO_NOTICE).await;
     let promise = survives_loss(rack.site(), b).await;
     ensure!(promise.is_err(), "a takeover is promised");

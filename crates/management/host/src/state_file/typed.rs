@@ -104,8 +104,8 @@ impl<T: Serialize + DeserializeOwned> StateFile<T> {
         self
     }
 
-    /// All its writes go through the [worker], in order. So [`write`](Self::write) waits for a limited time, and can be mixed with
-    /// [`write_soon`](Self::write_soon). A write that has timed out is still made when the disk returns.
+    /// All its writes go through the [worker], in order. So [`write`](Self::write) waits for a limited time, and can be mixed
+    /// with [`write_soon`](Self::write_soon). A write that has timed out is still made when the disk returns.
     pub const fn queued(mut self) -> Self {
         self.is_queued = true;
         self

@@ -1,7 +1,7 @@
 //! The thread that uses the state directory for those who must not hang with its disk.
 //!
-//! It runs one job at a time, in order, and [probes](super::probe) the directory in between. A caller waits for its job only for a
-//! limited time, and not at all once the thread has been stuck for that long. The job still runs when the disk returns.
+//! It runs one job at a time, in order, and [probes](super::probe) the directory in between. A caller waits for its job only for
+//! a limited time, and not at all once the thread has been stuck for that long. The job still runs when the disk returns.
 //!
 //! A directory without such a thread is used directly. That is so in all programs but the daemon.
 

@@ -428,8 +428,8 @@ impl Devices {
         }
     }
 
-    /// The job that records the devices. Nobody names them to a server of a pool of local disks, and the next start may not reach a
-    /// notice.
+    /// The job that records the devices. Nobody names them to a server of a pool of local disks, and the next start may not reach
+    /// a notice.
     fn listing(&self, notice: Option<&Notice>) -> impl FnOnce() -> std::io::Result<()> + use<> {
         let open = self.open.iter().map(|open| &open.entry);
         let mut entries: Vec<Entry> = open
