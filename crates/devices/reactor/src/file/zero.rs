@@ -146,24 +146,27 @@ async fn allocate_in_pieces(
     }
     // Between two pieces, too, no reactor uses the pages of the device itself.
     let _zeroing = device.zeroing.clone();
-    let (mut at, mut piece_bytes) = (range.start, MIN_PIECE_BYTES);
+    let (mut at, mut piece_bytes, mut fastest) = (range.start, MIN_PIECE_BYTES, Duration::MAX);
     while at < range.end {
         let length_bytes = piece_bytes.min(range.end - at);
         let began = Instant::now();
         if let Err(error) = allocate(device, mode, at, length_bytes).await? {
             return Ok(Err(error));
         }
-        piece_bytes = next_piece_bytes(piece_bytes, began.elapsed());
+        let took = began.elapsed();
+        fastest = fastest.min(took);
+        piece_bytes = next_piece_bytes(piece_bytes, took, fastest);
         at += length_bytes;
     }
     Ok(Ok(()))
 }
 
-/// The length of the next piece after one that took so long.
-fn next_piece_bytes(piece_bytes: u64, took: Duration) -> u64 {
-    if took > PIECE_TIME {
+/// The length of the next piece after one that took so long. An SSD may need the same time for a deallocation of any length, so
+/// a piece that was hardly slower than the `fastest` one is too short.
+fn next_piece_bytes(piece_bytes: u64, took: Duration, fastest: Duration) -> u64 {
+    if took > PIECE_TIME.max(3 * fastest) {
         (piece_bytes / 2).max(MIN_PIECE_BYTES)
-    } else if took < PIECE_TIME / 4 {
+    } else if took < (PIECE_TIME / 4).max(fastest * 3 / 2) {
         (piece_bytes * 2).min(MAX_PIECE_BYTES)
     } else {
         piece_bytes
@@ -270,29 +273,18 @@ mod tests {
     /// A device that takes `per_mib` for each MiB soon gets pieces of about the time that others may have to wait.
     #[test]
     fn pieces_take_as_long_as_others_may_wait() {
-        for (per_mib_us, expected) in [
-            (1, MAX_PIECE_BYTES),
-            (700, 8 << 20),
-            (2_000, 2 << 20),
-            (6_000, MIN_PIECE_BYTES),
-            (50_000, MIN_PIECE_BYTES),
+        for (each_us, per_mib_us, expected_mib) in [
+            (0, 1, 16),
+            (0, 700, 4),
+            (0, 6_000, 2),
+            (0, 50_000, 2),
+            (10_000, 1, 16),
+            (40_000, 100, 16),
         ] {
-            for first in [MIN_PIECE_BYTES, MAX_PIECE_BYTES] {
-                let mut piece = first;
-                for _ in 0..10 {
-                    let took = Duration::from_micros(per_mib_us * (piece >> 20));
-                    piece = next_piece_bytes(piece, took);
-                }
-                let took = Duration::from_micros(per_mib_us * (piece >> 20));
-                assert!(
-                    took <= PIECE_TIME || piece == MIN_PIECE_BYTES,
-                    "{per_mib_us}"
-                );
-                assert!(
-                    piece >= expected / 2 && piece <= expected * 2,
-                    "{per_mib_us}"
-                );
-            }
+            let time = |piece: u64| Duration::from_micros(each_us + per_mib_us * (piece >> 20));
+            let next = |piece, _| next_piece_bytes(piece, time(piece), time(MIN_PIECE_BYTES));
+            let last = (0..10).fold(MIN_PIECE_BYTES, next);
+            assert_eq!(last >> 20, expected_mib, "{each_us} + {per_mib_us}");
         }
     }
 }
