@@ -102,6 +102,10 @@ pub struct Endpoint {
     has_read_all: Cell<bool>,
     has_sent_all: Cell<bool>,
     refuses_data: Cell<bool>,
+    /// The segments that it has sent, and those of them that it has sent again.
+    pub sent: Cell<(u32, u32)>,
+    /// The last and the shortest round trip.
+    pub round_trips: Cell<Option<(Duration, Duration)>>,
     pub error: Cell<Option<i32>>,
     pub resets_on_close: Cell<bool>,
     pub binds_freely: Cell<bool>,
@@ -129,6 +133,8 @@ impl Socket {
             has_read_all: Cell::default(),
             has_sent_all: Cell::default(),
             refuses_data: Cell::default(),
+            sent: Cell::default(),
+            round_trips: Cell::default(),
             error: Cell::default(),
             resets_on_close: Cell::default(),
             binds_freely: Cell::default(),
@@ -407,6 +413,12 @@ impl Endpoint {
             spawn(Rc::clone(self).transmit()).detach();
         }
         outgoing.push_back((self.arrival(&segment), segment));
+        self.sent.update(|(sent, resent)| (sent + 1, resent));
+        let (from, to) = self.ips();
+        if let Some(trip) = network::round_trip(&self.machine, from, to) {
+            let shortest = self.round_trips.get().map_or(trip, |it| trip.min(it.1));
+            self.round_trips.set(Some((trip, shortest)));
+        }
     }
 
     async fn transmit(self: Rc<Self>) {
@@ -432,6 +444,7 @@ impl Endpoint {
             };
             crate::executor::timeout(pause, ended).await;
             tries += 1;
+            self.sent.update(|(sent, resent)| (sent + 1, resent + 1));
             if tries == DATA_TRIES {
                 self.fail(ETIMEDOUT);
             }

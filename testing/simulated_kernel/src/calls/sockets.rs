@@ -163,6 +163,14 @@ impl Caller {
             (SOL_SOCKET, libc::SO_ERROR) => self.put(value, socket.error.take().unwrap_or(0)),
             (SOL_SOCKET, libc::SO_RCVTIMEO) => self.put(value, limit(socket.receive_timeout.get())),
             (SOL_SOCKET, libc::SO_SNDTIMEO) => self.put(value, limit(socket.send_timeout.get())),
+            (libc::IPPROTO_TCP, libc::TCP_INFO) => {
+                let (last, shortest) = socket.round_trips.get().unwrap_or_default();
+                let mut words = [0u32; 40];
+                // tcpi_rtt and tcpi_min_rtt; tcpi_data_segs_out and tcpi_total_retrans.
+                (words[17], words[37]) = (last.as_micros() as u32, shortest.as_micros() as u32);
+                (words[39], words[25]) = socket.sent.get();
+                self.put(value, words)
+            }
             // Process 1, of the user and the group root.
             (SOL_SOCKET, libc::SO_PEERCRED) => self.put(value, [1, 0, 0]),
             _ => panic!("reading the socket option {option:?} is not simulated"),

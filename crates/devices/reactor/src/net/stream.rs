@@ -102,6 +102,14 @@ impl TcpStream {
         Ok(sockopt::set_tcp_nodelay(self.source.fd(), nodelay)?)
     }
 
+    /// What the kernel has counted for the connection.
+    ///
+    /// # Errors
+    /// Those of getsockopt(2).
+    pub fn info(&self) -> io::Result<sys::TcpInfo> {
+        Ok(sys::tcp_info(self.source.fd().as_fd())?)
+    }
+
     /// When the stream is dropped, what it has not sent is thrown away and the peer gets a reset. Otherwise the kernel goes on
     /// sending for minutes.
     ///
