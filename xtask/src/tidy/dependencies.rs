@@ -18,6 +18,7 @@ const ALLOWED: &[(&str, &str)] = &[
     // core
     ("advice", ""),
     ("buffers", ""),
+    ("diagnosis", ""),
     ("fencing", "iscsi_name"),
     ("figures", ""),
     ("iscsi", "buffers iscsi_name scsi"),
@@ -41,12 +42,12 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mirror", "block buffers job_engine page_store pool_config pool_device"),
     ("page_store", "block pool_device"),
     ("pool_config", "block iscsi_name page_store pool_device pool_model"),
-    ("pool_device", "block figures pool_model"),
+    ("pool_device", "block diagnosis figures pool_model"),
     ("private_region", "block page_store pool_config pool_device reservation"),
     ("replication", "block fencing iscsi_name pool_device reservation volume_manager"),
     ("upkeep", "block job_engine page_store pool_config pool_device pool_model private_region volume volume_manager"),
     ("volume", "block buffers job_engine mirror page_store pool_config pool_device private_region thin_table"),
-    ("volume_manager", "block figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
+    ("volume_manager", "block diagnosis figures iscsi_name job_engine page_store pool_config pool_device pool_model private_region \
         reservation thin_table volume"),
     // management
     ("api", "fencing iscsi_name nvme pool_model reservation"),
@@ -57,8 +58,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("server", "api host tls"),
     ("tls", "api host"),
     // service
-    ("cluster", "api block credentials daemon_process data_path disks event_log fencing host iscsi_name links logical_unit \
-        monitoring portals reactor reservation stonith tls volume_manager"),
+    ("cluster", "api block credentials daemon_process data_path diagnosis disks event_log fencing host iscsi_name links \
+        logical_unit monitoring portals reactor reservation stonith tls volume_manager"),
     ("credentials", "api host iscsi monitoring"),
     ("daemon", "api block buffers client cluster credentials daemon_process disks event_log fencing host iscsi iscsi_name portals links \
         logical_unit monitoring reactor receipts replication reservation server sites stonith tenants tls upkeep volume_manager"),
@@ -66,7 +67,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("data_path", "disks links portals reactor"),
     ("disks", "api block host iscsi_disk iscsi_name links rbd_disk reactor scsi scsi_client volume_manager"),
     ("portals", "api block buffers host iscsi iscsi_name links logical_unit nvme reactor reservation scsi volume_manager"),
-    ("links", "api block buffers host reactor"),
+    ("links", "api block buffers diagnosis host reactor"),
     ("receipts", "api"),
     ("sites", "api host job_engine links replication"),
     ("stonith", "host"),

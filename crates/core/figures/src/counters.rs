@@ -13,6 +13,17 @@ pub struct Counters {
     kinds: [OnceLock<Box<OfKind>>; Kind::ALL.len()],
 }
 
+/// The sums that show how much work was done.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    /// For each [`Kind`], the operations that had to wait.
+    pub timed: [u64; Kind::ALL.len()],
+    /// The sum of their times.
+    pub took: Duration,
+    /// The bytes of all operations.
+    pub bytes: u64,
+}
+
 /// Counters of one kind, on cache lines that hold nothing else.
 #[derive(Debug)]
 #[repr(align(128))]
@@ -89,6 +100,20 @@ impl Counters {
     /// An operation ended with an error.
     pub fn error(&self, kind: Kind) {
         self.of(kind).errors.fetch_add(1, Relaxed);
+    }
+
+    /// Adds what they say now to `totals`.
+    pub(crate) fn add_to(&self, totals: &mut Totals) {
+        for (kind, counters) in self.kinds.iter().enumerate() {
+            let Some(counters) = counters.get() else {
+                continue;
+            };
+            for bucket in &counters.buckets {
+                totals.timed[kind] += bucket.load(Relaxed);
+            }
+            totals.bytes += counters.bytes.load(Relaxed);
+            totals.took += Duration::from_nanos(counters.sum_ns.load(Relaxed));
+        }
     }
 
     /// What they say now.

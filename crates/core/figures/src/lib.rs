@@ -10,7 +10,7 @@ mod threads;
 
 use std::ops::AddAssign;
 
-pub use counters::Counters;
+pub use counters::{Counters, Totals};
 pub use latency::{BUCKETS, Latency, bucket_end};
 pub use threads::PerThread;
 

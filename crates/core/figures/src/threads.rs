@@ -34,6 +34,13 @@ impl PerThread {
         &self.0[thread_number() % SETS]
     }
 
+    /// A part of [`PerThread::read`], for a caller that asks often.
+    pub fn totals(&self) -> crate::Totals {
+        let mut totals = crate::Totals::default();
+        self.0.iter().for_each(|it| it.add_to(&mut totals));
+        totals
+    }
+
     /// What all of them say together.
     pub fn read(&self) -> Figures {
         let mut sum = Figures::default();

@@ -72,6 +72,11 @@ pub fn run(context: &Context, command: &MachineCommand) -> Result<(), Failure> {
 pub(crate) fn links(links: &[Link]) -> String {
     let links = links.iter().map(|link| match link.state {
         Reachability::Unreachable => format!("{} (down)", link.address),
+        _ if link.loses_packets && link.in_use => {
+            format!("{} (in use, loses packets)", link.address)
+        }
+        _ if link.loses_packets => format!("{} (loses packets)", link.address),
+        _ if link.in_use && links.len() > 1 => format!("{} (in use)", link.address),
         _ => link.address.to_string(),
     });
     names(&links.collect::<Vec<_>>())

@@ -6,6 +6,7 @@ mod large_packets;
 mod lend;
 mod moved;
 mod stalled;
+mod traffic;
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,6 +24,7 @@ use parking_lot::{Mutex, RwLock};
 use reactor::{FileDevice, Reactors};
 
 use self::moved::Moved;
+pub use self::traffic::LinkUse;
 use crate::address::Address;
 use crate::channel::{Channel, Hello, unreachable};
 use crate::disk::{LentDisk, Local, Way};
@@ -86,6 +88,7 @@ pub struct Links {
     stalled: stalled::Stalled,
     /// The links on which a request has timed out. The other end may only have been busy, so disks do not avoid them.
     unanswered: stalled::Stalled,
+    traffic: traffic::Traffic,
     callbacks: Arc<crate::callbacks::Callbacks>,
     callers: callback::Callers,
     /// Whether another server has said that this machine was removed; `None` before the others were asked.
@@ -100,6 +103,7 @@ impl Links {
             moved: Moved::load(&setup.state),
             stalled: Default::default(),
             unanswered: Default::default(),
+            traffic: Default::default(),
             is_disowned: Mutex::default(),
             callbacks: Arc::default(),
             callers: Default::default(),
@@ -434,6 +438,7 @@ impl Links {
             self.setup.reactors.handles()
         };
         let remote = Arc::new(Remote::new(reactors));
+        self.traffic.add(&peer.name, &remote);
         let session = Session::new(Arc::clone(&remote), route, peer.name, facts.opening);
         drop(
             self.setup

@@ -40,7 +40,7 @@ pub use address::Address;
 pub use channel::{Channel, unknown_request};
 pub use disk::LentDisk;
 pub use fence::Ballot;
-pub use hub::{Links, Setup};
+pub use hub::{LinkUse, Links, Setup};
 pub use identity::{Fingerprint, Identity};
 pub use lender::WITNESS_PATH;
 pub use listener::{Caller, Service};

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use block::answer::{self, Answer, Counts};
 use block::{Disconnected, Taken};
+use diagnosis::packets::Sample;
 use parking_lot::Mutex;
 use reactor::Handle;
 
@@ -49,6 +50,8 @@ pub(crate) trait Route: Send + Sync + 'static {
     fn dial_lane(&self, link: SocketAddr, ticket: Ticket) -> io::Result<(Handshaken, Permit)>;
     /// `link` has stayed silent while the lender answered on another one.
     fn stalled(&self, link: SocketAddr);
+    /// What the main connection has done on `link` lately.
+    fn measured(&self, link: SocketAddr, sample: Sample);
     /// The ballot of this machine's head, while it serves or takes over.
     fn term(&self) -> Option<Ballot>;
     /// A lender has this epoch.
@@ -83,6 +86,9 @@ pub(crate) struct Remote {
     pub(crate) counts: Arc<Counts>,
     has_given_token: AtomicBool,
     is_reconnecting: AtomicBool,
+    /// The link of the main connection.
+    link: Mutex<Option<SocketAddr>>,
+    wants_other_link: AtomicBool,
 }
 
 impl Remote {
@@ -144,6 +150,16 @@ impl Remote {
 
     pub(crate) fn is_reconnecting(&self) -> bool {
         self.is_reconnecting.load(SeqCst)
+    }
+
+    /// The link that it uses, unless it has ended.
+    pub(crate) fn link(&self) -> Option<SocketAddr> {
+        self.link.lock().filter(|_| self.end.get().is_none())
+    }
+
+    /// Makes it try the other links once, although its own one works.
+    pub(crate) fn change_link(&self) {
+        self.wants_other_link.store(true, SeqCst);
     }
 
     pub(crate) fn close(&self) {

@@ -62,6 +62,10 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
+    pub(crate) fn info(&self) -> io::Result<reactor::TcpInfo> {
+        self.socket.info()
+    }
+
     pub(crate) async fn send(&self, frames: &[Frame]) -> io::Result<()> {
         let headers = Vec::from_iter(frames.iter().map(|it| it.header(self.tls.is_none())));
         let mut parts = Vec::with_capacity(2 * frames.len());

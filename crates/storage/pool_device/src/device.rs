@@ -44,6 +44,7 @@ mod in_use;
 mod labels;
 mod machine;
 mod probes;
+mod progress;
 mod repairs;
 
 use counting::Activity;
@@ -57,8 +58,9 @@ use in_use::InUse;
 pub use in_use::in_background;
 pub use labels::{erase_label, read_label, repair_label, update_label, write_label};
 pub use pool_model::FailureCause;
-pub use probes::DeviceTrouble;
 use probes::Probes;
+use progress::Progress;
+pub use progress::{DeviceTrouble, Diagnosis};
 pub use repairs::Metadata;
 
 /// A device of a pool. The object stays valid when the device fails and returns.
@@ -80,6 +82,7 @@ pub struct Device<D> {
     failing: Event,
     in_use: InUse,
     done: PerThread,
+    progress: Progress,
     /// The label and counter that it must have, once it is in a pool.
     expected: OnceLock<Arc<Expected>>,
     lease: OnceLock<Arc<Lease>>,
@@ -173,6 +176,7 @@ impl<D: BlockDevice> Device<D> {
             failing: Event::new(),
             in_use: InUse::default(),
             done: PerThread::default(),
+            progress: Progress::default(),
             expected: OnceLock::new(),
             lease: OnceLock::new(),
             queues: Mutex::default(),
@@ -570,7 +574,7 @@ impl<D: BlockDevice> Device<D> {
         deallocate: bool,
     ) -> Result<(), VolumeError> {
         let opened = self.opened("write zeroes")?;
-        let inner = &opened.inner;
+        let (inner, _counted) = (&opened.inner, self.progress.zeroing(length_bytes));
         let zeroing = inner.write_zeroes(offset_bytes, length_bytes, deallocate);
         let result = self.timed(Kind::Other, 0, zeroing).await;
         opened.failed_reads.note_write(offset_bytes, length_bytes);
@@ -587,6 +591,7 @@ impl<D: BlockDevice> Device<D> {
     /// [`VolumeError::Device`].
     pub async fn discard(&self, offset_bytes: u64, length_bytes: u64) -> Result<(), VolumeError> {
         let opened = self.opened("discard")?;
+        let _counted = self.progress.zeroing(length_bytes);
         let discarding = opened.inner.discard(offset_bytes, length_bytes);
         let result = self.timed(Kind::Other, 0, discarding).await;
         opened.failed_reads.note_write(offset_bytes, length_bytes);

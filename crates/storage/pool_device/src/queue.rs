@@ -24,6 +24,9 @@ use state::State;
 const RECHECK: Duration = Duration::from_millis(100);
 /// So many bytes count like one more request.
 const REQUEST_BYTES: u64 = 256 << 10;
+/// An UNMAP counts like so many requests, and like one more for so many bytes. A disk may do nothing else while it deallocates.
+const UNMAP_COST: u64 = 8;
+const UNMAP_BYTES: u64 = 32 << 20;
 
 /// The kinds of requests. Each has a queue of its own, so that none waits for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +35,10 @@ pub enum Work {
     Read,
     /// A guest's write.
     Write,
-    /// A guest's zeroing or UNMAP.
+    /// A guest's zeroing.
     Zero,
+    /// A guest's UNMAP.
+    Unmap,
     /// Storing checksums. A write that has its place may be waiting for that.
     Checksums,
 }
@@ -43,19 +48,22 @@ impl Work {
     fn target(self) -> Duration {
         Duration::from_millis(if self == Work::Read { 100 } else { 250 })
     }
-}
 
-/// The cost of a request that transfers so many bytes.
-#[inline]
-pub fn cost_of(length_bytes: u64) -> u64 {
-    1 + length_bytes / REQUEST_BYTES
+    /// The cost of such a request for so many bytes.
+    #[inline]
+    pub fn cost_of(self, length_bytes: u64) -> u64 {
+        match self {
+            Work::Unmap => UNMAP_COST + length_bytes / UNMAP_BYTES,
+            _ => 1 + length_bytes / REQUEST_BYTES,
+        }
+    }
 }
 
 /// The queues of one set of disks.
 pub struct Queues {
     clock: Clock,
     are_cached: bool,
-    by_work: [Mutex<State>; 4],
+    by_work: [Mutex<State>; 5],
 }
 
 impl Queues {
@@ -76,6 +84,15 @@ impl Queues {
     /// Whether any write is waiting.
     pub fn has_waiting_writes(&self) -> bool {
         self.by_work[Work::Write as usize].lock().has_waiting()
+    }
+
+    /// For how long the oldest request that changes data has been here, or at the disks.
+    pub fn write_wait(&self) -> Duration {
+        let changes = [Work::Write, Work::Zero, Work::Unmap].into_iter();
+        let oldest = changes
+            .filter_map(|it| self.by_work[it as usize].lock().oldest())
+            .min();
+        oldest.map_or(Duration::ZERO, |it| self.clock.now().saturating_sub(it))
     }
 
     #[inline]

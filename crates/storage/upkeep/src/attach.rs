@@ -13,7 +13,7 @@ use volume_manager::pool::keeper::{self, DeviceView, position, region_count};
 
 use crate::copier;
 
-/// Whether every device of a plex answers and has no abandoned operations.
+/// Whether every device of a plex answers, keeps up and has no abandoned operations.
 pub(super) fn is_ready<D: BlockDevice>(
     pool: &Pool<D>,
     snapshot: &DeviceView<D>,
@@ -25,7 +25,7 @@ pub(super) fn is_ready<D: BlockDevice>(
                 .devices
                 .get(&extent.device)
                 .is_some_and(|device| device.abandoned() == 0)
-            && !pool.keeper().hangs(extent.device)
+            && !pool.keeper().is_left_out(extent.device)
     })
 }
 

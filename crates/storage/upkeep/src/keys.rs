@@ -227,7 +227,12 @@ async fn repair_step<D: BlockDevice>(
             .and_then(|device| snapshot.devices.get(&device))
             .is_some_and(|device| device.abandoned() == 0);
         let hung = device.is_some_and(|device| pool.keeper().hangs(device));
-        if usable && quiet && !hung {
+        // A fence waits for a repair, so a slow disk gets one only if the majority needs it.
+        let can_wait = device
+            .and_then(|it| snapshot.devices.get(&it))
+            .is_some_and(|it| it.is_avoided())
+            && page_store::verdict::would_open(health, |it| snapshot.unusable(it).is_none());
+        if usable && quiet && !hung && !can_wait {
             let is_repaired = match info.device {
                 Some(_) => region.repair(info.uuid).await.is_ok(),
                 None => change.add_member(record, info.uuid).await.is_ok(),

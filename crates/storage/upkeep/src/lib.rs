@@ -56,7 +56,7 @@ use block::BlockDevice;
 use futures_lite::future::or;
 use job_engine::Tasks;
 use volume_manager::Pool;
-use volume_manager::pool::keeper::TICK;
+use volume_manager::pool::keeper::{TICK, watch_disks};
 
 #[cfg(test)]
 use repeatable_clock as _;
@@ -74,6 +74,10 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// Runs the keeper of a pool, and never returns. Only one call may run for a pool at a time.
 pub async fn keep<D: BlockDevice>(pool: &Pool<D>) {
     let _running = pool.keeper().begin_running();
+    or(watch_disks(pool), keep_scanning(pool)).await;
+}
+
+async fn keep_scanning<D: BlockDevice>(pool: &Pool<D>) {
     let memory = Memory::default();
     let mut tasks: Tasks<'_, Key> = Tasks::damped(pool.clock().clone());
     loop {

@@ -5,18 +5,15 @@ use std::time::Duration;
 
 use block::BlockDevice;
 use parking_lot::MappedMutexGuard;
-use pool_device::device::{Device, DeviceHealth, FailureCause};
+use pool_device::device::{Device, DeviceHealth};
 use pool_model::PoolEvent;
 use uuid::Uuid;
-use volume::HANG_LIMIT;
 use volume_manager::Pool;
+use volume_manager::pool::filling;
 use volume_manager::pool::keeper::{self, DeviceTrouble};
-use volume_manager::pool::{devices, filling};
 
 /// How long a device that hung may take to return its label.
 const PROBE: Duration = Duration::from_secs(2);
-/// A device that hangs this often within an hour is failed: each of its hangs holds up the writes of guests.
-const HANGS: usize = 3;
 
 fn trouble_of<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> MappedMutexGuard<'_, DeviceTrouble> {
     MappedMutexGuard::map(pool.keeper().device(device), |known| &mut known.trouble)
@@ -81,25 +78,8 @@ async fn probe<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>) {
             Some(Ok(_))
         )
         && matches!(device.within(PROBE, device.verify()).await, Some(Ok(_)));
-    if answers {
-        // A disk that was trying to read a bad sector has not hung.
-        trouble_of(pool, uuid)
-            .excuse_hang(|since| device.has_slow_error_since(since.saturating_sub(HANG_LIMIT)));
-    }
-    let hangs = trouble_of(pool, uuid).recent_hangs();
-    if answers && hangs >= HANGS && devices::can_do_without(pool, uuid).await {
-        let reason = format!("it has held up the I/O of guests {hangs} times within an hour");
-        if let Err(error) = keeper::device_down(pool, uuid, FailureCause::Other, &reason).await {
-            keeper::note_config_failed(pool, &error);
-        }
-        trouble_of(pool, uuid).stop_probing();
-        return;
-    }
     trouble_of(pool, uuid).note_probe(answers, pool.clock().now());
     if answers {
         filling::retry_stalled(pool);
-        pool.keeper().record_event(PoolEvent::DeviceBack {
-            device: device.name(),
-        });
     }
 }

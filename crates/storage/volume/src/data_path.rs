@@ -7,7 +7,7 @@ use block::{Allocation, Batched, BlockDevice, Written};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryFutureExt;
 use pool_device::error::VolumeError;
-use pool_device::queue::{Place, Work, cost_of, take_place};
+use pool_device::queue::{Place, Work, take_place};
 
 use crate::Volume;
 use crate::layer::{Admission, Layer, Read, Wanting, Writer, bounds};
@@ -31,7 +31,7 @@ impl<D: BlockDevice> Volume<D> {
             move || self.thin().queues_at(offset_bytes, work),
             work,
             self.uuid,
-            cost_of(length_bytes),
+            work.cost_of(length_bytes),
             check,
         )
     }

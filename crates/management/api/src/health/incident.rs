@@ -110,6 +110,7 @@ fn is_failure(id: &str) -> bool {
     let parts = [
         "machine",
         "machine-link",
+        "link-bad",
         "head-silent",
         "head-fenced",
         "head-cut-off",

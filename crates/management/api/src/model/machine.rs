@@ -91,6 +91,15 @@ pub struct Link {
     pub address: SocketAddr,
     /// Whether it answers there.
     pub state: Reachability,
+    /// Whether the computer that answers uses this link for the disks of that one.
+    #[serde(default)]
+    pub in_use: bool,
+    /// Whether the link keeps losing packets.
+    #[serde(default)]
+    pub loses_packets: bool,
+    /// Whether a round trip to that server takes 0.1 s or more.
+    #[serde(default)]
+    pub slow: bool,
 }
 
 /// Lets one server or witness join the pool.

@@ -1,6 +1,6 @@
 //! The computers as an operator sees them.
 
-use api::model::{Link, Machine, MachineRole, Reachability, RiskCause};
+use api::model::{Machine, MachineRole, Reachability, RiskCause};
 use links::{Links, Peer, Roster};
 use volume_manager::pool::MachineState;
 
@@ -45,13 +45,13 @@ pub fn computers(
             _ => None,
         }
         .unzip();
-        let link = |address: &std::net::SocketAddr| Link {
-            address: *address,
-            state: match reason {
+        let link = |address: &std::net::SocketAddr| {
+            let state = match reason {
                 // The check has tried all its links, also those that nobody has named.
                 Some(_) => Reachability::Unreachable,
                 None => reachability(found.as_ref().and_then(|found| found.link_works(address))),
-            },
+            };
+            probes.describe_link(peer, address, state)
         };
         Machine {
             name: peer.name.clone(),

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use api::events::{Event, HeadEvent};
 use api::failure::{Failure, FailureKind};
+use api::model::{Link, Reachability};
+use diagnosis::link;
 use event_log::writer::EventLog;
 use host::state_file::probe::Fault;
-use links::{Links, Peer, Roster};
+use links::{LinkUse, Links, Peer, Roster};
 use parking_lot::Mutex;
 
 use crate::call::Call;
@@ -30,6 +32,8 @@ pub struct Found {
     failed: (u32, String),
     /// The same count for each link that was named.
     links: BTreeMap<SocketAddr, u32>,
+    /// Since when each of those links has had no trouble.
+    well_since: BTreeMap<SocketAddr, Instant>,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
     /// It has said that this computer is no member.
@@ -54,6 +58,19 @@ impl Found {
     /// Whether a link works; `None` if it is not checked.
     pub fn link_works(&self, link: &SocketAddr) -> Option<bool> {
         self.links.get(link).map(|failures| *failures < FAILURES)
+    }
+
+    /// What decides whether a link is used.
+    fn facts_of(&mut self, link: SocketAddr, seen: LinkUse) -> link::Facts {
+        let since = self.well_since.entry(link).or_insert_with(Instant::now);
+        if self.links.get(&link) != Some(&0) || seen.quality.has_trouble || seen.quality.is_lossy {
+            *since = Instant::now();
+        }
+        link::Facts {
+            is_in_use: seen.is_in_use,
+            is_lossy: seen.quality.is_lossy,
+            well_for: since.elapsed(),
+        }
     }
 
     /// Takes the results of one check, and gives what has changed.
@@ -290,6 +307,7 @@ impl Probes {
                     events
                         .into_iter()
                         .for_each(|event| self.log.record(Event::Head(event)));
+                    self.choose_link(peer);
                 });
                 of_servers.extend((!peer.is_witness).then_some(check));
             }
@@ -297,6 +315,35 @@ impl Probes {
             of_servers.into_iter().for_each(|check| drop(check.join()));
             self.heed_servers(&roster);
         });
+    }
+
+    /// Leaves a link that loses packets, and returns to an earlier one that is well again.
+    fn choose_link(&self, peer: &Peer) {
+        let facts = self.found.lock().get_mut(&peer.name).map(|found| {
+            found.well_since.retain(|link, _| peer.links.contains(link));
+            let facts_of =
+                |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
+            Vec::from_iter(peer.links.iter().map(facts_of))
+        });
+        if let Some(link) = facts
+            .and_then(|it| link::judge(&it))
+            .map(|it| peer.links[it])
+        {
+            tracing::info!(server = peer.name, %link, "the connections of its disks move to this link");
+            self.links.use_link(peer, link);
+        }
+    }
+
+    /// One of the links of a computer, as an operator sees it.
+    pub fn describe_link(&self, peer: &Peer, address: &SocketAddr, state: Reachability) -> Link {
+        let seen = self.links.link_use(peer, address);
+        Link {
+            address: *address,
+            state,
+            in_use: seen.is_in_use,
+            loses_packets: seen.quality.is_lossy,
+            slow: seen.quality.is_slow && !peer.is_witness,
+        }
     }
 
     /// Stops this computer from serving if another server says that it was removed. A witness is not trusted with that.

@@ -1,7 +1,7 @@
 //! What a standby tells operators about the computers while no server is active.
 
 use api::failure::{Code, Failure};
-use api::model::{Link, Machine, Reachability};
+use api::model::{Machine, Reachability};
 use links::{Links, Peer};
 
 use crate::local_disks::describe::{others, reachability, role};
@@ -17,9 +17,9 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> 
         let found = probes.of(&peer.name);
         let reason = found.as_ref().and_then(|found| found.unreachable());
         let seen = votes.computers.get(&peer.name).cloned().unwrap_or_default();
-        let link = |address: &std::net::SocketAddr| Link {
-            address: *address,
-            state: reachability(found.as_ref().and_then(|found| found.link_works(address))),
+        let link = |address: &std::net::SocketAddr| {
+            let works = found.as_ref().and_then(|found| found.link_works(address));
+            probes.describe_link(peer, address, reachability(works))
         };
         Machine {
             name: peer.name.clone(),

@@ -1,4 +1,4 @@
-//! Handing the pool over when initiators cannot reach it here: the interface of a pool address is gone or has no carrier.
+//! Finding out that initiators cannot reach this server: the interface of a pool address is gone or has no carrier.
 //! On shared disks without a pool address, the same holds when none of this server's portals has a carrier.
 //!
 //! The pool goes only to a standby whose proof shows a carrier for every pool address. A server without a carrier has no such
@@ -14,25 +14,19 @@ mod unreached;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::defaults::DEFAULT_PORT;
-use api::events::{Event, HeadEvent};
 use api::failure::Failure;
 use api::head_line::VALID;
-use daemon_process::timer::{Next, Task};
-use volume_manager::pool::servers;
+use diagnosis::server::Symptom;
 
+use super::handover::Suspicion;
 use crate::addresses;
 use crate::members::Members;
 use crate::proof::Checked;
 use crate::responder::Connection;
 
-/// Between two checks of the links.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// A link must be down for this long. A switch port that renegotiates is back sooner.
-const HAND_OVER_AFTER: Duration = Duration::from_secs(4);
 /// For this long after the loss, a proof from before it still counts: the standby may have no other link to this server.
 const OLD_PROOFS_COUNT: Duration = Duration::from_secs(15);
 /// The other addresses stay open for this long after a standby was cut off. Its first report there may not show the fault yet.
@@ -44,7 +38,7 @@ const ANSWERS: usize = 8;
 
 /// What the checks remember.
 #[derive(Default)]
-struct Outage {
+pub(super) struct Outage {
     /// Since when the carrier is lost.
     since: Option<Instant>,
     /// Since when nobody reaches this server although it has a carrier.
@@ -56,30 +50,8 @@ struct Outage {
 }
 
 impl Members {
-    /// Checks the links while other servers share the pool, until the pool is handed over.
-    pub(super) fn watch_carrier(self: &Arc<Self>) -> Result<(), Failure> {
-        let (this, mut outage) = (Arc::clone(self), Outage::default());
-        let again = Next::After(CHECK_EVERY);
-        let started = self.timer.add(Task::Carrier, again, move |_| {
-            match this.check_carrier(&mut outage) {
-                Ok(true) => return Next::Never,
-                Ok(false) => {}
-                Err(failure) => {
-                    tracing::warn!(%failure, "cannot check the links of the pool addresses");
-                }
-            }
-            match this.active.is_shared() || !this.active.detours().is_empty() {
-                true => again,
-                false => Next::WhenWoken,
-            }
-        });
-        started.map_err(|error| {
-            Failure::failed(format!("cannot start a thread to watch the links: {error}"))
-        })
-    }
-
-    /// One check. True when the pool is being handed over.
-    fn check_carrier(&self, outage: &mut Outage) -> Result<bool, Failure> {
+    /// Checks the guests' network once, and answers other servers at other addresses while it has a fault.
+    pub(super) fn guests_network(&self, outage: &mut Outage) -> Result<Option<Suspicion>, Failure> {
         // With local disks, a standby forwards its guests over the links, and needs no portal of this server.
         let is_forwarded = self.links.is_in_pool() && self.active.address_list().is_empty();
         let problems = match self.active.is_shared() && !is_forwarded {
@@ -113,14 +85,13 @@ impl Members {
         }
         if problems.is_empty() {
             outage.since = None;
-            return Ok(!is_forwarded && self.check_reach(&mut outage.unreached_since)?);
+            return match is_forwarded {
+                true => Ok(None),
+                false => self.unreached(&mut outage.unreached_since),
+            };
         }
         outage.unreached_since = None;
-        // A server without its lease cannot leave in order. The others take over from it anyway.
         let lasts = outage.since.get_or_insert_with(Instant::now).elapsed();
-        if lasts < HAND_OVER_AFTER || !servers::lease(&self.pool).is_in_force(reactor::now()) {
-            return Ok(false);
-        }
         let excused = if lasts < OLD_PROOFS_COUNT {
             lasts
         } else {
@@ -129,7 +100,8 @@ impl Members {
         let serving = self.active.serving_facts()?;
         let mut heard = Vec::from_iter(self.active.reports());
         heard.sort_by_cached_key(|(name, _)| self.active.maintenance_of(name).is_some());
-        for (name, heard) in &heard {
+        let mut successor = None;
+        for (name, heard) in heard {
             let age = heard.at.elapsed().saturating_sub(excused);
             // An older version does not check its links.
             if heard.says.proof.is_some()
@@ -139,22 +111,15 @@ impl Members {
                     .verdict(&heard.says, age, &serving, Checked::Lately)?
                     .automatic
             {
-                self.give_up_pool(name, heard.says.key, problems.join("; "));
-                return Ok(true);
+                successor = Some((name, heard.says.key));
+                break;
             }
         }
-        Ok(false)
-    }
-
-    /// Hands the pool to the server with this name and key, and logs why.
-    fn give_up_pool(&self, to: &str, heir: u64, reason: String) {
-        let event = HeadEvent::HeadHandsOver {
-            head: self.active.name().to_owned(),
-            to: to.to_owned(),
-            reason,
-        };
-        self.log.record(Event::Head(event));
-        self.active.hand_over(to, heir);
+        Ok(Some(Suspicion {
+            symptom: Symptom::NoCarrier(lasts),
+            reason: problems.join("; "),
+            successor,
+        }))
     }
 
     /// Listens at those of the addresses `own` that are no portal, and tells the other servers.

@@ -1,6 +1,7 @@
 //! Servers and witnesses that join the pool, leave it, fail and return, and their requests.
 
 mod carrier;
+mod handover;
 mod join;
 mod recover;
 mod remove;
@@ -81,7 +82,7 @@ impl Members {
         self.watch_roster()?;
         self.active.check_record()?;
         self.active.open_addresses();
-        self.watch_carrier()?;
+        self.watch_networks()?;
         self.active.watch_maintenance()?;
         if self.active.is_shared() {
             self.storage.list_shared_devices()?;

@@ -4,14 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use api::events::Event;
 use api::failure::Failure;
+use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use daemon_process::timer::{Next, Task};
 use disks::device_list::Entry;
 use disks::disk::lent;
 use disks::explain::explain;
+use disks::on_reactor::on_reactor;
 use event_listener::Listener;
 use links::{Peer, Roster, WITNESS_PATH};
 use volume_manager::pool::{devices, servers};
@@ -27,12 +30,21 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const FIRST_REST: Duration = Duration::from_millis(200);
 const LONGEST_REST: Duration = Duration::from_secs(3);
 
-const GIVE_WAY_EVERY: Duration = Duration::from_secs(5);
+/// How often the devices are checked while none is missing.
+const IDLE_EVERY: Duration = Duration::from_secs(5);
+/// A missing disk that has not answered for this long hangs.
+const HANGS_AFTER: Duration = Duration::from_secs(3);
 
 /// The pause after a failure to take a device back.
 struct Rest {
     since: Instant,
     length: Duration,
+}
+
+/// A check that a missing disk answers, on a thread of its own.
+struct Trial {
+    begun: Instant,
+    has_ended: Arc<AtomicBool>,
 }
 
 impl Members {
@@ -97,7 +109,7 @@ impl Members {
     /// Takes back the disks of servers that return. A lost connection or a change of the roster wakes the task.
     fn watch_servers(self: &Arc<Self>) -> std::io::Result<()> {
         let (this, mut rests, mut is_recorded) = (Arc::clone(self), BTreeMap::new(), false);
-        let mut considered = Instant::now();
+        let mut trials = BTreeMap::new();
         self.timer.add(
             Task::Servers,
             Next::After(Duration::ZERO),
@@ -106,45 +118,17 @@ impl Members {
                     let me = this.own_peer().and_then(|me| this.record_peer(me));
                     is_recorded = me.and_then(|()| this.need_local_disks(true)).is_ok();
                 }
-                if considered.elapsed() >= GIVE_WAY_EVERY {
-                    considered = Instant::now();
-                    this.give_way();
-                }
-                let is_missing = this.take_devices_back(&mut rests).unwrap_or_else(|failure| {
+                let is_missing = this.take_devices_back(&mut rests, &mut trials).unwrap_or_else(|failure| {
                 tracing::warn!(%failure, "the devices of the other servers could not be checked");
                 true
             });
                 // The lease hears of a lost connection a moment before the device shows it.
                 Next::After(match is_missing || is_woken || !is_recorded {
                     true => LOOK_EVERY,
-                    false => GIVE_WAY_EVERY,
+                    false => IDLE_EVERY,
                 })
             },
         )
-    }
-
-    /// A server with only stale copies hands the pool to a server that it cannot reach, but a third computer can. Together those
-    /// two are a majority, and may serve the volumes.
-    fn give_way(&self) {
-        let mut others = self.active.known_servers();
-        others.retain(|server| {
-            self.probes
-                .of(&server.name)
-                .is_some_and(|found| found.unreachable().is_some())
-        });
-        if others.is_empty() {
-            return;
-        }
-        let volumes = self.pool.volumes();
-        if !volumes.is_empty()
-            && volumes
-                .iter()
-                .all(|volume| volume.fault().is_some() || volume.thin().fault().is_some())
-            && let Some(name) = self.probes.server_behind_cut_link()
-            && let Some(other) = others.iter().find(|server| server.name == name)
-        {
-            self.active.hand_over(&other.name, other.key);
-        }
     }
 
     /// While the pool needs the feature, older versions refuse it by name.
@@ -181,7 +165,11 @@ impl Members {
 
     /// Takes back each missing device whose computer answers, and adds the file of each new witness. Returns whether
     /// anything was missing.
-    fn take_devices_back(&self, rests: &mut BTreeMap<PathBuf, Rest>) -> Result<bool, Failure> {
+    fn take_devices_back(
+        &self,
+        rests: &mut BTreeMap<PathBuf, Rest>,
+        trials: &mut BTreeMap<PathBuf, Trial>,
+    ) -> Result<bool, Failure> {
         let pool = Arc::clone(&self.pool);
         let devices = self
             .active
@@ -193,6 +181,7 @@ impl Members {
                 .any(|it| !it.present && path == Path::new(&it.path))
         };
         self.not_returning.lock().retain(is_away);
+        trials.retain(|path, _| is_away(path));
         let (mut is_missing, mut has_returned) = (false, false);
         let mut locked = BTreeSet::new();
         for peer in self
@@ -242,6 +231,9 @@ impl Members {
             // First, or a repair could begin as soon as another disk of that server is back.
             locked.extend(self.storage.find_locked(missing.collect()));
             for (path, name) in wanted {
+                if name.is_some() && !self.has_answered(&path, trials)? {
+                    continue;
+                }
                 let done = match name {
                     Some(name) => self.storage.take_back(name),
                     None => self.add_witness_of(&peer, &path),
@@ -271,6 +263,62 @@ impl Members {
             self.storage.tidy_up();
         }
         Ok(is_missing)
+    }
+
+    /// Whether a missing disk has just answered, with data or with an error. Devices are taken back one at a time, so one that
+    /// hangs must not get that far.
+    fn has_answered(
+        &self,
+        path: &Path,
+        trials: &mut BTreeMap<PathBuf, Trial>,
+    ) -> Result<bool, Failure> {
+        if let Some(trial) = trials.get(path) {
+            if trial.has_ended.load(SeqCst) {
+                trials.remove(path);
+                return Ok(true);
+            }
+            if trial.begun.elapsed() >= HANGS_AFTER {
+                self.opener
+                    .note(path, Some(&Failure::failed("the disk does not answer")));
+                self.not_returning.lock().insert(path.to_owned());
+            }
+            return Ok(false);
+        }
+        let (links, control, timer) = (
+            Arc::clone(&self.links),
+            self.control.clone(),
+            self.timer.clone(),
+        );
+        let (address, has_ended) = (lent(path), Arc::<AtomicBool>::default());
+        let ended = Arc::clone(&has_ended);
+        let ask = move || {
+            // Taking the disk back meets the same errors, and reports them.
+            if let Some(disk) = address.and_then(|it| links.open(&it).ok()) {
+                let _ = on_reactor(&control, move || async move {
+                    let _ = disk
+                        .read_past_cache(0, aligned_buffer(IO_ALIGNMENT_BYTES))
+                        .await;
+                    let _ = disk.flush().await;
+                    disk.close();
+                });
+            }
+            ended.store(true, SeqCst);
+            timer.wake(Task::Servers);
+        };
+        let started = std::thread::Builder::new()
+            .name("disk-check".to_owned())
+            .spawn(ask);
+        started.map_err(|error| {
+            Failure::failed(format!("cannot start a thread to check a disk: {error}"))
+        })?;
+        trials.insert(
+            path.to_owned(),
+            Trial {
+                begun: Instant::now(),
+                has_ended,
+            },
+        );
+        Ok(false)
     }
 
     fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {

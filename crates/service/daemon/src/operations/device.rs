@@ -564,7 +564,10 @@ impl DeviceOps {
         // No lock is held here, so a disk that hangs delays no other command.
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
-            .run(move || async move { devices::wait_until_idle(&pool, &owned).await })?
+            .run(move || async move {
+                volume_manager::pool::keeper::try_again(&pool, &owned).await?;
+                devices::wait_until_idle(&pool, &owned).await
+            })?
             .map_err(|error| explain(&error))?;
         let _acting = self.audit.acting(&Audit::device(name), operator);
         self.bring_online(name, path, secret_file)

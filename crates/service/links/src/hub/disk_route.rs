@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use api::failure::Failure;
+use diagnosis::packets::Sample;
 
 use super::{CONNECT, Links};
 use crate::address::Address;
@@ -122,6 +123,10 @@ impl Route for DiskRoute {
             tracing::warn!(server = peer.name, %link, "a link has stalled, and another one is used; check its cable and its MTU");
             self.links.stalled.note(&peer.fingerprint, link);
         }
+    }
+
+    fn measured(&self, link: SocketAddr, sample: Sample) {
+        self.links.traffic.note(&self.address.machine, link, sample);
     }
 
     fn term(&self) -> Option<Ballot> {

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use block::{Taken, answer};
+use diagnosis::packets::Sample;
 use futures_lite::future::or;
 use uuid::Uuid;
 
@@ -33,6 +34,8 @@ use crate::wire::{Frame, Kind, Ticket};
 const FRUITLESS_MAX: u32 = 3;
 /// After a lane has failed or was refused, none is opened for this long.
 const LANE_PAUSE: Duration = Duration::from_secs(10);
+/// How often the packets of the main connection are counted.
+const MEASURE_EVERY: Duration = Duration::from_millis(250);
 
 /// The task of one disk.
 pub(crate) struct Session {
@@ -87,6 +90,7 @@ impl Session {
     pub(crate) async fn run(self, mut socket: Handshaken) {
         let end = loop {
             let link = socket.link();
+            *self.remote.link.lock() = Some(link);
             let stream = match socket.into_stream() {
                 Ok(stream) => stream,
                 Err(error) => break self.gone(&format!("cannot be reached: {error}")),
@@ -99,7 +103,10 @@ impl Session {
                 self.is_broken.set(true);
                 std::future::pending().await
             };
-            let watch = or(self.watch(), self.open_lanes(link));
+            let watch = or(
+                self.watch(),
+                or(self.open_lanes(link), self.measure(&stream, link)),
+            );
             let next = or(talk, or(self.redial(link), watch)).await;
             stream.abandon();
             match next {
@@ -251,6 +258,26 @@ impl Session {
         }
     }
 
+    /// Reports what TCP has had to send again. It never ends.
+    async fn measure(&self, stream: &Stream, link: SocketAddr) -> Result<Handshaken, End> {
+        let mut before = reactor::TcpInfo::default();
+        loop {
+            reactor::sleep(MEASURE_EVERY).await;
+            let now = stream
+                .info()
+                .map_err(|error| self.gone(&format!("has a broken connection: {error}")))?;
+            let sample = Sample {
+                sent: now.sent.wrapping_sub(before.sent).into(),
+                resent: now.resent.wrapping_sub(before.resent).into(),
+                round_trip: now.round_trip,
+                distance: now.shortest_round_trip,
+                is_silent: self.silence.get() >= REDIAL_AFTER && !self.is_broken.get(),
+            };
+            self.route.measured(link, sample);
+            before = now;
+        }
+    }
+
     fn is_in_doubt(&self) -> bool {
         self.is_broken.get() || self.silence.get() >= REDIAL_AFTER
     }
@@ -285,11 +312,12 @@ impl Session {
         }
     }
 
-    /// Gives a new connection once the old one, on `link`, is in doubt.
+    /// Gives a new connection once the old one, on `link`, is in doubt, or should move to another link.
     async fn redial(&self, link: SocketAddr) -> Result<Handshaken, End> {
         loop {
             reactor::sleep(TICK).await;
-            if !self.is_in_doubt() {
+            let is_moving = self.remote.wants_other_link.swap(false, SeqCst);
+            if !self.is_in_doubt() && !is_moving {
                 continue;
             }
             let route = Arc::clone(&self.route);
@@ -297,12 +325,12 @@ impl Session {
             let silent = (!self.is_broken.get()).then_some(link);
             let is_held = || self.held().is_some();
             match on_own_thread(move || route.dial(silent)).await {
-                Ok(_) if !self.is_in_doubt() => {}
+                Ok((socket, _)) if !(self.is_in_doubt() || is_moving && socket.link() != link) => {}
                 Ok((_, facts)) if facts.opening != self.opening.get() && is_held() => {
                     return Err(self.gone("has restarted, or has opened the disk again"));
                 }
                 Ok((socket, facts)) => {
-                    if silent.is_some_and(|it| it != socket.link()) {
+                    if !is_moving && silent.is_some_and(|it| it != socket.link()) {
                         self.route.stalled(link);
                     }
                     self.opening.set(facts.opening);

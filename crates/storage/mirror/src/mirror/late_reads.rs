@@ -162,10 +162,10 @@ impl<D: BlockDevice> Mirror<D> {
     /// The plexes that readers should ask last.
     pub(super) fn late_plexes(&self, layout: &Layout<D>) -> Plexes {
         if !self.has_late_reads() {
-            return Plexes::NONE;
+            return layout.avoided();
         }
         let all = self.late_reads.all.lock();
-        layout.select(|plex| all.iter().any(|it| it.plex == plex.uuid))
+        layout.avoided() | layout.select(|plex| all.iter().any(|it| it.plex == plex.uuid))
     }
 
     /// Whether an attached plex may still answer a late read.

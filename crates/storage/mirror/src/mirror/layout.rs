@@ -90,6 +90,20 @@ impl<D> Layout<D> {
         self.select(|plex| plex.slot.as_deref().is_some_and(&is_wanted))
     }
 
+    /// The plexes with a device that reads should [avoid](Device::is_avoided).
+    #[inline]
+    pub(super) fn avoided(&self) -> Plexes {
+        let is_avoided =
+            |member: &Option<Member<D>>| member.as_ref().is_some_and(|it| it.device.is_avoided());
+        if !self.devices.iter().any(is_avoided) {
+            return Plexes::NONE;
+        }
+        self.select(|plex| {
+            let mut devices = self.map.plex_devices(plex.position).iter();
+            devices.any(|index| self.devices.get(*index).is_some_and(is_avoided))
+        })
+    }
+
     /// All plexes that take part.
     pub(super) fn all(&self) -> Plexes {
         self.select(|_| true)
@@ -289,6 +303,12 @@ impl<D: BlockDevice> Layout<D> {
         for member in self.devices.iter().flatten() {
             member.device.note_client();
         }
+    }
+
+    /// See [`pool_device::device::Diagnosis::is_loaded`].
+    pub(super) fn is_loaded(&self, device: Uuid) -> bool {
+        let mut all = self.devices.iter().flatten();
+        all.any(|it| it.device.uuid() == device && it.device.diagnosis().is_loaded)
     }
 
     /// See [`Device::is_under_lease`].

@@ -1,8 +1,8 @@
 //! One operation on several plexes at once, and what is done when one of them fails or hangs.
 //!
 //! **What a client's operation waits for.** Suppose that one plex has completed it, and another has failed or lags for
-//! [`HANG_LIMIT`]. The operation must not be acknowledged while the plex that missed it is still trusted. It reports that plex
-//! and waits for one of these:
+//! [`HANG_LIMIT`], which its load does not explain. The operation must not be acknowledged while the plex that missed it is still
+//! trusted. It reports that plex and waits for one of these:
 //!
 //! 1. the plex completes it after all;
 //! 2. a layout without the plex is published (its stale bits were made durable before that);
@@ -50,11 +50,14 @@ use super::regions::RegionTracker;
 use super::reports::{Report, Trouble};
 use super::{Mirror, Plexes};
 use block::{BlockDevice, Written};
+use pool_device::device::LONGEST_READ;
 use pool_device::error::VolumeError;
 
 /// How long one plex may lag behind another, and how long an operation of the keeper may take. A write's lag is noticed up to
 /// two seconds later, because its plexes are not checked separately at first ([`PlexFanOut::starts_untimed`]).
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);
+/// How often an operation that waits for a plex checks whether it still should.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// What is done on the plexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -261,26 +264,42 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             .any(|plex| self.progress(plex) != PlexProgress::Running)
     }
 
-    /// Runs all parts until they have ended, or until one plex has ended and the others have lagged for the limit.
+    /// Whether to stop waiting for the parts that have lagged behind another plex for this long.
+    fn has_lagged_enough(&self, lag: Duration) -> bool {
+        let is_excused = |part: &Part<'_>| {
+            let is_loaded = || {
+                self.volume
+                    .layout()
+                    .is_ok_and(|it| it.is_loaded(part.device))
+            };
+            !matches!(part.state, State::Running(_)) || lag < LONGEST_READ && is_loaded()
+        };
+        self.running().iter().all(|plex| self.is_left_out(plex))
+            || lag >= HANG_LIMIT && !self.parts.iter().all(is_excused)
+    }
+
+    /// Runs all parts until they have ended, or until one plex has ended and the others have lagged for too long.
     async fn run(&mut self) {
         if self.starts_untimed && self.run_untimed().await {
             return;
         }
         let clock = &self.volume.clock;
-        let mut timer = pin!(None);
+        let (mut timer, mut lag) = (pin!(None), Duration::ZERO);
         poll_fn(|context| {
             if self.poll(context) {
                 return Poll::Ready(());
             }
-            if timer.is_none() {
-                if !self.any_ended() {
+            loop {
+                if let Some(timer) = timer.as_mut().as_pin_mut() {
+                    ready!(Future::poll(timer, context));
+                    lag += CHECK_EVERY;
+                    if self.has_lagged_enough(lag) {
+                        return Poll::Ready(());
+                    }
+                } else if !self.any_ended() {
                     return Poll::Pending;
                 }
-                timer.set(Some(clock.sleep(HANG_LIMIT)));
-            }
-            match timer.as_mut().as_pin_mut() {
-                Some(timer) => timer.poll(context),
-                None => Poll::Pending,
+                timer.set(Some(clock.sleep(CHECK_EVERY)));
             }
         })
         .await;
@@ -520,7 +539,7 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
             let clock = &self.volume.clock;
             let mut timer = pin!(None);
             // Some plex had finished when the timer was set, so the others are lagging.
-            let mut lagging = false;
+            let (mut lagging, mut lag) = (false, Duration::ZERO);
             poll_fn(|context| {
                 loop {
                     if self.poll(context) {
@@ -535,7 +554,12 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                         Some(timer) => ready!(timer.poll(context)),
                         None => return Poll::Pending,
                     }
-                    if lagging || !self.is_patient || self.volume.is_closed() {
+                    lag += HANG_LIMIT * u32::from(lagging);
+                    let is_over = match lagging {
+                        true => self.has_lagged_enough(lag),
+                        false => !self.is_patient || self.volume.is_closed(),
+                    };
+                    if is_over {
                         return Poll::Ready(());
                     }
                     timer.set(None);

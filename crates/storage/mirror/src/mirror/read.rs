@@ -1,8 +1,9 @@
 //! Reads of a volume with a region log.
 //!
 //! A read shares its range with other reads, and waits for overlapping writes. It goes to one plex that has valid data,
-//! preferably on this server. A sequential read stays on the plex of the previous read, unless that plex is busier than the
-//! others. Otherwise the plex with the fewest reads in flight is chosen. If a plex fails the read or exceeds the time limit,
+//! preferably on disks that keep up, and then on this server. A sequential read stays on the plex of the previous read, unless
+//! that plex is busier than the others.
+//! Otherwise the plex with the fewest reads in flight is chosen. If a plex fails the read or exceeds the time limit,
 //! another plex serves it. See [`super::bad_sectors`] and [`super::late_reads`] for what follows.
 //!
 //! Regions that are unsettled are settled first. [`super::checksums`] verifies the data.
@@ -48,8 +49,9 @@ impl Drop for Reading<'_> {
 impl<D: BlockDevice> Layout<D> {
     /// Chooses the plex to read `range` from, among `plexes`. `None` when there is none.
     fn choose(&self, plexes: Plexes, range: &Range<u64>) -> Option<usize> {
-        let local = plexes - self.remote;
-        let plexes = if local.is_empty() { plexes } else { local };
+        let without =
+            |all: Plexes, some| Some(all - some).filter(|it| !it.is_empty()).unwrap_or(all);
+        let plexes = without(without(plexes, self.avoided()), self.remote);
         let candidates = || {
             plexes
                 .iter()

@@ -41,9 +41,9 @@ pub enum LateOutcome {
     Pending,
     /// It has met a bad sector.
     BadSector,
-    /// It has waited behind a read that failed, or its device is out of use by now.
+    /// It has ended in another way, or its device is out of use by now.
     Excused,
-    /// The disk has not answered, or was that slow for another reason.
+    /// The disk has not answered within [`LONGEST_READ`].
     Hung,
 }
 
@@ -183,9 +183,9 @@ impl<D: BlockDevice> Device<D> {
         match read.has_met_bad_sector.get() {
             _ if !self.is_online() => LateOutcome::Excused,
             Some(true) => LateOutcome::BadSector,
-            Some(false) if self.has_slow_error_since(read.began) => LateOutcome::Excused,
+            Some(false) => LateOutcome::Excused,
             None if self.clock.now() < read.began + LONGEST_READ => LateOutcome::Pending,
-            Some(false) | None => LateOutcome::Hung,
+            None => LateOutcome::Hung,
         }
     }
 

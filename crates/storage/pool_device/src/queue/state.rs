@@ -27,6 +27,7 @@ const HUNG: Duration = Duration::from_secs(5);
 struct Request {
     volume: Uuid,
     cost: u64,
+    entered: Duration,
     started: Option<Duration>,
     waker: Option<Waker>,
 }
@@ -65,6 +66,11 @@ impl State {
         self.turns.iter().any(|it| !it.is_empty())
     }
 
+    /// When the oldest request has entered.
+    pub(super) fn oldest(&self) -> Option<Duration> {
+        self.requests.iter().map(|(_, it)| it.entered).min()
+    }
+
     /// Returns the key of the new request, and whether it has started.
     pub(super) fn enter(&mut self, volume: Uuid, cost: u64, now: Duration) -> (usize, bool) {
         if now >= self.window_expires && !self.has_waiting() {
@@ -76,6 +82,7 @@ impl State {
         let key = self.requests.insert(Request {
             volume,
             cost,
+            entered: now,
             started: None,
             waker: None,
         });

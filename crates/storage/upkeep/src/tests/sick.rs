@@ -4,7 +4,7 @@ use super::*;
 use block::simulation::{Effect, Fault, Operations};
 use pool_device::device::DeviceTrouble;
 use pool_device::mark::Server;
-use volume_manager::pool::{devices, servers};
+use volume_manager::pool::{devices, keeper, servers};
 
 /// A served pool of `disks` devices. The volume `v` is mirrored on d0 and d1.
 async fn served(
@@ -54,10 +54,10 @@ fn a_disk_whose_writes_take_a_second_is_slow_until_it_recovers() {
         let (pool, _, _) = served(&world, 3).await;
         assert_eq!(troubles_after(&world, &pool, 30).await, [None; 3]);
         world.inject(1, delay(1000));
-        assert_eq!(troubles_after(&world, &pool, 10).await, [None; 3]);
-        let troubles = troubles_after(&world, &pool, 15).await;
+        assert_eq!(troubles_after(&world, &pool, 8).await, [None; 3]);
+        let troubles = troubles_after(&world, &pool, 17).await;
         assert!(
-            matches!(troubles[..], [None, Some(DeviceTrouble::Slow { takes, .. }), None] if takes.as_secs() == 1),
+            matches!(troubles[..], [None, Some(DeviceTrouble::Slow { takes, .. }), None] if takes.as_millis() >= 100),
             "{troubles:?}"
         );
         world.clear_faults(1);
@@ -109,28 +109,85 @@ async fn hang_once(world: &SimWorld, volume: &Volume<SimDevice>) {
 }
 
 #[test]
-fn a_copy_that_hangs_three_times_in_an_hour_stays_out_until_an_operator_brings_it_back() {
+fn a_disk_that_hangs_again_stays_out_for_longer_and_is_never_failed() {
     let world = SimWorld::seeded(3);
     world.run(async {
         let (pool, events, volume) = served(&world, 3).await;
-        // This one is forgotten.
-        hang_once(&world, &volume).await;
+        let stays_out_for = async || {
+            hang_once(&world, &volume).await;
+            let since = world.time();
+            until(&world, 400, "the copy is back", || is_whole(&volume)).await;
+            (world.time() - since).as_secs()
+        };
+        // The write itself ends 4 s after its copy was detached, and the probe that notices that comes a little later.
+        for seconds in [4..10, 10..13, 20..23, 40..43, 80..83] {
+            let found = stays_out_for().await;
+            assert!(seconds.contains(&found), "{found} s are not in {seconds:?}");
+        }
         world.clock().sleep(Duration::from_secs(3600)).await;
+        assert!(stays_out_for().await < 10);
+        assert!(!events.any(|it| matches!(it, PoolEvent::DeviceFailed { .. })));
+        plexes_are_the_same(&world, &pool, &volume).await;
+    });
+}
+
+#[test]
+fn an_operator_ends_the_rest_of_a_disk_that_was_left_out() {
+    let world = SimWorld::seeded(3);
+    world.run(async {
+        let (pool, _, volume) = served(&world, 3).await;
+        for _ in 0..5 {
+            hang_once(&world, &volume).await;
+        }
+        let troubles = troubles_after(&world, &pool, 30).await;
+        assert!(
+            matches!(
+                troubles[..],
+                [None, Some(DeviceTrouble::LeftOut { .. }), None]
+            ),
+            "{troubles:?}"
+        );
+        keeper::try_again(&pool, "d1").await.unwrap();
+        until(&world, 5, "the copy is back", || is_whole(&volume)).await;
+    });
+}
+
+#[test]
+fn a_copy_that_stays_out_is_rebuilt_on_another_disk() {
+    let world = SimWorld::seeded(3);
+    world.run(async {
+        let (pool, _, volume) = served(&world, 3).await;
         for _ in 0..3 {
             hang_once(&world, &volume).await;
         }
-        event(&world, &events, "failure", |event| {
-            matches!(event, PoolEvent::DeviceFailed { device, reason } if device == "d1" && reason.contains("3 times"))
-        })
-        .await;
-        world.clock().sleep(Duration::from_secs(60)).await;
-        assert!(!volume.record().plexes[1].is_attached());
-
-        devices::release(&pool, "d1").await.unwrap();
-        devices::online(&pool, "d1", source(&world, 1)).await.unwrap();
-        hang_once(&world, &volume).await;
-        until(&world, 60, "the copy is back", || is_whole(&volume)).await;
+        world.inject(1, delay(300));
+        let slow = volume.record().plexes[1].log.device;
+        let has_moved =
+            || is_whole(&volume) && !volume.record().plexes.iter().any(|it| it.is_on(slow));
+        world.clock().sleep(Duration::from_secs(500)).await;
+        assert!(!is_whole(&volume));
+        until(&world, 300, "the copy is elsewhere", has_moved).await;
         plexes_are_the_same(&world, &pool, &volume).await;
+    });
+}
+
+#[test]
+fn a_long_deallocation_on_a_disk_that_works_is_no_hang() {
+    let world = SimWorld::seeded(6);
+    world.run(async {
+        let (pool, events, _) = served(&world, 3).await;
+        let volume = pool
+            .volume_create(request("w", 32, 2, &["d0", "d1"]))
+            .await
+            .unwrap();
+        volume.write(0, filled(1)).await.unwrap();
+        let data = volume.record().plexes[1].columns[0].extents[0];
+        let range = data.offset_bytes..data.offset_bytes + data.length_bytes;
+        world.inject(1, delay(20_000).range(range).once());
+        let since = world.time();
+        volume.write_zeroes(0, 32 * MIB, true).await.unwrap();
+        assert!(world.time() - since >= Duration::from_secs(20));
+        assert!(!events.any(|it| matches!(it, PoolEvent::PlexDetached { .. })));
     });
 }
 

@@ -22,8 +22,9 @@ pub(super) fn findings(device: &Device) -> Vec<Finding> {
         (Some(DeviceCause::Slow), Some((warning, others))) => {
             risks = others;
             found.push(one("device-slow", warning).advise(format!(
-                "guests' writes wait for it: check the disk and its path; '{}' continues without it",
-                advice::command!("device fail {}", name)
+                "check the disk and its path; '{}' continues without it; if it is left out and well again, '{}' uses it at once",
+                advice::command!("device fail {}", name),
+                advice::command!("device online {}", name)
             )));
         }
         (Some(DeviceCause::Unreadable), Some((warning, others))) => {

@@ -5,8 +5,44 @@ use api::model::{DeviceStatus, Machine, MachineRole, Reachability, RiskCause};
 
 use super::{Facts, Finding};
 
+/// Links that work badly. If those to all other computers lose packets, the fault is at the active server.
+fn bad_links(machines: &[Machine]) -> Vec<Finding> {
+    let others = Vec::from_iter(machines.iter().filter(|it| !it.serving));
+    let loses_packets = |it: &&Machine| it.links.iter().any(|link| link.loses_packets);
+    let finding = |name: &str, what| {
+        Finding::new("link-bad", name, Level::Warning, what).advise(format!(
+            "check the cable, the network card and the switch port of {name}"
+        ))
+    };
+    if let Some(active) = machines.iter().find(|it| it.serving)
+        && others.len() >= 2
+        && others.iter().all(loses_packets)
+    {
+        let what = format!(
+            "the links of {} to all other computers lose packets",
+            active.name
+        );
+        return vec![finding(&active.name, what)];
+    }
+    let reachable = others.iter().filter(|it| it.reason.is_none());
+    let bad = reachable.filter_map(|machine| {
+        let link = machine
+            .links
+            .iter()
+            .find(|it| it.loses_packets || it.slow)?;
+        let how = match link.loses_packets {
+            true => "loses packets",
+            false => "takes 0.1 s or more for a round trip",
+        };
+        let what = format!("the link to {} at {} {how}", machine.name, link.address);
+        Some(finding(&machine.name, what))
+    });
+    bad.collect()
+}
+
 pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
     let (machines, mut found) = (&facts.machines, quorum_devices(facts));
+    found.extend(bad_links(machines));
     let is_spread = machines.iter().filter(|machine| machine.votes).count() > 1;
     if machines.len() > 1 && !is_spread {
         let what = "all votes are on one server, so there is no failover".to_owned();

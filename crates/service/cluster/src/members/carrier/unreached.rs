@@ -1,4 +1,4 @@
-//! Handing the pool over when the guests' network fails here although its carrier is up.
+//! Finding out that the guests' network fails here although its carrier is up.
 //!
 //! A server cannot tell a dead network from idle guests, and a standby cannot tell whose network has failed. So the pool moves
 //! only if both agree: no initiator reaches this server, and a standby gets no answer at a pool address but reaches a guest or a
@@ -11,11 +11,11 @@ use std::time::Instant;
 
 use api::failure::Failure;
 use api::head_line::VALID;
-use volume_manager::pool::servers;
+use diagnosis::server::Symptom;
 
-use super::HAND_OVER_AFTER;
 use crate::attempt::{Attempt, failing};
 use crate::members::Members;
+use crate::members::handover::Suspicion;
 use crate::proof::{Checked, Sender};
 
 fn attempts(says: &Sender) -> &[Attempt] {
@@ -45,8 +45,11 @@ impl Members {
         is_cut_off && (has_detours || !self.service.hears_an_initiator())
     }
 
-    /// One check. `since` is when all conditions began to hold. True when the pool is being handed over.
-    pub(super) fn check_reach(&self, since: &mut Option<Instant>) -> Result<bool, Failure> {
+    /// One check. `since` is when all conditions began to hold.
+    pub(super) fn unreached(
+        &self,
+        since: &mut Option<Instant>,
+    ) -> Result<Option<Suspicion>, Failure> {
         let begun = since.take().unwrap_or_else(Instant::now);
         let mut heard = self.active.reports();
         heard.retain(|_, heard| heard.at.elapsed() < VALID);
@@ -58,36 +61,34 @@ impl Members {
             self.active
                 .change_record(|record| record.moved_for_network = false)?;
         }
-        if has_moved || is_reached {
-            return Ok(false);
-        }
-        for (name, heard) in &heard {
+        let mut suspicion = None;
+        for (name, heard) in heard.iter().filter(|_| !is_reached) {
             let mut failed = failing(attempts(&heard.says), |it| it.answers).into_iter();
             let Some((place, other)) = failed.find_map(|it| Some((it.place(), it.reaches?))) else {
                 continue;
             };
             if self.service.hears_an_initiator() {
-                return Ok(false);
+                return Ok(None);
             }
             *since = Some(begun);
-            if begun.elapsed() < HAND_OVER_AFTER
-                || !servers::lease(&self.pool).is_in_force(reactor::now())
-            {
-                return Ok(false);
-            }
             let serving = self.active.serving_facts()?;
             let verdict =
                 self.active
                     .verdict(&heard.says, heard.at.elapsed(), &serving, Checked::Now)?;
+            suspicion = Some(Suspicion {
+                symptom: Symptom::Unreached {
+                    lasts: begun.elapsed(),
+                    has_moved,
+                },
+                reason: format!(
+                    "no initiator reaches it, and {name} reaches {other} but not {place}"
+                ),
+                successor: verdict.automatic.then(|| (name.clone(), heard.says.key)),
+            });
             if verdict.automatic {
-                self.active
-                    .change_record(|record| record.moved_for_network = true)?;
-                let reason =
-                    format!("no initiator reaches it, and {name} reaches {other} but not {place}");
-                self.give_up_pool(name, heard.says.key, reason);
-                return Ok(true);
+                break;
             }
         }
-        Ok(false)
+        Ok(suspicion)
     }
 }

@@ -57,10 +57,40 @@ impl Devices {
         self.open.iter().any(|it| it.disk.is_foreign_lun())
     }
 
+    /// A server whose link loses packets, while those to the other computers do not. Opening the pool with its disks would keep
+    /// the guests waiting, so they are taken back afterwards.
+    fn server_with_bad_cable(&self) -> Option<String> {
+        let mut others = self.links.roster()?.machines;
+        others.retain(|it| it.name != self.name);
+        let (troubled, well): (Vec<_>, Vec<_>) = others
+            .into_iter()
+            .partition(|it| self.links.quality(&it.name).has_trouble);
+        let votes = |name: &str| {
+            let mut voters = self
+                .open
+                .iter()
+                .filter(|it| it.is_answering && self.watch.voters().contains(&it.uuid));
+            voters.any(|it| it.disk.machine().is_some_and(|it| it.name == name))
+        };
+        let [server] = <[_; 1]>::try_from(troubled).ok()?;
+        let has_majority = votes(&self.name) && well.iter().any(|it| votes(&it.name));
+        (has_majority && !server.is_witness).then_some(server.name)
+    }
+
     /// The devices to open the pool with, and whether one of the plan is left out because it is late. Those outside the plan are
     /// tried too, unless they are late.
     pub(in crate::standby) fn sources(&self) -> (Vec<DeviceSource<Disk>>, bool) {
-        let (late, ready): (Vec<_>, Vec<_>) = self.open.iter().partition(|it| it.is_late());
+        let shunned = self.server_with_bad_cable();
+        let is_shunned = |it: &&OpenDevice| {
+            it.disk
+                .machine()
+                .is_some_and(|it| Some(&it.name) == shunned.as_ref())
+        };
+        let (late, ready): (Vec<_>, Vec<_>) = self
+            .open
+            .iter()
+            .filter(|it| !is_shunned(it))
+            .partition(|it| it.is_late());
         let sources = ready.iter().map(|it| DeviceSource {
             path: it.entry.path.display().to_string(),
             device: Arc::clone(&it.disk),

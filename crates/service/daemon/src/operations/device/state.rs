@@ -157,9 +157,16 @@ pub(in crate::operations) fn trouble(info: &DeviceInfo) -> Option<String> {
             "it cannot be read: even the reads of its label fail".to_owned()
         }
         DeviceTrouble::Slow { takes, best } => format!(
-            "it is slow: a small read or write takes {:.1} s or more, and the best time in this pool is {:.1} ms",
-            takes.as_secs_f64(),
+            "it is slow: a request takes {:.0} ms, and the best time in this pool is {:.1} ms",
+            takes.as_secs_f64() * 1000.0,
             best.as_secs_f64() * 1000.0
+        ),
+        DeviceTrouble::LeftOut { rest } if rest.is_zero() => {
+            "it has held up writes, and is left out until it keeps up".to_owned()
+        }
+        DeviceTrouble::LeftOut { rest } => format!(
+            "it has held up writes again, and is left out for at least {} s more",
+            rest.as_secs() + 1
         ),
     })
 }
@@ -325,7 +332,9 @@ pub(in crate::operations) fn describe_briefly(
         reason: reason.map(shown),
         warnings: warnings.into_iter().map(shown).collect(),
         cause: match info.trouble {
-            Some(DeviceTrouble::Slow { .. }) => Some(DeviceCause::Slow),
+            Some(DeviceTrouble::Slow { .. } | DeviceTrouble::LeftOut { .. }) => {
+                Some(DeviceCause::Slow)
+            }
             Some(DeviceTrouble::Unreadable) => Some(DeviceCause::Unreadable),
             None => (state == DeviceStatus::Missing && lent.is_some())
                 .then_some(DeviceCause::Disconnected),

@@ -19,7 +19,7 @@ use crate::scsi_target::task::{Admitted, Task};
 
 /// Ranges are zeroed or unmapped in parts of this size, with a check of the gate between parts.
 const ZERO_CHUNK_BYTES: u64 = 32 << 20;
-const UNMAP_CHUNK_BYTES: u64 = 1 << 30;
+const UNMAP_CHUNK_BYTES: u64 = 256 << 20;
 
 /// GET LBA STATUS looks at no more runs than this, so it covers at least 256 MiB. The initiator asks again for the rest.
 const STATUS_RUNS: usize = 4096;
@@ -151,7 +151,7 @@ async fn unmap_range<D: BlockDevice>(
         admitted.recheck()?;
         let is_refused = admitted.is_refused();
         let length = UNMAP_CHUNK_BYTES.min(end - offset);
-        let _place = admitted.wait_for_disks(Work::Zero, offset, 0).await?;
+        let _place = admitted.wait_for_disks(Work::Unmap, offset, length).await?;
         let unmap = unit
             .volume
             .unmap_as(offset, length, Writer::Guest(&is_refused));

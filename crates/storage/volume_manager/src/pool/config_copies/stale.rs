@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use block::BlockDevice;
+use page_store::verdict::would_open;
 use page_store::{Replica, ReplicaHealth};
 use pool_device::device::Device;
 use pool_model::PoolEvent;
@@ -58,8 +59,14 @@ fn stale_config_copy<D: BlockDevice>(
     if config.is_unsettled() {
         return None;
     }
-    config.health().into_iter().find_map(|info| {
-        if info.health == ReplicaHealth::Current {
+    let health = config.health();
+    // A repair holds the pool's lock, so a slow disk gets one only if the majority needs it.
+    let can_wait = |uuid| {
+        inner.devices.get(&uuid).is_some_and(|it| it.is_avoided())
+            && would_open(&health, |it| inner.is_usable(it))
+    };
+    health.iter().find_map(|info| {
+        if info.health == ReplicaHealth::Current || can_wait(info.uuid) {
             return None;
         }
         Some((

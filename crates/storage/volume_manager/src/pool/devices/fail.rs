@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use page_store::verdict::{majority, would_open};
-use page_store::{ReplicaHealth, ReplicaInfo};
+use page_store::ReplicaHealth;
+use page_store::verdict::majority;
 use pool_config::{Change, Plex, VolumeRecord};
 use pool_device::device::FailureCause;
 use pool_model::{ByteRange, PoolEvent};
@@ -282,35 +282,6 @@ pub async fn losses_without<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> Vec
         losses.extend(of.map(|of| Loss::QuorumDevice { of }));
     }
     losses
-}
-
-/// Whether the pool needs nothing of a device: other devices have all its data, and a majority of its keys and of the
-/// configuration. Unlike [`losses_without`], it also says no for a device that is needed to regain a majority.
-pub async fn can_do_without<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> bool {
-    let have_majority =
-        |copies: &[ReplicaInfo]| would_open(copies, |at| at != device && answers(pool, at));
-    for volume in pool.volumes_and_stores() {
-        let record = volume.record();
-        if record.extents().all(|extent| extent.device != device) {
-            continue;
-        }
-        let Ok(region) = volume.private_region() else {
-            return false;
-        };
-        let has_keys = record.keys.iter().any(|keys| keys.extent.device == device);
-        if has_keys
-            && !remakes_keys_without(pool, &record, device)
-            && !have_majority(&region.health().await)
-        {
-            return false;
-        }
-    }
-    let inner = pool.inner.lock().await;
-    let config = inner.config.as_ref();
-    let is_spare = config.is_some_and(|config| have_majority(&config.health()))
-        && inner.documents_on(device).is_empty();
-    drop(inner);
-    is_spare && keeper::needing(pool, device).is_empty()
 }
 
 fn data_lost<D: BlockDevice>(pool: &Pool<D>, name: String, device: Uuid) -> Loss {

@@ -54,7 +54,7 @@ pub use closed::{DeviceClosed, reopen};
 pub(super) use closed::{being_emptied, closed, complete};
 pub use extend::extend;
 pub(super) use fail::text_of_losses;
-pub use fail::{Loss, can_do_without, fail, fail_forced, losses_without};
+pub use fail::{Loss, fail, fail_forced, losses_without};
 pub use online::{online, release, wait_until_idle};
 pub(super) use places::{Secured, take, take_space_of_logs};
 pub use places::{conditions, secure_places};
@@ -443,7 +443,7 @@ async fn wait_until_free<D: BlockDevice>(pool: &Pool<D>, name: &str) {
     }
 }
 
-pub(super) async fn record<D: BlockDevice>(
+pub(in crate::pool) async fn record<D: BlockDevice>(
     pool: &Pool<D>,
     name: &str,
 ) -> Result<DeviceRecord, PoolError> {
@@ -614,6 +614,6 @@ fn info_without_volumes<D: BlockDevice>(inner: &Inner<D>, uuid: Uuid) -> Option<
         errors: device.map(|device| device.errors()).unwrap_or_default(),
         abandoned: device.map_or(0, |device| device.abandoned()),
         closed: closed(config, uuid),
-        trouble: device.and_then(|device| states::trouble(inner, config, device)),
+        trouble: device.and_then(|device| device.trouble()),
     })
 }

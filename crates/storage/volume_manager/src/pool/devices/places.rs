@@ -24,8 +24,6 @@ use crate::pool::{Inner, Pool, PoolError};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a device may take to report its condition.
 const CONDITION_PATIENCE: Duration = Duration::from_secs(3);
-/// The same for a device that hangs already. A disk over the network still tells at once why it is unreachable.
-const HUNG_CONDITION_PATIENCE: Duration = Duration::from_millis(200);
 
 /// By how many pages the configuration may grow on a full file system before that is reported. Half of the pages that are
 /// allocated ahead are left then.
@@ -166,7 +164,12 @@ pub async fn secure_places<D: BlockDevice>(pool: &Pool<D>, whole: &BTreeSet<Uuid
                 complete = false;
                 continue;
             }
-            match take(device, place.offset_bytes, place.length_bytes).await {
+            let taking = take(device, place.offset_bytes, place.length_bytes);
+            let Some(taken) = device.unless_stalled(taking).await else {
+                complete = false;
+                continue;
+            };
+            match taken {
                 Ok(()) => {
                     touched.insert(place.device);
                 }
@@ -194,7 +197,8 @@ pub async fn secure_places<D: BlockDevice>(pool: &Pool<D>, whole: &BTreeSet<Uuid
     }
     for device in touched.iter().filter_map(|uuid| devices.get(uuid)) {
         // Flush, so that the allocation survives a crash.
-        if let Err(error) = device.in_time(PATIENCE, "flush", device.flush()).await {
+        let flushing = device.in_time(PATIENCE, "flush", device.flush());
+        if let Some(Err(error)) = device.unless_stalled(flushing).await {
             tracing::debug!(device = device.name(), %error, "not flushed");
         }
     }
@@ -213,12 +217,14 @@ pub async fn conditions<D: BlockDevice>(pool: &Pool<D>) -> BTreeMap<Uuid, Condit
     };
     let looks = devices.iter().map(|device| {
         boxed(async move {
-            let patience = match device.abandoned() {
-                0 => CONDITION_PATIENCE,
-                _ => HUNG_CONDITION_PATIENCE,
-            };
-            let condition = pool.clock.at_most(patience, device.condition()).await;
-            Some((device.uuid(), condition?.ok()?))
+            let condition = pool
+                .clock
+                .at_most(
+                    CONDITION_PATIENCE,
+                    device.unless_stalled(device.condition()),
+                )
+                .await;
+            Some((device.uuid(), condition??.ok()?))
         })
     });
     join_all(looks).await.into_iter().flatten().collect()

@@ -2,11 +2,10 @@
 
 use block::BlockDevice;
 use figures::Figures;
-use pool_config::{Config, DeviceRole};
-use pool_device::device::{Device, DeviceHealth, DeviceTrouble, FailureCause};
+use pool_device::device::{DeviceHealth, FailureCause};
 use uuid::Uuid;
 
-use crate::pool::{Inner, Pool};
+use crate::pool::Pool;
 
 /// The state of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,23 +20,6 @@ pub struct DeviceState {
     pub unusable: Option<String>,
     /// The cause, if it has failed.
     pub failure_cause: Option<FailureCause>,
-}
-
-/// What is wrong with a device that is in use. A tiebreaker or witness may be far away, so only data devices count as slow.
-pub(super) fn trouble<D: BlockDevice>(
-    inner: &Inner<D>,
-    config: &Config,
-    device: &Device<D>,
-) -> Option<DeviceTrouble> {
-    let has_data = |device: &Device<D>| {
-        let record = config.devices.get(&device.uuid());
-        record.is_some_and(|record| record.role == DeviceRole::Data)
-    };
-    device.trouble(|| {
-        let peers = inner.devices.values().filter(|peer| has_data(peer));
-        let best = peers.filter_map(|peer| peer.best_probe()).min();
-        best.filter(|_| has_data(device))
-    })
 }
 
 /// The names of the devices that are in use, but fail their reads.

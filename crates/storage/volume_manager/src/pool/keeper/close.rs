@@ -1,16 +1,20 @@
 //! The clean stop.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
 use block::join::{boxed, join_all};
-use futures_lite::future::or;
+use event_listener::Event;
+use futures_lite::future::{or, zip};
 use pool_config::{Change, Plex};
 use uuid::Uuid;
 use volume::Volume;
 
+use super::TICK;
+use super::sick_parts::leave_stalled_disks_out;
 use crate::pool::{Pool, PoolError, integrity, servers};
 
 /// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
@@ -36,6 +40,27 @@ impl<D: BlockDevice> Pool<D> {
             .state
             .for_each_volume(|known| known.copying.stop_pass());
         self.engine.set_closed(true);
+        let (is_closed, closed) = (Cell::new(false), Event::new());
+        let closing = async {
+            self.close_volumes().await;
+            is_closed.set(true);
+            closed.notify(1);
+        };
+        // The keeper detaches nothing any more, and a disk may hang at any moment.
+        let detaching = async {
+            while !is_closed.get() {
+                let listener = closed.listen();
+                leave_stalled_disks_out(self).await;
+                or(listener, self.clock.sleep(TICK)).await;
+            }
+        };
+        zip(boxed(detaching), boxed(closing)).await;
+        integrity::report_settled(self);
+        servers::finish_counters(self).await;
+        Ok(())
+    }
+
+    async fn close_volumes(&self) {
         // Wait for a commit in progress.
         drop(self.inner.lock().await);
         for batch in self.volumes_and_stores().chunks(TOGETHER) {
@@ -53,9 +78,6 @@ impl<D: BlockDevice> Pool<D> {
             }))
             .await;
         }
-        integrity::report_settled(self);
-        servers::finish_counters(self).await;
-        Ok(())
     }
 
     /// After [`Pool::close`], attaches the plexes of absent servers again that have missed nothing. Such a server can then serve

@@ -79,6 +79,9 @@ fn note<D: BlockDevice>(pool: &Pool<D>, report: Report, now: Duration) {
             true => trouble.begins_to_hang(now),
             false => trouble.note_error(cause.unwrap_or_default(), &reason),
         }
+        if hung {
+            pool.keeper.sick.note_hang(device, now);
+        }
     }
     let whole = matches!(
         report.what,
@@ -131,6 +134,7 @@ pub fn troubled<D: BlockDevice>(
 
 /// Detaches the failing plexes of a volume, or declares them the last copy.
 pub async fn detach_troubled<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume<D>>) {
+    super::sick_parts::offer_pool_first(pool).await;
     let mut announced = Some(pool.keeper.commits.announce(pool.clock.now()));
     let plexes = pool.change_plexes(volume).await;
     let snapshot = pool.device_view().await;

@@ -24,6 +24,7 @@ mod open;
 mod pass;
 mod pending_free;
 mod shared_commit;
+mod sick_parts;
 mod snapshot_lock;
 mod state;
 
@@ -70,6 +71,7 @@ pub use pass::Pass;
 pub use pending_free::PendingFree;
 pub(super) use pending_free::wait_until_quiet;
 pub use pool_model::PoolEvent;
+pub use sick_parts::{Connections, try_again, watch_disks};
 pub use state::{
     Backoff, CopyStatus, Copying, DeviceKeeper, DeviceTrouble, KeysCare, PlexTroubles, StoreDelays,
     Timer, Trouble, VolumeKeeper,
@@ -89,6 +91,7 @@ pub struct Keeper<D> {
     /// The devices at the last scan.
     handles: Arc<ArcSwap<BTreeMap<Uuid, Arc<Device<D>>>>>,
     state: State,
+    sick: sick_parts::SickParts,
     retired: parking_lot::Mutex<Vec<PendingFree<D>>>,
     returns: Arc<Returns>,
     /// How many commands of operators keep repairs from starting.
@@ -107,6 +110,7 @@ impl<D> Default for Keeper<D> {
             reports: Arc::default(),
             handles: Arc::default(),
             state: State::default(),
+            sick: Default::default(),
             retired: parking_lot::Mutex::default(),
             returns: Arc::default(),
             repair_holds: AtomicUsize::new(0),
@@ -496,6 +500,16 @@ impl<D: BlockDevice> Keeper<D> {
     /// Whether a device was last seen not to answer.
     pub fn hangs(&self, device: Uuid) -> bool {
         self.device(device).trouble.hangs()
+    }
+
+    /// Whether a device has held up writes, and must not get them again yet.
+    pub fn is_left_out(&self, device: Uuid) -> bool {
+        self.hangs(device) || self.sick.is_left_out(device)
+    }
+
+    /// Whether a device is left out, and no attached copy is on it. A repair counts it as down.
+    pub(super) fn is_idle_and_left_out(&self, device: Uuid) -> bool {
+        self.sick.is_idle_and_left_out(device)
     }
 
     /// Notes that a device was reopened, and forgets its old state.

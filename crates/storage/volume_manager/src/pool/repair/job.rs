@@ -81,7 +81,8 @@ pub(super) async fn start<D: BlockDevice>(
             let mut plexes = record.plexes.iter();
             let old = plexes.find(|old| old.uuid == plex && !old.is_attached());
             let old = old.ok_or_else(changed)?;
-            let works = |device: &Uuid| inner.is_usable(*device) && !pool.keeper.hangs(*device);
+            let works =
+                |device: &Uuid| inner.is_usable(*device) && !pool.keeper.is_left_out(*device);
             let own: BTreeSet<Uuid> = devices_of([old]);
             let from: Vec<Uuid> = own.into_iter().filter(|device| !works(device)).collect();
             let device = *from.first().ok_or_else(changed)?;

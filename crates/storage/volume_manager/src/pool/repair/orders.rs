@@ -163,8 +163,8 @@ pub fn watch<D: BlockDevice>(
         .values()
         .filter(|d| d.role == DeviceRole::Data)
     {
+        let is_down = survey::is_down(pool, snapshot, device.uuid);
         let known = &mut pool.keeper.device(device.uuid).downtime;
-        let is_down = snapshot.unusable(device.uuid).is_some();
         any_down |= is_down;
         if is_down && !awaited.contains(&device.uuid) {
             known.since.get_or_insert(now);

@@ -176,6 +176,15 @@ impl<D: BlockDevice> Survey<D> {
     }
 }
 
+/// Whether the copies on a device are rebuilt elsewhere if it stays as it is.
+pub(super) fn is_down<D: BlockDevice>(
+    pool: &Pool<D>,
+    snapshot: &DeviceView<D>,
+    device: Uuid,
+) -> bool {
+    snapshot.unusable(device).is_some() || pool.keeper.is_idle_and_left_out(device)
+}
+
 /// The pool now; `None` when there is none. It costs the same however many volumes there are.
 pub(super) async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Option<Survey<D>> {
     let snapshot = pool.device_view().await;
@@ -183,7 +192,7 @@ pub(super) async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Option<Survey<D>> 
     let store = inner.config.as_ref()?;
     let config = store.config();
     let record = RepairRecord::of(config);
-    let works = |device: &Uuid| inner.is_usable(*device) && !pool.keeper.hangs(*device);
+    let works = |device: &Uuid| inner.is_usable(*device) && !pool.keeper.is_left_out(*device);
     let current: BTreeSet<Uuid> = store.current_on();
     let has_quorum =
         2 * current.iter().filter(|device| works(device)).count() > store.health().len();
@@ -192,7 +201,7 @@ pub(super) async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Option<Survey<D>> 
         .records
         .values()
         .filter(|device| device.role == DeviceRole::Data);
-    let down = data.filter(|device| snapshot.unusable(device.uuid).is_some());
+    let down = data.filter(|device| is_down(pool, &snapshot, device.uuid));
     let down: BTreeMap<Uuid, Down> = down
         .map(|device| {
             let known = pool.keeper.device(device.uuid);

@@ -35,6 +35,8 @@ use crate::pool::{Pool, PoolError, devices};
 /// How long a device may take while guests wait, as in a takeover. A slower device counts as missing. An operator's command
 /// waits for `devices::PATIENCE`, because taking a busy disk needs several commands in a row, two of them durable.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The same for a device that shows a clean stop. A server that hands the pool over lends its disks only once it has restarted.
+const HANDOVER_PATIENCE: Duration = Duration::from_secs(6);
 
 /// A server that shares the devices of a pool with others.
 #[derive(Clone, Debug, Default)]
@@ -162,6 +164,18 @@ impl Life {
         self.was_left
             .store(found.iter().all(is_left), Ordering::SeqCst);
 
+        // The mark of the server that leaves may not have reached all its disks yet.
+        let is_handover = marks().any(|(_, it)| !it.serving && it.opening == opening - 1);
+        let patience = |device: &Device<D>| {
+            let has_answered = marks().any(|(it, _)| it.uuid() == device.uuid());
+            match device.machine() {
+                Some(machine) if !machine.is_local && has_answered && is_handover => {
+                    HANDOVER_PATIENCE
+                }
+                _ => PATIENCE,
+            }
+        };
+
         // All servers use this order.
         let mut order: Vec<&Arc<Device<D>>> = devices.iter().collect();
         order.sort_by_key(|device| device.uuid());
@@ -169,7 +183,10 @@ impl Life {
         let mut had = BTreeSet::new();
         let mut moved = false;
         for device in rest.by_ref() {
-            if let Some(stood_still) = self.take_and_mark(pool, device, key, is_alive).await? {
+            if let Some(stood_still) = self
+                .take_and_mark(pool, device, key, patience(device), is_alive)
+                .await?
+            {
                 had.insert(device.uuid());
                 moved |= !stood_still;
                 break;
@@ -177,7 +194,9 @@ impl Life {
         }
         let taking = rest.map(|device| {
             boxed(async move {
-                let taken = self.take_and_mark(pool, device, key, is_alive).await;
+                let taken = self
+                    .take_and_mark(pool, device, key, patience(device), is_alive)
+                    .await;
                 taken.map(|taken| taken.map(|stood_still| (device.uuid(), stood_still)))
             })
         });
@@ -200,9 +219,10 @@ impl Life {
         pool: Uuid,
         device: &Device<D>,
         key: u64,
+        patience: Duration,
         is_alive: impl Fn(&Mark) -> bool,
     ) -> Result<Option<bool>, PoolError> {
-        match take(device, key, &self.unreserved, PATIENCE).await {
+        match take(device, key, &self.unreserved, patience).await {
             Ok(()) => {}
             Err(error) if Taken::is_cause_of(&error) => {
                 return Err(not_taken(

@@ -85,6 +85,8 @@ pub(in crate::pool) struct Life {
     pub(super) was_left: AtomicBool,
     /// This process has stopped serving.
     ended: AtomicBool,
+    /// No heartbeat is written before this time.
+    paused_until: parking_lot::Mutex<Duration>,
     /// [`run_heartbeat`] has begun.
     has_started: AtomicBool,
     /// The notice for the standbys, with its number.
@@ -113,6 +115,7 @@ impl Life {
             counter: AtomicU64::new(0),
             was_left: AtomicBool::new(false),
             ended: AtomicBool::new(false),
+            paused_until: parking_lot::Mutex::default(),
             has_started: AtomicBool::new(false),
             writing: parking_lot::Mutex::default(),
         }
@@ -127,6 +130,16 @@ impl Life {
     /// Resumes serving, when the pool stays in use after all or a new one was created.
     pub(in crate::pool) fn resume(&self) {
         self.ended.store(false, Ordering::SeqCst);
+    }
+
+    /// Lets the lease expire, so that a standby takes over as if this server had died.
+    pub(in crate::pool) fn pause_heartbeat(&self, time: Duration) {
+        *self.paused_until.lock() = self.clock.now() + time;
+    }
+
+    /// What is left of that pause.
+    pub(in crate::pool) fn heartbeat_pause(&self) -> Duration {
+        self.paused_until.lock().saturating_sub(self.clock.now())
     }
 
     /// Whether this process still serves the pool, as far as it knows.
@@ -242,7 +255,6 @@ impl Life {
         if serving && self.ended.load(Ordering::SeqCst) || device.abandoned() > 0 {
             return;
         }
-        let reading_since = self.clock.now();
         if serving {
             // Both reads run concurrently, because the lease waits for them. A failed read is no reason to stop serving.
             let (_, is_overtaken) =
@@ -251,8 +263,8 @@ impl Life {
                 return;
             }
         }
-        let read_took = self.clock.now().saturating_sub(reading_since);
-        let Some(me) = &self.me else {
+        let is_paused = serving && !self.heartbeat_pause().is_zero();
+        let Some(me) = self.me.as_ref().filter(|_| !is_paused) else {
             return;
         };
         if serving {
@@ -275,7 +287,7 @@ impl Life {
         match writing.await {
             Ok(()) if serving => {
                 self.lease.signed(device.uuid(), begun);
-                device.note_probe(read_took.max(self.clock.now().saturating_sub(begun)));
+                device.note_probe(self.clock.now().saturating_sub(begun));
             }
             Ok(()) => {}
             Err(error) => {
@@ -389,15 +401,20 @@ impl Life {
         let Some(me) = &self.me else {
             return;
         };
-        // A mark of another server is not overwritten.
-        let mut own = Vec::new();
-        for device in devices.iter().filter(|device| device.is_online()) {
-            let mark = mark_of(device).await;
-            if mark.is_some_and(|mark| me.succeeds(&mark.server)) {
-                own.push(device.clone());
+        let end = async |device: &Device<D>| {
+            // A mark of another server is not overwritten.
+            if mark_of(device)
+                .await
+                .is_some_and(|mark| me.succeeds(&mark.server))
+            {
+                self.write(pool, device, false).await;
             }
-        }
-        self.write_all(pool, &own, false).await;
+        };
+        let ending = devices
+            .iter()
+            .filter(|it| it.is_online())
+            .map(|it| it.unless_stalled(end(it)));
+        join_all(ending.map(|it| boxed(self.clock.at_most(PATIENCE, it)))).await;
     }
 
     /// Renews the marks of devices. It never returns.

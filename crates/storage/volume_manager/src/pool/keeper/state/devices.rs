@@ -6,16 +6,11 @@ use pool_device::device::FailureCause;
 
 use super::timers::Backoff;
 
-/// How long a hang is remembered.
-const HANGS_WITHIN: Duration = Duration::from_secs(3600);
-
 /// The errors and the hangs of a device.
 #[derive(Default)]
 pub struct DeviceTrouble {
-    /// When it was first seen not to answer.
-    hung_since: Option<Duration>,
-    /// When it began to hang, the last few times.
-    hangs: Vec<Duration>,
+    /// It was last seen not to answer.
+    hangs: bool,
     /// The event for this hang was recorded.
     is_hang_reported: bool,
     /// When it is probed again.
@@ -29,7 +24,7 @@ pub struct DeviceTrouble {
 impl DeviceTrouble {
     /// Whether the device was last seen not to answer.
     pub fn hangs(&self) -> bool {
-        self.hung_since.is_some()
+        self.hangs
     }
 
     /// Notes a failed write.
@@ -66,39 +61,25 @@ impl DeviceTrouble {
         !std::mem::replace(&mut self.is_hang_reported, true)
     }
 
-    /// How often it began to hang in the hour up to its last hang.
-    pub fn recent_hangs(&self) -> usize {
-        self.hangs.len()
-    }
-
-    /// Takes the present hang out of that count if `was_busy` says so. It gets the time at which the hang was noticed.
-    pub fn excuse_hang(&mut self, was_busy: impl FnOnce(Duration) -> bool) {
-        if let Some(since) = self.hung_since.filter(|since| was_busy(*since)) {
-            self.hangs.retain(|at| *at != since);
-        }
-    }
-
     /// Ends the probes of a device that is failed or missing.
     pub fn stop_probing(&mut self) {
-        self.hung_since = None;
+        self.hangs = false;
     }
 
     /// Notes the result of a probe. An answer ends the hang.
     pub fn note_probe(&mut self, answers: bool, now: Duration) {
         match answers {
-            true => (self.hung_since, self.is_hang_reported) = (None, false),
+            true => {
+                (self.hangs, self.is_hang_reported, self.back) = (false, false, Backoff::default())
+            }
             false => self.back.failed(now),
         }
     }
 
     /// Notes a hang, unless the device is known to hang already.
     pub(in crate::pool::keeper) fn begins_to_hang(&mut self, now: Duration) {
-        if self.hung_since.is_none() {
-            self.hung_since = Some(now);
+        if !std::mem::replace(&mut self.hangs, true) {
             self.back.failed(now);
-            self.hangs
-                .retain(|at| now.saturating_sub(*at) < HANGS_WITHIN);
-            self.hangs.push(now);
         }
     }
 }

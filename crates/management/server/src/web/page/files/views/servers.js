@@ -126,11 +126,12 @@ function whatIf({ machines, devices, heads }, all) {
     rows.push({ name, kind: about, state, verdict: ifLost, notes, actions: [maintain, own] });
   }
   for (const machine of machines.length > 1 ? machines : []) {
-    for (const { address, state } of machine.links) {
+    for (const { address, state, in_use, loses_packets } of machine.links) {
       const others = machine.links.filter((it) => it.address !== address && it.state !== "unreachable");
       const spare = harmless(others.some((it) => it.state === "online") ? "Another link would be used." : "Another link would be tried.");
       const verdict = state === "unreachable" ? undefined : others.length > 0 ? spare : ifMachineFailed(machine);
-      rows.push({ name: address, kind: `link of ${machine.name}`, state, verdict });
+      const notes = [...in_use ? ["in use"] : [], ...loses_packets ? ["loses packets"] : []];
+      rows.push({ name: address, kind: `link of ${machine.name}`, state, verdict, notes });
     }
   }
   for (const device of devices) rows.push({ name: device.name, kind: "device", state: device.state, verdict: ifDeviceFailed(device) });

@@ -1,0 +1,155 @@
+//! Collects the facts that may show this server to be at fault, and hands the pool over if `diagnosis` says so (decision 36).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::events::{Event, HeadEvent};
+use api::failure::Failure;
+use daemon_process::timer::{Next, Task};
+use diagnosis::packets::Quality;
+use diagnosis::server::{Facts, Remedy, Symptom, judge};
+use event_log::writer::EventLog;
+use links::Links;
+use volume_manager::pool::{keeper, servers};
+
+use super::carrier::Outage;
+use crate::members::Members;
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How often the other computers are asked whom they reach.
+const ASK_EVERY: Duration = Duration::from_secs(5);
+
+/// Why this server may be at fault.
+pub(super) struct Suspicion {
+    pub(super) symptom: Symptom,
+    /// The same in words.
+    pub(super) reason: String,
+    /// The name and the key of a server that would do better.
+    pub(super) successor: Option<(String, u64)>,
+}
+
+/// Gives the pool the facts about its connections.
+struct Connections {
+    links: Arc<Links>,
+    log: EventLog,
+    name: String,
+}
+
+impl keeper::Connections for Connections {
+    fn qualities(&self) -> BTreeMap<String, Quality> {
+        let all = self.links.roster().into_iter().flat_map(|it| it.machines);
+        let others = all.filter(|it| it.name != self.name);
+        others
+            .map(|it| (it.name.clone(), self.links.quality(&it.name)))
+            .collect()
+    }
+
+    fn note_offer(&self, to: &str) {
+        tracing::warn!(
+            to,
+            "the links of this server lose packets, so it offers the pool"
+        );
+        self.log.record(Event::Head(HeadEvent::HeadHandsOver {
+            head: self.name.clone(),
+            to: to.to_owned(),
+            reason:
+                "its links to all other computers lose packets; it continues if nobody takes over"
+                    .to_owned(),
+        }));
+    }
+}
+
+impl Members {
+    /// Watches this server's networks while other servers share the pool, until the pool is handed over.
+    pub(super) fn watch_networks(self: &Arc<Self>) -> Result<(), Failure> {
+        let connections = Connections {
+            links: Arc::clone(&self.links),
+            log: self.log.clone(),
+            name: self.active.name().to_owned(),
+        };
+        self.pool
+            .watch_connections(connections, self.active.predecessor().is_some());
+        let (this, mut outage, mut asked) = (Arc::clone(self), Outage::default(), Instant::now());
+        let again = Next::After(CHECK_EVERY);
+        let started = self.timer.add(Task::Carrier, again, move |_| {
+            match this.review(&mut outage, &mut asked) {
+                Ok(Remedy::HandOver) => return Next::Never,
+                Ok(_) => {}
+                Err(failure) => {
+                    tracing::warn!(%failure, "cannot check the links of the pool addresses")
+                }
+            }
+            match this.active.is_shared() || !this.active.detours().is_empty() {
+                true => again,
+                false => Next::WhenWoken,
+            }
+        });
+        started.map_err(|error| {
+            Failure::failed(format!("cannot start a thread to watch the links: {error}"))
+        })
+    }
+
+    fn review(&self, outage: &mut Outage, asked: &mut Instant) -> Result<Remedy, Failure> {
+        let of_network = self.guests_network(outage)?;
+        let is_due = asked.elapsed() >= ASK_EVERY;
+        if is_due {
+            *asked = Instant::now();
+        }
+        for suspicion in of_network
+            .into_iter()
+            .chain(is_due.then(|| self.serves_nothing()).flatten())
+        {
+            let remedy = judge(&Facts {
+                symptom: suspicion.symptom,
+                has_lease: servers::lease(&self.pool).is_in_force(reactor::now()),
+                has_successor: suspicion.successor.is_some(),
+            });
+            let (Remedy::HandOver, Some((to, key))) = (remedy, suspicion.successor) else {
+                continue;
+            };
+            if matches!(suspicion.symptom, Symptom::Unreached { .. }) {
+                self.active
+                    .change_record(|record| record.moved_for_network = true)?;
+            }
+            self.log.record(Event::Head(HeadEvent::HeadHandsOver {
+                head: self.active.name().to_owned(),
+                to: to.clone(),
+                reason: suspicion.reason,
+            }));
+            self.active.hand_over(&to, key);
+            return Ok(remedy);
+        }
+        Ok(Remedy::Nothing)
+    }
+
+    /// This server has only stale copies, and a third computer reaches a server that it does not. Together those two are a
+    /// majority, and may serve the volumes.
+    fn serves_nothing(&self) -> Option<Suspicion> {
+        let is_cut_off = |name: &str| {
+            self.probes
+                .of(name)
+                .is_some_and(|it| it.unreachable().is_some())
+        };
+        let mut others = self.active.known_servers();
+        others.retain(|server| is_cut_off(&server.name));
+        others.first()?;
+        let volumes = self.pool.volumes();
+        let is_served = |it: &Arc<volume_manager::Volume<_>>| {
+            it.fault().is_none() && it.thin().fault().is_none()
+        };
+        if volumes.is_empty() || volumes.iter().any(is_served) {
+            return None;
+        }
+        let name = self.probes.server_behind_cut_link();
+        let other = others
+            .into_iter()
+            .find(|it| Some(&it.name) == name.as_ref());
+        Some(Suspicion {
+            symptom: Symptom::ServesNothing,
+            reason: "it can serve no volume, and only a third computer reaches that server"
+                .to_owned(),
+            successor: other.map(|it| (it.name, it.key)),
+        })
+    }
+}

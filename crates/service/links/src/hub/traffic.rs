@@ -1,0 +1,99 @@
+//! Which links the connections of disks use, and how those are doing.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+
+use diagnosis::packets::{Meter, Quality, Sample};
+use parking_lot::Mutex;
+
+use super::Links;
+use crate::remote::Remote;
+use crate::roster::Peer;
+
+/// The connections to the disks of other computers, by the names of those.
+#[derive(Default)]
+pub(super) struct Traffic {
+    disks: Mutex<Vec<(String, Weak<Remote>)>>,
+    /// They outlast the connections.
+    meters: Mutex<BTreeMap<(String, SocketAddr), Meter>>,
+}
+
+/// How one link of a computer is doing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LinkUse {
+    /// The connection of some disk uses it.
+    pub is_in_use: bool,
+    /// What the connections over it have seen lately.
+    pub quality: Quality,
+}
+
+impl Traffic {
+    pub(super) fn add(&self, machine: &str, remote: &Arc<Remote>) {
+        let mut disks = self.disks.lock();
+        disks.retain(|(_, it)| it.strong_count() > 0);
+        disks.push((machine.to_owned(), Arc::downgrade(remote)));
+    }
+
+    pub(super) fn note(&self, machine: &str, link: SocketAddr, sample: Sample) {
+        let (mut meters, now) = (self.meters.lock(), reactor::now());
+        meters.retain(|_, it| !it.is_empty(now));
+        meters
+            .entry((machine.to_owned(), link))
+            .or_default()
+            .note(sample, now);
+    }
+
+    fn disks_of(&self, machine: &str) -> Vec<Arc<Remote>> {
+        let disks = self.disks.lock();
+        let own = disks.iter().filter(|it| it.0 == machine);
+        own.filter_map(|it| it.1.upgrade()).collect()
+    }
+
+    fn links_in_use(&self, machine: &str) -> Vec<SocketAddr> {
+        Vec::from_iter(self.disks_of(machine).iter().filter_map(|it| it.link()))
+    }
+
+    fn quality(&self, machine: &str, counts: impl Fn(&SocketAddr) -> bool) -> Quality {
+        let (meters, now) = (self.meters.lock(), reactor::now());
+        let own = meters
+            .iter()
+            .filter(|((name, link), _)| name == machine && counts(link));
+        own.map(|(_, it)| it.quality(now))
+            .fold(Quality::default(), Quality::worst)
+    }
+}
+
+impl Links {
+    /// How the connections to a computer are doing. A link that they have left for another one does not count.
+    pub fn quality(&self, machine: &str) -> Quality {
+        let used = self.traffic.links_in_use(machine);
+        self.traffic
+            .quality(machine, |link| used.is_empty() || used.contains(link))
+    }
+
+    /// How one of the links of a computer is doing.
+    pub fn link_use(&self, peer: &Peer, link: &SocketAddr) -> LinkUse {
+        // A connection that a witness has opened comes from another port.
+        let is_it =
+            |it: &SocketAddr| it == link || it.ip() == link.ip() && !peer.links.contains(it);
+        LinkUse {
+            is_in_use: self.traffic.links_in_use(&peer.name).iter().any(is_it),
+            quality: self.traffic.quality(&peer.name, is_it),
+        }
+    }
+
+    /// Moves the connections of a computer's disks to this link, and tries it first from now on.
+    pub fn use_link(&self, peer: &Peer, link: SocketAddr) {
+        self.stalled.forget(&peer.fingerprint);
+        self.unanswered.forget(&peer.fingerprint);
+        for other in peer.links.iter().take_while(|it| **it != link) {
+            self.stalled.note(&peer.fingerprint, *other);
+        }
+        for disk in self.traffic.disks_of(&peer.name) {
+            if disk.link().is_some_and(|it| it != link) {
+                disk.change_link();
+            }
+        }
+    }
+}
