@@ -9,6 +9,7 @@ use serde_json::json;
 use simulated_kernel::{Host, Link, note, set_link, set_thread_delays, sleep, spawn, timeout};
 
 use crate::guests;
+use crate::sick::{SYSTEM_DISK_FAULTS, Sickness};
 use crate::world::{Fault, Feature, Ongoing, Server, Site, Topology, World};
 
 /// The kernel's default.
@@ -67,7 +68,7 @@ async fn disturb(world: &World, site: &Site, victim: &Rc<Server>, random: &mut R
     let length = length(random);
     let is_array = site.array.as_ref().is_some_and(|it| it.name == victim.name);
     let has_failover = site.plan.topology != Topology::Single && !is_array;
-    match random.below(20) {
+    match random.below(21) {
         0..5 => {
             let _fault = break_links(world, &victim.host, peers(world, victim, random), random);
             sleep(length).await;
@@ -106,6 +107,10 @@ async fn disturb(world: &World, site: &Site, victim: &Rc<Server>, random: &mut R
                 victim.stop().await;
                 victim.start();
             }
+        }
+        20 => {
+            let part = Sickness::SystemDisk(&victim.name, *random.one_of(&SYSTEM_DISK_FAULTS));
+            part.during(world, sleep(length)).await;
         }
         _ => crash(world, victim, length, random).await,
     }
@@ -217,12 +222,14 @@ pub fn break_links(
     random: &mut Random,
 ) -> BrokenLinks {
     let delay = Duration::from_millis(*random.one_of(&[5, 40, 300, 1500]));
+    let percent = random.within(5..=50);
     let (fault, link) = *random.one_of(&[
         (Fault::CutLink, Link::Cut),
         (Fault::CutLink, Link::Cut),
         (Fault::OneWayLink, Link::Cut),
         (Fault::SlowLink, Link::Slow(delay)),
         (Fault::LargePacketsLost, Link::DropsLargePackets),
+        (Fault::LossyLink, Link::Lossy(percent)),
     ]);
     let (networks, direction) = (*random.one_of(&[1, 2, 2]), random.index(2));
     let mut links = Vec::new();

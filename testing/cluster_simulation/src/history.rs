@@ -4,7 +4,7 @@
 //!
 //! - Always: no read has wrong data, no fenced guest writes, keys and identifiers are right on each path, and no daemon panics.
 //! - When the faults pause, the guests are served within 180 s. If `server list` or `server maintenance` says that a computer can
-//!   go, the guests are served without it. They are strict during that check.
+//!   go, the guests are served without it. They are strict during that check. One sick part costs no healthy disk.
 //! - When the faults end, each path works, each job ends, all copies agree, and snapshots have the data of their instant.
 //!   `health` has no unexplained problem, and deleted volumes return their space.
 
@@ -19,11 +19,12 @@ use simulated_kernel::{note, sleep, timeout};
 use crate::forecast::wait_until_served;
 use crate::storage::Storage;
 use crate::world::{Phase, Site, Topology, World, eventually, items};
-use crate::{crash_images, faults, forecast, guests, replica};
+use crate::{crash_images, faults, forecast, guests, replica, sick};
 
 pub async fn run(world: Rc<World>, rounds: u32) -> Result<()> {
     let random = &mut world.random();
     world.guests_unmap.set(true);
+    sick::choose_hardware(&world);
     crash_images::start(&world).await?;
     let replication = replica::start(&world).await?;
     let mut storage = Storage::start(&world).await?;
@@ -67,7 +68,9 @@ async fn recover(world: &World, site: &Site, random: &mut Random) -> Result<()> 
     })
     .await?;
     wait_until_served(world).await?;
-    if site.plan.topology != Topology::Single {
+    if site.plan.topology == Topology::LocalDisks && random.one_in(2) {
+        sick::episode(world, site, random).await?;
+    } else if site.plan.topology != Topology::Single {
         forecast::check(world, site, random).await?;
     }
     world.set_phase(Phase::Running);

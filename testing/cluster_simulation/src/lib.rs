@@ -27,6 +27,7 @@ pub use bad_sectors::BAD_SECTOR_CASES;
 pub use cases::{CASES, Case};
 use futures_lite::future::or;
 pub use planted_bugs::{all_cases, case_that_finds};
+pub use sick::cases::CASES as SICK_PARTS;
 pub use simulated_kernel::Outcome;
 use simulated_kernel::timeout;
 pub use world::{Images, Pairs, Product};

@@ -145,6 +145,7 @@ pub fn all_cases() -> impl Iterator<Item = &'static Case> {
         .chain(BAD_SECTOR_CASES)
         .chain(AIMED)
         .chain(crate::table::EVENTS)
+        .chain(crate::SICK_PARTS)
 }
 
 /// The case that fails when the daemon breaks a rule.

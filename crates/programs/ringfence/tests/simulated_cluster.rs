@@ -1,7 +1,9 @@
 //! A short fixed set of histories of this program on the simulated kernel. `cargo xtask sim --cluster` runs others.
 #![cfg(target_arch = "x86_64")]
 
-use cluster_simulation::{BAD_SECTOR_CASES, CASES, Outcome, Product, Report, Script, table};
+use cluster_simulation::{
+    BAD_SECTOR_CASES, CASES, Outcome, Product, Report, SICK_PARTS, Script, table,
+};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_ringfence");
 const IMAGE_EVERY: u64 = 8;
@@ -45,6 +47,14 @@ fn every_case_passes() {
 #[ignore = "further histories: the gate runs them"]
 fn every_case_with_an_unreadable_sector_passes() {
     for case in BAD_SECTOR_CASES {
+        passes(1, Script::Case(case));
+    }
+}
+
+#[test]
+#[ignore = "further histories: the gate runs them"]
+fn one_slow_disk_or_bad_cable_stops_no_guest() {
+    for case in SICK_PARTS {
         passes(1, Script::Case(case));
     }
 }

@@ -37,7 +37,7 @@ pub use late_write::late_write;
 use random::Random;
 pub use scripted::Client;
 use simulated_kernel::{Notify, sleep};
-pub use strict::{LONGEST_PAUSE, be_impatient, be_strict};
+pub use strict::{BESIDE_A_SICK_PART, LONGEST_PAUSE, be_impatient, be_strict};
 pub use visitor::Visitor;
 use volume::Volume;
 pub use volume::{Place, insist};

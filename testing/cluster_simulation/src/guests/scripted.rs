@@ -89,6 +89,10 @@ impl Client {
             .map(drop)
     }
 
+    pub async fn unmap(&self, range: Range<u64>) -> Answer<()> {
+        self.execute(Request::Unmap(range)).await
+    }
+
     pub async fn register(&self, key: u64) -> Answer<()> {
         self.execute(Request::Register { key }).await
     }

@@ -13,7 +13,7 @@ use crate::world::World;
 /// The default timeout of a SCSI or NVMe command in Linux.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// No read or write takes longer while one part is sick, and its partner is healthy.
-const BESIDE_A_SICK_PART: Duration = Duration::from_secs(10);
+pub const BESIDE_A_SICK_PART: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The guests are strict until this is dropped.

@@ -30,7 +30,10 @@ pub async fn inject(pool: &Pool, disks_fail: bool) -> Result<()> {
         match random.below(if has_large_disks { 24 } else { 15 }) {
             0 => {
                 let delay = Duration::from_millis(random.within(5..700));
-                impair(pool, disk, Fault::SlowDisk, Condition::Slow(delay), time).await?;
+                let factor = random.within(10..=100) as u32;
+                let slow =
+                    *random.one_of(&[Condition::Slow(delay), Condition::TimesSlower(factor)]);
+                impair(pool, disk, Fault::SlowDisk, slow, time).await?;
             }
             1 => impair(pool, disk, Fault::SlowDisk, Condition::Hung, time).await?,
             2 | 3 if disks_fail => {

@@ -196,7 +196,9 @@ impl Pool {
         let mut result = active.map(drop).ok_or(CommandError::NotSent);
         for server in self.site.array.iter().chain(active) {
             for device in items(&server.request(json!({"op": "device-list"})).await?) {
-                if matches!(text(&device["state"]), "failed" | "missing" | "evacuated") {
+                if matches!(text(&device["state"]), "failed" | "missing" | "evacuated")
+                    || device["cause"] == "slow"
+                {
                     let reply = server
                         .request(json!({"op": "device-online", "name": device["name"]}))
                         .await;

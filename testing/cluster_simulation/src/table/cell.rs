@@ -18,7 +18,7 @@ use super::fault::{LOSSES, Loss, count_commits, is_vote_moving, slow_standby};
 use super::rack::Rack;
 use crate::forecast::{PROOF_AGE, wait_until_served};
 use crate::world::{Plan, Topology, World, eventually, items};
-use crate::{guests, replica};
+use crate::{guests, replica, sick};
 
 /// The files that some commands name.
 const FILES: [(&str, &[u8]); 2] = [
@@ -105,6 +105,7 @@ impl Cell {
     pub(crate) async fn run(self, world: Rc<World>) -> Result<()> {
         let rack = &Rack::new(&world).await?;
         self.prepare(rack).await.context("preparing")?;
+        sick::choose_hardware(&world);
         for step in self.row.steps {
             ensure!(
                 step.check(rack).await.is_err(),
@@ -203,7 +204,11 @@ impl Cell {
             )
             .await?;
             match self.column {
-                Column::Loss((_, loss), _) => loss.during(rack, self.outlast_fault(rack)).await,
+                Column::Loss((_, loss), _) => {
+                    let may_detach = self.row.promise == Promise::Nothing;
+                    loss.during(rack, may_detach, self.outlast_fault(rack))
+                        .await
+                }
                 _ => Ok(()),
             }
         };

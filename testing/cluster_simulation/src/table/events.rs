@@ -206,7 +206,9 @@ async fn first_cable(world: Rc<World>) -> Result<()> {
         return rack.lose_active_server().await;
     }
     let _strict = be_strict(&world);
-    Loss::Cable("a").during(&rack, rack.let_guests_work()).await
+    Loss::Cable("a")
+        .during(&rack, false, rack.let_guests_work())
+        .await
 }
 
 async fn remove_dead_server(world: Rc<World>) -> Result<()> {
@@ -252,7 +254,9 @@ async fn dead_disk_beside_a_full_one(world: Rc<World>) -> Result<()> {
     rack.fill("--on a3").await?;
     touch(&volume, 1).await?;
     let _strict = be_strict(&world);
-    Loss::Disk("a1").during(&rack, touch(&volume, 200)).await?;
+    Loss::Disk("a1")
+        .during(&rack, false, touch(&volume, 200))
+        .await?;
     rack.check_data().await
 }
 

@@ -8,10 +8,13 @@ use simulated_kernel::{Condition, Host, Link, note, sleep};
 
 use super::rack::Rack;
 use crate::faults::{BrokenLinks, set_links};
+use crate::sick::Sickness;
 use crate::world::{Fault, eventually, items};
 
 /// Half the round trip of an overloaded standby.
 const SLOW: Duration = Duration::from_millis(350);
+/// A part is sick for at least this long, so that the pool must notice.
+const SICK_FOR: Duration = Duration::from_secs(10);
 
 /// What is lost. The server `a` is active at the beginning.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -20,6 +23,8 @@ pub enum Loss {
     Disk(&'static str),
     /// The cable of this computer.
     Cable(&'static str),
+    /// A part that still answers.
+    Sick(Sickness<'static>),
 }
 
 pub const LOSSES: &[(&str, Loss)] = &[
@@ -31,13 +36,31 @@ pub const LOSSES: &[(&str, Loss)] = &[
     ("disk-b1", Loss::Disk("b1")),
     ("active-cable", Loss::Cable("a")),
     ("standby-cable", Loss::Cable("b")),
+    ("slow-a2", Loss::Sick(Sickness::Disk("a2", 30))),
+    ("slow-b1", Loss::Sick(Sickness::Disk("b1", 100))),
+    ("active-lossy", Loss::Sick(Sickness::Cable("a", 35))),
+    ("standby-lossy", Loss::Sick(Sickness::Cable("b", 25))),
+    ("witness-lossy", Loss::Sick(Sickness::Cable("c", 50))),
+    (
+        "active-system-disk",
+        Loss::Sick(Sickness::SystemDisk("a", Condition::Hung)),
+    ),
+    (
+        "standby-system-disk",
+        Loss::Sick(Sickness::SystemDisk("b", Condition::Failing)),
+    ),
+    (
+        "witness-system-disk",
+        Loss::Sick(Sickness::SystemDisk("c", Condition::Full)),
+    ),
 ];
 
 impl Loss {
-    /// The fault lasts as long as `meanwhile`, and is repaired then.
+    /// The fault lasts as long as `meanwhile`, and is repaired then. With `may_detach`, a command takes healthy disks out.
     pub async fn during(
         self,
         rack: &Rack,
+        may_detach: bool,
         meanwhile: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         match self {
@@ -57,6 +80,19 @@ impl Loss {
                 let peers = Vec::from_iter(others.chain(rack.world.guest_hosts()));
                 let _links = impair(rack, name, &peers, Fault::CutLink, Link::Cut);
                 meanwhile.await
+            }
+            Self::Sick(part) => {
+                let lasting = async {
+                    sleep(SICK_FOR).await;
+                    meanwhile.await
+                };
+                match may_detach {
+                    true => part.during(&rack.world, lasting).await,
+                    false => part
+                        .alone(&rack.world, rack.site(), lasting)
+                        .await
+                        .map(drop),
+                }
             }
             Self::Disk(name) => {
                 let _fault = rack.world.fault(Fault::FailingDisk);

@@ -104,11 +104,7 @@ impl Rack {
 
     /// The file of a disk such as `a2`.
     pub fn file(&self, disk: &str) -> File {
-        let (server, number) = disk.split_at(1);
-        self.computer(server)
-            .host
-            .file(&format!("/d{number}/disk"))
-            .expect("the scripts name disks of the rack")
+        crate::sick::file_of(&self.world, disk)
     }
 
     /// Runs a command line on the active server, or with `b: ` before it on that computer. `INVITATION` is the last one.

@@ -128,6 +128,27 @@ impl Server {
         reply
     }
 
+    /// Its events of these kinds, which commas separate.
+    pub async fn events(&self, kinds: &str) -> anyhow::Result<Vec<Value>> {
+        let process = self.host.start(
+            &self.product.program,
+            &["--json", "events", "--kind", kinds],
+            &[],
+        );
+        let exit = timeout(PATIENCE, process.wait()).await;
+        anyhow::ensure!(
+            exit == Some(Exit::Code(0)),
+            "'events' on {}: {}",
+            self.name,
+            process.stderr()
+        );
+        Ok(process
+            .stdout()
+            .lines()
+            .map(serde_json::from_str)
+            .collect::<Result<_, _>>()?)
+    }
+
     fn note_reply(&self, what: &dyn fmt::Display, reply: &Reply) {
         match reply {
             Ok(_) => note(format_args!("{what} on {}: done", self.name)),
