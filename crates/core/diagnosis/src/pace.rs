@@ -14,8 +14,9 @@ const SLOW_AFTER: Duration = Duration::from_millis(1500);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 /// It stops being slow when it has kept up for this long.
 const WELL_AFTER: Duration = Duration::from_secs(5);
-/// It has stalled when it has completed nothing for this long. A slow disk gets three times as long.
+/// It has stalled when it has completed nothing for this long. A slow disk has not stalled until it hangs.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
+const HANGS_AFTER: Duration = Duration::from_secs(3);
 /// A disk whose requests take this long on average has a queue.
 const QUEUED: Duration = Duration::from_millis(250);
 /// Zeroing or deallocating this much may take seconds on a healthy disk.
@@ -100,11 +101,16 @@ impl Meter {
     /// How the disk is doing.
     pub fn pace(&self) -> Pace {
         match (self.is_slow, self.is_busy) {
-            (true, _) if self.silent_for < 3 * STALLED_AFTER => Pace::Slow,
+            (true, _) if !self.hangs() => Pace::Slow,
             _ if self.silent_for >= STALLED_AFTER => Pace::Stalled,
             (_, true) => Pace::Busy,
             (_, false) => Pace::Normal,
         }
+    }
+
+    /// Whether it has stalled for so long that work which can be left out should not wait for it.
+    pub fn hangs(&self) -> bool {
+        self.silent_for >= HANGS_AFTER
     }
 
     /// The time that it needs for a request, if it has been slow for long enough to tell an operator.

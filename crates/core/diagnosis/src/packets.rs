@@ -1,6 +1,6 @@
 //! Whether a link loses packets, by what TCP has had to send again.
 //!
-//! A slow disk or a busy computer at the other end causes no retransmissions, so neither is taken for a bad cable.
+//! A slow disk or a busy computer at the other end loses no packets, so neither is taken for a bad cable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
 pub struct Sample {
     /// The packets with data that it has sent.
     pub sent: u64,
-    /// Those of them that it has sent again.
+    /// The packets that were lost, and that it has sent again.
     pub resent: u64,
     /// TCP's estimate of the round trip.
     pub round_trip: Duration,

@@ -10,6 +10,7 @@ const RTT: usize = 17;
 const TOTAL_RETRANS: usize = 25;
 const MIN_RTT: usize = 37;
 const DATA_SEGS_OUT: usize = 39;
+const DSACK_DUPS: usize = 54;
 
 /// What the kernel has counted for a TCP connection. The counts wrap around.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,6 +19,8 @@ pub struct TcpInfo {
     pub sent: u32,
     /// Those of them that were sent again.
     pub resent: u32,
+    /// Those of them that the other end had received already, and was only late to acknowledge.
+    pub resent_needlessly: u32,
     /// The smoothed round trip.
     pub round_trip: Duration,
     /// The shortest round trip of the last minutes.
@@ -25,7 +28,7 @@ pub struct TcpInfo {
 }
 
 pub(crate) fn tcp_info(socket: BorrowedFd<'_>) -> Result<TcpInfo, Errno> {
-    let mut words = [0u32; DATA_SEGS_OUT + 1];
+    let mut words = [0u32; DSACK_DUPS + 1];
     let mut length = size_of_val(&words) as libc::socklen_t;
     let (fd, into) = (socket.as_raw_fd(), words.as_mut_ptr().cast());
     // SAFETY: the kernel writes at most `length` bytes into `words`. Both live until the call ends.
@@ -36,6 +39,7 @@ pub(crate) fn tcp_info(socket: BorrowedFd<'_>) -> Result<TcpInfo, Errno> {
     Ok(TcpInfo {
         sent: words[DATA_SEGS_OUT],
         resent: words[TOTAL_RETRANS],
+        resent_needlessly: words[DSACK_DUPS],
         round_trip: micros(words[RTT]),
         // It is the largest number until a round trip was measured.
         shortest_round_trip: micros(words[MIN_RTT].min(words[RTT])),
@@ -88,6 +92,7 @@ mod tests {
         receiver.read_exact(&mut [0]).unwrap();
         let found = tcp_info(sender.as_fd()).unwrap();
         assert_eq!(found.sent, found.resent + 1, "{found:?}");
+        assert_eq!(found.resent_needlessly, 0, "{found:?}");
         assert!(!found.shortest_round_trip.is_zero(), "{found:?}");
     }
 }

@@ -73,12 +73,13 @@ impl Members {
         let (this, mut outage, mut asked) = (Arc::clone(self), Outage::default(), Instant::now());
         let again = Next::After(CHECK_EVERY);
         let started = self.timer.add(Task::Carrier, again, move |_| {
-            match this.review(&mut outage, &mut asked) {
-                Ok(Remedy::HandOver) => return Next::Never,
-                Ok(_) => {}
-                Err(failure) => {
-                    tracing::warn!(%failure, "cannot check the links of the pool addresses")
-                }
+            let mut hands_over = this.hands_over(this.guests_network(&mut outage));
+            if !hands_over && asked.elapsed() >= ASK_EVERY {
+                asked = Instant::now();
+                hands_over = this.hands_over(Ok(this.serves_nothing()));
+            }
+            if hands_over {
+                return Next::Never;
             }
             match this.active.is_shared() || !this.active.detours().is_empty() {
                 true => again,
@@ -90,37 +91,35 @@ impl Members {
         })
     }
 
-    fn review(&self, outage: &mut Outage, asked: &mut Instant) -> Result<Remedy, Failure> {
-        let of_network = self.guests_network(outage)?;
-        let is_due = asked.elapsed() >= ASK_EVERY;
-        if is_due {
-            *asked = Instant::now();
+    /// Acts on the result of a check. Returns whether the pool is being handed over.
+    fn hands_over(&self, found: Result<Option<Suspicion>, Failure>) -> bool {
+        let acted = found.and_then(|it| it.map_or(Ok(false), |it| self.act_on(it)));
+        acted.unwrap_or_else(|failure| {
+            tracing::warn!(%failure, "cannot check the links of the pool addresses");
+            false
+        })
+    }
+
+    fn act_on(&self, suspicion: Suspicion) -> Result<bool, Failure> {
+        let remedy = judge(&Facts {
+            symptom: suspicion.symptom,
+            has_lease: servers::lease(&self.pool).is_in_force(reactor::now()),
+            has_successor: suspicion.successor.is_some(),
+        });
+        let (Remedy::HandOver, Some((to, key))) = (remedy, suspicion.successor) else {
+            return Ok(false);
+        };
+        if matches!(suspicion.symptom, Symptom::Unreached { .. }) {
+            self.active
+                .change_record(|record| record.moved_for_network = true)?;
         }
-        for suspicion in of_network
-            .into_iter()
-            .chain(is_due.then(|| self.serves_nothing()).flatten())
-        {
-            let remedy = judge(&Facts {
-                symptom: suspicion.symptom,
-                has_lease: servers::lease(&self.pool).is_in_force(reactor::now()),
-                has_successor: suspicion.successor.is_some(),
-            });
-            let (Remedy::HandOver, Some((to, key))) = (remedy, suspicion.successor) else {
-                continue;
-            };
-            if matches!(suspicion.symptom, Symptom::Unreached { .. }) {
-                self.active
-                    .change_record(|record| record.moved_for_network = true)?;
-            }
-            self.log.record(Event::Head(HeadEvent::HeadHandsOver {
-                head: self.active.name().to_owned(),
-                to: to.clone(),
-                reason: suspicion.reason,
-            }));
-            self.active.hand_over(&to, key);
-            return Ok(remedy);
-        }
-        Ok(Remedy::Nothing)
+        self.log.record(Event::Head(HeadEvent::HeadHandsOver {
+            head: self.active.name().to_owned(),
+            to: to.clone(),
+            reason: suspicion.reason,
+        }));
+        self.active.hand_over(&to, key);
+        Ok(true)
     }
 
     /// This server has only stale copies, and a third computer reaches a server that it does not. Together those two are a

@@ -214,6 +214,7 @@ impl Members {
                     .get(path)
                     .is_none_or(|rest| rest.since.elapsed() >= rest.length)
             });
+            wanted.retain(|(path, _)| !self.is_awaited(path, trials));
             if wanted.is_empty() {
                 // Nothing new is learned about them until the next attempt.
                 locked.extend(missing.map(|it| it.uuid));
@@ -265,24 +266,26 @@ impl Members {
         Ok(is_missing)
     }
 
+    /// Whether the check of a missing disk has begun, and has no answer yet.
+    fn is_awaited(&self, path: &Path, trials: &BTreeMap<PathBuf, Trial>) -> bool {
+        let trial = trials.get(path).filter(|it| !it.has_ended.load(SeqCst));
+        if trial.is_some_and(|it| it.begun.elapsed() >= HANGS_AFTER) {
+            self.opener
+                .note(path, Some(&Failure::failed("the disk does not answer")));
+            self.not_returning.lock().insert(path.to_owned());
+        }
+        trial.is_some()
+    }
+
     /// Whether a missing disk has just answered, with data or with an error. Devices are taken back one at a time, so one that
-    /// hangs must not get that far.
+    /// hangs must not get that far. Without an answer, this begins a check.
     fn has_answered(
         &self,
         path: &Path,
         trials: &mut BTreeMap<PathBuf, Trial>,
     ) -> Result<bool, Failure> {
-        if let Some(trial) = trials.get(path) {
-            if trial.has_ended.load(SeqCst) {
-                trials.remove(path);
-                return Ok(true);
-            }
-            if trial.begun.elapsed() >= HANGS_AFTER {
-                self.opener
-                    .note(path, Some(&Failure::failed("the disk does not answer")));
-                self.not_returning.lock().insert(path.to_owned());
-            }
-            return Ok(false);
+        if trials.remove(path).is_some() {
+            return Ok(true);
         }
         let (links, control, timer) = (
             Arc::clone(&self.links),

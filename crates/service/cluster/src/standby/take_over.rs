@@ -62,7 +62,7 @@ impl Standby {
             role::handle(Input::NotDue);
             return Ok(Outcome::Waits);
         };
-        let (sources, has_late_device) = self.devices.sources();
+        let (sources, has_late_device) = self.devices.sources(self.takeover.failure.is_some());
         let mut action = role::handle(Input::Due(self.situation(due.alone, has_late_device)));
         if action == Some(Action::FenceOthers) {
             action = self.fence_others().and_then(role::handle);

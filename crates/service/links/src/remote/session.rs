@@ -260,15 +260,19 @@ impl Session {
 
     /// Reports what TCP has had to send again. It never ends.
     async fn measure(&self, stream: &Stream, link: SocketAddr) -> Result<Handshaken, End> {
-        let mut before = reactor::TcpInfo::default();
+        let (mut before, mut reported) = (reactor::TcpInfo::default(), 0);
         loop {
             reactor::sleep(MEASURE_EVERY).await;
             let now = stream
                 .info()
                 .map_err(|error| self.gone(&format!("has a broken connection: {error}")))?;
+            // A packet counts one sample later. By then the other end has said if it had that packet already.
+            let lost = before.resent.saturating_sub(now.resent_needlessly);
             let sample = Sample {
                 sent: now.sent.wrapping_sub(before.sent).into(),
-                resent: now.resent.wrapping_sub(before.resent).into(),
+                resent: lost
+                    .saturating_sub(std::mem::replace(&mut reported, lost))
+                    .into(),
                 round_trip: now.round_trip,
                 distance: now.shortest_round_trip,
                 is_silent: self.silence.get() >= REDIAL_AFTER && !self.is_broken.get(),

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::Device;
 
-/// How often a waiting operation checks whether its device has stalled.
+/// How often a waiting operation checks whether its device hangs.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// What is wrong with a device that is still in use.
@@ -42,8 +42,8 @@ pub struct Diagnosis {
     pub is_avoided: bool,
     /// Its load explains a long wait, so a request that lags is not stuck.
     pub is_loaded: bool,
-    /// It has requests, and completes none.
-    pub is_stalled: bool,
+    /// It has requests, and has completed none for seconds.
+    pub hangs: bool,
     /// What an operator is told.
     pub trouble: Option<DeviceTrouble>,
 }
@@ -104,15 +104,15 @@ impl<D: BlockDevice> Device<D> {
             .filter(|_| self.is_online())
     }
 
-    /// Runs `operation`, but abandons it if the device has stalled. This is for work that can be left out or done later.
-    pub async fn unless_stalled<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
-        let stalled = async {
-            while !self.diagnosis().is_stalled {
+    /// Runs `operation`, but abandons it if the device hangs. This is for work that can be left out or done later.
+    pub async fn unless_hung<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
+        let hung = async {
+            while !self.diagnosis().hangs {
                 self.clock.sleep(CHECK_EVERY).await;
             }
             None
         };
-        futures_lite::future::or(stalled, async { Some(operation.await) }).await
+        futures_lite::future::or(hung, async { Some(operation.await) }).await
     }
 }
 

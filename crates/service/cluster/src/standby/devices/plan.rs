@@ -60,27 +60,23 @@ impl Devices {
     /// A server whose link loses packets, while those to the other computers do not. Opening the pool with its disks would keep
     /// the guests waiting, so they are taken back afterwards.
     fn server_with_bad_cable(&self) -> Option<String> {
-        let mut others = self.links.roster()?.machines;
-        others.retain(|it| it.name != self.name);
-        let (troubled, well): (Vec<_>, Vec<_>) = others
-            .into_iter()
-            .partition(|it| self.links.quality(&it.name).has_trouble);
-        let votes = |name: &str| {
-            let mut voters = self
-                .open
-                .iter()
-                .filter(|it| it.is_answering && self.watch.voters().contains(&it.uuid));
-            voters.any(|it| it.disk.machine().is_some_and(|it| it.name == name))
-        };
+        let mut troubled = self.links.roster()?.machines;
+        troubled.retain(|it| self.links.quality(&it.name).has_trouble);
         let [server] = <[_; 1]>::try_from(troubled).ok()?;
-        let has_majority = votes(&self.name) && well.iter().any(|it| votes(&it.name));
-        (has_majority && !server.is_witness).then_some(server.name)
+        let voters = self.watch.voters();
+        let is_elsewhere =
+            |it: &&OpenDevice| it.disk.machine().is_some_and(|it| it.name != server.name);
+        let others = self.open.iter().filter(is_elsewhere);
+        let votes = others
+            .filter(|it| it.is_answering && voters.contains(&it.uuid))
+            .count();
+        (2 * votes > voters.len() && !server.is_witness).then_some(server.name)
     }
 
     /// The devices to open the pool with, and whether one of the plan is left out because it is late. Those outside the plan are
-    /// tried too, unless they are late.
-    pub(in crate::standby) fn sources(&self) -> (Vec<DeviceSource<Disk>>, bool) {
-        let shunned = self.server_with_bad_cable();
+    /// tried too, unless they are late. If an attempt `has_failed`, those behind a bad cable are tried as well.
+    pub(in crate::standby) fn sources(&self, has_failed: bool) -> (Vec<DeviceSource<Disk>>, bool) {
+        let shunned = self.server_with_bad_cable().filter(|_| !has_failed);
         let is_shunned = |it: &&OpenDevice| {
             it.disk
                 .machine()

@@ -165,7 +165,7 @@ pub async fn secure_places<D: BlockDevice>(pool: &Pool<D>, whole: &BTreeSet<Uuid
                 continue;
             }
             let taking = take(device, place.offset_bytes, place.length_bytes);
-            let Some(taken) = device.unless_stalled(taking).await else {
+            let Some(taken) = device.unless_hung(taking).await else {
                 complete = false;
                 continue;
             };
@@ -198,8 +198,13 @@ pub async fn secure_places<D: BlockDevice>(pool: &Pool<D>, whole: &BTreeSet<Uuid
     for device in touched.iter().filter_map(|uuid| devices.get(uuid)) {
         // Flush, so that the allocation survives a crash.
         let flushing = device.in_time(PATIENCE, "flush", device.flush());
-        if let Some(Err(error)) = device.unless_stalled(flushing).await {
-            tracing::debug!(device = device.name(), %error, "not flushed");
+        match device.unless_hung(flushing).await {
+            Some(Ok(_)) => {}
+            Some(Err(error)) => tracing::debug!(device = device.name(), %error, "not flushed"),
+            None => {
+                complete = false;
+                runs.retain(|run| run.device != device.uuid());
+            }
         }
     }
     let mut secured = pool.secured.0.lock();
@@ -219,10 +224,7 @@ pub async fn conditions<D: BlockDevice>(pool: &Pool<D>) -> BTreeMap<Uuid, Condit
         boxed(async move {
             let condition = pool
                 .clock
-                .at_most(
-                    CONDITION_PATIENCE,
-                    device.unless_stalled(device.condition()),
-                )
+                .at_most(CONDITION_PATIENCE, device.unless_hung(device.condition()))
                 .await;
             Some((device.uuid(), condition??.ok()?))
         })

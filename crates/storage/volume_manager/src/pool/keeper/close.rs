@@ -14,7 +14,7 @@ use uuid::Uuid;
 use volume::Volume;
 
 use super::TICK;
-use super::sick_parts::leave_stalled_disks_out;
+use super::sick_parts::leave_hung_disks_out;
 use crate::pool::{Pool, PoolError, integrity, servers};
 
 /// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
@@ -50,7 +50,10 @@ impl<D: BlockDevice> Pool<D> {
         let detaching = async {
             while !is_closed.get() {
                 let listener = closed.listen();
-                leave_stalled_disks_out(self).await;
+                // Without a majority, a detach never ends.
+                self.clock
+                    .at_most(PATIENCE, leave_hung_disks_out(self))
+                    .await;
                 or(listener, self.clock.sleep(TICK)).await;
             }
         };

@@ -143,6 +143,8 @@ pub async fn detach_troubled<D: BlockDevice>(pool: &Pool<D>, volume: &Arc<Volume
     }
     let mut all: BTreeMap<Uuid, Trouble> = BTreeMap::new();
     for _ in 0..ROUNDS {
+        // Again, because the locks may have waited for a commit over a bad link.
+        super::sick_parts::offer_pool_first(pool).await;
         let record = volume.record();
         all.extend(troubled(
             pool,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use block::BlockDevice;
 use block::join::{boxed, join_all};
 use diagnosis::disk::{self, Fault, Out, Partner, Remedy};
-use diagnosis::pace::{Meter, Pace, Sample};
+use diagnosis::pace::{Meter, Sample};
 use diagnosis::packets::Quality;
 use diagnosis::server::{self, OFFER_FOR, Symptom};
 use parking_lot::Mutex;
@@ -155,7 +155,7 @@ impl SickParts {
         self.disks
             .lock()
             .get(&device)
-            .is_some_and(|it| it.out_since.is_some() && it.is_idle)
+            .is_some_and(|it| it.out_since.is_some() && it.is_idle && !it.is_blameless)
     }
 
     fn those(&self, is_wanted: impl Fn(&disk::Facts) -> bool) -> BTreeSet<Uuid> {
@@ -237,19 +237,23 @@ fn judge_disks<D: BlockDevice>(pool: &Pool<D>) {
                 .max();
             (partner, is_idle) = (best.unwrap_or_default(), best.is_none());
         }
-        let (facts, trouble) = {
+        let (facts, hangs, trouble) = {
             let mut disks = sick.disks.lock();
             let disk = disks.entry(uuid).or_default();
             (disk.facts.partner, disk.facts.write_wait, disk.is_idle) =
                 (partner, write_wait, is_idle);
-            (disk.facts, disk.trouble(best).filter(|_| has_data(&device)))
+            (
+                disk.facts,
+                disk.meter.hangs(),
+                disk.trouble(best).filter(|_| has_data(&device)),
+            )
         };
         let remedy = disk::judge(&facts);
         let is_loaded = remedy == Remedy::Wait;
         device.set_diagnosis(Diagnosis {
             is_avoided: !facts.keeps_up() && !is_loaded,
             is_loaded,
-            is_stalled: facts.pace == Pace::Stalled,
+            hangs,
             trouble,
         });
         match remedy {
@@ -365,14 +369,15 @@ pub async fn try_again<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<(),
 }
 
 /// Detaches the copies on disks that do not answer, so that a clean stop does not wait for them.
-pub(super) async fn leave_stalled_disks_out<D: BlockDevice>(pool: &Pool<D>) {
-    let stalled = pool
-        .keeper
-        .sick
-        .those(|it| it.pace == Pace::Stalled && !it.connection.is_bad());
-    let devices = stalled.iter().filter_map(|it| pool.handle_of(*it));
-    let volumes =
-        Vec::from_iter(devices.flat_map(|it| leave_out(pool, &it, Fault::Disk, &stalled)));
+pub(super) async fn leave_hung_disks_out<D: BlockDevice>(pool: &Pool<D>) {
+    let sick = &pool.keeper.sick;
+    let (slow, own_fault) = (
+        sick.those(|it| !it.keeps_up()),
+        sick.those(|it| !it.connection.is_bad()),
+    );
+    let devices = own_fault.iter().filter_map(|it| pool.handle_of(*it));
+    let hung = devices.filter(|it| it.diagnosis().hangs);
+    let volumes = Vec::from_iter(hung.flat_map(|it| leave_out(pool, &it, Fault::Disk, &slow)));
     let detaching = volumes
         .iter()
         .map(|it| boxed(super::detach_troubled(pool, it)));
@@ -427,7 +432,9 @@ fn has_all_current_copies<D: BlockDevice>(pool: &Pool<D>, server: &str) -> bool 
         let record = volume.record();
         record.plexes.iter().filter(is_there).all(|plex| {
             has_some = true;
-            plex.is_attached() && stale_in(volume, &record, plex.uuid).is_empty()
+            plex.is_attached()
+                && !volume.mirror().is_leaving(plex.uuid)
+                && stale_in(volume, &record, plex.uuid).is_empty()
         })
     });
     are_current && has_some

@@ -80,7 +80,7 @@ pub(in crate::pool) async fn finish_counters<D: BlockDevice>(pool: &Pool<D>) {
     let handles = pool.device_view().await.devices;
     for _ in 0..2 {
         let rounds = handles.values().filter(answers);
-        let rounds = rounds.map(|device| boxed(device.unless_stalled(count(pool, device, true))));
+        let rounds = rounds.map(|device| boxed(device.unless_hung(count(pool, device, true))));
         pool.clock.at_most(PATIENCE, join_all(rounds)).await;
     }
 }

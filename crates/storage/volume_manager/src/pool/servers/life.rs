@@ -413,7 +413,7 @@ impl Life {
         let ending = devices
             .iter()
             .filter(|it| it.is_online())
-            .map(|it| it.unless_stalled(end(it)));
+            .map(|it| it.unless_hung(end(it)));
         join_all(ending.map(|it| boxed(self.clock.at_most(PATIENCE, it)))).await;
     }
 
