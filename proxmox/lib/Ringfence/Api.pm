@@ -89,6 +89,7 @@ sub _try_all ( $self, @request ) {
 #   no_key     the change takes no idempotency key
 #   once_s     try only once, and wait this long
 #   for_s      give up after about this long, instead of waiting out a failover
+#   takes_s    the daemon may work for this long before it answers
 sub call ( $self, $method, $path, %options ) {
     my %headers = ( authorization => "Bearer $self->{token}" );
     $headers{'idempotency-key'} = random_hex(16) if $method ne 'GET' && !$options{no_key};
@@ -98,7 +99,7 @@ sub call ( $self, $method, $path, %options ) {
         $headers{'content-type'} = 'application/json';
         $request{content} = encode_json( $options{body} );
     }
-    my $deadline = now() + ( $options{once_s} ? 0 : $options{for_s} // $PATIENCE_S );
+    my $deadline = now() + ( $options{once_s} ? 0 : $options{for_s} // $options{takes_s} // $PATIENCE_S );
     my ( $answer, $error );
     while (1) {
         ( $answer, $error ) = $self->_try_all( $method, $path, \%request, $options{once_s} // $options{for_s} // $ONE_TRY_S );

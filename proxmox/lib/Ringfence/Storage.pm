@@ -21,6 +21,7 @@ my $BLOCK      = 4096;
 my $POLL_S     = 0.2;
 my $FILLING_S  = 10;
 my $STALLED_S  = 60;
+my $READING_S  = 3600;
 my $LOGOUT_S   = 15;
 my $INQUIRY_S  = 20;
 my $SERIAL_VPD = 128;
@@ -340,6 +341,8 @@ sub take_snapshot ( $self, $name, $snapshot, $reserve ) {
 
 sub _on_snapshot ( $self, $action, $name, $snapshot, %options ) {
     my $body = { volumes => [ $self->full_name($name) ], map { $_ => JSON::true } @{ $options{flags} // [] } };
+    # A rollback without an undo, and its dry run, first read all data that the snapshot has saved.
+    $options{takes_s} = $READING_S if $action eq 'rollback';
     return $self->request( POST => '/snapshots/' . escape($snapshot) . "/$action", %options, body => $body );
 }
 
