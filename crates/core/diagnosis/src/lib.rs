@@ -5,7 +5,7 @@
 //!
 //! | part | facts | remedies, the cheapest first |
 //! | --- | --- | --- |
-//! | [`disk`] | its [`pace`], its partner, its connection, how long writes wait | read elsewhere, leave its copies out, take them back |
+//! | [`disk`] | its [`pace`], its partner, its link, how long writes wait | read elsewhere, leave it out, take it back |
 //! | [`link`] | its [`packets`], and those of the other links to that computer | use another link |
 //! | [`server`] | its connections, its guests' network, its standby | offer the pool, hand it over |
 //!

@@ -1,7 +1,7 @@
 //! Whether a disk keeps up, by the work that it completes.
 //!
-//! A long wait alone says nothing, because a healthy disk may have a long queue. So the time during which the disk had requests is
-//! divided by the work that it did.
+//! A long wait alone says nothing, because a healthy disk may have a long queue. So the time during which the disk had requests
+//! is divided by the work that it did.
 
 use std::time::Duration;
 

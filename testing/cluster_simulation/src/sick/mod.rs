@@ -100,7 +100,7 @@ impl<'a> Sickness<'a> {
     }
 }
 
-/// One part is sick while the other faults pause. A pool that says it survives the loss of each computer must blame no other part.
+/// One part is sick while the other faults pause. A pool that forecasts its survival must blame no other part.
 pub async fn episode(world: &World, site: &Site, random: &mut Random) -> Result<()> {
     let (part, time) = (
         Sickness::choose(site, random),
