@@ -109,7 +109,7 @@ impl<D: BlockDevice> Replica<D> {
             return Box::pin(self.device.read_medium(place, length_bytes as usize)).await;
         }
         let buf = aligned_buffer(length_bytes as usize);
-        let (result, buf) = Box::pin(self.device.read_data(place, buf)).await;
+        let (result, buf) = block::join::boxed(self.device.read_data(place, buf)).await;
         result.map(|()| buf)
     }
 

@@ -59,7 +59,7 @@ pub(super) async fn scan<D: BlockDevice>(
     };
     // The outer error is a hang.
     let read = |offset_bytes, length_bytes| {
-        Box::pin(replica.read_in_time(source, offset_bytes, length_bytes, patience))
+        block::join::boxed(replica.read_in_time(source, offset_bytes, length_bytes, patience))
     };
     let mut bad = Vec::new();
     while let Some(&first) = pages.first() {

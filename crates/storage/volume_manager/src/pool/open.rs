@@ -295,7 +295,7 @@ impl<D: BlockDevice> Pool<D> {
         if !before.is_unsettled() {
             return Ok(());
         }
-        let reopened = before.reopen().await;
+        let reopened = boxed(before.reopen()).await;
         let mut config = reopened.inspect_err(|_| servers::end_lease_if_cut_off(self, inner))?;
         let before = inner.config()?;
         self.guard(&mut config);

@@ -475,3 +475,26 @@ fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
     let answering = advice("online");
     assert!(answering.contains("firewall of a") && !answering.contains("remove"));
 }
+
+#[test]
+fn lossy_links_to_all_other_computers_are_the_fault_of_the_active_server() {
+    let blamed = |lossy: &[&str]| {
+        let machine = |name: &str| {
+            let link = json!({"address": "192.0.2.1:3264", "state": "online", "loses_packets": lossy.contains(&name)});
+            let machine = json!({
+                "name": name, "role": "server", "state": "online", "reason": null, "serving": name == "a", "votes": true,
+                "devices": [], "links": [link], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
+            });
+            serde_json::from_value(machine).unwrap()
+        };
+        let facts = Facts {
+            machines: ["a", "b", "c"].map(machine).into(),
+            ..Facts::default()
+        };
+        let ids = judge(&facts, now()).into_iter().map(|it| it.id);
+        Vec::from_iter(ids.filter(|it| it.starts_with("link-bad")))
+    };
+    assert!(blamed(&[]).is_empty());
+    assert_eq!(blamed(&["b"]), ["link-bad:b"]);
+    assert_eq!(blamed(&["b", "c"]), ["link-bad:a"]);
+}

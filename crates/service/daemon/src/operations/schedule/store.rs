@@ -60,7 +60,8 @@ async fn write<T: Serialize + DeserializeOwned>(
     (kind, name): Document<T>,
     content: &T,
 ) -> Result<(), Failure> {
-    let written = pool.documents_of(kind).store(name, content).await;
+    let documents = pool.documents_of(kind);
+    let written = block::join::boxed(documents.store(name, content)).await;
     written.map_err(|error| explain(&error))
 }
 
@@ -101,7 +102,9 @@ pub(super) async fn save(pool: &Pool<Disk>, schedules: &Schedules) -> Result<(),
     let (matching, others) = all.partition(|(_, it)| it.of.matching().is_some());
     write(pool, MATCHING, &matching).await?;
     let needed = pool.set_needed(Feature::MatchingSchedules, !Schedules::is_empty(&matching));
-    needed.await.map_err(|error| explain(&error))?;
+    block::join::boxed(needed)
+        .await
+        .map_err(|error| explain(&error))?;
     write(pool, SCHEDULES, &others).await?;
     write(pool, CALENDARS, &new).await
 }
