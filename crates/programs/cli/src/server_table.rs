@@ -187,7 +187,8 @@ mod tests {
         let witness = json!({
             "name": "c", "role": "witness", "state": "online", "failover": null,
             "local_disks": {
-                "reason": null, "votes": true, "devices": ["c1"], "links": [{"address": "192.0.2.1:3264", "state": "online"}],
+                "reason": null, "votes": true, "devices": ["c1"],
+                "links": [{"address": "192.0.2.1:3264", "state": "online", "in_use": false, "loses_packets": false, "slow": false}],
                 "encrypted": true, "survives_loss": false, "at_risk": "the pool stops", "resync_source": false,
             },
         });

@@ -222,11 +222,13 @@ pub async fn conditions<D: BlockDevice>(pool: &Pool<D>) -> BTreeMap<Uuid, Condit
     };
     let looks = devices.iter().map(|device| {
         boxed(async move {
-            let condition = pool
-                .clock
-                .at_most(CONDITION_PATIENCE, device.unless_hung(device.condition()))
-                .await;
-            Some((device.uuid(), condition??.ok()?))
+            // A network disk that hangs says at once that its target is away.
+            let patience = match device.diagnosis().hangs {
+                true => Duration::from_millis(100),
+                false => CONDITION_PATIENCE,
+            };
+            let condition = pool.clock.at_most(patience, device.condition()).await;
+            Some((device.uuid(), condition?.ok()?))
         })
     });
     join_all(looks).await.into_iter().flatten().collect()
