@@ -6,7 +6,7 @@ use pool_device::device::DeviceTrouble;
 use pool_device::mark::Server;
 use volume_manager::pool::{devices, keeper, servers};
 
-/// A served pool of `disks` devices. The volume `v` is mirrored on d0 and d1.
+/// A served pool of `disks` devices. The volume `v` is mirrored on d0 and d1, and may move to the others.
 async fn served(
     world: &SimWorld,
     disks: usize,
@@ -19,13 +19,14 @@ async fn served(
     let pool = Arc::new(Pool::open_as(Vec::new(), me, world.clock()).await.unwrap());
     let events = watch(&pool);
     for disk in 0..disks {
-        world.add(64 * MIB, 512);
+        // The disk with the most room gets the first copy.
+        world.add((72 - 4 * disk as u64) * MIB, 512);
         add(&pool, world, disk).await;
     }
     keep(&pool);
     let living = pool.clone();
     spawn(async move { servers::run_heartbeat(&living).await });
-    let volume = pool.volume_create(request("v", 8, 2, &["d0", "d1"]));
+    let volume = pool.volume_create(request("v", 8, 2, &[]));
     (pool.clone(), events, volume.await.unwrap())
 }
 

@@ -69,14 +69,14 @@ impl Case {
 #[test]
 fn a_guest_reads_the_other_copy_and_the_sector_is_rewritten() {
     each_case(&["d0", "d1"], &[false, true], async |case, damage| {
-        // More than the three hangs that fail a disk.
         for number in 1..=4 {
             let sector = case.break_sector(0, number * CHUNK, damage);
             for _ in 0..3 {
                 case.read_twice(number * CHUNK).await;
             }
             case.until_rewritten(&sector).await;
-            case.pass(2).await;
+            // Reads would avoid a disk that stalls again within 5 s.
+            case.pass(6).await;
             assert_eq!(case.world.failed_sector_reads(0), number);
         }
         case.assert_no_hang();
@@ -112,19 +112,14 @@ fn a_disk_that_holds_up_writes_while_it_tries_a_sector_is_not_failed() {
 }
 
 #[test]
-fn a_read_that_ends_late_without_an_error_is_a_hang() {
+fn a_read_that_ends_late_without_an_error_costs_no_copy() {
     case(&[48; 3], 1, &["d0", "d1"], async |case| {
         let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(7))));
         let (_, at) = case.place(&case.v, Area::Public { plex: 0 }, BAD);
         case.world.inject(0, slow.range(at..at + 1).once());
         case.read_twice(BAD).await;
-        event(
-            &case.world,
-            &case.events,
-            "hang",
-            |event| matches!(event, PoolEvent::DeviceHung { device, .. } if device == "d0"),
-        )
-        .await;
+        case.pass(30).await;
+        case.assert_no_hang();
     });
 }
 
