@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use simulated_kernel::{Condition, Hardware, Link, sleep};
+use simulated_kernel::{Condition, Hardware, Link, now, sleep};
 
 use super::load::{Load, Work};
 use super::{Sickness, blamed, cable, file_of};
@@ -30,6 +30,7 @@ pub const CASES: &[Case] = cases! {
     "lossy-witness-cable", local: |world| lossy_cable(world, "c");
     "dying-cable", local: |world| dying_cable(world);
     "restart-beside-a-hung-disk", local: |world| restart_beside_a_hung_disk(world);
+    "stop-beside-a-hung-disk", local: |world| stop_beside_a_hung_disk(world);
     "first-link-returns", two_networks: |world| first_link_returns(world);
 };
 
@@ -168,6 +169,22 @@ async fn restart_beside_a_hung_disk(world: Rc<World>) -> Result<()> {
     }
     rack.let_guests_work().await?;
     rack.check_data().await
+}
+
+/// The active server does not wait for the resync of a copy that is left out.
+async fn stop_beside_a_hung_disk(world: Rc<World>) -> Result<()> {
+    let (rack, load) = loaded(&world, 1, [Hardware::Fast; 2]).await?;
+    let _fault = world.fault(Fault::SlowDisk);
+    rack.file("b1").set_condition(Condition::Hung);
+    load.run(Work::Writes, seconds(1)).await?;
+    let begun = now();
+    rack.computer("a").stop().await;
+    ensure!(
+        now() - begun < seconds(3),
+        "the stop took {:?}",
+        now() - begun
+    );
+    Ok(())
 }
 
 /// After a short outage of the first link, the mirror returns to it.

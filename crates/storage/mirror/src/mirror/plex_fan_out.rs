@@ -548,13 +548,14 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
                     let ended = self.any_ended();
                     if timer.is_none() || ended && !lagging {
                         lagging = ended;
-                        timer.set(Some(clock.sleep(HANG_LIMIT)));
+                        let step = if lagging { CHECK_EVERY } else { HANG_LIMIT };
+                        timer.set(Some(clock.sleep(step)));
                     }
                     match timer.as_mut().as_pin_mut() {
                         Some(timer) => ready!(timer.poll(context)),
                         None => return Poll::Pending,
                     }
-                    lag += HANG_LIMIT * u32::from(lagging);
+                    lag += CHECK_EVERY * u32::from(lagging);
                     let is_over = match lagging {
                         true => self.has_lagged_enough(lag),
                         false => !self.is_patient || self.volume.is_closed(),

@@ -412,7 +412,7 @@ impl Life {
         };
         let ending = devices
             .iter()
-            .filter(|it| it.is_online())
+            .filter(|it| it.is_online() && it.abandoned() == 0)
             .map(|it| it.unless_hung(end(it)));
         join_all(ending.map(|it| boxed(self.clock.at_most(PATIENCE, it)))).await;
     }

@@ -87,7 +87,7 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
 }
 
 /// The devices of other servers with a copy that is missing or behind, of volumes that only the server `name` could serve.
-/// Copies on failed devices do not count. It visits every volume.
+/// Copies on devices that are failed or left out do not count. It visits every volume.
 pub async fn devices_behind<D: BlockDevice>(pool: &Pool<D>, name: &str) -> BTreeSet<Uuid> {
     let snapshot = pool.device_view().await;
     let is_own = |plex: &&Plex| snapshot.machines.of_plex(plex) == Some(name);
@@ -95,7 +95,7 @@ pub async fn devices_behind<D: BlockDevice>(pool: &Pool<D>, name: &str) -> BTree
         snapshot
             .records
             .get(device)
-            .is_some_and(|it| it.failed.is_none())
+            .is_some_and(|it| it.failed.is_none() && !pool.keeper.is_left_out(*device))
     };
     let mut found = BTreeSet::new();
     for volume in pool
