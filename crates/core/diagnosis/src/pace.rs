@@ -145,8 +145,9 @@ mod tests {
             zeroing_bytes: 256 << 20,
             ..done(2, 4, 200)
         };
+        type Repeated = (Sample, usize);
         #[rustfmt::skip]
-        let table: [(&str, &[(Sample, usize)], Pace); 14] = [
+        let table: [(&str, &[Repeated], Pace); 14] = [
             ("an idle disk",                     &[(idle, 20)],                                         Normal),
             ("an SSD at full speed",             &[(done(50_000, 4, 1), 20)],                           Normal),
             ("a hard disk with one guest",       &[(done(3, 4, 12), 20)],                               Normal),

@@ -78,10 +78,8 @@ mod tests {
                 size_of_val(&filter) as libc::socklen_t,
             );
             // SAFETY: the kernel only reads the filter, which lives until the end of the test.
-            assert_eq!(
-                unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, option, value, length) },
-                0
-            );
+            let result = unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, option, value, length) };
+            assert_eq!(result, 0);
         };
         set(libc::SO_ATTACH_FILTER);
         sender.write_all(b"x").unwrap();
