@@ -69,7 +69,7 @@ async fn recover(world: &World, site: &Site, random: &mut Random) -> Result<()> 
     .await?;
     wait_until_served(world).await?;
     if site.plan.topology == Topology::LocalDisks && random.one_in(2) {
-        sick::episode(world, site, random).await?;
+        Box::pin(sick::episode(world, site, random)).await?;
     } else if site.plan.topology != Topology::Single {
         forecast::check(world, site, random).await?;
     }

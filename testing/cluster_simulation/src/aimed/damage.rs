@@ -86,6 +86,8 @@ pub async fn rot_in_a_failover(world: Rc<World>, kind: Damage) -> Result<()> {
     })
     .await?;
     super::settle(&world).await?;
+    // Reads avoid a disk for 5 s after it has kept stalling. This one must reach the bad copy.
+    sleep(Duration::from_secs(10)).await;
     guest.expect(block(0), OLD).await?;
     verify(&world).await
 }

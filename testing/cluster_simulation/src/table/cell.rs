@@ -116,7 +116,7 @@ impl Cell {
         let is_second_fault =
             self.row.promise == Promise::Nothing && matches!(self.column, Column::Loss(..));
         let strict = (!is_second_fault).then(|| guests::be_strict(&world));
-        self.work(rack).await?;
+        Box::pin(self.work(rack)).await?;
         for line in self.row.afterwards {
             eventually(line, async || rack.run(line).await).await?;
         }

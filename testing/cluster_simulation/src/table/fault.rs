@@ -63,6 +63,8 @@ impl Loss {
         may_detach: bool,
         meanwhile: impl Future<Output = Result<()>>,
     ) -> Result<()> {
+        // Each arm would otherwise have its own copies, which overflow the stack of a test.
+        let meanwhile = Box::pin(meanwhile);
         match self {
             Self::Computer(name) => {
                 let _fault = rack.world.fault(Fault::PowerCut);

@@ -39,6 +39,10 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
             by_machine.entry(machine).or_default().push(record);
         }
     }
+    // No resync can begin for such a copy.
+    let is_left_out = |plex: &Plex| {
+        !plex.is_attached() && plex.extents().any(|it| pool.keeper.is_left_out(it.device))
+    };
     let mut sources = BTreeSet::new();
     for volume in pool
         .awake_volumes()
@@ -49,7 +53,7 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
         let reachable = record
             .plexes
             .iter()
-            .filter(|plex| snapshot.plex_unusable(plex).is_none());
+            .filter(|plex| snapshot.plex_unusable(plex).is_none() && !is_left_out(plex));
         let is_current =
             |plex: &&Plex| plex.is_attached() && stale_in(volume, &record, plex.uuid).is_empty();
         let (current, behind): (Vec<_>, Vec<_>) = reachable.partition(is_current);
