@@ -6,6 +6,8 @@
 //! - [`sites`]: two pools that replicate a group, with crashes, a bad network, switches and forced promotions.
 //! - [`domains`]: races between the members of fence domains; small clusters also exhaustively.
 //! - [`Search`] runs them; `cargo xtask sim` is its command line.
+// The pool's futures are nested almost as deeply as the compiler allows by default.
+#![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
 pub mod domains;

@@ -27,6 +27,8 @@
 //! - `members`: joining, removal and requests; handing the pool over when the network fails.
 //! - `local_disks`: invitations, checks of the links, the disks of other servers, and the recovery on one server.
 //! - `addresses`: putting pool addresses on interfaces, announcing them and trying them.
+// The pool's futures are nested almost as deeply as the compiler allows by default.
+#![recursion_limit = "256"]
 
 pub mod active;
 pub mod addresses;

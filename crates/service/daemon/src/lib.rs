@@ -2,6 +2,8 @@
 //!
 //! Startup has three stages. [`wait_for_pool`] opens the pool, or stands by for it. [`assemble`] builds what serves it.
 //! [`running`] admits initiators and operators until the daemon is told to stop.
+// The pool's futures are nested almost as deeply as the compiler allows by default.
+#![recursion_limit = "256"]
 
 mod assemble;
 mod audit;

@@ -12,7 +12,8 @@
 //!
 //! A command waits for its rate limits before the gate, so no drain waits for it. It is also *set aside*: it counts neither in
 //! the command window nor in the connection's buffers. A PREEMPT of the same session can therefore pass it.
-
+// The pool's futures are nested almost as deeply as the compiler allows by default.
+#![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
 mod access;

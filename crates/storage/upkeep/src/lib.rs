@@ -26,6 +26,8 @@
 //! # Tests
 //!
 //! The tests run a pool with its keeper on simulated disks. They set up faults through `volume_manager::pool::testing`.
+// The pool's futures are nested almost as deeply as the compiler allows by default.
+#![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
 mod attach;
