@@ -20,8 +20,13 @@ use volume_manager::Access;
 pub struct UnitPolicy {
     /// Initiators that have no access, whatever is reserved.
     pub fenced: BTreeSet<String>,
+    /// The same for the fenced members of domains that have a grant here, but do not have the volume. Each new policy replaces
+    /// this set, so it follows the grants.
+    pub fenced_grantees: BTreeSet<String>,
     /// The initiators that inherit a fenced initiator's reservation, in order of preference.
     pub heirs: Vec<String>,
+    /// The heirs of [`Self::fenced_grantees`]. They come after the others, and each new policy replaces them.
+    pub heirs_of_grantees: Vec<String>,
     /// The access that initiators have through a grant to their domain. An initiator's own grant overrides it. It overrides
     /// grants to prefixes and to `*`.
     pub grants: BTreeMap<String, Access>,
@@ -40,6 +45,16 @@ impl UnitPolicy {
     /// Whether it asks for nothing.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether an initiator has no access, whatever is granted or reserved.
+    pub fn is_fenced(&self, initiator: &str) -> bool {
+        self.fenced.contains(initiator) || self.fenced_grantees.contains(initiator)
+    }
+
+    /// All such initiators.
+    pub(crate) fn all_fenced(&self) -> impl Iterator<Item = &String> {
+        self.fenced.union(&self.fenced_grantees)
     }
 
     /// The bytes of a mailbox that `initiator` may write, which may be none. `None` if the volume is not a mailbox.

@@ -103,6 +103,44 @@ fn a_preempted_member_waits_until_it_is_unfenced() {
     );
 }
 
+/// The operator has granted a volume to the domain, and has not added it to the domain.
+#[test]
+fn a_fence_covers_the_volumes_that_are_only_granted_to_the_domain() {
+    let mut daemon = with_domain();
+    let luns = ["early", "late"].map(|name| {
+        let created = run(&daemon, &format!("volume create {name} --size 4M"));
+        scsi::Lun::new(created["lun"].as_u64().unwrap() as u16).unwrap()
+    });
+    let writes = |session: &mut Session| {
+        luns.map(|lun| {
+            let _ = session.clear_unit_attentions(lun);
+            session
+                .write(lun, 0, vec![1; 512].into(), 512, false)
+                .is_ok()
+        })
+    };
+    run(&daemon, "grant early domain:web rw");
+    let [mut first, mut second] = [1, 2].map(|number| log_in(&daemon, name(number)));
+    assert_eq!(writes(&mut first), [true, false]);
+    run(&daemon, "fence web vm1");
+    assert_eq!(writes(&mut first), [false; 2]);
+    run(&daemon, &format!("grant early {} rw", name(1)));
+    run(&daemon, "grant early domain:web none");
+    assert_eq!(writes(&mut first), [false; 2]);
+    run(&daemon, "grant early domain:web rw");
+    run(&daemon, "grant late domain:web rw");
+    assert_eq!(
+        [writes(&mut first), writes(&mut second)],
+        [[false; 2], [true; 2]]
+    );
+    daemon.kill();
+    daemon.restart(&[]);
+    let mut first = log_in(&daemon, name(1));
+    assert_eq!(writes(&mut first), [false; 2]);
+    run(&daemon, "unfence web vm1");
+    assert_eq!(writes(&mut first), [true; 2]);
+}
+
 #[test]
 fn the_option_sets_its_volumes_up_is_in_a_backup_and_ends_with_its_domain() {
     let daemon = with_domain();

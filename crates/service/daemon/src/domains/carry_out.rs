@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use fencing::coordinator::{Action, CommitOutcome, Input, Revoked};
 use fencing::{Domain, Survey};
+use futures_lite::future::zip;
 use logical_unit::FenceOrder;
 use uuid::Uuid;
 use volume_manager::pool::documents;
 use volume_manager::{PoolError, PoolErrorKind};
 
 use super::running::Running;
-use super::volumes::{fence_all, volumes};
+use super::volumes::{fence_all, follow_fences_on_granted, volumes};
 use super::{Domains, document, draining, methods, policy, quorum};
 
 /// Carries `action` out; gives the input that answers it, where there is one.
@@ -153,7 +154,12 @@ async fn revoke(domains: &Domains, domain: &Domain, member: &str) -> Result<Revo
     };
     let mut revoked = Revoked::default();
     let mut failed = Vec::new();
-    for (name, result) in fence_all(domains, domain, &order).await {
+    let (own, granted) = zip(
+        fence_all(domains, domain, &order),
+        follow_fences_on_granted(domains, domain),
+    )
+    .await;
+    for (name, result) in own.into_iter().chain(granted) {
         match result {
             Ok(_) => {}
             Err(error) if error.counts_as_fenced() => {
@@ -181,6 +187,8 @@ async fn restore(domains: &Domains, running: &Running, member: &str) -> Result<(
     let all: Vec<Uuid> = domain.volumes.iter().copied().collect();
     let names = policy::names_to_unfence(&domain, member);
     let results = domains.target.unfence(&all, &names).await;
+    // Their errors are about the fences of other members.
+    follow_fences_on_granted(domains, &domain).await;
     let failed = results.into_iter().filter_map(|(volume, result)| {
         let error = result.err().filter(|error| !error.counts_as_fenced())?;
         Some(format!("{volume}: {error}"))

@@ -33,7 +33,7 @@ use block::join::{boxed, join_all};
 use client::agent_port::RemoteClient;
 use disks::disk::Disk;
 use fencing::Domain;
-use logical_unit::{FenceOrder, Target, UnitPolicy};
+use logical_unit::{FenceDone, FenceError, FenceOrder, Target, UnitPolicy};
 use parking_lot::RwLock;
 use portals::Service;
 use reactor::Handle;
@@ -290,20 +290,30 @@ impl Domains {
     pub fn are_followed(&self, volume: &PoolVolume<Disk>) -> bool {
         let (now, wanted) = (self.target.policy(volume.uuid()), self.policy(volume));
         now.grants == wanted.grants
+            && now.fenced_grantees == wanted.fenced_grantees
             && now.windows == wanted.windows
             && now.preempting_members == wanted.preempting_members
     }
 
     /// Brings a logical unit in line with its grants, the members of the domains and the grants to them. Returns when nobody
-    /// who lost access by that has I/O in flight. Fenced members are left to the fence.
+    /// who lost access by that has I/O in flight. On the volumes of a domain, its fenced members are left to the fence.
     pub async fn refresh(&self, volume: &PoolVolume<Disk>) {
-        let policy = || UnitPolicy {
-            fenced: BTreeSet::new(),
-            heirs: Vec::new(),
-            ..self.policy(volume)
-        };
         // What stands in the way of a fence is the business of the one who fences.
-        let _ = self.target.set_policy(volume.uuid(), policy).await;
+        let _ = self.apply_policy(volume).await;
+    }
+
+    async fn apply_policy(&self, volume: &PoolVolume<Disk>) -> Result<FenceDone, FenceError> {
+        let before = self.target.policy(volume.uuid());
+        let policy = || {
+            let mut policy = self.policy(volume);
+            // A volume that joins its domain keeps the fences that it had through its grant.
+            policy
+                .fenced
+                .retain(|it| before.fenced_grantees.contains(it));
+            policy.heirs.clear();
+            policy
+        };
+        self.target.set_policy(volume.uuid(), policy).await
     }
 
     /// Makes the domain what it is to be for others. The volumes follow: [`Running::is_followed_within`] says when nobody who

@@ -23,12 +23,18 @@ pub(super) fn unit_policy<'a>(
 ) -> UnitPolicy {
     let mut policy = UnitPolicy::default();
     for domain in domains {
-        if let Some(access) = grants.get(&grantee_of(&domain.name)) {
+        let granted = grants.get(&grantee_of(&domain.name));
+        if let Some(access) = granted {
             grant(&mut policy.grants, domain, *access);
         }
         if domain.mailbox == volume {
             grant(&mut policy.grants, domain, Access::Rw);
             policy.windows = Some(windows(domain));
+        } else if !domain.volumes.contains(&volume) && granted.is_some() {
+            let mut fences = UnitPolicy::default();
+            fence(&mut fences, domain);
+            policy.fenced_grantees.extend(fences.fenced);
+            policy.heirs_of_grantees.extend(fences.heirs);
         }
         if domain.volumes.contains(&volume) {
             fence(&mut policy, domain);
@@ -245,6 +251,23 @@ mod tests {
         for other in [11, 12] {
             let policy = policy_of(other, &[], &domain);
             assert!(policy.fenced.is_empty(), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_fence_also_covers_each_volume_that_is_granted_to_the_domain_except_the_mailbox() {
+        let mut domain = domain();
+        let fence = fenced(3, &[Method::Reservation], None);
+        domain.state.fenced.insert("a".into(), fence);
+        for (volume, access, names) in [
+            (12, Access::Rw, 2),
+            (12, Access::Ro, 2),
+            (12, Access::None, 2),
+            (11, Access::Rw, 0),
+        ] {
+            let policy = policy_of(volume, &[("domain:web", access)], &domain);
+            assert_eq!(policy.fenced_grantees.len(), names, "{volume} {access:?}");
+            assert_eq!(policy.heirs_of_grantees.len(), names);
         }
     }
 

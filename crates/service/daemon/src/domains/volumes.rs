@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api::names::tenant;
+use block::join::{boxed, join_all};
 use disks::disk::Disk;
 use fencing::Domain;
 use logical_unit::{FenceError, FenceOrder};
 use uuid::Uuid;
 
-use super::Domains;
+use super::{Domains, policy};
 
 type PoolVolume = Arc<volume_manager::Volume<Disk>>;
 
@@ -43,4 +45,38 @@ pub(super) async fn fence_all(
         (name.unwrap_or_else(|| volume.to_string()), result)
     });
     named.collect()
+}
+
+/// Applies the fences of a domain to the other volumes that its members reach through a grant to it. The results are by name.
+pub(super) async fn follow_fences_on_granted(
+    domains: &Domains,
+    domain: &Domain,
+) -> Vec<(String, Result<logical_unit::FenceDone, FenceError>)> {
+    let grantee = policy::grantee_of(&domain.name);
+    let mut granted = domains.pool.volumes();
+    granted.retain(|volume| {
+        let (uuid, record) = (volume.uuid(), volume.record());
+        // A grant that is being removed is gone from the record. The unit has it until the I/O under it has ended.
+        let is_in_force = || {
+            let unit = domains.target.logical_unit(record.lun);
+            unit.is_some_and(|it| {
+                it.policy()
+                    .grants
+                    .keys()
+                    .any(|it| domain.member_of(it).is_some())
+            })
+        };
+        tenant::of(&record.name) == tenant::of(&domain.name)
+            && uuid != domain.mailbox
+            && !domain.volumes.contains(&uuid)
+            && record.replica.is_none()
+            && (record.grants.contains_key(&grantee) || is_in_force())
+    });
+    let follow = async |volume: &PoolVolume| {
+        (
+            volume.record().name.clone(),
+            domains.apply_policy(volume).await,
+        )
+    };
+    join_all(granted.iter().map(|it| boxed(follow(it)))).await
 }

@@ -309,7 +309,7 @@ impl AccessOps {
                 volume: record.name.clone(),
                 access: right(access),
                 through,
-                fenced: policy.fenced.contains(&initiator),
+                fenced: policy.is_fenced(&initiator),
                 initiator,
             }));
         }
@@ -406,7 +406,7 @@ impl AccessOps {
                     false => access,
                 }),
                 through,
-                fenced: policy.fenced.contains(initiator),
+                fenced: policy.is_fenced(initiator),
                 initiator: initiator.to_owned(),
             }));
         }

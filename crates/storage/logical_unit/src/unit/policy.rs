@@ -27,14 +27,14 @@ pub(crate) struct Refreshed {
 
 /// The step that fences exactly the initiators that the policy names.
 pub(super) fn fenced(reservations: &LuReservations, policy: &UnitPolicy) -> Step {
-    let wanted: BTreeSet<Arc<str>> = names(&policy.fenced);
+    let wanted: BTreeSet<Arc<str>> = names(policy.all_fenced());
     let not_any_more = Event::Unfence {
         initiators: reservations.fenced.difference(&wanted).cloned().collect(),
     };
     let state = machine::apply(reservations, &not_any_more).state;
     let fence = Event::Fence {
         initiators: wanted,
-        heirs: names(&policy.heirs),
+        heirs: names(policy.heirs.iter().chain(&policy.heirs_of_grantees)),
     };
     machine::apply(&state, &fence)
 }
@@ -133,7 +133,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         }
         let fenced = match (failed, self.volume.writes_refused()) {
             (Some(reason), _) => Err(FenceError::NotServed(reason)),
-            (None, Some(reason)) if !policy.fenced.is_empty() => {
+            (None, Some(reason)) if policy.all_fenced().next().is_some() => {
                 Err(FenceError::WriteMayLand(reason.to_string()))
             }
             (None, _) => Ok(done),

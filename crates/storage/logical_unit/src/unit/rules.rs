@@ -69,7 +69,7 @@ impl Rules {
 
     /// Whether a SANITIZE that this initiator has begun may continue.
     pub(crate) fn may_sanitize(&self, initiator: &str) -> bool {
-        !self.policy.fenced.contains(initiator) && self.granted(initiator) == Some(Granted::Rw)
+        !self.policy.is_fenced(initiator) && self.granted(initiator) == Some(Granted::Rw)
     }
 
     /// May some initiator write less of a mailbox in `next`?

@@ -176,7 +176,7 @@ impl ActiveServer {
             self.parts.domains.is_fenced(tenant, name)
                 && self.parts.target.logical_units().iter().all(|unit| {
                     let policy = unit.policy();
-                    policy.fenced.contains(name)
+                    policy.is_fenced(name)
                         || policy.windows.is_some()
                         || unit.volume().record().tenant() != tenant
                         || unit
