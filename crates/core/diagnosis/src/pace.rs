@@ -73,7 +73,11 @@ impl Meter {
         let had_requests = std::mem::replace(&mut self.had_requests, sample.has_requests);
         let silent_for = std::mem::take(&mut self.silent_for);
         if sample.requests == 0 && sample.has_requests {
-            self.silent_for = silent_for + sample.elapsed * u32::from(had_requests);
+            match had_requests {
+                true => self.silent_for = silent_for + sample.elapsed,
+                // The request may have begun a moment ago.
+                false => self.well_for += sample.elapsed,
+            }
             return;
         }
         let per = |time: Duration, count: u64| time.div_f64(count.max(1) as f64);
@@ -147,7 +151,7 @@ mod tests {
         };
         type Repeated = (Sample, usize);
         #[rustfmt::skip]
-        let table: [(&str, &[Repeated], Pace); 14] = [
+        let table: [(&str, &[Repeated], Pace); 15] = [
             ("an idle disk",                     &[(idle, 20)],                                         Normal),
             ("an SSD at full speed",             &[(done(50_000, 4, 1), 20)],                           Normal),
             ("a hard disk with one guest",       &[(done(3, 4, 12), 20)],                               Normal),
@@ -161,6 +165,7 @@ mod tests {
             ("no answer for a second",           &[(silent, 3)],                                        Stalled),
             ("just after a stall of 7 s",        &[(silent, 14), (done(2, 4, 7000), 1), (done(62, 4, 7000), 1)], Busy),
             ("slow, then fast for 4 s",          &[(crawling, 9), (done(9, 4, 1), 8)],                  Slow),
+            ("fast, and sampled in a request",   &[(crawling, 9), (done(9, 4, 1), 8), (silent, 1), (done(9, 4, 1), 1)], Normal),
             ("slow, then fast for 5 s",          &[(crawling, 9), (done(9, 4, 1), 10)],                 Normal),
         ];
         for (what, samples, expected) in table {

@@ -20,7 +20,7 @@ pub struct Totals {
     pub timed: [u64; Kind::ALL.len()],
     /// The sum of their times.
     pub took: Duration,
-    /// The bytes of all operations.
+    /// The bytes that they have transferred.
     pub bytes: u64,
 }
 
@@ -32,6 +32,7 @@ struct OfKind {
     sum_ns: AtomicU64,
     bytes: AtomicU64,
     cached: AtomicU64,
+    cached_bytes: AtomicU64,
     conflicts: AtomicU64,
     errors: AtomicU64,
 }
@@ -44,6 +45,7 @@ impl OfKind {
             sum_ns: zero(),
             bytes: zero(),
             cached: zero(),
+            cached_bytes: zero(),
             conflicts: zero(),
             errors: zero(),
         })
@@ -57,7 +59,7 @@ impl OfKind {
                 sum_ns: get(&self.sum_ns),
             },
             cached: get(&self.cached),
-            bytes: get(&self.bytes),
+            bytes: get(&self.bytes) + get(&self.cached_bytes),
             conflicts: get(&self.conflicts),
             errors: get(&self.errors),
         }
@@ -89,7 +91,7 @@ impl Counters {
         }
         let counters = self.of(kind);
         counters.cached.fetch_add(1, Relaxed);
-        counters.bytes.fetch_add(bytes, Relaxed);
+        counters.cached_bytes.fetch_add(bytes, Relaxed);
     }
 
     /// An operation was refused because of a reservation.
@@ -131,6 +133,15 @@ impl Counters {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_the_page_cache_answers_is_no_work_of_the_disk() {
+        let (counters, mut totals) = (Counters::default(), Totals::default());
+        counters.done(Kind::Read, 4096, Duration::from_millis(200));
+        counters.cached(Kind::Read, 1 << 30);
+        counters.add_to(&mut totals);
+        assert_eq!((totals.timed.iter().sum::<u64>(), totals.bytes), (1, 4096));
+    }
 
     #[test]
     fn each_kind_counts_for_itself_and_what_was_added_is_the_difference() {
