@@ -282,9 +282,16 @@ mod tests {
             (40_000, 100, 16),
         ] {
             let time = |piece: u64| Duration::from_micros(each_us + per_mib_us * (piece >> 20));
-            let next = |piece, _| next_piece_bytes(piece, time(piece), time(MIN_PIECE_BYTES));
-            let last = (0..10).fold(MIN_PIECE_BYTES, next);
-            assert_eq!(last >> 20, expected_mib, "{each_us} + {per_mib_us}");
+            let fastest = time(MIN_PIECE_BYTES);
+            let next = |piece, _| next_piece_bytes(piece, time(piece), fastest);
+            let [grown, shrunk] =
+                [MIN_PIECE_BYTES, MAX_PIECE_BYTES].map(|first| (0..10).fold(first, next));
+            assert_eq!(grown >> 20, expected_mib, "{each_us} + {per_mib_us}");
+            assert!(
+                (grown..=2 * grown).contains(&shrunk)
+                    && time(shrunk) <= PIECE_TIME.max(2 * fastest),
+                "{each_us} + {per_mib_us}: {shrunk}"
+            );
         }
     }
 }
