@@ -11,7 +11,7 @@ use slab::Slab;
 use uuid::Uuid;
 
 /// The window of disks whose speed is not known.
-const FIRST_WINDOW: f64 = 32.0;
+const FIRST_WINDOW: f64 = 16.0;
 const LEAST_WINDOW: f64 = 4.0;
 /// A window that was not half used for this long says nothing about the next load.
 const WINDOW_LIFE: Duration = Duration::from_secs(1);

@@ -21,8 +21,8 @@ enum Load {
 }
 
 /// Whether the lease holds during the load and the sweeps after it.
-fn lease_holds(load: Load) -> bool {
-    let world = SimWorld::seeded(1);
+fn lease_holds(load: Load, seed: u64) -> bool {
+    let world = SimWorld::seeded(seed);
     world.run(async {
         let site = Site::new(&world, "a1 b1 w1", 1 << 18, "a1").await;
         let (head, net) = (site.head().await, &site.net);
@@ -113,20 +113,23 @@ fn lease_holds(load: Load) -> bool {
 
 #[test]
 fn writes_need_the_queue() {
-    assert!(lease_holds(Load::Writes) && !lease_holds(Load::Unbounded));
+    assert!(lease_holds(Load::Writes, 1) && !lease_holds(Load::Unbounded, 1));
 }
 
 #[test]
 fn reads_and_writes_keep_the_lease() {
-    assert!(lease_holds(Load::Mixed));
+    // With seed 6, a first window of 32 requests costs the lease.
+    for seed in if random::is_long() { 1..=30 } else { 6..=6 } {
+        assert!(lease_holds(Load::Mixed, seed), "seed {seed}");
+    }
 }
 
 #[test]
 fn writes_after_a_snapshot_keep_the_lease() {
-    assert!(lease_holds(Load::AfterSnapshot));
+    assert!(lease_holds(Load::AfterSnapshot, 1));
 }
 
 #[test]
 fn first_writes_to_thin_volumes_keep_the_lease() {
-    assert!(lease_holds(Load::Thin));
+    assert!(lease_holds(Load::Thin, 1));
 }
