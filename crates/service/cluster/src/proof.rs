@@ -52,6 +52,14 @@ pub struct Sender {
     pub process: Option<String>,
 }
 
+impl Sender {
+    /// Whether its state directory would keep it from taking over.
+    pub fn is_hindered_by_state_directory(&self) -> bool {
+        let proof = self.proof.as_ref();
+        !self.problems.is_empty() && proof.is_some_and(|it| it.state_directory.is_some())
+    }
+}
+
 /// What a standby has checked, in addition to what every version [reports](Sender).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

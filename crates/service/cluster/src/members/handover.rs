@@ -1,7 +1,7 @@
 //! Collects the facts that may show this server to be at fault, and hands the pool over if `diagnosis` says so (decision 36).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use api::events::{Event, HeadEvent};
@@ -14,6 +14,7 @@ use links::Links;
 use volume_manager::pool::{keeper, servers};
 
 use super::carrier::Outage;
+use crate::active::ActiveServer;
 use crate::members::Members;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -32,6 +33,7 @@ pub(super) struct Suspicion {
 /// Gives the pool the facts about its connections.
 struct Connections {
     links: Arc<Links>,
+    active: Weak<ActiveServer>,
     log: EventLog,
     name: String,
 }
@@ -43,6 +45,15 @@ impl keeper::Connections for Connections {
         others
             .map(|it| (it.name.clone(), self.links.quality(&it.name)))
             .collect()
+    }
+
+    fn is_hindered(&self, server: &str) -> bool {
+        // Its other problems may come from the bad link itself.
+        let heard = self
+            .active
+            .upgrade()
+            .and_then(|it| it.reports().remove(server));
+        heard.is_some_and(|it| it.says.is_hindered_by_state_directory())
     }
 
     fn note_offer(&self, to: &str) {
@@ -65,6 +76,7 @@ impl Members {
     pub(super) fn watch_networks(self: &Arc<Self>) -> Result<(), Failure> {
         let connections = Connections {
             links: Arc::clone(&self.links),
+            active: Arc::downgrade(&self.active),
             log: self.log.clone(),
             name: self.active.name().to_owned(),
         };

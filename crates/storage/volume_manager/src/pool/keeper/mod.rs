@@ -259,6 +259,15 @@ pub fn stale_in<D: BlockDevice>(volume: &Volume<D>, record: &VolumeRecord, plex:
     }
 }
 
+/// Whether a plex of `record` is attached, and has no stale region.
+pub(in crate::pool) fn is_current<D: BlockDevice>(
+    volume: &Volume<D>,
+    record: &VolumeRecord,
+    plex: &Plex,
+) -> bool {
+    plex.is_attached() && stale_in(volume, record, plex.uuid).is_empty()
+}
+
 /// The position of a plex in a record.
 pub fn position(record: &VolumeRecord, plex: Uuid) -> usize {
     record

@@ -19,7 +19,7 @@ use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume::{HANG_LIMIT, Volume};
 
-use super::{TICK, stale_in};
+use super::{TICK, is_current};
 use crate::pool::{Pool, PoolError, devices, servers};
 
 /// A disk that has been in use for this long begins again with no rest.
@@ -27,10 +27,15 @@ const FORGIVEN_AFTER: Duration = Duration::from_secs(3600);
 /// An operator is told of a disk that has been left out for this long.
 const TELL_AFTER: Duration = Duration::from_secs(2);
 
+/// A connection that has broken says no more about its link. Its last trouble then counts for this long.
+const BROKEN_FOR: Duration = Duration::from_secs(60);
+
 /// The connections of the active server in a pool of local disks.
 pub trait Connections: Send + Sync {
     /// How the connection to each other computer is doing, by its name.
     fn qualities(&self) -> BTreeMap<String, Quality>;
+    /// Whether this server could not have taken over when it last reported.
+    fn is_hindered(&self, server: &str) -> bool;
     /// Records that the pool is offered to this server.
     fn note_offer(&self, to: &str);
 }
@@ -42,6 +47,8 @@ pub(in crate::pool) struct SickParts {
     connections: OnceLock<Box<dyn Connections>>,
     /// When the pool was last offered, or was taken over.
     last_offer: Mutex<Option<Duration>>,
+    /// When the link to each other computer last had trouble.
+    troubled_at: Mutex<BTreeMap<String, Duration>>,
 }
 
 #[derive(Default)]
@@ -136,6 +143,21 @@ impl SickParts {
             .get()
             .map(|it| it.qualities())
             .unwrap_or_default()
+    }
+
+    /// Whether the link to a computer has had trouble lately, and none of its disks is connected now.
+    fn has_broken<D: BlockDevice>(&self, pool: &Pool<D>, computer: &str, link: &Quality) -> bool {
+        let is_connected = |it: &Arc<Device<D>>| {
+            !it.is_disconnected() && it.machine().is_some_and(|it| it.name == computer)
+        };
+        let (mut troubled_at, now) = (self.troubled_at.lock(), pool.clock.now());
+        if link.has_trouble {
+            troubled_at.insert(computer.to_owned(), now);
+        }
+        troubled_at
+            .get(computer)
+            .is_some_and(|at| now < *at + BROKEN_FOR)
+            && !pool.inner.published().devices.values().any(is_connected)
     }
 
     /// Notes that a request is stuck on a device.
@@ -276,11 +298,11 @@ fn partner_in<D: BlockDevice>(
     let attached = || record.plexes.iter().filter(|it| it.is_attached());
     attached().find(|it| it.is_on(device))?;
     let is_online = |device| pool.handle_of(device).is_some_and(|it| it.is_online());
-    let is_current = |plex: &&Plex| {
+    let is_partner = |plex: &&Plex| {
         volume.fault().is_none()
             && !plex.is_on(device)
             && plex.extents().all(|it| is_online(it.device))
-            && stale_in(volume, &record, plex.uuid).is_empty()
+            && is_current(volume, &record, plex)
     };
     let partner = |plex: &Plex| match plex.extents().any(|it| slow.contains(&it.device)) {
         true => Partner::Slow,
@@ -288,7 +310,7 @@ fn partner_in<D: BlockDevice>(
     };
     Some(
         attached()
-            .filter(is_current)
+            .filter(is_partner)
             .map(partner)
             .max()
             .unwrap_or_default(),
@@ -400,12 +422,17 @@ fn judge_server<D: BlockDevice>(pool: &Pool<D>, is_bad: fn(&Quality) -> bool) {
         return;
     };
     let qualities = connections.qualities();
+    let troubled = qualities
+        .iter()
+        .filter(|(name, link)| sick.has_broken(pool, name, link) || is_bad(link));
     let symptom = Symptom::BadLinks {
         others: qualities.len(),
-        troubled: qualities.values().filter(|it| is_bad(it)).count(),
+        troubled: troubled.count(),
         last_offer: sick.last_offer.lock().map(|at| now.saturating_sub(at)),
     };
     let has_lease = servers::lease(pool).is_in_force(now);
+    let is_successor =
+        |it: &&String| !connections.is_hindered(it) && has_all_current_copies(pool, it);
     // The search for a successor visits every volume, so it comes last.
     let facts = server::Facts {
         symptom,
@@ -413,7 +440,7 @@ fn judge_server<D: BlockDevice>(pool: &Pool<D>, is_bad: fn(&Quality) -> bool) {
         has_successor: true,
     };
     if server::judge(&facts) == server::Remedy::Offer
-        && let Some(to) = qualities.keys().find(|it| has_all_current_copies(pool, it))
+        && let Some(to) = qualities.keys().find(is_successor)
     {
         *sick.last_offer.lock() = Some(now);
         pool.life.pause_heartbeat(OFFER_FOR);
@@ -432,9 +459,7 @@ fn has_all_current_copies<D: BlockDevice>(pool: &Pool<D>, server: &str) -> bool 
         let record = volume.record();
         record.plexes.iter().filter(is_there).all(|plex| {
             has_some = true;
-            plex.is_attached()
-                && !volume.mirror().is_leaving(plex.uuid)
-                && stale_in(volume, &record, plex.uuid).is_empty()
+            is_current(volume, &record, plex) && !volume.mirror().is_leaving(plex.uuid)
         })
     });
     are_current && has_some

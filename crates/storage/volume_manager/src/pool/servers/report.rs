@@ -7,7 +7,7 @@ use pool_config::{Change, DeviceRecord, Plex};
 use uuid::Uuid;
 
 use crate::pool::jobs::{self, WhichPlex};
-use crate::pool::keeper::stale_in;
+use crate::pool::keeper::is_current;
 use crate::pool::{Forecast, Pool, PoolError, forecast, thin};
 
 /// A server or witness that has devices in the pool.
@@ -54,9 +54,8 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
             .plexes
             .iter()
             .filter(|plex| snapshot.plex_unusable(plex).is_none() && !is_left_out(plex));
-        let is_current =
-            |plex: &&Plex| plex.is_attached() && stale_in(volume, &record, plex.uuid).is_empty();
-        let (current, behind): (Vec<_>, Vec<_>) = reachable.partition(is_current);
+        let (current, behind): (Vec<_>, Vec<_>) =
+            reachable.partition(|plex| is_current(volume, &record, plex));
         let machines = |plexes: &[&Plex]| -> BTreeSet<_> {
             plexes
                 .iter()
@@ -109,9 +108,7 @@ pub async fn devices_behind<D: BlockDevice>(pool: &Pool<D>, name: &str) -> BTree
     {
         let record = volume.record();
         let (current, behind): (Vec<&Plex>, Vec<_>) = record.plexes.iter().partition(|plex| {
-            plex.is_attached()
-                && snapshot.plex_unusable(plex).is_none()
-                && stale_in(volume, &record, plex.uuid).is_empty()
+            snapshot.plex_unusable(plex).is_none() && is_current(volume, &record, plex)
         });
         if current.is_empty() || !current.iter().all(is_own) {
             continue;
@@ -167,8 +164,7 @@ pub async fn release<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<Vec<S
             .plexes
             .iter()
             .partition(|plex| is_there(&plex.log.device));
-        let is_complete =
-            |plex: &&Plex| plex.is_attached() && stale_in(&volume, &record, plex.uuid).is_empty();
+        let is_complete = |plex: &&Plex| is_current(&volume, &record, plex);
         if volume.fault().is_some() && record.extents().any(|extent| is_there(&extent.device)) {
             needed.push(format!("volume {} (not served)", record.name));
         } else if !there.is_empty() && record.job.is_some() {
