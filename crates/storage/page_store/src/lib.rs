@@ -130,11 +130,8 @@ impl<D: BlockDevice> Replica<D> {
             let reading = self.read(source, offset_bytes, length_bytes);
             return device.in_time(limit, "read", reading).await;
         };
-        let buf = aligned_buffer(length_bytes as usize);
-        match device.read_data_while(place, buf, limit, || false).await {
-            Ok((result, buf)) => Ok(result.map(|()| buf)),
-            Err(_) => Err(VolumeError::hang(device.name(), "read", limit)),
-        }
+        let reading = device.read_data_in_time(place, length_bytes as usize, limit, || false);
+        reading.await
     }
 }
 

@@ -66,18 +66,23 @@ pub(super) struct ReadPatience {
     pub(super) rest: Duration,
     /// When no majority has answered yet.
     pub(super) quorum: Duration,
+    /// A late read is abandoned, so that others leave its device out. At an opening, one bad sector would then keep the other
+    /// stores on that device closed.
+    abandons: bool,
 }
 
 /// Used before anything is served, when a disk may have to spin up.
 pub(super) const OPENING: ReadPatience = ReadPatience {
     rest: READ_PATIENCE,
     quorum: QUORUM_PATIENCE,
+    abandons: false,
 };
 
 /// Used while volumes are served, or a caller is waiting.
 const WHILE_SERVING: ReadPatience = ReadPatience {
     rest: STRAGGLER_PATIENCE,
     quorum: READ_PATIENCE,
+    abandons: true,
 };
 
 async fn read_copy<D: BlockDevice>(
@@ -200,7 +205,13 @@ pub(super) async fn read_all<D: BlockDevice>(
     };
     let copies = join_with_patience(
         replicas.iter().zip(&geometries).map(|(replica, geometry)| {
-            boxed(read_replica(replica, *geometry, identity, Source::Cache))
+            let (own, geometry) = (replica.clone(), *geometry);
+            let reading =
+                async move { read_replica(&own, geometry, identity, Source::Cache).await };
+            match patience.abandons {
+                true => boxed(reading),
+                false => boxed(replica.device.read_to_its_end(reading)),
+            }
         }),
         |copies: &[Option<CopyRead>]| {
             let reads: Vec<HeaderRead> = copies

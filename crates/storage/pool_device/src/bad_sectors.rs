@@ -30,7 +30,7 @@ pub(crate) async fn read_around<D: BlockDevice>(
 }
 
 /// Reads one block at every `step_bytes` of a range. One of them may be unreadable. Whatever is not read is zeroes.
-pub(crate) async fn read_blocks<D: BlockDevice>(
+async fn read_blocks<D: BlockDevice>(
     disk: &D,
     offset_bytes: u64,
     length_bytes: usize,

@@ -199,6 +199,11 @@ fn encode<'a>(
 }
 
 impl Slots {
+    /// Whether only one of the two is valid.
+    pub(crate) fn has_damaged_slot(&self) -> bool {
+        self.slots.iter().flatten().count() == 1
+    }
+
     /// Decodes [`COUNTER_BYTES`], and the table if it follows. Each sector is checked separately. Sectors that are not this
     /// device's are ignored.
     pub fn decode(bytes: &[u8], pool: Uuid, device: Uuid) -> Slots {

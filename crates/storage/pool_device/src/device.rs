@@ -56,6 +56,7 @@ use identity::Expected;
 pub use identity::{diverged, rolled_back};
 use in_use::InUse;
 pub use in_use::in_background;
+use labels::LabelTurns;
 pub use labels::{erase_label, read_label, repair_label, update_label, write_label};
 pub use pool_model::FailureCause;
 use probes::Probes;
@@ -100,6 +101,7 @@ struct Opened<D> {
     is_disconnected: AtomicBool,
     activity: Activity,
     probes: Mutex<Probes>,
+    label_turns: LabelTurns,
     failed_reads: FailedReads,
     /// Those that have not ended.
     late_reads: ArcSwap<Vec<Arc<LateRead>>>,
@@ -116,6 +118,7 @@ impl<D> Opened<D> {
             is_disconnected: AtomicBool::new(false),
             activity: Activity::default(),
             probes: Mutex::default(),
+            label_turns: LabelTurns::default(),
             failed_reads: FailedReads::default(),
             late_reads: ArcSwap::default(),
             last_slow_error: Mutex::default(),

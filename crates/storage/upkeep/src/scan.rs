@@ -226,12 +226,12 @@ fn scan_devices<'a, D: BlockDevice>(
             .get(uuid)
             .is_some_and(|record| record.failed.is_some());
         let has_new_failure = !device.is_online() && !failed;
-        if pool
+        let needs_care = pool
             .keeper()
             .device(*uuid)
             .trouble
-            .needs_care(has_new_failure, now)
-        {
+            .needs_care(has_new_failure, now);
+        if needs_care || device.needs_label_repair() {
             tasks.start(
                 Key::Device(*uuid),
                 troubled_devices::look_after(pool, device.clone()),

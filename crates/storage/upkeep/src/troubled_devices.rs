@@ -5,22 +5,19 @@ use std::time::Duration;
 
 use block::BlockDevice;
 use parking_lot::MappedMutexGuard;
-use pool_device::device::{Device, DeviceHealth};
+use pool_device::device::{Device, DeviceHealth, repair_label};
 use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume_manager::Pool;
 use volume_manager::pool::filling;
 use volume_manager::pool::keeper::{self, DeviceTrouble};
 
-/// How long a device that hung may take to return its label.
-const PROBE: Duration = Duration::from_secs(2);
-
 fn trouble_of<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> MappedMutexGuard<'_, DeviceTrouble> {
     MappedMutexGuard::map(pool.keeper().device(device), |known| &mut known.trouble)
 }
 
 /// Handles one device. A device that returns errors is failed durably, unless it has the only copy of some data. One that
-/// hung is probed until it answers again.
+/// hung is probed until it answers again. A copy of its label that cannot be read is written again.
 pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Device<D>>) {
     let uuid = device.uuid();
     let suspect = trouble_of(pool, uuid).take_error();
@@ -57,6 +54,11 @@ pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Devic
     if hung {
         probe(pool, &device).await;
     }
+    if device.needs_label_repair()
+        && let Ok(Err(error)) = device.while_online("write", repair_label(&device)).await
+    {
+        tracing::warn!(%error, "a label could not be repaired");
+    }
     pool.keeper().wake();
 }
 
@@ -68,16 +70,14 @@ async fn probe<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>) {
             reason: "operations on it do not end".into(),
         });
     }
-    // A device with abandoned operations in flight still hangs, so there is no need to probe it.
+    // A device with abandoned operations in flight still hangs, so there is no need to probe it. The probe has no time limit,
+    // because it may meet a bad sector. The crate `diagnosis` decides whether a device that answers is fast enough.
     let answers = device.is_online()
         && device.abandoned() == 0
         && matches!(
-            device
-                .within(PROBE, pool_device::device::read_label(device))
-                .await,
-            Some(Ok(_))
-        )
-        && matches!(device.within(PROBE, device.verify()).await, Some(Ok(_)));
+            device.while_online("read", device.verify()).await,
+            Ok(Ok(_))
+        );
     trouble_of(pool, uuid).note_probe(answers, pool.clock().now());
     if answers {
         filling::retry_stalled(pool);

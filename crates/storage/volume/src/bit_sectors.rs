@@ -139,10 +139,13 @@ impl<D: BlockDevice> Volume<D> {
         Ok(self.flush().await?)
     }
 
-    /// The sectors of a part. It fails if a copy that cannot be read now may have one of the damaged ones.
+    /// The sectors of a part. It fails if a copy that is away or fails as a whole may have one of the damaged ones.
     async fn decided_part(&self, part: &Range<u64>) -> Result<BytesMut, VolumeError> {
         let found = self.read_part(part).await?;
-        match (found.failure, found.lacks_plex) {
+        match (
+            found.failure.filter(|it| !it.is_bad_sector()),
+            found.lacks_plex,
+        ) {
             (Some(error), _) => Err(error),
             (None, true) => Err(damage_error(self.record().name.clone(), part.clone(), true)),
             (None, false) => Ok(found.data),

@@ -42,7 +42,7 @@ pub struct MapSectors {
     pub data: BytesMut,
     /// The blocks that have to be written again.
     pub bad: Vec<BadBlock>,
-    /// Why a copy of such a sector could not be read. That copy may be intact.
+    /// Why a copy of such a sector could not be read. It is a bad sector only if there was no other error.
     pub failure: Option<VolumeError>,
     /// A plex that is detached or out of date may have such a sector.
     pub lacks_plex: bool,
@@ -262,8 +262,9 @@ impl<D: BlockDevice> Mirror<D> {
             let mut is_repaired = false;
             if !is_whole {
                 found.lacks_plex |= place.plexes.len() < self.record().plexes.len();
-                let failure = place.plexes.into_iter().find_map(|(_, read)| read.err());
-                found.failure = found.failure.take().or(failure);
+                let errors = place.plexes.into_iter().filter_map(|(_, read)| read.err());
+                let errors = found.failure.take().into_iter().chain(errors);
+                found.failure = errors.min_by_key(VolumeError::is_bad_sector);
             } else if !plexes.is_empty()
                 || place.read.is_err()
                 || place.blocks().any(|it| it[..] != *block)

@@ -47,11 +47,11 @@ impl Drop for Reading<'_> {
 }
 
 impl<D: BlockDevice> Layout<D> {
-    /// Chooses the plex to read `range` from, among `plexes`. `None` when there is none.
-    fn choose(&self, plexes: Plexes, range: &Range<u64>) -> Option<usize> {
+    /// Chooses the plex to read `range` from, among `plexes`, and if possible none of `avoided`. `None` when there is none.
+    fn choose(&self, plexes: Plexes, avoided: Plexes, range: &Range<u64>) -> Option<usize> {
         let without =
             |all: Plexes, some| Some(all - some).filter(|it| !it.is_empty()).unwrap_or(all);
-        let plexes = without(without(plexes, self.avoided()), self.remote);
+        let plexes = without(without(plexes, avoided), self.remote);
         let candidates = || {
             plexes
                 .iter()
@@ -137,7 +137,8 @@ impl<D: BlockDevice> Mirror<D> {
             return false;
         }
         let _load = tracker.load();
-        let Some(index) = layout.choose(layout.readable(regions.start), &range) else {
+        let Some(index) = layout.choose(layout.readable(regions.start), layout.avoided(), &range)
+        else {
             return false;
         };
         let area = Area::Public {
@@ -288,11 +289,7 @@ impl<D: BlockDevice> Mirror<D> {
         served: &mut Served,
     ) -> (Result<(), VolumeError>, BytesMut) {
         let (mut last_error, late) = (None, self.late_plexes(layout));
-        let next = |plexes: Plexes| {
-            let on_time = layout.choose(plexes - late, &run);
-            on_time.or_else(|| layout.choose(plexes, &run))
-        };
-        while let Some(index) = next(plexes) {
+        while let Some(index) = layout.choose(plexes, late, &run) {
             plexes.remove(index);
             layout.note_read(index, &run);
             served.sources.push((run.clone(), index));

@@ -18,7 +18,7 @@ use crate::counter::{
 use crate::error::VolumeError;
 use crate::label::{self, LABEL_AREA_BYTES, LabelError};
 use block::Disconnected;
-use block::{BlockDevice, Changed, ContentCheck, IO_ALIGNMENT_BYTES};
+use block::{BlockDevice, Changed, ContentCheck};
 
 /// What a device must contain.
 #[derive(Debug)]
@@ -136,6 +136,11 @@ impl<D: BlockDevice> Device<D> {
         }
     }
 
+    /// Whether it has left its pool.
+    pub(super) fn has_left(&self) -> bool {
+        self.expected.get().is_some() && self.expected().is_none()
+    }
+
     /// What is expected of a device that is in a pool.
     pub(super) fn expected(&self) -> Option<&Arc<Expected>> {
         let expected = self.expected.get();
@@ -153,22 +158,30 @@ impl<D: BlockDevice> Device<D> {
             return Ok(Slots::default());
         };
         let disk = &*opened.inner;
-        let look = async |label_bytes: usize| -> io::Result<_> {
+        let look = async |has_both_labels: bool| -> io::Result<_> {
             let floor = expected.floor.load(Ordering::SeqCst);
             let counter = counter::read_slots(disk, expected.pool, self.uuid, COUNTER_BYTES);
-            let labels = read_around(disk, 0, label_bytes, label::COPY_STEP_BYTES, |area| {
-                label::verdict(area).is_ok()
-            });
+            let labels = async {
+                if !has_both_labels {
+                    return opened.label_turns.read(disk).await;
+                }
+                let (length, step) = (LABEL_AREA_BYTES as usize, label::COPY_STEP_BYTES);
+                read_around(disk, 0, length, step, |area| label::verdict(area).is_ok()).await
+            };
             let (labels, counter) = zip(labels, counter).await;
             self.note_readable(&opened, labels.is_ok() || counter.is_ok());
             let slots = counter?;
             expected.judge(&labels?, &slots, floor)?;
+            if slots.has_damaged_slot() {
+                // The next round of the counter then writes both slots.
+                opened.activity.note_write();
+            }
             Ok(slots)
         };
-        let looked = match look(IO_ALIGNMENT_BYTES).await {
-            // The first copy of the label may be damaged, or the read may have raced with a write.
+        let looked = match look(false).await {
+            // That copy of the label may be damaged, or the read may have raced with a write.
             Err(error) if Changed::is_cause_of(&error) || may_be_bad_sector(&error) => {
-                look(LABEL_AREA_BYTES as usize).await
+                look(true).await
             }
             looked => looked,
         };

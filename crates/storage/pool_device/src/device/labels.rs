@@ -1,13 +1,66 @@
 //! Reading, writing and erasing the [label](crate::label) of a device.
 
+use std::io;
+
+use bytes::BytesMut;
+use futures_lite::future::zip;
+use parking_lot::Mutex;
+
 use super::{Device, Metadata};
-use crate::bad_sectors::{may_be_bad_sector, read_blocks};
+use crate::bad_sectors::may_be_bad_sector;
 use crate::blkid;
 use crate::error::VolumeError;
-use crate::label::{
-    COPY_OFFSETS_BYTES, COPY_STEP_BYTES, LABEL_AREA_BYTES, LABEL_BYTES, Label, LabelError, verdict,
-};
+use crate::label::{COPY_OFFSETS_BYTES, LABEL_AREA_BYTES, LABEL_BYTES, Label, LabelError, verdict};
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
+
+/// Which copy of the label the routine check reads. It reads them in turn, so it finds a bad sector in either.
+#[derive(Default)]
+pub(super) struct LabelTurns(Mutex<Turns>);
+
+#[derive(Default)]
+struct Turns {
+    next: usize,
+    /// A read of the other copy has failed. It is not read again, because the disk may need many seconds for that.
+    stays: bool,
+    needs_repair: bool,
+}
+
+impl LabelTurns {
+    /// Reads one copy past the cache, or the other one if that fails.
+    pub(super) async fn read<D: BlockDevice>(&self, disk: &D) -> io::Result<BytesMut> {
+        let read = async |copy: usize| {
+            let buf = aligned_buffer(IO_ALIGNMENT_BYTES);
+            let (result, buf) = disk.read_past_cache(COPY_OFFSETS_BYTES[copy], buf).await;
+            result.map(|()| buf)
+        };
+        let copy = {
+            let mut turns = self.0.lock();
+            let copy = turns.next;
+            turns.next ^= usize::from(!turns.stays);
+            copy
+        };
+        match read(copy).await {
+            Err(error) if may_be_bad_sector(&error) => {
+                let other = read(1 - copy).await.ok();
+                let other = other.filter(|it| verdict(it).is_ok()).ok_or(error)?;
+                *self.0.lock() = Turns {
+                    next: 1 - copy,
+                    stays: true,
+                    needs_repair: true,
+                };
+                Ok(other)
+            }
+            read => read,
+        }
+    }
+}
+
+impl<D: BlockDevice> Device<D> {
+    /// Whether a copy of its label was found unreadable since the last [`repair_label`].
+    pub fn needs_label_repair(&self) -> bool {
+        self.is_online() && self.opened.load().label_turns.0.lock().needs_repair
+    }
+}
 
 /// Reads the label of a device. If another server has extended the device, this handle gets the new size.
 ///
@@ -18,26 +71,10 @@ pub async fn read_label<D: BlockDevice>(device: &Device<D>) -> Result<Label, Lab
     if size_bytes < LABEL_AREA_BYTES {
         return Err(LabelError::Foreign);
     }
-    let (result, area) = device
-        .read(0, aligned_buffer(LABEL_AREA_BYTES as usize))
-        .await;
-    let label = match result {
-        Ok(()) => verdict(&area)?,
-        Err(error) if matches!(&error, VolumeError::Device { source, .. } if may_be_bad_sector(source)) =>
-        {
-            let opened = device.opened("read")?;
-            let copies = read_blocks(
-                &*opened.inner,
-                0,
-                LABEL_AREA_BYTES as usize,
-                COPY_STEP_BYTES,
-            );
-            Box::pin(copies)
-                .await
-                .and_then(|it| verdict(&it).ok())
-                .ok_or(error)?
-        }
-        Err(error) => return Err(error.into()),
+    let label = match Box::pin(newest_copy(device)).await? {
+        Some(label) => label,
+        // Only the whole area tells an empty disk from one with other data.
+        None => verdict(&device.read_medium(0, LABEL_AREA_BYTES as usize).await?)?,
     };
     if label.size_bytes > size_bytes {
         let actual_bytes = Box::pin(device.condition()).await?.size_bytes;
@@ -52,18 +89,34 @@ pub async fn read_label<D: BlockDevice>(device: &Device<D>) -> Result<Label, Lab
     Ok(label)
 }
 
-/// Reads each copy separately.
-async fn read_copies<D: BlockDevice>(device: &Device<D>) -> Vec<Result<Label, LabelError>> {
-    let mut copies = Vec::new();
-    for offset in COPY_OFFSETS_BYTES {
-        let block = device.read_medium(offset, IO_ALIGNMENT_BYTES).await;
-        copies.push(
-            block
-                .map_err(LabelError::from)
-                .and_then(|it| Label::decode(&it)),
-        );
+/// Reads each copy separately, so that one bad sector costs at most one of them.
+async fn read_copies<D: BlockDevice>(device: &Device<D>) -> [Result<Label, LabelError>; 2] {
+    let [first, second] = COPY_OFFSETS_BYTES
+        .map(async |offset| Label::decode(&device.read_medium(offset, IO_ALIGNMENT_BYTES).await?));
+    zip(first, second).await.into()
+}
+
+/// `None` if both copies can be read, and neither is valid.
+async fn newest_copy<D: BlockDevice>(device: &Device<D>) -> Result<Option<Label>, LabelError> {
+    let (mut newest, mut unread) = (None::<Label>, None);
+    for copy in read_copies(device).await {
+        match copy {
+            Ok(label)
+                if newest
+                    .as_ref()
+                    .is_none_or(|it| it.sequence < label.sequence) =>
+            {
+                newest = Some(label)
+            }
+            Err(LabelError::Device(error)) => unread = Some(error),
+            Ok(_) | Err(_) => {}
+        }
     }
-    copies
+    let is_bad_sector = |it: &VolumeError| matches!(it, VolumeError::Device { source, .. } if may_be_bad_sector(source));
+    match unread {
+        Some(error) if newest.is_none() || !is_bad_sector(&error) => Err(error.into()),
+        _ => Ok(newest),
+    }
 }
 
 /// Writes a damaged copy again, if the other one is this device's label.
@@ -72,6 +125,7 @@ async fn read_copies<D: BlockDevice>(device: &Device<D>) -> Vec<Result<Label, La
 /// [`VolumeError::Device`].
 pub async fn repair_label<D: BlockDevice>(device: &Device<D>) -> Result<(), VolumeError> {
     let _writing = device.label_lock.lock().await;
+    device.opened.load().label_turns.0.lock().needs_repair = false;
     let copies = read_copies(device).await;
     let (copy, error, label) = match &copies[..] {
         [Err(error), Ok(label)] => (0, error, label),
@@ -79,7 +133,8 @@ pub async fn repair_label<D: BlockDevice>(device: &Device<D>) -> Result<(), Volu
         _ => return Ok(()),
     };
     let problem = match error {
-        _ if label.device != device.uuid() => return Ok(()),
+        // The label of a device that leaves its pool is being erased.
+        _ if label.device != device.uuid() || device.has_left() => return Ok(()),
         LabelError::Unsupported { .. } => return Ok(()),
         LabelError::Device(_) => "cannot be read",
         _ => "is damaged",

@@ -1,9 +1,11 @@
 //! Devices that still answer, but are slow, hang again and again, or fail all reads.
 
 use super::*;
-use block::simulation::{Effect, Fault, Operations};
+use block::simulation::{Damage, Effect, Fault, Operations};
+use pool_device::counter::COUNTER_OFFSET_BYTES;
 use pool_device::device::DeviceTrouble;
-use pool_device::mark::Server;
+use pool_device::label::COPY_OFFSETS_BYTES;
+use pool_device::mark::{MARK_OFFSET_BYTES, Server};
 use volume_manager::pool::{devices, keeper, servers};
 
 /// A served pool of `disks` devices. The volume `v` is mirrored on d0 and d1, and may move to the others.
@@ -259,4 +261,40 @@ fn the_errors_of_a_dead_disk_are_an_outage_and_those_of_a_bad_sector_are_not() {
         assert_eq!(troubles_after(&world, &pool, 3).await, [None; 3]);
         read().await.unwrap();
     });
+}
+
+/// The heartbeat and the probes read these blocks again and again, and a hard disk does nothing else while it tries one.
+#[test]
+fn a_bad_sector_in_the_label_the_mark_or_the_counter_is_rewritten_while_the_pool_is_served() {
+    let ([first, second], counter) = (COPY_OFFSETS_BYTES, COUNTER_OFFSET_BYTES);
+    for at in [first, second, MARK_OFFSET_BYTES, counter, counter + 4096] {
+        for (damage, is_written) in [
+            (Damage::PROMPT, false),
+            (Damage::LATE, false),
+            (Damage::LATE, true),
+        ] {
+            let world = SimWorld::seeded(7);
+            world.run(async {
+                let (pool, _, volume) = served(&world, 3).await;
+                world.hard_disk(1, 150_000_000);
+                world.clock().sleep(Duration::from_secs(20)).await;
+                world.damage(1, at, damage);
+                for _ in 0..120 {
+                    if is_written {
+                        volume.write(0, filled(1)).await.unwrap();
+                    }
+                    world.clock().sleep(Duration::from_secs(1)).await;
+                }
+                let what = format!("{damage:?} at {at}, writes: {is_written}");
+                assert!(!world.is_unreadable(1, &(at..at + 1)), "{what}");
+                assert!(
+                    world.failed_sector_reads(1) <= 10,
+                    "{what}: {}",
+                    world.failed_sector_reads(1)
+                );
+                assert!(is_whole(&volume), "{what}");
+                assert_eq!(troubles_after(&world, &pool, 1).await, [None; 3], "{what}");
+            });
+        }
+    }
 }

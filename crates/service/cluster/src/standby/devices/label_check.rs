@@ -8,7 +8,6 @@ use volume_manager::standby;
 
 use super::OpenDevice;
 
-/// A check reads 128 KiB, also from a distant witness.
 const EVERY: Duration = Duration::from_secs(20);
 const AFTER_PROBLEM: Duration = Duration::from_secs(2);
 

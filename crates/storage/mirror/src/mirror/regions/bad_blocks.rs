@@ -35,12 +35,10 @@ pub(super) async fn read_log<D: BlockDevice>(
     has_other: impl Fn() -> bool,
 ) -> Result<LogPages, VolumeError> {
     let read = async |at: u64, length: usize| {
-        let (at, buf) = (offset_bytes + at, aligned_buffer(length));
-        let reading = device.read_data_while(at, buf, READ_PATIENCE, || !has_other());
-        match reading.await {
-            Ok((result, buf)) => result.map(|()| buf),
-            Err(_) => Err(VolumeError::hang(device.name(), "read", READ_PATIENCE)),
-        }
+        let is_patient = || !has_other();
+        let reading =
+            device.read_data_in_time(offset_bytes + at, length, READ_PATIENCE, is_patient);
+        reading.await?
     };
     read_log_with(device, record, plex, read).await
 }

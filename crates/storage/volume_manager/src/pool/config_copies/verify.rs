@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use block::BlockDevice;
-use page_store::REPAIR_PATIENCE;
-use pool_device::device::repair_label;
+use block::join::{boxed, join_all};
+use pool_device::device::{LONGEST_READ, repair_label};
 use uuid::Uuid;
 
 use super::stale;
@@ -46,19 +46,21 @@ pub(in crate::pool) async fn verify_for<D: BlockDevice>(pool: &Pool<D>, volume: 
     verify_labels_and_config(pool).await;
 }
 
-/// The pool's lock is held for one label or one part of the configuration at a time.
+/// Verifies and repairs the label of a device. A bad sector may make that slow, so the pool is not locked meanwhile.
+async fn verify_label<D: BlockDevice>(pool: &Pool<D>, uuid: Uuid) {
+    let device = stale::device_fit_for_config(pool, &*pool.inner.lock().await, uuid);
+    let Some(device) = device else { return };
+    let repaired = device.in_time(LONGEST_READ, "read", repair_label(&device));
+    if let Ok(Err(error)) | Err(error) = repaired.await {
+        tracing::warn!(%error, "a label could not be verified");
+    }
+}
+
+/// The pool's lock is held for one part of the configuration at a time.
 async fn verify_labels_and_config<D: BlockDevice>(pool: &Pool<D>) {
     servers::renew_notice(pool);
-    for uuid in pool.device_view().await.devices.into_keys() {
-        let inner = pool.inner.lock().await;
-        let Some(device) = stale::device_fit_for_config(pool, &inner, uuid) else {
-            continue;
-        };
-        let repaired = device.in_time(REPAIR_PATIENCE, "read", repair_label(&device));
-        if let Ok(Err(error)) | Err(error) = repaired.await {
-            tracing::warn!(%error, "a label could not be verified");
-        }
-    }
+    let devices = pool.device_view().await.devices.into_keys();
+    join_all(devices.map(|it| boxed(verify_label(pool, it)))).await;
     let mut first_page = 0;
     loop {
         let mut inner = pool.inner.lock().await;
