@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 pub use block::simulation::Damage;
+use block::simulation::SimWorld;
 
 thread_local! {
     static KIND: Cell<Damage> = const { Cell::new(Damage::Rot) };
@@ -21,6 +22,16 @@ pub fn kind() -> Damage {
 /// Whether the damage of the test on this thread is silent.
 pub fn is_rot() -> bool {
     KIND.get() == Damage::Rot
+}
+
+/// Replaces a part of a disk by `noise`. If the test has unreadable sectors, each 4 KiB of that part also get one.
+pub fn destroy(world: &SimWorld, disk: usize, offset_bytes: u64, noise: &[u8]) {
+    world.overwrite(disk, offset_bytes, noise);
+    if let unreadable @ Damage::Unreadable(_) = kind() {
+        for at in (offset_bytes..offset_bytes + noise.len() as u64).step_by(4096) {
+            world.damage(disk, at, unreadable);
+        }
+    }
 }
 
 /// Runs a test with another [`kind`].

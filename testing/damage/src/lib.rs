@@ -19,7 +19,7 @@ mod replacements;
 mod scene;
 
 pub use auditor::{Auditor, Faults, PageFaults, Watching, forbid_verdicts};
-pub use kinds::{Damage, is_rot, kind, run_with};
+pub use kinds::{Damage, destroy, is_rot, kind, run_with};
 pub use ledger::Ledger;
 pub use replacements::Replacements;
 pub use scene::{Scene, Served};

@@ -3,8 +3,10 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use failing_files::FailingFiles;
 use serde_json::Value;
 
 use crate::servers::lab::items;
@@ -57,6 +59,11 @@ impl StoredBlock {
         Ok(self
             .file
             .write_all_at(&[self.byte ^ 1], self.offset_bytes + 3000)?)
+    }
+
+    /// Makes its damaged sector unreadable, until that is written again.
+    pub fn make_unreadable(&self, files: &FailingFiles, delay: Duration) {
+        files.make_unreadable(&self.device, self.offset_bytes + 3000, delay);
     }
 
     /// Whether the device has what was written.

@@ -1,8 +1,10 @@
 //! Damage in one copy and in both, and the loss of all checksums.
 
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use failing_files::FailingFiles;
 use scsi::sense::AdditionalSense;
 use serde_json::{Value, json};
 
@@ -22,19 +24,31 @@ const BYTES: [u8; 2] = [0xa1, 0xa2];
 struct Scene<'a> {
     lab: &'a mut Lab,
     lun: u16,
+    unreadable: Option<(&'a FailingFiles, Duration)>,
 }
 
-/// Runs the cases on a volume with this kind of provisioning.
-pub fn run(lab: &mut Lab, provisioning: &str) -> Result<()> {
+/// Runs the cases on a volume with this kind of provisioning. With `unreadable`, the devices are those files, and a damaged
+/// sector gives an error after that time.
+pub fn run(
+    lab: &mut Lab,
+    provisioning: &str,
+    unreadable: Option<(&FailingFiles, Duration)>,
+) -> Result<()> {
     let lun = lab.create("db", 8, &["--copies", "2", "--on", "d1,d2", provisioning])?;
-    let mut scene = Scene { lab, lun };
+    let mut scene = Scene {
+        lab,
+        lun,
+        unreadable,
+    };
     scene.qemu(&[
         format!("write -P {FILL} 2M 4M"),
         format!("write -P {} {FIRST} 4k", BYTES[0]),
         format!("write -P {} {SECOND} 4k", BYTES[1]),
     ])?;
     scene.one_copy().context("damage in one copy")?;
-    scene.lost_checksums().context("lost checksums")?;
+    if unreadable.is_none() {
+        scene.lost_checksums().context("lost checksums")?;
+    }
     scene.both_copies().context("damage in both copies")
 }
 
@@ -63,7 +77,17 @@ impl Scene<'_> {
 
     fn block(&self, copy: u64, byte: u8) -> Result<StoredBlock> {
         let map = self.lab.daemon.cli_json(&["volume", "map", "db"])?;
-        StoredBlock::find(&map, copy, byte, |device| self.lab.file(device))
+        StoredBlock::find(&map, copy, byte, |device| match self.unreadable {
+            Some((files, _)) => files.backing(device),
+            None => self.lab.file(device),
+        })
+    }
+
+    fn damage(&self, block: &StoredBlock) -> Result<()> {
+        if let Some((files, delay)) = self.unreadable {
+            block.make_unreadable(files, delay);
+        }
+        block.damage()
     }
 
     fn wait_for_problem(&self, id: &str, is_wanted: bool) -> Result<()> {
@@ -88,7 +112,7 @@ impl Scene<'_> {
     /// Each copy has one damaged block, so one read of both blocks meets damage whichever copy serves it.
     fn one_copy(&self) -> Result<()> {
         let blocks = [self.block(0, BYTES[0])?, self.block(1, BYTES[1])?];
-        blocks.iter().try_for_each(StoredBlock::damage)?;
+        blocks.iter().try_for_each(|it| self.damage(it))?;
         self.qemu(&[format!("read -P {} -s 0 -l 4k {FIRST} 8k", BYTES[0])])?;
         let (repaired, offset_bytes) = match (blocks[0].is_intact()?, blocks[1].is_intact()?) {
             (true, _) => (&blocks[0], FIRST),
@@ -107,10 +131,11 @@ impl Scene<'_> {
         );
         for block in &blocks {
             let device = self.lab.device(&block.device)?;
-            ensure!(
-                block.is_intact()? && device["checksum_errors"] == 1,
-                "{device}"
-            );
+            let is_counted = match self.unreadable {
+                Some(_) => device["errors"]["read"].as_u64() > Some(0),
+                None => device["checksum_errors"] == 1,
+            };
+            ensure!(block.is_intact()? && is_counted, "{device}");
         }
         self.read_all()
     }
@@ -162,7 +187,7 @@ impl Scene<'_> {
     fn both_copies(&self) -> Result<()> {
         let lab = &*self.lab;
         for copy in [0, 1] {
-            self.block(copy, BYTES[1])?.damage()?;
+            self.damage(&self.block(copy, BYTES[1])?)?;
         }
         ensure!(
             self.qemu(&[format!("read {SECOND} 512")]).is_err(),

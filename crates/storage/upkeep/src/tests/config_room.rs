@@ -176,7 +176,7 @@ fn a_round_of_verifications_covers_the_whole_configuration_once() {
         let intact = read();
         jobs::verify(&pool, "a", false).await.unwrap();
         for at in places {
-            world.rot(0, at, 0);
+            damage::destroy(&world, 0, at, &[0xee]);
         }
         let rotten = read();
         jobs::verify(&pool, "b", false).await.unwrap();
@@ -199,4 +199,8 @@ fn the_addresses_of_a_known_site_may_use_the_reserve() {
             .await
             .unwrap();
     });
+}
+
+::damage::also_unreadable! {
+    a_round_of_verifications_covers_the_whole_configuration_once,
 }

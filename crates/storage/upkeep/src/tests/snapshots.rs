@@ -682,7 +682,8 @@ fn the_empty_keys_of_a_store_cost_no_snapshot() {
                 .name[1..]
                 .parse()
                 .unwrap();
-            case.world.overwrite(
+            damage::destroy(
+                &case.world,
                 disk,
                 keys.extent.offset_bytes,
                 &numbered(9, keys.extent.length_bytes),
@@ -966,4 +967,8 @@ fn snapshots_are_lost_when_the_only_disk_of_the_volume_or_of_the_store_goes_back
             );
         });
     }
+}
+
+::damage::also_unreadable! {
+    the_empty_keys_of_a_store_cost_no_snapshot,
 }

@@ -294,3 +294,11 @@ fn data_travels_over_http_as_bytes_and_as_base64() {
     let expected = [vec![1; 4096], vec![7; 4 * MIB], vec![0; 4 * MIB - 4096]].concat();
     assert!(content(&daemon, "acme/w") == expected);
 }
+
+::damage::also_unreadable! {
+    at_once:
+    #[ignore = "needs root and FUSE"]
+    an_image_from_a_pipe_arrives_although_the_daemon_is_killed,
+    #[ignore = "needs root and FUSE"]
+    a_verification_outlives_the_daemon_and_ends_with_its_command,
+}

@@ -162,4 +162,5 @@ fn a_region_log_that_cannot_be_read_does_not_take_its_data() {
     after_a_crash_it_is_settled_although_the_queue_of_jobs_is_full,
     its_missing_device_is_named_and_it_is_served_when_that_returns,
     writes_that_its_device_has_lost_are_no_damage,
+    a_region_log_that_cannot_be_read_does_not_take_its_data,
 }

@@ -368,6 +368,7 @@ fn many_small_volumes_take_little_space_and_cost_nothing_while_they_are_idle() {
 
 ::damage::also_unreadable! {
     a_stripe_has_its_checksums_on_its_own_devices,
+    a_disk_that_cannot_deallocate_zeroes_no_checksums_and_its_old_data_is_no_damage,
     a_volume_that_grows_by_gigabytes_knows_its_new_zeroes_after_a_power_cut,
     snapshot_stores_and_clones_follow_their_volume_and_views_need_no_checksums,
 }

@@ -333,7 +333,7 @@ fn lost_checksums_are_computed_again_and_count_until_a_verification() {
     summed(1, 2, &["d0"], async |case| {
         let area_bytes = volume::checksums::area_bytes(2 * MIB);
         let (disk, at) = case.place(&case.v, Area::Checksums { plex: 0 }, 0);
-        case.world.overwrite(disk, at, &numbered(9, area_bytes));
+        damage::destroy(&case.world, disk, at, &numbered(9, area_bytes));
         case.after_restart(async |case| {
             assert_eq!(others(&case.v, 2).await, []);
             event(&case.world, &case.events, "the job", |event| {

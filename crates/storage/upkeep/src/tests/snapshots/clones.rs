@@ -289,8 +289,9 @@ fn a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone() {
             for plex in rotten.clone() {
                 let at = map.map().translate(Area::Public { plex }, 0, 1).unwrap()[0]
                     .device_offset_bytes;
-                case.world.overwrite(plex, at, &[byte; 512]);
-                case.world.overwrite(
+                damage::destroy(&case.world, plex, at, &[byte; 512]);
+                damage::destroy(
+                    &case.world,
                     plex,
                     at + map.mirror().duplicate().unwrap().offset_bytes,
                     &[byte; 512],
@@ -456,4 +457,8 @@ fn a_snapshot_that_is_taken_while_the_source_is_deleted_is_never_good_with_other
             );
         });
     }
+}
+
+::damage::also_unreadable! {
+    a_damaged_map_is_read_from_its_other_copy_or_stops_the_clone,
 }

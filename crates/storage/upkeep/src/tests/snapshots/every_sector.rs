@@ -261,6 +261,42 @@ fn a_sector_that_fails_late_undoes_nothing_and_costs_no_copy() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
+/// The other disks have a majority of the configuration, so the opening does not wait for this one.
+#[test]
+fn a_late_error_in_the_configuration_closes_no_volume_whose_keys_are_only_on_that_disk() {
+    let world = SimWorld::seeded(63);
+    world.run(async {
+        let (pool, _) = pool(&world, &[DISK_MIB; 3]).await;
+        let request = CreateVolume {
+            keys_on: names(&["d0"]),
+            ..request("v", 1, 1, &["d0"])
+        };
+        let volume = pool.volume_create(request).await.unwrap();
+        volume
+            .private_region()
+            .unwrap()
+            .commit(&preempted())
+            .await
+            .unwrap();
+        pool.close().await.unwrap();
+    });
+    let images = Vec::from_iter((0..3).map(|disk| world.image(disk)));
+    let in_config = metadata_sectors(&world)
+        .into_iter()
+        .filter(|at| (MIB..2 * MIB).contains(at) && at % 4096 == 0);
+    for at in in_config {
+        let world = world.with_images(images.clone());
+        world.run(async {
+            world.damage(0, at, Damage::LATE);
+            let volume = opened(&world).await.unwrap().volume("v").unwrap();
+            let keys = volume
+                .private_region()
+                .unwrap_or_else(|error| panic!("at {at}: {error}"));
+            assert_eq!(keys.load().await.unwrap(), preempted());
+        });
+    }
+}
+
 /// Damages the label, the configuration and the keys of an open pool, and expects `verify` to repair them.
 fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
     let world = SimWorld::seeded(64);
@@ -268,8 +304,10 @@ fn damage_is_repaired_by(verify: impl AsyncFnOnce(&SimWorld, &TestPool)) {
         let (pool, events) = fill_pool(&world, 1).await;
         let keys = pool.volume("plain").unwrap().record().keys[0].extent;
         // Both copies of the first page of the configuration, and both headers of the keys.
-        for at in [0, MIB + 16384, MIB + 20480, keys.offset_bytes, keys.offset_bytes + 4096] {
-            world.rot(0, at + 70, 0);
+        let places = [0, MIB + 16384, MIB + 20480, keys.offset_bytes, keys.offset_bytes + 4096];
+        // Two unreadable headers are never overwritten, because they may be of a later commit.
+        for at in places.into_iter().take(if damage::is_rot() { 5 } else { 4 }) {
+            world.damage(0, at + 70, damage::kind());
         }
         verify(&world, &pool).await;
         for wanted in ["label", "configuration", "keys"] {
@@ -317,4 +355,6 @@ fn a_damaged_slot_for_atomic_writes_stops_no_volume() {
 
 ::damage::also_unreadable! {
     a_damaged_slot_for_atomic_writes_stops_no_volume,
+    a_verification_repairs_metadata_from_memory,
+    an_open_pool_repairs_metadata_without_a_command,
 }

@@ -135,8 +135,9 @@ impl Case {
         for plex in plexes {
             let at =
                 map.map().translate(Area::Public { plex }, 0, 1).unwrap()[0].device_offset_bytes;
-            self.world.overwrite(plex, at, &[9; 512]);
-            self.world.overwrite(
+            damage::destroy(&self.world, plex, at, &[9; 512]);
+            damage::destroy(
+                &self.world,
                 plex,
                 at + map.mirror().duplicate().unwrap().offset_bytes,
                 &[9; 512],

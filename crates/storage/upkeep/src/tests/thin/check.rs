@@ -18,7 +18,7 @@ fn disk_of(sector: &DeviceSector) -> usize {
 }
 
 fn damage(world: &SimWorld, sector: &DeviceSector) {
-    world.overwrite(disk_of(sector), sector.sector * BLOCK, &filled(666));
+    ::damage::destroy(world, disk_of(sector), sector.sector * BLOCK, &filled(666));
 }
 
 /// The first sector of each copy of the table of the first slab.
@@ -48,15 +48,32 @@ async fn assert_finds(world: &SimWorld, disks: &[usize], kind: FindingKind, at: 
     let [finding] = &report.findings[..] else {
         panic!("{report:?}")
     };
-    assert_eq!((finding.kind, &finding.sectors[..]), (kind, at));
+    // A read fails for a whole block.
+    let sectors = if ::damage::is_rot() { 1 } else { 4096 / BLOCK };
+    let of_block = |it: &DeviceSector| {
+        Vec::from_iter((it.sector..it.sector + sectors).map(|sector| DeviceSector {
+            sector,
+            ..it.clone()
+        }))
+    };
+    assert_eq!(
+        (finding.kind, &finding.sectors),
+        (kind, &at.iter().flat_map(of_block).collect())
+    );
     assert_eq!(finding.affects, ["v"]);
 }
 
 /// Checks that a daemon on copies of the disks serves the volume, and names the device with the damage.
 async fn assert_is_repaired(world: &SimWorld, disks: &[usize], damaged: &DeviceSector) {
-    let (pool, events) = restart(&world.after(Stop::Kill, 1), disks).await;
+    let copy = world.after(Stop::Kill, 1);
+    let (pool, events) = restart(&copy, disks).await;
     assert_ne!(get(&pool.volume("v").unwrap(), 0).await.unwrap(), 0);
     world.clock().sleep(Duration::from_secs(5)).await;
+    if !::damage::is_rot() {
+        // The mirror rewrites such a sector before the table is read.
+        let at = damaged.sector * BLOCK;
+        return assert!(!copy.is_unreadable(disk_of(damaged), &(at..at + BLOCK)));
+    }
     let repaired = events.all().into_iter().filter_map(|event| match event {
         PoolEvent::SlabRepaired { device, .. } => Some(device),
         _ => None,
@@ -170,7 +187,7 @@ fn a_verification_repairs_the_headers_and_tables_of_a_slab_with_one_copy() {
         let start = slab.plexes[0].columns[0].extents[0].offset_bytes;
         for at in [0, 4096, slab.size_bytes - 8192, slab.size_bytes - 4096] {
             let events = watch(&pool);
-            world.overwrite(0, start + at, &filled(666));
+            ::damage::destroy(&world, 0, start + at, &filled(666));
             for expected in [4096, 0] {
                 let found = jobs::verify(&pool, "v", false).await.unwrap();
                 assert_eq!(
@@ -185,4 +202,10 @@ fn a_verification_repairs_the_headers_and_tables_of_a_slab_with_one_copy() {
             .await;
         }
     });
+}
+
+::damage::also_unreadable! {
+    damage_on_one_copy_of_a_mirror_is_no_loss,
+    the_sectors_of_a_striped_slab_are_traced_to_their_chunks_and_to_its_table,
+    a_verification_repairs_the_headers_and_tables_of_a_slab_with_one_copy,
 }

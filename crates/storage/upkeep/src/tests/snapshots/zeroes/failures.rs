@@ -369,3 +369,8 @@ async fn check_after_crash(world: &SimWorld, acknowledged: Vec<(u64, u64)>) {
         []
     );
 }
+
+::damage::also_unreadable! {
+    the_map_of_a_mirror_survives_the_loss_of_a_device,
+    a_map_without_a_valid_part_does_not_say_what_to_zero,
+}
