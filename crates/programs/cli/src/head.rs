@@ -137,6 +137,13 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             let heads = context
                 .ask(request)
                 .map_err(|failure| explain_witness(context, &name, failure))?;
+            let problems = heads
+                .iter()
+                .filter(|it| it.head == name)
+                .flat_map(|it| &it.problems);
+            for problem in problems {
+                crate::output::warn(&format!("{name} takes over although {problem}"));
+            }
             context.output.show(&heads, |_| {
                 format!("{name} will serve the pool in a moment; check with 'ringfence server list' there")
             })

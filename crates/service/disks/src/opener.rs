@@ -104,8 +104,10 @@ impl Opener {
             (FailureKind::Unreachable, _) if crate::disk::lent(path).is_some() => {
                 Some(DeviceCause::Disconnected)
             }
-            // No attempt to open a device ends with this code. The daemon notes it for a device that it must not try.
+            // No attempt to open a device ends with these codes. The daemon notes them for a device that it must not try, and
+            // for one whose check has not ended.
             (_, api::failure::Code::WrongState) => Some(DeviceCause::LeftOut),
+            (_, api::failure::Code::Interrupted) => Some(DeviceCause::Hung),
             _ => None,
         };
         match &failure.advice {

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use simulated_kernel::{Condition, Hardware, Link, now, sleep};
 
 use super::load::{Load, Work};
@@ -28,6 +29,7 @@ pub const CASES: &[Case] = cases! {
     "lossy-active-cable", local: |world| lossy_cable(world, "a");
     "lossy-standby-cable", local: |world| lossy_cable(world, "b");
     "lossy-witness-cable", local: |world| lossy_cable(world, "c");
+    "lossy-cable-without-a-successor", local: |world| lossy_cable_without_a_successor(world);
     "dying-cable", local: |world| dying_cable(world);
     "restart-beside-a-hung-disk", local: |world| restart_beside_a_hung_disk(world);
     "stop-beside-a-hung-disk", local: |world| stop_beside_a_hung_disk(world);
@@ -82,6 +84,36 @@ async fn is_named(rack: &Rack, id: &str) -> Result<()> {
     Ok(())
 }
 
+/// No advice of any computer points to a part of another one than `sick`.
+async fn blames_no_other(world: &World, sick: &str) -> Result<()> {
+    let healthy = world.computers().filter(|it| it.name != sick);
+    let parts = [
+        "switch port of",
+        "firewall of",
+        "server remove",
+        "device replace",
+    ];
+    let wrong =
+        Vec::from_iter(healthy.flat_map(|it| parts.map(|part| format!("{part} {}", it.name))));
+    for computer in world.computers() {
+        // A server that restarts does not answer.
+        let Ok(health) = computer.request(json!({"op": "health"})).await else {
+            continue;
+        };
+        for problem in items(&health["problems"]) {
+            let advice = problem["advice"].as_str().unwrap_or_default();
+            let is_wrong =
+                advice.contains("recover --lost") || wrong.iter().any(|it| advice.contains(it));
+            ensure!(
+                !is_wrong,
+                "{} blames a healthy part: {problem}",
+                computer.name
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Reads go to the other server, and that costs no copy.
 async fn slow_disk_under_reads(world: Rc<World>) -> Result<()> {
     let (rack, load) = loaded(&world, 6, [Hardware::HardDisk; 2]).await?;
@@ -131,7 +163,13 @@ async fn lossy_cable(world: Rc<World>, computer: &str) -> Result<()> {
     rack.wait_until_sound().await?;
     let (_strict, percent) = (be_impatient(&world), world.random().within(5..=50));
     let work = async {
-        sleep(seconds(30)).await;
+        let begun = now();
+        // The manual gives `health` this long to tell a lossy link from a dead computer.
+        sleep(seconds(15)).await;
+        while now() < begun + seconds(30) {
+            blames_no_other(&world, computer).await?;
+            sleep(seconds(3)).await;
+        }
         Ok(())
     };
     Sickness::Cable(computer, percent)
@@ -139,6 +177,23 @@ async fn lossy_cable(world: Rc<World>, computer: &str) -> Result<()> {
         .await?;
     rack.wait_until_sound().await?;
     rack.check_data().await
+}
+
+/// The standby has reported that it cannot take over, so the guests do not wait for an offer.
+async fn lossy_cable_without_a_successor(world: Rc<World>) -> Result<()> {
+    let (rack, _load) = loaded(&world, 1, [Hardware::Fast; 2]).await?;
+    let loss = async {
+        sleep(seconds(10)).await;
+        Sickness::Cable("a", 15)
+            .during(&world, sleep(seconds(15)))
+            .await;
+    };
+    Sickness::SystemDisk("b", Condition::Failing)
+        .during(&world, loss)
+        .await;
+    let offers = rack.computer("a").events("head-hands-over").await?;
+    ensure!(offers.is_empty(), "{offers:?}");
+    Ok(())
 }
 
 /// The active server's cable loses packets for some seconds, and then dies. The standby must still be current.
@@ -168,6 +223,10 @@ async fn restart_beside_a_hung_disk(world: Rc<World>) -> Result<()> {
         rack.computer("a").start();
     }
     rack.let_guests_work().await?;
+    sleep(seconds(15)).await;
+    let health = rack.ask("health").await?;
+    ensure!(!health.to_string().contains("attach it"), "{health}");
+    blames_no_other(&world, "b").await?;
     rack.check_data().await
 }
 

@@ -28,6 +28,18 @@ const LONGEST_FENCE: Duration = Duration::from_secs(10);
 pub async fn each_condition(world: Rc<World>, name: &str) -> Result<()> {
     let rack = &Rack::empty(&world);
     let sick = rack.computer(name);
+    if name == "c" {
+        // While nothing is committed, the file of the witness gives no error.
+        recover(rack).await?;
+        let reports = async {
+            sleep(TIME_TO_NOTICE).await;
+            check_reports(rack, sick, CONDITIONS[1].1).await
+        };
+        super::Sickness::SystemDisk(name, Condition::Hung)
+            .during(&world, reports)
+            .await?;
+        recover(rack).await?;
+    }
     for (number, (condition, words)) in CONDITIONS.into_iter().enumerate() {
         // Each of these shapes has slabs of its own.
         let mut thin = match number {

@@ -111,6 +111,8 @@ pub enum DeviceCause {
     Disconnected,
     /// It is missing because it was not named in `pool import`.
     LeftOut,
+    /// It is missing because it has not answered since the pool was opened, or since its connection returned.
+    Hung,
     /// No other cause applies.
     #[serde(other)]
     Other,

@@ -26,10 +26,14 @@ const POOL_EFFECTS: [&str; 12] = [
     "slab-missing",
 ];
 
+/// What a bad link can do to a disk behind it.
+const LINK_EFFECTS: [&str; 3] = ["device-missing", "device-hung", "device-stale"];
+
 /// A problem that causes others, and the devices that it takes away.
 struct Failure<'a> {
     problem: &'a Problem,
-    machine: Option<&'a str>,
+    /// The computers that it takes away.
+    machines: Vec<&'a str>,
     devices: Vec<&'a str>,
 }
 
@@ -47,15 +51,21 @@ impl Failure<'_> {
     ) -> bool {
         let (kind, object) = kind_and_object(&problem.id);
         let is_new = self.problem.since.duration_since(problem.since) <= NOTICED_EARLIER;
+        let is_link = kind_and_object(&self.problem.id).0 == "link-bad";
         match kind {
-            _ if is_device_fault(&problem.id) => self.machine.is_some() && self.takes(object),
+            _ if is_link && !is_new => false,
+            _ if is_link && is_device_fault(&problem.id) => {
+                LINK_EFFECTS.contains(&kind) && self.takes(object)
+            }
+            _ if is_device_fault(&problem.id) => !self.machines.is_empty() && self.takes(object),
             _ if is_volume_effect(&problem.id) => volumes.get(object).is_some_and(|volume| {
                 let mut devices = volume.devices.iter().chain(&volume.keys_on);
                 let waits_for_operator = volume.keys_doubtful && kind == "volume-not-served";
                 !waits_for_operator
                     && (volume.missing_copies > 0 || devices.any(|device| self.takes(device)))
             }),
-            "head-silent" | "head-fenced" => self.machine == Some(object),
+            "head-silent" | "head-fenced" => self.machines.contains(&object),
+            "machine" | "machine-link" => is_link && self.machines.contains(&object),
             "head-standby" => {
                 let standby = heads.iter().filter(|head| head.head == object);
                 let mut unusable = standby.flat_map(|head| &head.unusable_devices);
@@ -67,7 +77,7 @@ impl Failure<'_> {
                         .any(|it| it.head == object && it.cause == Some(HeadCause::NoMajority));
                 let lacks_it = unusable.any(|device| self.takes(device))
                     || own.any(|it| it.devices.iter().any(|device| self.takes(device)));
-                self.machine == Some(object) || is_new && lacks_it || lacks_vote
+                self.machines.contains(&object) || is_new && lacks_it || lacks_vote
             }
             _ => is_new && POOL_EFFECTS.contains(&kind),
         }
@@ -81,33 +91,46 @@ pub fn causes(
     machines: &[Machine],
     volumes: &[Volume],
 ) -> Causes {
+    let volumes = volumes.iter().map(|it| (it.name.as_str(), it)).collect();
+    let is_explained = |problem: &Problem, failures: &[Failure]| {
+        failures
+            .iter()
+            .any(|it| it.explains(problem, heads, machines, &volumes))
+    };
+    // A bad link can make a computer unreachable, so it comes first.
+    let (links, others): (Vec<_>, Vec<_>) = problems
+        .iter()
+        .partition(|it| it.id.starts_with("link-bad:"));
     let mut failures = Vec::new();
-    for problem in problems {
+    for problem in links.into_iter().chain(others) {
         let (kind, name) = kind_and_object(&problem.id);
         let machine = machines.iter().find(|machine| machine.name == name);
-        if kind == "machine"
-            || kind == "state-directory" && has_sick_witness_file(machine, problems)
-        {
-            let devices = machine.into_iter().flat_map(|machine| &machine.devices);
-            failures.push(Failure {
-                problem,
-                machine: Some(name),
-                devices: devices.map(String::as_str).collect(),
-            });
-        }
+        let lost = match kind {
+            "link-bad" => Vec::from_iter(behind_link_of(name, machines)),
+            "machine" if !is_explained(problem, &failures) => Vec::from_iter(machine),
+            "state-directory" if has_sick_witness_file(machine, problems, heads) => {
+                Vec::from_iter(machine)
+            }
+            _ => continue,
+        };
+        let devices = lost.iter().flat_map(|machine| &machine.devices);
+        failures.push(Failure {
+            problem,
+            machines: lost.iter().map(|it| it.name.as_str()).collect(),
+            devices: devices.map(String::as_str).collect(),
+        });
     }
     let lost_machines = failures.len();
     for problem in problems.iter().filter(|it| is_device_fault(&it.id)) {
         let (_, device) = kind_and_object(&problem.id);
-        if !failures[..lost_machines].iter().any(|it| it.takes(device)) {
+        if !is_explained(problem, &failures[..lost_machines]) {
             failures.push(Failure {
                 problem,
-                machine: None,
+                machines: Vec::new(),
                 devices: vec![device],
             });
         }
     }
-    let volumes = volumes.iter().map(|it| (it.name.as_str(), it)).collect();
     let cause_of = |problem: &Problem| {
         let possible = failures
             .iter()
@@ -132,11 +155,25 @@ pub fn causes(
     causes
 }
 
-/// The file of a witness is in its state directory.
-fn has_sick_witness_file(machine: Option<&Machine>, problems: &[Problem]) -> bool {
+/// The computers that the active server reaches only over the link of the computer `name`.
+pub(super) fn behind_link_of<'a>(
+    name: &str,
+    machines: &'a [Machine],
+) -> impl Iterator<Item = &'a Machine> {
+    let is_active = machines.iter().any(|it| it.serving && it.name == name);
+    machines
+        .iter()
+        .filter(move |it| (it.name == name) != is_active)
+}
+
+/// The file of a witness is in its state directory. While nothing is committed, only the standby's proof shows that it is sick.
+fn has_sick_witness_file(machine: Option<&Machine>, problems: &[Problem], heads: &[Head]) -> bool {
     let witness = machine.filter(|it| it.role == MachineRole::Witness);
     let faults = problems.iter().filter(|it| is_device_fault(&it.id));
-    let mut devices = faults.map(|it| kind_and_object(&it.id).1);
+    let unusable = heads.iter().flat_map(|it| &it.unusable_devices);
+    let mut devices = faults
+        .map(|it| kind_and_object(&it.id).1)
+        .chain(unusable.map(String::as_str));
     witness.is_some_and(|it| devices.any(|device| it.devices.iter().any(|own| own == device)))
 }
 
@@ -277,6 +314,22 @@ mod tests {
             problem("volume-failed:v3", Critical, 99),
         ];
         assert_eq!(incidents(problems).0, ["CRITICAL machine:b +3"]);
+    }
+
+    #[test]
+    fn a_bad_link_explains_what_is_behind_it_but_no_failed_disk() {
+        let mut problems = vec![
+            problem("head-silent:b", Warning, 98),
+            problem("volume-degraded:v3", Warning, 99),
+            problem("link-bad:b", Warning, 100),
+            problem("device-missing:b1", Warning, 101),
+        ];
+        assert_eq!(incidents(problems.clone()).0, ["WARNING link-bad:b +3"]);
+        problems[3] = problem("device-failed:b1", Warning, 101);
+        assert_eq!(
+            incidents(problems).0,
+            ["WARNING device-failed:b1 +1", "WARNING link-bad:b +1"]
+        );
     }
 
     #[test]

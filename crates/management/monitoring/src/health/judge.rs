@@ -211,6 +211,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     }));
     found.extend(local_disks::machines(facts));
     found.extend(servers::heads(&facts.heads, &facts.machines));
+    local_disks::advise_behind_bad_links(&mut found, facts);
     found.extend(state_directories::of_others(facts));
     found.extend(servers::sharing(&facts.sharing));
     found.extend(facts.certificates.iter().filter_map(certificate));
@@ -671,6 +672,14 @@ fn missing_advice(device: &Device) -> String {
         _ if device.cause == Some(DeviceCause::LeftOut) => format!(
             "if it belongs to this copy of the pool, run '{}'",
             advice::command!("device online {} --path PATH", device.name)
+        ),
+        Some(server) if device.cause == Some(DeviceCause::Hung) => format!(
+            "check {} of {server}, and the device is used again when it answers",
+            if is_witness {
+                "the system disk"
+            } else {
+                "this disk and the controller"
+            }
         ),
         Some(server) if is_witness || is_cut_off => {
             format!(

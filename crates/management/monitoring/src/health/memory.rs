@@ -31,12 +31,19 @@ struct Content {
 }
 
 impl Memory {
+    /// Knows no problem. It is for a server that has taken over: what it stored before is from the last time it was active.
+    pub fn new(state: &Path) -> Memory {
+        Memory {
+            state: Some(state.to_owned()),
+            ..Memory::default()
+        }
+    }
+
     /// Reads what the daemon before this one knew. What cannot be read is forgotten: problems begin now.
     pub fn load(state: &Path) -> Memory {
         Memory {
-            state: Some(state.to_owned()),
             content: FILE.load_or_ignore(state).unwrap_or_default(),
-            reported: BTreeSet::new(),
+            ..Memory::new(state)
         }
     }
 

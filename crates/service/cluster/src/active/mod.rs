@@ -138,7 +138,7 @@ impl ActiveServer {
     }
 
     /// The name of the other server from which this one took the pool over.
-    pub(crate) fn predecessor(&self) -> Option<String> {
+    pub fn predecessor(&self) -> Option<String> {
         // A mark without a key is from before the pool was shared, and has only a host name.
         let before = self.before.as_ref().filter(|server| server.key != 0)?;
         (before.name != self.name()).then(|| before.name.clone())

@@ -22,6 +22,8 @@ const EVERY: Duration = Duration::from_secs(1);
 const LARGE_EVERY: Duration = Duration::from_secs(5);
 /// How often it asks the witness about its state directory.
 const DIRECTORY_EVERY: Duration = Duration::from_secs(5);
+/// A link that was left because it lost packets is still reported for this long. The connections try it again before that.
+const LOSSY_FOR: Duration = Duration::from_secs(90);
 /// A computer or link counts as down after this many checks in a row have failed. One failure may be a restart.
 const FAILURES: u32 = 2;
 
@@ -34,6 +36,8 @@ pub struct Found {
     links: BTreeMap<SocketAddr, u32>,
     /// Since when each of those links has had no trouble.
     well_since: BTreeMap<SocketAddr, Instant>,
+    /// When each link was last seen to lose packets.
+    lossy_at: BTreeMap<SocketAddr, Instant>,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
     /// It has said that this computer is no member.
@@ -65,6 +69,9 @@ impl Found {
         let since = self.well_since.entry(link).or_insert_with(Instant::now);
         if self.links.get(&link) != Some(&0) || seen.quality.has_trouble || seen.quality.is_lossy {
             *since = Instant::now();
+        }
+        if seen.quality.is_lossy {
+            self.lossy_at.insert(link, Instant::now());
         }
         link::Facts {
             is_in_use: seen.is_in_use,
@@ -321,6 +328,7 @@ impl Probes {
     fn choose_link(&self, peer: &Peer) {
         let facts = self.found.lock().get_mut(&peer.name).map(|found| {
             found.well_since.retain(|link, _| peer.links.contains(link));
+            found.lossy_at.retain(|_, at| at.elapsed() < LOSSY_FOR);
             let facts_of =
                 |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
             Vec::from_iter(peer.links.iter().map(facts_of))
@@ -337,11 +345,14 @@ impl Probes {
     /// One of the links of a computer, as an operator sees it.
     pub fn describe_link(&self, peer: &Peer, address: &SocketAddr, state: Reachability) -> Link {
         let seen = self.links.link_use(peer, address);
+        let was_lossy = self
+            .of(&peer.name)
+            .is_some_and(|it| it.lossy_at.contains_key(address));
         Link {
             address: *address,
             state,
             in_use: seen.is_in_use,
-            loses_packets: seen.quality.is_lossy,
+            loses_packets: seen.quality.is_lossy || was_lossy && !seen.is_in_use,
             slow: seen.quality.is_slow && !peer.is_witness,
         }
     }

@@ -50,6 +50,13 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
         return None;
     }
     let others = others(links);
+    if others.iter().any(|it| links.quality(it).is_lossy) {
+        return Some(
+            "its links lose packets: check the cable, the network card and the switch port of this server; the others may serve the \
+             pool without it"
+                .to_owned(),
+        );
+    }
     let is_silent = |name: &&String| probes.of(name).is_none_or(|found| !found.answers());
     let silent: Vec<&str> = others
         .iter()
@@ -63,10 +70,11 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
         advice::command!("pool recover --lost {}", lost)
     );
     if silent.is_empty() {
-        return Some(format!(
+        return Some(
             "attach the missing disks ('ringfence server list' names them); if a file has moved, run 'ringfence device online \
-             NAME --path PATH' on its server; {recover}"
-        ));
+             NAME --path PATH' on its server; if the disks are lost for good, see docs/operators/lost-servers.md"
+                .to_owned(),
+        );
     }
     let commands = silent
         .iter()

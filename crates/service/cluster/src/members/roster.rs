@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use api::events::Event;
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use daemon_process::timer::{Next, Task};
 use disks::device_list::Entry;
@@ -270,8 +270,8 @@ impl Members {
     fn is_awaited(&self, path: &Path, trials: &BTreeMap<PathBuf, Trial>) -> bool {
         let trial = trials.get(path).filter(|it| !it.has_ended.load(SeqCst));
         if trial.is_some_and(|it| it.begun.elapsed() >= HANGS_AFTER) {
-            self.opener
-                .note(path, Some(&Failure::failed("the disk does not answer")));
+            let failure = Failure::failed("the disk does not answer").with_code(Code::Interrupted);
+            self.opener.note(path, Some(&failure));
             self.not_returning.lock().insert(path.to_owned());
         }
         trial.is_some()

@@ -97,9 +97,13 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn new(state: &Path) -> Self {
+    fn new(state: &Path, has_taken_over: bool) -> Self {
+        let memory = match has_taken_over {
+            true => Memory::new(state),
+            false => Memory::load(state),
+        };
         Self {
-            memory: Mutex::new(Memory::load(state)),
+            memory: Mutex::new(memory),
             crash: OnceLock::new(),
             without_http: OnceLock::new(),
             without_portals: OnceLock::new(),
@@ -178,7 +182,7 @@ impl HealthOps {
             devices: Arc::clone(&subjects.devices),
             space: Arc::clone(&subjects.space),
             whole_pool: Arc::clone(&subjects.whole_pool),
-            watch: Watch::new(&context.state),
+            watch: Watch::new(&context.state, context.servers.predecessor().is_some()),
             watched: Default::default(),
         })
     }

@@ -1,30 +1,39 @@
 //! What is wrong with the machines of a pool that is made of local disks.
 
 use api::health::Level;
-use api::model::{DeviceStatus, Machine, MachineRole, Reachability, RiskCause};
+use api::health::incident::kind_and_object;
+use api::model::{DeviceCause, DeviceStatus, Machine, MachineRole, Reachability, RiskCause};
 
 use super::{Facts, Finding};
+use crate::health::causes::behind_link_of;
 
-/// Links that work badly. If those to all other computers lose packets, the fault is at the active server.
-fn bad_links(machines: &[Machine]) -> Vec<Finding> {
+/// The active server, if there are several other computers and `is_troubled` holds for each. One fault at its end explains that.
+fn common_end(machines: &[Machine], is_troubled: impl Fn(&Machine) -> bool) -> Option<&Machine> {
     let others = Vec::from_iter(machines.iter().filter(|it| !it.serving));
-    let loses_packets = |it: &&Machine| it.links.iter().any(|link| link.loses_packets);
+    let active = machines.iter().find(|it| it.serving);
+    active.filter(|_| others.len() >= 2 && others.into_iter().all(is_troubled))
+}
+
+fn check_cable(name: &str) -> String {
+    format!("check the cable, the network card and the switch port of {name}")
+}
+
+/// Links that lose packets or are slow.
+fn bad_links(machines: &[Machine]) -> Vec<Finding> {
+    let loses_packets = |it: &Machine| it.links.iter().any(|link| link.loses_packets);
     let finding = |name: &str, what| {
-        Finding::new("link-bad", name, Level::Warning, what).advise(format!(
-            "check the cable, the network card and the switch port of {name}"
-        ))
+        Finding::new("link-bad", name, Level::Warning, what).advise(check_cable(name))
     };
-    if let Some(active) = machines.iter().find(|it| it.serving)
-        && others.len() >= 2
-        && others.iter().all(loses_packets)
-    {
+    if let Some(active) = common_end(machines, loses_packets) {
         let what = format!(
             "the links of {} to all other computers lose packets",
             active.name
         );
         return vec![finding(&active.name, what)];
     }
-    let reachable = others.iter().filter(|it| it.reason.is_none());
+    let reachable = machines
+        .iter()
+        .filter(|it| !it.serving && it.reason.is_none());
     let bad = reachable.filter_map(|machine| {
         let link = machine
             .links
@@ -40,9 +49,65 @@ fn bad_links(machines: &[Machine]) -> Vec<Finding> {
     bad.collect()
 }
 
+/// Links that do not work, to computers that answer on another one.
+fn dead_links(machines: &[Machine]) -> Vec<Finding> {
+    let down = |machine: &Machine| {
+        let links = machine.links.iter().filter(|_| machine.reason.is_none());
+        let down = links.filter(|link| link.state == Reachability::Unreachable);
+        Vec::from_iter(down.map(|link| link.address.to_string())).join(", ")
+    };
+    let advice = match common_end(machines, |it| !down(it).is_empty()) {
+        Some(active) => format!(
+            "{} reaches no other computer there: check its cable, its switch port and its MTU",
+            active.name
+        ),
+        None => "check the cable, the switch, the MTU and the firewall".to_owned(),
+    };
+    let dead = machines
+        .iter()
+        .filter(|it| !down(it).is_empty())
+        .map(|machine| {
+            let (name, down) = (&machine.name, down(machine));
+            let what =
+                format!("{name} does not answer at {down}, or large packets are lost on that link");
+            Finding::new("machine-link", name, Level::Warning, what).advise(&advice)
+        });
+    dead.collect()
+}
+
+/// Gives the problems of the computers and disks behind a bad link the advice for that link. Their own advice would blame them.
+pub(super) fn advise_behind_bad_links(found: &mut [Finding], facts: &Facts) {
+    let machines = &facts.machines;
+    let is_cut_off = |name: &str| {
+        let mut named = facts.devices.iter().filter(|it| it.name == name);
+        named
+            .any(|it| it.state == DeviceStatus::Hung || it.cause == Some(DeviceCause::Disconnected))
+    };
+    for link in bad_links(machines) {
+        let (_, sick) = kind_and_object(&link.id);
+        let behind = Vec::from_iter(behind_link_of(sick, machines));
+        for finding in &mut *found {
+            let is_behind = match kind_and_object(&finding.id) {
+                ("machine" | "machine-link" | "head-silent" | "head-fenced", name) => {
+                    behind.iter().any(|it| it.name == name)
+                }
+                ("device-missing" | "device-hung", name) if is_cut_off(name) => behind
+                    .iter()
+                    .flat_map(|it| &it.devices)
+                    .any(|it| it == name),
+                _ => false,
+            };
+            if is_behind {
+                finding.advice.clone_from(&link.advice);
+            }
+        }
+    }
+}
+
 pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
     let (machines, mut found) = (&facts.machines, quorum_devices(facts));
     found.extend(bad_links(machines));
+    found.extend(dead_links(machines));
     let is_spread = machines.iter().filter(|machine| machine.votes).count() > 1;
     if machines.len() > 1 && !is_spread {
         let what = "all votes are on one server, so there is no failover".to_owned();
@@ -84,21 +149,6 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
                 advice::command!("server remove {}", name)
             )));
             continue;
-        }
-        let down = machine
-            .links
-            .iter()
-            .filter(|link| link.state == Reachability::Unreachable);
-        let down: Vec<String> = down.map(|link| link.address.to_string()).collect();
-        if !down.is_empty() {
-            let what = format!(
-                "{name} does not answer at {}, or large packets are lost on that link",
-                down.join(", ")
-            );
-            found.push(
-                one("machine-link", what)
-                    .advise("check the cable, the switch, the MTU and the firewall"),
-            );
         }
         // Guests at the server's own address have a finding of their own.
         let at_risk = machine.at_risk.as_ref();

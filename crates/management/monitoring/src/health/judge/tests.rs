@@ -476,25 +476,48 @@ fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
     assert!(answering.contains("firewall of a") && !answering.contains("remove"));
 }
 
+/// The server a is active. Each case has the links from it to b and c. A broken one has lost packets, and is silent now.
 #[test]
-fn lossy_links_to_all_other_computers_are_the_fault_of_the_active_server() {
-    let blamed = |lossy: &[&str]| {
-        let machine = |name: &str| {
-            let link = json!({"address": "192.0.2.1:3264", "state": "online", "loses_packets": lossy.contains(&name)});
+fn trouble_with_all_other_computers_is_the_fault_of_the_active_server() {
+    let (cable_of_a, cable_of_b) = ("switch port of a", "switch port of b");
+    #[rustfmt::skip]
+    let table: [([&str; 2], &[(&str, &str)]); 9] = [
+        (["well", "well"],          &[]),
+        (["lossy", "well"],         &[("link-bad:b", cable_of_b)]),
+        (["lossy", "lossy"],        &[("link-bad:a", cable_of_a)]),
+        (["lossy", "broken"],       &[("link-bad:a", cable_of_a), ("machine:c", cable_of_a)]),
+        (["lossy", "silent"],       &[("link-bad:b", cable_of_b), ("machine:c", "ringfence runs")]),
+        (["well", "silent"],        &[("machine:c", "server remove c")]),
+        (["down", "well"],          &[("machine-link:b", "check the cable, the switch")]),
+        (["down", "down"],          &[("machine-link:b", "a reaches no other"), ("machine-link:c", "a reaches no other")]),
+        (["silent", "silent"],      &[("machine:b", "ringfence runs"), ("machine:c", "ringfence runs")]),
+    ];
+    for ([b, c], expected) in table {
+        let machine = |(name, link): (&str, &str)| {
+            let state = if link == "down" {
+                "unreachable"
+            } else {
+                "online"
+            };
+            let links = json!([{"address": "192.0.2.1:3264", "state": state, "loses_packets": matches!(link, "lossy" | "broken")}]);
             let machine = json!({
-                "name": name, "role": "server", "state": "online", "reason": null, "serving": name == "a", "votes": true,
-                "devices": [], "links": [link], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
+                "name": name, "role": "server", "state": "online", "reason": matches!(link, "silent" | "broken").then_some("no answer"),
+                "serving": name == "a", "votes": true, "devices": [], "links": links, "encrypted": true, "survives_loss": true,
+                "at_risk": null, "resync_source": false,
             });
             serde_json::from_value(machine).unwrap()
         };
         let facts = Facts {
-            machines: ["a", "b", "c"].map(machine).into(),
+            machines: [("a", "well"), ("b", b), ("c", c)].map(machine).into(),
             ..Facts::default()
         };
-        let ids = judge(&facts, now()).into_iter().map(|it| it.id);
-        Vec::from_iter(ids.filter(|it| it.starts_with("link-bad")))
-    };
-    assert!(blamed(&[]).is_empty());
-    assert_eq!(blamed(&["b"]), ["link-bad:b"]);
-    assert_eq!(blamed(&["b", "c"]), ["link-bad:a"]);
+        let found = judge(&facts, now());
+        let is_right = |(it, (id, advice)): (&Finding, &(&str, &str))| {
+            it.id == *id && it.advice.as_ref().unwrap().contains(advice)
+        };
+        assert!(
+            found.len() == expected.len() && found.iter().zip(expected).all(is_right),
+            "{b}, {c}: {found:?}"
+        );
+    }
 }
