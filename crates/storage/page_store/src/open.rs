@@ -203,16 +203,13 @@ pub(super) async fn read_all<D: BlockDevice>(
     let Some(clock) = replicas.first().map(|replica| replica.device.clock()) else {
         return Ok((Vec::new(), verdict(&[])));
     };
+    let mut readings =
+        Vec::from_iter(replicas.iter().zip(&geometries).map(|(replica, geometry)| {
+            let (replica, geometry) = (replica.clone(), *geometry);
+            boxed(async move { read_replica(&replica, geometry, identity, Source::Cache).await })
+        }));
     let copies = join_with_patience(
-        replicas.iter().zip(&geometries).map(|(replica, geometry)| {
-            let (own, geometry) = (replica.clone(), *geometry);
-            let reading =
-                async move { read_replica(&own, geometry, identity, Source::Cache).await };
-            match patience.abandons {
-                true => boxed(reading),
-                false => boxed(replica.device.read_to_its_end(reading)),
-            }
-        }),
+        readings.iter_mut().map(boxed),
         |copies: &[Option<CopyRead>]| {
             let reads: Vec<HeaderRead> = copies
                 .iter()
@@ -228,10 +225,13 @@ pub(super) async fn read_all<D: BlockDevice>(
     .await;
     let copies: Vec<CopyRead> = copies
         .into_iter()
-        .zip(replicas)
-        .map(|(copy, replica)| {
+        .zip(replicas.iter().zip(readings))
+        .map(|(copy, (replica, reading))| {
             copy.unwrap_or_else(|| {
                 replica.device.count_hang();
+                if !patience.abandons {
+                    clock.detach(boxed(async { drop(reading.await) }));
+                }
                 CopyRead {
                     read: silent(),
                     other: OtherCopy::Older,

@@ -81,10 +81,10 @@ fn the_writes_that_wait_for_a_busy_disk_are_withdrawn() {
         world.pool.volume("v0").unwrap().mirror().make_durable(true);
         world.device.writes.close();
         let writes =
-            (0..36).map(|block| block::join::boxed(b.send(write(8 * block, 1), &[0xbb; 512])));
+            (0..20).map(|block| block::join::boxed(b.send(write(8 * block, 1), &[0xbb; 512])));
         let mut victim = pin!(block::join::join_all(writes));
         assert!(stuck(victim.as_mut()).await);
-        assert_eq!(world.device.writes.waiting(), 32);
+        assert_eq!(world.device.writes.waiting(), 16);
         world.device.writes.hold_those_waiting();
         let mut preempt = pin!(pr_out(
             &a,
@@ -96,9 +96,9 @@ fn the_writes_that_wait_for_a_busy_disk_are_withdrawn() {
         assert!(stuck(preempt.as_mut()).await);
         world.device.writes.open();
         let (preempt, writes) = zip(preempt, victim).await;
-        assert_eq!((preempt.status, landed(&world, 0xbb)), (Status::Good, 32));
+        assert_eq!((preempt.status, landed(&world, 0xbb)), (Status::Good, 16));
         assert!(
-            writes[32..]
+            writes[16..]
                 .iter()
                 .all(|it| it.status == Status::ReservationConflict)
         );

@@ -4,17 +4,14 @@
 //! then goes on as a [`LateRead`], and only the result shows whether the disk has hung. Such a read changes nothing, so it does
 //! not count as [abandoned](Device::abandoned).
 
-use std::cell::Cell;
 use std::io;
 use std::ops::Range;
-use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use block::join::boxed;
 use block::{BlockDevice, IO_ALIGNMENT_BYTES, aligned_buffer};
 use bytes::BytesMut;
-use event_listener::Event;
 
 use super::failed_reads::{Advice, Failure, SLOW, whole_blocks};
 use super::{Device, Opened};
@@ -191,24 +188,6 @@ impl<D: BlockDevice> Device<D> {
             Ok((result, buf)) => Ok(result.map(|()| buf)),
             Err(_) => Err(VolumeError::hang(self.name(), "read", step)),
         }
-    }
-
-    /// Runs `reading` as a task of its own. It is not abandoned if the caller stops waiting.
-    pub async fn read_to_its_end<T: 'static>(
-        &self,
-        reading: impl Future<Output = T> + 'static,
-    ) -> T {
-        let shared = Rc::new((Cell::new(None), Event::new()));
-        let (theirs, ended) = (Rc::clone(&shared), shared.1.listen());
-        self.clock.detach(Box::pin(async move {
-            theirs.0.set(Some(reading.await));
-            theirs.1.notify(1);
-        }));
-        ended.await;
-        shared
-            .0
-            .take()
-            .expect("the task stores its result before it notifies")
     }
 
     fn late_read_in(&self, range: &Range<u64>) -> Option<Arc<LateRead>> {
