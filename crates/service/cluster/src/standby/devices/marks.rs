@@ -118,7 +118,13 @@ impl Devices {
         }
         let mut voters = BTreeSet::new();
         if self.watch.is_any_free(reactor::now()) {
-            let answering = self.open.iter().filter(|open| open.is_answering);
+            // Reading the configuration over a lossy link would delay the takeover.
+            let is_prompt = |open: &&OpenDevice| {
+                let machine = open.disk.machine();
+                open.is_answering
+                    && machine.is_none_or(|it| !self.links.quality(&it.name).has_trouble)
+            };
+            let answering = self.open.iter().filter(is_prompt);
             let disks = answering.map(|open| (open.label.clone(), Arc::clone(&open.disk)));
             let (pool, disks) = (self.opener.pool, disks.collect());
             voters = on_reactor(&self.opener.control, move || {

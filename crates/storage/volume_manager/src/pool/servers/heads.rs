@@ -147,7 +147,14 @@ impl Life {
             let marks = devices.iter().zip(&found);
             marks.filter_map(|(device, mark)| Some((device, mark.as_ref()?)))
         };
-        let alive: Vec<_> = marks().filter(|(_, mark)| is_alive(mark)).collect();
+        // With local disks, this server's lender has fenced the predecessor already, so giving up would leave nobody serving. A
+        // lossy link lets a last heartbeat reach some disks after it has stopped on the voters.
+        let is_deposed = |device: &Device<D>, mark: &Mark| {
+            device.machine().is_some() && self.still.iter().any(|it| it.opening == mark.opening)
+        };
+        let alive = Vec::from_iter(
+            marks().filter(|(device, mark)| is_alive(mark) && !is_deposed(device, mark)),
+        );
         if 2 * alive.len() >= devices.len()
             && let Some((device, mark)) = alive.first()
         {
