@@ -14,10 +14,17 @@ const REPLACE_AFTER: Duration = Duration::from_secs(5);
 pub struct Facts {
     /// The connection of some disk uses it.
     pub is_in_use: bool,
-    /// It keeps losing packets.
+    /// It has been losing packets for seconds.
     pub is_lossy: bool,
     /// For how long it has passed each check, and has had no trouble.
     pub well_for: Duration,
+}
+
+impl Facts {
+    /// Whether it could replace a lossy link now.
+    pub fn is_spare(&self) -> bool {
+        !self.is_in_use && self.well_for >= REPLACE_AFTER
+    }
 }
 
 /// The link that all connections should move to. `links` are in the operator's order.

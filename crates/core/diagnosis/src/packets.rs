@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// A full link makes TCP lose up to one of so many packets.
 const CONGESTION: u64 = 50;
-/// How many seconds count as now, and how many are remembered.
+/// How many seconds count as now, and how many with samples are remembered. A link that is only checked has few samples.
 const NOW_SECONDS: u64 = 3;
 const REMEMBERED_SECONDS: u64 = 20;
 /// A lossy link has lost packets in so many of the remembered seconds. One interruption causes fewer.
@@ -55,6 +55,8 @@ pub struct Quality {
     pub is_failing: bool,
     /// It keeps losing packets.
     pub is_lossy: bool,
+    /// It has lost packets in two or more of the remembered seconds. One interruption does that too.
+    pub has_lost_lately: bool,
     /// Its round trip is far longer than that of a local network.
     pub is_slow: bool,
     /// The shortest round trip of the last minutes.
@@ -74,6 +76,7 @@ impl Quality {
             has_trouble: self.has_trouble || other.has_trouble,
             is_failing: self.is_failing || other.is_failing,
             is_lossy: self.is_lossy || other.is_lossy,
+            has_lost_lately: self.has_lost_lately || other.has_lost_lately,
             is_slow: self.is_slow || other.is_slow,
             distance: self.distance.max(other.distance),
         }
@@ -119,15 +122,15 @@ impl Meter {
     pub fn quality(&self, now: Duration) -> Quality {
         let mut sum = Sample::default();
         self.last(NOW_SECONDS, now).for_each(|it| sum.add(it));
-        let bad = self
-            .last(REMEMBERED_SECONDS, now)
-            .filter(|it| it.has_lost(1));
+        let remembered = self.seconds.iter().filter(|_| !self.is_empty(now));
+        let bad_seconds = remembered.filter(|(_, it)| it.has_lost(1)).count();
         Quality {
             has_trouble: sum.has_lost(2) || sum.is_silent,
             is_failing: self
                 .has_lost_since
                 .is_some_and(|(first, last)| last >= first + FAILING_FOR && now < last + PAUSE),
-            is_lossy: bad.count() >= LOSSY_SECONDS,
+            is_lossy: bad_seconds >= LOSSY_SECONDS,
+            has_lost_lately: bad_seconds >= 2,
             is_slow: sum.round_trip >= SLOW_ROUND_TRIP,
             distance: sum.distance,
         }
@@ -176,5 +179,17 @@ mod tests {
                 "{what}"
             );
         }
+    }
+
+    #[test]
+    fn rare_samples_show_a_lossy_link_too_and_are_forgotten_when_they_end() {
+        let (mut meter, s) = (Meter::default(), Duration::from_secs);
+        let check = Sample {
+            sent: 6,
+            resent: 2,
+            ..Sample::default()
+        };
+        (1..=5).for_each(|round| meter.note(check, s(8 * round)));
+        assert!(meter.quality(s(41)).is_lossy && !meter.quality(s(61)).is_lossy);
     }
 }

@@ -18,6 +18,8 @@ pub enum Symptom {
         others: usize,
         /// With how many of them it has trouble.
         troubled: usize,
+        /// It has another link to one of them that is well, and the connections will move there.
+        has_spare_link: bool,
         /// How long ago it last offered the pool, or has got it from another server.
         last_offer: Option<Duration>,
     },
@@ -65,6 +67,7 @@ pub fn judge(server: &Facts) -> Remedy {
         Symptom::BadLinks {
             others,
             troubled,
+            has_spare_link: false,
             last_offer,
         } if others >= 2
             && troubled == others
@@ -91,7 +94,14 @@ mod tests {
         let bad_links = |others, troubled, last_offer| BadLinks {
             others,
             troubled,
+            has_spare_link: false,
             last_offer,
+        };
+        let one_bad_link = BadLinks {
+            others: 2,
+            troubled: 2,
+            has_spare_link: true,
+            last_offer: None,
         };
         let unreached = |lasts, has_moved| Unreached { lasts, has_moved };
         #[rustfmt::skip]
@@ -101,6 +111,7 @@ mod tests {
             ("its own cable is bad",                     bad_links(2, 2, None),         true,  true,      Offer),
             ("the same, and the lease has lapsed",       bad_links(2, 2, None),         false, true,      Offer),
             ("the same, but the standby is stale",       bad_links(2, 2, None),         true,  false,     Nothing),
+            ("the same, but its other link is well",     one_bad_link,                  true,  true,      Nothing),
             ("nobody took the last offer",               bad_links(2, 2, Some(s(59))),  true,  true,      Nothing),
             ("that was a minute ago",                    bad_links(2, 2, Some(s(60))),  true,  true,      Offer),
             ("two servers without a witness",            bad_links(1, 1, None),         true,  true,      Nothing),

@@ -51,5 +51,7 @@ pub use file::{Caching, FileDevice, OpenError, OpenOptions};
 pub use join::{JoinError, JoinHandle};
 pub use net::{Accepted, TcpListener, TcpStream};
 pub use runtime::{Handle, Reactors, Runtime, block_on};
-pub use sys::{ScsiAnswer, TcpInfo, broadcast_arp, hang_up, replace_process, scsi_command};
+pub use sys::{
+    ScsiAnswer, TcpInfo, broadcast_arp, hang_up, replace_process, scsi_command, tcp_info,
+};
 pub use time::{Elapsed, Sleep, clock, now, sleep, sleep_until, timeout};

@@ -137,12 +137,12 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             let heads = context
                 .ask(request)
                 .map_err(|failure| explain_witness(context, &name, failure))?;
-            let problems = heads
-                .iter()
-                .filter(|it| it.head == name)
-                .flat_map(|it| &it.problems);
-            for problem in problems {
-                crate::output::warn(&format!("{name} takes over although {problem}"));
+            for head in heads.iter().filter(|it| it.head == name) {
+                for device in &head.unusable_devices {
+                    crate::output::warn(&format!(
+                        "{name} cannot use device {device}, and takes over without it"
+                    ));
+                }
             }
             context.output.show(&heads, |_| {
                 format!("{name} will serve the pool in a moment; check with 'ringfence server list' there")

@@ -203,6 +203,12 @@ impl StandbyHandler {
             }),
             Err(_) => {}
         }
+        if let Some(cable) = unserved::lossy_cable(&self.links, &view.name, view.since) {
+            problems.retain(|it| it.id != cable.id);
+            let effects = ["head", "pool-unknown", "pool-not-served"];
+            causes.extend(effects.map(|it| (it.to_owned(), cable.id.clone())));
+            problems.push(cable);
+        }
         Health::with_causes(
             problems,
             &causes,

@@ -16,6 +16,7 @@ use cluster::local_disks::probe::Probes;
 use daemon_process::signals::Order;
 use disks::device_list::DeviceList;
 use event_log::writer::EventLog;
+use host::state_file::probe::Condition;
 use host::state_file::worker::{self, BRIEFLY, Reading};
 use jiff::Timestamp;
 use links::Links;
@@ -110,14 +111,21 @@ impl WitnessHandler {
             })
         };
         let head = serving.map(|(head, _)| head).unwrap_or_default();
-        let fault = worker::condition_now(&self.state).fault(&self.state);
-        let directory = fault.map(|fault| {
+        let condition = worker::condition_now(&self.state);
+        let directory = condition.fault(&self.state).map(|fault| {
             let finding = own_state_directory("this witness", &fault);
-            problem(
-                &finding.id,
-                &finding.what,
-                &finding.advice.unwrap_or_default(),
-            )
+            let lasts = match condition {
+                Condition::Hung(lasts) => lasts,
+                _ => Duration::ZERO,
+            };
+            Problem {
+                since: Timestamp::now().checked_sub(lasts).unwrap_or(self.since),
+                ..problem(
+                    &finding.id,
+                    &finding.what,
+                    &finding.advice.unwrap_or_default(),
+                )
+            }
         });
         let log = files
             .log_fault

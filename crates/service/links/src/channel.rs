@@ -2,11 +2,13 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use api::failure::{Failure, FailureKind};
 use api::protocol::{Carrier, Encoding, Pieces};
+use diagnosis::packets::Sample;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use serde::de::DeserializeOwned;
@@ -138,6 +140,20 @@ impl Channel {
             .map(|(link, error)| format!("{link}: {error}"))
             .collect();
         Err(io::Error::new(kind, why.join("; ")))
+    }
+
+    /// The address of the other end, and what TCP has had to send again so far.
+    pub(crate) fn measure(&self) -> io::Result<(SocketAddr, Sample)> {
+        let socket = &self.reader.get_ref().socket;
+        let info = reactor::tcp_info(socket.as_fd())?;
+        let sample = Sample {
+            sent: info.sent.into(),
+            resent: info.resent.saturating_sub(info.resent_needlessly).into(),
+            round_trip: info.round_trip,
+            distance: info.shortest_round_trip,
+            is_silent: false,
+        };
+        Ok((socket.peer_addr()?, sample))
     }
 
     fn connect(identity: &Identity, socket: TcpStream, expected: &Fingerprint) -> io::Result<Self> {

@@ -400,8 +400,13 @@ impl Links {
         links: &[SocketAddr],
         roster: &Roster,
     ) -> Result<(), Failure> {
-        self.dial(peer, links, CONNECT)?
-            .ask(&peer.name, &Hello::Roster(roster.clone()))
+        let mut channel = self.dial(peer, links, CONNECT)?;
+        let answer = channel.ask(&peer.name, &Hello::Roster(roster.clone()));
+        // This also measures a link that no disk uses.
+        if let Ok((link, sample)) = channel.measure() {
+            self.traffic.note(&peer.name, link, sample);
+        }
+        answer
     }
 
     /// Opens a disk of this machine or of another. Blocks.

@@ -33,6 +33,7 @@ pub const CASES: &[Case] = cases! {
     "dying-cable", local: |world| dying_cable(world);
     "restart-beside-a-hung-disk", local: |world| restart_beside_a_hung_disk(world);
     "stop-beside-a-hung-disk", local: |world| stop_beside_a_hung_disk(world);
+    "lossy-first-link", two_networks: |world| lossy_first_link(world);
     "first-link-returns", two_networks: |world| first_link_returns(world);
 };
 
@@ -244,6 +245,30 @@ async fn stop_beside_a_hung_disk(world: Rc<World>) -> Result<()> {
         now() - begun
     );
     Ok(())
+}
+
+/// The second link is the cheaper remedy, so the pool stays. `health` names the first, although it is not in use.
+async fn lossy_first_link(world: Rc<World>) -> Result<()> {
+    let rack = Rack::new(&world).await?;
+    rack.wait_until_sound().await?;
+    sleep(seconds(6)).await;
+    let (_strict, percent) = (be_impatient(&world), world.random().within(15..=50));
+    let work = async {
+        sleep(seconds(20)).await;
+        eventually("health names the cable", async || {
+            let health = rack.ask("health").await?;
+            ensure!(health.to_string().contains("switch port of"), "{health}");
+            Ok(())
+        })
+        .await?;
+        blames_no_other(&world, "a").await
+    };
+    Sickness::Cable("a", percent)
+        .alone(&world, world.site(), work)
+        .await?;
+    let offers = rack.computer("a").events("head-hands-over").await?;
+    ensure!(offers.is_empty(), "{offers:?}");
+    rack.check_data().await
 }
 
 /// After a short outage of the first link, the mirror returns to it.

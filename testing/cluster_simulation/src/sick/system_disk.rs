@@ -33,6 +33,8 @@ pub async fn each_condition(world: Rc<World>, name: &str) -> Result<()> {
         recover(rack).await?;
         let reports = async {
             sleep(TIME_TO_NOTICE).await;
+            let promise = survives_loss(rack.site(), rack.computer("b")).await;
+            ensure!(promise.is_err(), "the vote of the witness is counted");
             check_reports(rack, sick, CONDITIONS[1].1).await
         };
         super::Sickness::SystemDisk(name, Condition::Hung)

@@ -26,8 +26,7 @@ pub use restart::{hang_up, replace_process};
 pub(crate) use ring::{Completion, OpId, Request, Ring};
 pub use sg::{ScsiAnswer, scsi_command};
 pub(crate) use sleeps::sleeps;
-pub use tcp_info::TcpInfo;
-pub(crate) use tcp_info::tcp_info;
+pub use tcp_info::{TcpInfo, tcp_info};
 pub(crate) use write_back::sync_file_range;
 
 /// What a call of the C library has returned, or the error that it has left.

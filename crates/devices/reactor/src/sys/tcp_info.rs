@@ -27,7 +27,11 @@ pub struct TcpInfo {
     pub shortest_round_trip: Duration,
 }
 
-pub(crate) fn tcp_info(socket: BorrowedFd<'_>) -> Result<TcpInfo, Errno> {
+/// What the kernel has counted for a TCP connection.
+///
+/// # Errors
+/// Those of getsockopt(2).
+pub fn tcp_info(socket: BorrowedFd<'_>) -> Result<TcpInfo, Errno> {
     let mut words = [0u32; DSACK_DUPS + 1];
     let mut length = size_of_val(&words) as libc::socklen_t;
     let (fd, into) = (socket.as_raw_fd(), words.as_mut_ptr().cast());

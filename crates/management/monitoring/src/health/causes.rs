@@ -106,18 +106,19 @@ pub fn causes(
         let (kind, name) = kind_and_object(&problem.id);
         let machine = machines.iter().find(|machine| machine.name == name);
         let lost = match kind {
-            "link-bad" => Vec::from_iter(behind_link_of(name, machines)),
-            "machine" if !is_explained(problem, &failures) => Vec::from_iter(machine),
-            "state-directory" if has_sick_witness_file(machine, problems, heads) => {
-                Vec::from_iter(machine)
-            }
+            "link-bad" => Vec::from_iter(behind_link_of(name, machines).map(|it| it.name.as_str())),
+            "machine" if !is_explained(problem, &failures) => vec![name],
+            "state-directory" if has_sick_witness_file(machine, problems, heads) => vec![name],
             _ => continue,
         };
-        let devices = lost.iter().flat_map(|machine| &machine.devices);
+        let own = machines
+            .iter()
+            .filter(|it| lost.contains(&it.name.as_str()));
+        let devices = Vec::from_iter(own.flat_map(|it| &it.devices).map(String::as_str));
         failures.push(Failure {
             problem,
-            machines: lost.iter().map(|it| it.name.as_str()).collect(),
-            devices: devices.map(String::as_str).collect(),
+            machines: lost,
+            devices,
         });
     }
     let lost_machines = failures.len();
@@ -328,7 +329,7 @@ mod tests {
         problems[3] = problem("device-failed:b1", Warning, 101);
         assert_eq!(
             incidents(problems).0,
-            ["WARNING device-failed:b1 +1", "WARNING link-bad:b +1"]
+            ["WARNING link-bad:b +1", "WARNING device-failed:b1 +1"]
         );
     }
 

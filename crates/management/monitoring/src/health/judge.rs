@@ -210,7 +210,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
             .advise("no schedule runs; a newer version of ringfence may have written them")
     }));
     found.extend(local_disks::machines(facts));
-    found.extend(servers::heads(&facts.heads, &facts.machines));
+    found.extend(servers::heads(facts));
     local_disks::advise_behind_bad_links(&mut found, facts);
     found.extend(state_directories::of_others(facts));
     found.extend(servers::sharing(&facts.sharing));
@@ -431,9 +431,9 @@ fn device(device: &Device) -> Vec<Finding> {
         DeviceStatus::Hung => Some(
             one("device-hung", Level::Warning, said("does not answer"))
                 .advise(format!(
-                    "check the disk and its path; '{}' continues without it; in a shared pool, \
-                     another server may still reach it",
-                    advice::command!("device fail {}", name)
+                    "check the disk and its path; '{}' continues without it{}",
+                    advice::command!("device fail {}", name),
+                    if device.head.is_some() { "" } else { "; in a shared pool, another server may still reach it" }
                 ))
                 .after(Duration::from_secs(10)),
         ),

@@ -1,6 +1,6 @@
 //! Each computer checks its links to the others every second. It sends the roster with the check, so all learn of a change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,8 @@ const EVERY: Duration = Duration::from_secs(1);
 const LARGE_EVERY: Duration = Duration::from_secs(5);
 /// How often it asks the witness about its state directory.
 const DIRECTORY_EVERY: Duration = Duration::from_secs(5);
-/// A link that was left because it lost packets is still reported for this long. The connections try it again before that.
+/// A link that was left because it lost packets is reported until it has been well for this long. The connections try it again
+/// before that.
 const LOSSY_FOR: Duration = Duration::from_secs(90);
 /// A computer or link counts as down after this many checks in a row have failed. One failure may be a restart.
 const FAILURES: u32 = 2;
@@ -36,8 +37,10 @@ pub struct Found {
     links: BTreeMap<SocketAddr, u32>,
     /// Since when each of those links has had no trouble.
     well_since: BTreeMap<SocketAddr, Instant>,
-    /// When each link was last seen to lose packets.
-    lossy_at: BTreeMap<SocketAddr, Instant>,
+    /// The links that have lost packets, and are not known to be well again.
+    lossy: BTreeSet<SocketAddr>,
+    /// Another link could replace the one in use.
+    has_spare_link: bool,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
     /// It has said that this computer is no member.
@@ -59,6 +62,11 @@ impl Found {
         self.failed.0 == 0
     }
 
+    /// Whether the connections to the computer can move to another link that is well.
+    pub fn has_spare_link(&self) -> bool {
+        self.has_spare_link
+    }
+
     /// Whether a link works; `None` if it is not checked.
     pub fn link_works(&self, link: &SocketAddr) -> Option<bool> {
         self.links.get(link).map(|failures| *failures < FAILURES)
@@ -70,12 +78,15 @@ impl Found {
         if self.links.get(&link) != Some(&0) || seen.quality.has_trouble || seen.quality.is_lossy {
             *since = Instant::now();
         }
-        if seen.quality.is_lossy {
-            self.lossy_at.insert(link, Instant::now());
+        let is_lossy = seen.quality.is_lossy || seen.quality.is_failing;
+        if is_lossy {
+            self.lossy.insert(link);
+        } else if since.elapsed() >= LOSSY_FOR {
+            self.lossy.remove(&link);
         }
         link::Facts {
             is_in_use: seen.is_in_use,
-            is_lossy: seen.quality.is_lossy,
+            is_lossy,
             well_for: since.elapsed(),
         }
     }
@@ -328,10 +339,14 @@ impl Probes {
     fn choose_link(&self, peer: &Peer) {
         let facts = self.found.lock().get_mut(&peer.name).map(|found| {
             found.well_since.retain(|link, _| peer.links.contains(link));
-            found.lossy_at.retain(|_, at| at.elapsed() < LOSSY_FOR);
             let facts_of =
                 |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
-            Vec::from_iter(peer.links.iter().map(facts_of))
+            let facts = Vec::from_iter(peer.links.iter().map(facts_of));
+            // Two links may share a cable, so one that was lossy is no way out.
+            let mut links = peer.links.iter().zip(&facts);
+            found.has_spare_link =
+                links.any(|(link, it)| it.is_spare() && !found.lossy.contains(link));
+            facts
         });
         if let Some(link) = facts
             .and_then(|it| link::judge(&it))
@@ -345,15 +360,21 @@ impl Probes {
     /// One of the links of a computer, as an operator sees it.
     pub fn describe_link(&self, peer: &Peer, address: &SocketAddr, state: Reachability) -> Link {
         let seen = self.links.link_use(peer, address);
-        let was_lossy = self
-            .of(&peer.name)
-            .is_some_and(|it| it.lossy_at.contains_key(address));
+        let found = self.found.lock();
+        let was_lossy = found
+            .get(&peer.name)
+            .is_some_and(|it| it.lossy.contains(address));
+        // A bad cable of this computer shows on one link a little sooner than on the next.
+        let is_suspect = seen.quality.has_lost_lately
+            && found
+                .iter()
+                .any(|(name, it)| *name != peer.name && !it.lossy.is_empty());
         Link {
             address: *address,
             state,
             in_use: seen.is_in_use,
-            loses_packets: seen.quality.is_lossy || was_lossy && !seen.is_in_use,
-            slow: seen.quality.is_slow && !peer.is_witness,
+            loses_packets: seen.quality.is_lossy || was_lossy && !seen.is_in_use || is_suspect,
+            slow: seen.quality.is_slow && seen.is_in_use && !peer.is_witness,
         }
     }
 

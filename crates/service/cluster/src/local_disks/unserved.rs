@@ -1,7 +1,9 @@
 //! What a standby tells operators about the computers while no server is active.
 
 use api::failure::{Code, Failure};
+use api::health::{Level, Problem};
 use api::model::{Machine, Reachability};
+use jiff::Timestamp;
 use links::{Links, Peer};
 
 use crate::local_disks::describe::{others, reachability, role};
@@ -42,6 +44,21 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> 
         }
     };
     roster.machines.iter().map(describe).collect()
+}
+
+/// The problem of the standby `name`, if its links to all other computers lose packets. The active server's report of that may
+/// not reach it.
+pub fn lossy_cable(links: &Links, name: &str, since: Timestamp) -> Option<Problem> {
+    let others = others(links);
+    (others.len() >= 2 && others.iter().all(|it| links.quality(it).is_lossy)).then(|| Problem {
+        id: format!("link-bad:{name}"),
+        level: Level::Warning,
+        what: format!("the links of {name} to all other computers lose packets"),
+        advice: Some(format!(
+            "check the cable, the network card and the switch port of {name}"
+        )),
+        since,
+    })
 }
 
 /// The ways back to a served pool, the safest first. `None` if this server may still take over by itself.

@@ -15,6 +15,7 @@ use volume_manager::pool::{keeper, servers};
 
 use super::carrier::Outage;
 use crate::active::ActiveServer;
+use crate::local_disks::probe::Probes;
 use crate::members::Members;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -33,6 +34,7 @@ pub(super) struct Suspicion {
 /// Gives the pool the facts about its connections.
 struct Connections {
     links: Arc<Links>,
+    probes: Arc<Probes>,
     active: Weak<ActiveServer>,
     log: EventLog,
     name: String,
@@ -45,6 +47,12 @@ impl keeper::Connections for Connections {
         others
             .map(|it| (it.name.clone(), self.links.quality(&it.name)))
             .collect()
+    }
+
+    fn has_spare_link(&self, computer: &str) -> bool {
+        self.probes
+            .of(computer)
+            .is_some_and(|it| it.has_spare_link())
     }
 
     fn is_hindered(&self, server: &str) -> bool {
@@ -76,6 +84,7 @@ impl Members {
     pub(super) fn watch_networks(self: &Arc<Self>) -> Result<(), Failure> {
         let connections = Connections {
             links: Arc::clone(&self.links),
+            probes: Arc::clone(&self.probes),
             active: Arc::downgrade(&self.active),
             log: self.log.clone(),
             name: self.active.name().to_owned(),

@@ -32,7 +32,8 @@ const LONGEST_REST: Duration = Duration::from_secs(3);
 
 /// How often the devices are checked while none is missing.
 const IDLE_EVERY: Duration = Duration::from_secs(5);
-/// A missing disk that has not answered for this long hangs.
+/// If a missing disk has not answered for this long, an operator is told that. After the second time, nobody waits for it.
+const LATE_AFTER: Duration = Duration::from_millis(500);
 const HANGS_AFTER: Duration = Duration::from_secs(3);
 
 /// The pause after a failure to take a device back.
@@ -269,9 +270,12 @@ impl Members {
     /// Whether the check of a missing disk has begun, and has no answer yet.
     fn is_awaited(&self, path: &Path, trials: &BTreeMap<PathBuf, Trial>) -> bool {
         let trial = trials.get(path).filter(|it| !it.has_ended.load(SeqCst));
-        if trial.is_some_and(|it| it.begun.elapsed() >= HANGS_AFTER) {
+        let waited = trial.map_or(Duration::ZERO, |it| it.begun.elapsed());
+        if waited >= LATE_AFTER {
             let failure = Failure::failed("the disk does not answer").with_code(Code::Interrupted);
             self.opener.note(path, Some(&failure));
+        }
+        if waited >= HANGS_AFTER {
             self.not_returning.lock().insert(path.to_owned());
         }
         trial.is_some()

@@ -14,7 +14,14 @@ fn common_end(machines: &[Machine], is_troubled: impl Fn(&Machine) -> bool) -> O
     active.filter(|_| others.len() >= 2 && others.into_iter().all(is_troubled))
 }
 
-fn check_cable(name: &str) -> String {
+/// The addresses at which a computer does not answer, although it does at another.
+fn down(machine: &Machine) -> String {
+    let links = machine.links.iter().filter(|_| machine.reason.is_none());
+    let down = links.filter(|link| link.state == Reachability::Unreachable);
+    Vec::from_iter(down.map(|link| link.address.to_string())).join(", ")
+}
+
+pub(super) fn check_cable(name: &str) -> String {
     format!("check the cable, the network card and the switch port of {name}")
 }
 
@@ -24,7 +31,10 @@ fn bad_links(machines: &[Machine]) -> Vec<Finding> {
     let finding = |name: &str, what| {
         Finding::new("link-bad", name, Level::Warning, what).advise(check_cable(name))
     };
-    if let Some(active) = common_end(machines, loses_packets) {
+    // A link that loses half of its packets may count as down.
+    if let Some(active) = common_end(machines, |it| loses_packets(it) || !down(it).is_empty())
+        && machines.iter().any(loses_packets)
+    {
         let what = format!(
             "the links of {} to all other computers lose packets",
             active.name
@@ -51,28 +61,22 @@ fn bad_links(machines: &[Machine]) -> Vec<Finding> {
 
 /// Links that do not work, to computers that answer on another one.
 fn dead_links(machines: &[Machine]) -> Vec<Finding> {
-    let down = |machine: &Machine| {
-        let links = machine.links.iter().filter(|_| machine.reason.is_none());
-        let down = links.filter(|link| link.state == Reachability::Unreachable);
-        Vec::from_iter(down.map(|link| link.address.to_string())).join(", ")
-    };
-    let advice = match common_end(machines, |it| !down(it).is_empty()) {
-        Some(active) => format!(
-            "{} reaches no other computer there: check its cable, its switch port and its MTU",
-            active.name
-        ),
-        None => "check the cable, the switch, the MTU and the firewall".to_owned(),
-    };
-    let dead = machines
-        .iter()
-        .filter(|it| !down(it).is_empty())
-        .map(|machine| {
-            let (name, down) = (&machine.name, down(machine));
-            let what =
-                format!("{name} does not answer at {down}, or large packets are lost on that link");
-            Finding::new("machine-link", name, Level::Warning, what).advise(&advice)
-        });
-    dead.collect()
+    let finding = |name: &str, what| Finding::new("machine-link", name, Level::Warning, what);
+    let dead = machines.iter().filter(|it| !down(it).is_empty());
+    if let Some(Machine { name, .. }) = common_end(machines, |it| !down(it).is_empty()) {
+        let down = Vec::from_iter(dead.map(down)).join(", ");
+        let what = format!(
+            "one link of {name} reaches no other computer ({down}), or loses large packets"
+        );
+        return vec![finding(name, what).advise(format!("{}, and its MTU", check_cable(name)))];
+    }
+    let each = dead.map(|machine| {
+        let (name, down) = (&machine.name, down(machine));
+        let what =
+            format!("{name} does not answer at {down}, or large packets are lost on that link");
+        finding(name, what).advise("check the cable, the switch, the MTU and the firewall")
+    });
+    each.collect()
 }
 
 /// Gives the problems of the computers and disks behind a bad link the advice for that link. Their own advice would blame them.
@@ -144,7 +148,7 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
                 MachineRole::Witness => String::new(),
             };
             found.push(one("machine", format!("{role} {name} is unreachable ({reason})")).advise(format!(
-                "check that ringfence runs there; if it has a new address: '{}'; {reinstalled}if it is permanently gone: '{}'",
+                "check that ringfence runs there, and the network between the two; if it has a new address: '{}'; {reinstalled}if it is permanently gone: '{}'",
                 advice::command!("server address {} ADDRESS", name),
                 advice::command!("server remove {}", name)
             )));

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use api::head_line::VALID;
-use api::model::{Head, HeadCause, HeadState, Machine, Reachability};
+use api::model::{DeviceStatus, Head, HeadCause, HeadState, Reachability};
 
-use super::{Finding, Level};
+use super::local_disks::check_cable;
+use super::{Facts, Finding, Level};
 
 /// How long a standby may take to follow a change of the pool, if it would still serve every volume meanwhile.
 const FOLLOWING: Duration = Duration::from_secs(3);
@@ -54,7 +55,16 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
     found
 }
 
-pub(super) fn heads(heads: &[Head], machines: &[Machine]) -> Vec<Finding> {
+pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
+    let (heads, machines) = (&facts.heads, &facts.machines);
+    // A firewall of the active server stops only the connections that others open.
+    let has_cut_off_disk = |name: &str| {
+        let mut own = facts
+            .devices
+            .iter()
+            .filter(|it| it.head.as_deref() == Some(name));
+        own.any(|it| it.state == DeviceStatus::Missing)
+    };
     // In a pool of several machines, their findings say more exactly why no head would take over.
     let needs_standby = machines.len() < 2;
     let answers = |name: &str| {
@@ -104,8 +114,11 @@ pub(super) fn heads(heads: &[Head], machines: &[Machine]) -> Vec<Finding> {
                     format!("server {name} answers, but its reports do not reach {active}"),
                 )
                 .advise(format!(
-                    "check that the firewall of {active} lets connections to its links in; 'ringfence health' on {name} shows \
-                     what that server sees"
+                    "{}; 'ringfence health' on {name} shows what that server sees",
+                    match has_cut_off_disk(name) {
+                        true => check_cable(name),
+                        false => format!("check that the firewall of {active} lets connections to its links in"),
+                    }
                 ))
                 .after(grace(head)),
             ),

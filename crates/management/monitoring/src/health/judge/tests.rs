@@ -489,7 +489,7 @@ fn trouble_with_all_other_computers_is_the_fault_of_the_active_server() {
         (["lossy", "silent"],       &[("link-bad:b", cable_of_b), ("machine:c", "ringfence runs")]),
         (["well", "silent"],        &[("machine:c", "server remove c")]),
         (["down", "well"],          &[("machine-link:b", "check the cable, the switch")]),
-        (["down", "down"],          &[("machine-link:b", "a reaches no other"), ("machine-link:c", "a reaches no other")]),
+        (["down", "down"],          &[("machine-link:a", cable_of_a)]),
         (["silent", "silent"],      &[("machine:b", "ringfence runs"), ("machine:c", "ringfence runs")]),
     ];
     for ([b, c], expected) in table {

@@ -471,6 +471,9 @@ fn what_ails(
     match (&copy.health, away) {
         (_, Some(why)) => Some(why.clone()),
         (ReplicaHealth::Current, None) => None,
+        (ReplicaHealth::Stale(_), None) if copy.device.is_none() => {
+            Some("the copy on a device that has returned is not repaired yet".to_owned())
+        }
         (ReplicaHealth::Stale(why), None) => Some(format!("device {}: {why}", copy.device_name)),
     }
 }

@@ -34,6 +34,8 @@ const BROKEN_FOR: Duration = Duration::from_secs(60);
 pub trait Connections: Send + Sync {
     /// How the connection to each other computer is doing, by its name.
     fn qualities(&self) -> BTreeMap<String, Quality>;
+    /// Whether the connections to a computer can move to another link that is well.
+    fn has_spare_link(&self, computer: &str) -> bool;
     /// Whether this server could not have taken over when it last reported.
     fn is_hindered(&self, server: &str) -> bool;
     /// Records that the pool is offered to this server.
@@ -105,6 +107,8 @@ impl Disk {
                 self.leave_out(now);
             }
         }
+        // The loss may have shown only after a request had got stuck.
+        self.is_blameless |= self.out_since.is_some() && connection.is_lossy;
         let out = self.out_since.map(|since| {
             // A disk that was trying to read a bad sector has not hung.
             let is_excused = device.has_slow_error_since(since.saturating_sub(HANG_LIMIT));
@@ -428,6 +432,7 @@ fn judge_server<D: BlockDevice>(pool: &Pool<D>, is_bad: fn(&Quality) -> bool) {
     let symptom = Symptom::BadLinks {
         others: qualities.len(),
         troubled: troubled.count(),
+        has_spare_link: qualities.keys().any(|it| connections.has_spare_link(it)),
         last_offer: sick.last_offer.lock().map(|at| now.saturating_sub(at)),
     };
     let has_lease = servers::lease(pool).is_in_force(now);

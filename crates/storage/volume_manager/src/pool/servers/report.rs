@@ -71,8 +71,11 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
     for (name, own) in by_machine {
         let others = snapshot
             .devices
-            .keys()
-            .filter(|device| snapshot.machines.of(**device) != Some(name));
+            .iter()
+            .filter(|(uuid, device)| {
+                snapshot.machines.of(**uuid) != Some(name) && !device.diagnosis().hangs
+            })
+            .map(|(uuid, _)| uuid);
         let mut devices: Vec<String> = own.iter().map(|device| device.name.clone()).collect();
         devices.sort();
         let inner = pool.inner.lock().await;
