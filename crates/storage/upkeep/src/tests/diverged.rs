@@ -192,8 +192,14 @@ fn two_histories_are_neither_opened_nor_recovered_when_nothing_decides() {
     next.run(async {
         let written = ALL.map(|disk| landings(&next, disk, COUNTER_OFFSET_BYTES));
         let opened = serve(&next, &ALL, None, Counters::new()).await;
+        // The refused opening may have a heartbeat in flight. A real daemon exits only when that has landed.
+        next.clock().sleep(Duration::from_secs(1)).await;
         let surveyed = Recovery::survey(sources(&next, &[0, 1]), None, next.clock()).await;
-        assert!(matches!(surveyed, Err(PoolError::Diverged { .. })));
+        let refusal = surveyed.err();
+        assert!(
+            matches!(refusal, Some(PoolError::Diverged { .. })),
+            "{refusal:?}"
+        );
         let said = opened.err().unwrap().to_string();
         let histories = "one history is on d0 (/disk0); another is on d1 (/disk1), d2 (/disk2)";
         assert!(said.contains(histories), "{said}");

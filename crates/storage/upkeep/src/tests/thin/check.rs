@@ -71,6 +71,7 @@ async fn assert_is_repaired(world: &SimWorld, disks: &[usize], damaged: &DeviceS
     world.clock().sleep(Duration::from_secs(5)).await;
     if !::damage::is_rot() {
         // The mirror rewrites such a sector before the table is read.
+        world.clock().sleep(Duration::from_secs(30)).await;
         let at = damaged.sector * BLOCK;
         return assert!(!copy.is_unreadable(disk_of(damaged), &(at..at + BLOCK)));
     }

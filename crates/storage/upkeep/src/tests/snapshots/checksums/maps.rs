@@ -18,12 +18,11 @@ fn the_bits_of_a_damaged_page_come_from_its_intact_sectors() {
         case.until_idle().await;
         case.damage(&case.v, 0, 0);
         case.damage(&case.v, 1, BLOCK);
-        match bits(&case.v).await {
+        let found = bits(&case.v).await;
+        match damage::is_rot() {
+            true => assert_eq!(found.unwrap(), [0, 2]),
             // A page is the least that is read from a disk.
-            Err(BitsError::Store(error)) if !damage::is_rot() => {
-                assert!(error.is_bad_sector(), "{error}")
-            }
-            found => assert_eq!(found.unwrap(), [0, 2]),
+            false => assert!(matches!(found, Err(BitsError::Damaged(0))), "{found:?}"),
         }
     });
 }
