@@ -120,8 +120,11 @@ impl Scene<'_> {
             _ => bail!("the read has repaired no copy"),
         };
         let event = self.first_event("blocks-repaired")?;
+        // A read that meets an unreadable sector asks both copies for each block, and so may repair both.
+        let is_exact = event["device"] == repaired.device && event["ranges"] == range(offset_bytes);
         ensure!(
-            event["device"] == repaired.device && event["ranges"] == range(offset_bytes),
+            is_exact
+                || self.unreadable.is_some() && blocks[0].is_intact()? && blocks[1].is_intact()?,
             "{event}"
         );
         let (found, code) = self.lab.verify("db", &[])?;

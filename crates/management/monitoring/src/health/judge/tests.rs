@@ -480,8 +480,9 @@ fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
 #[test]
 fn trouble_with_all_other_computers_is_the_fault_of_the_active_server() {
     let (cable_of_a, cable_of_b) = ("switch port of a", "switch port of b");
+    type IdAndAdvice<'a> = (&'a str, &'a str);
     #[rustfmt::skip]
-    let table: [([&str; 2], &[(&str, &str)]); 9] = [
+    let table: [([&str; 2], &[IdAndAdvice]); 9] = [
         (["well", "well"],          &[]),
         (["lossy", "well"],         &[("link-bad:b", cable_of_b)]),
         (["lossy", "lossy"],        &[("link-bad:a", cable_of_a)]),
