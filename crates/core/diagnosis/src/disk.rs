@@ -48,6 +48,8 @@ impl Out {
 pub struct Facts {
     /// How it is doing, as the active server sees it.
     pub pace: Pace,
+    /// It is idle for most of the time, so writes do not wait for this disk.
+    pub has_time_to_spare: bool,
     /// The connection to its server, if that is another one.
     pub connection: Quality,
     /// The other copies of its volumes.
@@ -102,7 +104,9 @@ pub fn judge(disk: &Facts) -> Remedy {
         false => Fault::Disk,
     };
     // A stall may be a reset or a bad sector. It costs only the copies whose requests get stuck.
-    let holds_up_writes = disk.write_wait >= LONG_WAIT && disk.pace != Pace::Stalled;
+    let holds_up_writes = disk.write_wait >= LONG_WAIT
+        && disk.pace != Pace::Stalled
+        && (fault == Fault::Connection || !disk.has_time_to_spare);
     match (disk.keeps_up(), disk.out) {
         (true, Some(out)) if !out.hangs && out.rest().is_zero() => Remedy::TakeBack,
         (true, None) if disk.pace == Pace::Busy => Remedy::Wait,
@@ -155,6 +159,8 @@ mod tests {
             ("both copies are slow",               Slow,    good, Partner::Slow, 20,   None,                  Wait),
             ("slow, and writes get through",       Slow,    good, Healthy,       2,    None,                  ReadElsewhere(Disk)),
             ("slow, and writes wait",              Slow,    good, Healthy,       3,    None,                  LeaveOut(Disk)),
+            ("slow and mostly idle",               Slow,    good, Healthy,       3,    None,                  ReadElsewhere(Disk)),
+            ("mostly idle behind a bad cable",     Normal,  bad,  Healthy,       3,    None,                  LeaveOut(Connection)),
             ("the last current copy",              Slow,    good, Partner::None, 60,   None,                  ReadElsewhere(Disk)),
             ("a stall",                            Stalled, good, Healthy,       4,    None,                  ReadElsewhere(Disk)),
             ("a stall beside a slow disk",         Stalled, good, Partner::Slow, 4,    None,                  ReadElsewhere(Disk)),
@@ -175,6 +181,7 @@ mod tests {
         for (what, pace, connection, partner, seconds, out, remedy) in table {
             let facts = Facts {
                 pace,
+                has_time_to_spare: what.contains("mostly idle"),
                 connection,
                 partner,
                 write_wait: Duration::from_secs(seconds),

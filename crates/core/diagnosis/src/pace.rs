@@ -63,6 +63,8 @@ pub struct Meter {
     well_for: Duration,
     is_slow: bool,
     is_busy: bool,
+    /// The times of its last requests add up to less than half of the time that has passed.
+    has_time_to_spare: bool,
     /// The time for a unit of work, when it was last behind.
     takes: Duration,
 }
@@ -73,6 +75,7 @@ impl Meter {
         let had_requests = std::mem::replace(&mut self.had_requests, sample.has_requests);
         let silent_for = std::mem::take(&mut self.silent_for);
         if sample.requests == 0 && sample.has_requests {
+            self.has_time_to_spare &= !had_requests;
             match had_requests {
                 true => self.silent_for = silent_for + sample.elapsed,
                 // The request may have begun a moment ago.
@@ -84,6 +87,7 @@ impl Meter {
         let work = sample.requests + (sample.bytes + sample.zeroing_bytes) / UNIT_BYTES;
         // Requests overlap, so the disk cannot have worked for longer than the time that has passed.
         let takes = per(sample.took.min(sample.elapsed + silent_for), work);
+        self.has_time_to_spare = 2 * sample.took < sample.elapsed;
         self.is_busy = takes <= SLOWEST_HEALTHY
             && (per(sample.took, sample.requests) >= QUEUED
                 || sample.zeroing_bytes >= LONG_ZEROING_BYTES);
@@ -110,6 +114,11 @@ impl Meter {
             (_, true) => Pace::Busy,
             (_, false) => Pace::Normal,
         }
+    }
+
+    /// Whether it was idle for most of the time.
+    pub fn has_time_to_spare(&self) -> bool {
+        self.has_time_to_spare
     }
 
     /// Whether it has stalled for so long that work which can be left out should not wait for it.

@@ -168,7 +168,10 @@ impl<D: BlockDevice> Device<D> {
                 let (length, step) = (LABEL_AREA_BYTES as usize, label::COPY_STEP_BYTES);
                 read_around(disk, 0, length, step, |area| label::verdict(area).is_ok()).await
             };
+            let began = self.clock.now();
             let (labels, counter) = zip(labels, counter).await;
+            let took = self.clock.now().saturating_sub(began);
+            opened.probes.lock().note_work(2, took);
             self.note_readable(&opened, labels.is_ok() || counter.is_ok());
             let slots = counter?;
             expected.judge(&labels?, &slots, floor)?;

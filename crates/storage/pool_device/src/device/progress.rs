@@ -80,9 +80,7 @@ impl<D: BlockDevice> Device<D> {
         let (probes, probes_took) = opened.probes.lock().done;
         Sample {
             elapsed: Duration::ZERO,
-            requests: done.timed.iter().sum::<u64>()
-                + done.timed[Kind::Flush as usize]
-                + 2 * probes,
+            requests: done.timed.iter().sum::<u64>() + done.timed[Kind::Flush as usize] + probes,
             bytes: done.bytes,
             took: done.took + probes_took,
             has_requests: opened.inner.in_flight() > 0,

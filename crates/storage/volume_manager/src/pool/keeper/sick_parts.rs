@@ -120,6 +120,7 @@ impl Disk {
         });
         self.facts = disk::Facts {
             pace: self.meter.pace(),
+            has_time_to_spare: self.meter.has_time_to_spare(),
             connection,
             out,
             ..disk::Facts::default()
