@@ -171,7 +171,19 @@ async fn lossy_cable(world: Rc<World>, computer: &str) -> Result<()> {
             blames_no_other(&world, computer).await?;
             sleep(seconds(3)).await;
         }
-        Ok(())
+        if computer == "c" || percent < 15 {
+            return Ok(());
+        }
+        eventually("the server names its own cable", async || {
+            let health = rack
+                .computer(computer)
+                .request(json!({"op": "health"}))
+                .await?;
+            let advice = format!("switch port of {computer}");
+            ensure!(health.to_string().contains(&advice), "{health}");
+            Ok(())
+        })
+        .await
     };
     Sickness::Cable(computer, percent)
         .alone(&world, world.site(), work)

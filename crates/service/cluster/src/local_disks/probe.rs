@@ -339,6 +339,7 @@ impl Probes {
     fn choose_link(&self, peer: &Peer) {
         let facts = self.found.lock().get_mut(&peer.name).map(|found| {
             found.well_since.retain(|link, _| peer.links.contains(link));
+            found.lossy.retain(|link| peer.links.contains(link));
             let facts_of =
                 |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
             let facts = Vec::from_iter(peer.links.iter().map(facts_of));
