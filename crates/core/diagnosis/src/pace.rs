@@ -43,7 +43,10 @@ pub struct Sample {
     pub elapsed: Duration,
     /// The requests that have ended.
     pub requests: u64,
-    /// The bytes that they have transferred.
+    /// The reads of its label and counter that have ended. Requests wait behind them, so they count as work. They are no
+    /// progress, because a disk may still read when its writes hang.
+    pub checks: u64,
+    /// The bytes that the requests have transferred.
     pub bytes: u64,
     /// The sum of their times, without the way to another server and back.
     pub took: Duration,
@@ -84,7 +87,8 @@ impl Meter {
             return;
         }
         let per = |time: Duration, count: u64| time.div_f64(count.max(1) as f64);
-        let work = sample.requests + (sample.bytes + sample.zeroing_bytes) / UNIT_BYTES;
+        let work =
+            sample.requests + sample.checks + (sample.bytes + sample.zeroing_bytes) / UNIT_BYTES;
         // Requests overlap, so the disk cannot have worked for longer than the time that has passed.
         let takes = per(sample.took.min(sample.elapsed + silent_for), work);
         self.has_time_to_spare = 2 * sample.took < sample.elapsed;
@@ -144,6 +148,7 @@ mod tests {
         Sample {
             elapsed: TICK,
             requests,
+            checks: 0,
             bytes: requests * (kib << 10),
             took: Duration::from_millis(requests * millis),
             has_requests: millis >= 100,
@@ -158,14 +163,20 @@ mod tests {
             zeroing_bytes: 256 << 20,
             ..done(2, 4, 200)
         };
+        let checked = |sample| Sample {
+            checks: 4,
+            ..sample
+        };
         type Repeated = (Sample, usize);
         #[rustfmt::skip]
-        let table: [(&str, &[Repeated], Pace); 15] = [
+        let table: [(&str, &[Repeated], Pace); 17] = [
             ("an idle disk",                     &[(idle, 20)],                                         Normal),
             ("an SSD at full speed",             &[(done(50_000, 4, 1), 20)],                           Normal),
             ("a hard disk with one guest",       &[(done(3, 4, 12), 20)],                               Normal),
             ("a hard disk with a long queue",    &[(done(62, 4, 6000), 20)],                            Busy),
             ("a hard disk at 40 MB/s",           &[(done(5, 4096, 3000), 20)],                          Busy),
+            ("requests behind the checks",       &[(checked(done(4, 4, 48)), 20)],                      Normal),
+            ("only the checks end",              &[(checked(silent), 3)],                               Stalled),
             ("an SSD that deallocates",          &[(trimming, 20)],                                     Busy),
             ("0.1 s a request, under load",      &[(crawling, 3)],                                      Slow),
             ("0.25 s a request, nearly idle",    &[(done(1, 4, 250), 3)],                               Slow),

@@ -171,7 +171,7 @@ impl<D: BlockDevice> Device<D> {
             let began = self.clock.now();
             let (labels, counter) = zip(labels, counter).await;
             let took = self.clock.now().saturating_sub(began);
-            opened.probes.lock().note_work(2, took);
+            opened.probes.lock().note_check(took);
             self.note_readable(&opened, labels.is_ok() || counter.is_ok());
             let slots = counter?;
             expected.judge(&labels?, &slots, floor)?;

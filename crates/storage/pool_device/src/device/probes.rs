@@ -15,16 +15,18 @@ const UNREADABLE_FOR: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(super) struct Probes {
     best: Option<Duration>,
-    /// The units of work that they and the checks of the label and the counter were, and the sum of their times.
+    /// How many have ended, and the sum of their times.
     pub(super) done: (u64, Duration),
+    /// The same for the reads of the label and the counter.
+    pub(super) checks: (u64, Duration),
     /// The first and the last of the reads that have failed in a row.
     failing: Option<(Duration, Duration)>,
 }
 
 impl Probes {
-    /// Other requests wait behind this work, so a hard disk would look slow if it did not count.
-    pub(super) fn note_work(&mut self, units: u64, took: Duration) {
-        self.done = (self.done.0 + units, self.done.1 + took);
+    /// Notes that the label and the counter were read together.
+    pub(super) fn note_check(&mut self, took: Duration) {
+        self.checks = (self.checks.0 + 2, self.checks.1 + took);
     }
 }
 
@@ -34,8 +36,7 @@ impl<D: BlockDevice> Device<D> {
         let opened = self.opened.load();
         let mut probes = opened.probes.lock();
         probes.best = Some(probes.best.map_or(took, |best| best.min(took)));
-        // A durable write makes a hard disk seek and flush.
-        probes.note_work(2, took);
+        probes.done = (probes.done.0 + 1, probes.done.1 + took);
     }
 
     /// Notes whether the label or the counter could be read.

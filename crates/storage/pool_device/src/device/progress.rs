@@ -78,11 +78,15 @@ impl<D: BlockDevice> Device<D> {
     pub fn work(&self) -> Sample {
         let (done, opened) = (self.done.totals(), self.opened.load());
         let (probes, probes_took) = opened.probes.lock().done;
+        let (checks, checks_took) = opened.probes.lock().checks;
         Sample {
             elapsed: Duration::ZERO,
-            requests: done.timed.iter().sum::<u64>() + done.timed[Kind::Flush as usize] + probes,
+            requests: done.timed.iter().sum::<u64>()
+                + done.timed[Kind::Flush as usize]
+                + 2 * probes,
+            checks,
             bytes: done.bytes,
-            took: done.took + probes_took,
+            took: done.took + probes_took + checks_took,
             has_requests: opened.inner.in_flight() > 0,
             zeroing_bytes: self.progress.zeroing_bytes.load(Relaxed),
         }

@@ -96,6 +96,7 @@ impl Disk {
                 // If this thread has stood still, the requests have waited for it.
                 elapsed: now.saturating_sub(before.elapsed).min(2 * TICK),
                 requests,
+                checks: work.checks.saturating_sub(before.checks),
                 bytes: work.bytes.saturating_sub(before.bytes),
                 took: work.took.saturating_sub(before.took + on_the_way),
                 ..work
