@@ -130,13 +130,15 @@ fn closed(lab: &Lab, late: Lun) -> Result<()> {
     Ok(())
 }
 
-/// While somebody is fenced no volume leaves; after that a fence leaves alone what has left.
+/// While somebody is fenced no volume leaves; after that a fence leaves alone what has left and has no grant to the domain.
 fn leaving(lab: &Lab, luns: &[Lun]) -> Result<()> {
     let leave = ["domain", "volume", "remove", "web", "late"];
     lab.exits(REFUSED, &leave)?;
     closed(lab, luns[2])?;
     lab.daemon.cli_ok(&["unfence", "web", "b"])?;
     lab.daemon.cli_ok(&leave)?;
+    lab.daemon
+        .cli_ok(&["grant", "late", "domain:web", "--remove"])?;
     let mut b = at_work(lab, luns[2]).or_else(|_| Node::join(lab, "b", &luns[2..]))?;
     lab.daemon.cli_ok(&["fence", "web", "b"])?;
     ensure!(
