@@ -258,10 +258,10 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
 fn wait_until_joined(context: &Context) -> Result<(), Failure> {
     let deadline = Instant::now() + JOIN_PATIENCE;
     loop {
-        // A standby lists the machines once the serving head answers. A witness is healthy then.
+        // A standby lists the computers also while no server is active. A witness is healthy once one is.
         let is_ready = |status: &Status| {
             status.reactors == 0
-                && (!status.machines.is_empty()
+                && (status.machines.iter().any(|it| it.serving)
                     || status.heads.is_empty()
                         && status
                             .health
