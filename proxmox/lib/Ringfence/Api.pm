@@ -61,6 +61,8 @@ sub _server ( $server, %settings ) {
     }
     # RFC 6066 allows no address as a server name, and the daemon would warn at every request.
     $tls{SSL_hostname} = q{} if $server =~ /:|\A[\d.]+\z/x;
+    # Otherwise the address would be compared in its brackets.
+    $tls{SSL_verifycn_name} = $server if $server =~ /:/x;
     my $url = ( $is_plain ? 'http' : 'https' ) . "://$host:" . ( $settings{port} // 3263 );
     return { name => $server, url => $url, tls => \%tls };
 }
