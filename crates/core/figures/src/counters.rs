@@ -67,6 +67,11 @@ impl OfKind {
 }
 
 impl Counters {
+    /// Whether any operation of this kind was counted, with whichever result.
+    pub fn has_counted(&self, kind: Kind) -> bool {
+        self.kinds[kind as usize].get().is_some()
+    }
+
     #[inline]
     fn of(&self, kind: Kind) -> &OfKind {
         self.kinds[kind as usize].get_or_init(OfKind::new)

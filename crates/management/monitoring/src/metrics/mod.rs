@@ -504,9 +504,7 @@ impl Metrics {
                 "device_cached_operations",
                 "Operations served immediately from the page cache.",
             ),
-            operations()
-                .filter(|(_, done)| done.cached > 0)
-                .map(|(labels, done)| (labels, done.cached)),
+            operations().map(|(labels, done)| (labels, done.cached)),
         )?;
         families.counter(
             name_in(
