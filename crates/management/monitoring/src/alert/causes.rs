@@ -20,6 +20,28 @@ const SAME_TIME: SignedDuration = SignedDuration::from_secs(60);
 /// More new problems of one kind than this, without a known cause, are reported together.
 const SEPARATE_MAX: usize = 5;
 
+/// The warnings that a maintenance brings with it are sent only if they last so long, or outlast it by [`RECOVERY`].
+const MAINTENANCE: SignedDuration = SignedDuration::from_mins(15);
+
+/// Whether a warning with this cause is to be expected in a maintenance of `computer`.
+fn is_planned(id: &str, cause: Option<&String>, computer: &str) -> bool {
+    let is_about_it = |id: &str| {
+        let (kind, name) = kind_and_object(id);
+        let kinds = [
+            "maintenance",
+            "machine",
+            "head-silent",
+            "head-fenced",
+            "head-standby",
+        ];
+        name == computer && kinds.contains(&kind)
+    };
+    let follows = ["heads", "machine-loss", "keys-copies"].contains(&kind_and_object(id).0);
+    cause.map_or(is_about_it(id) || follows || is_volume_effect(id), |it| {
+        is_about_it(it)
+    })
+}
+
 /// How a problem is reported. It stays that way while the problem lasts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reported {
@@ -36,6 +58,8 @@ pub struct Causes {
     reported: BTreeMap<String, Reported>,
     /// The problems of devices, servers and witnesses by id, and when each was last seen.
     causes: BTreeMap<String, (Problem, Timestamp)>,
+    /// When each computer was last seen in maintenance.
+    maintained: BTreeMap<String, Timestamp>,
 }
 
 impl Causes {
@@ -43,7 +67,7 @@ impl Causes {
     pub fn after(told: impl Iterator<Item = String>) -> Self {
         Self {
             reported: told.map(|id| (id, Reported::Alone)).collect(),
-            causes: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -89,10 +113,25 @@ impl Causes {
             belongs.then(|| Reported::With(cause.id.clone()))
         };
         let cause_of = |problem: &Problem| device_of(&problem.id).or_else(|| incident_of(problem));
+        let maintained = problems
+            .iter()
+            .filter_map(|it| it.id.strip_prefix("maintenance:"));
+        self.maintained
+            .extend(maintained.map(|it| (it.to_owned(), now)));
+        self.maintained
+            .retain(|_, seen| now.duration_since(*seen).abs() < RECOVERY);
         let before = std::mem::take(&mut self.reported);
         let mut new: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for problem in problems {
             let id = problem.id.as_str();
+            let mut maintained = self.maintained.keys();
+            if !before.contains_key(id)
+                && problem.level < Level::Critical
+                && now.duration_since(problem.since).abs() < MAINTENANCE
+                && maintained.any(|it| is_planned(id, incidents.get(id), it))
+            {
+                continue;
+            }
             let reported = match before.get(id) {
                 Some(Reported::With(cause)) if !failures.contains_key(cause.as_str()) => {
                     let recovers = self.causes.contains_key(cause);
@@ -280,6 +319,36 @@ mod tests {
                 "100 +machine-loss:a WARNING",
                 "200 -machine-loss:a"
             ]
+        );
+    }
+
+    #[test]
+    fn a_maintenance_is_reported_only_if_it_lasts_or_something_else_fails() {
+        let away = [
+            "maintenance:b",
+            "machine:b",
+            "head-silent:b",
+            "machine-loss:a",
+            "heads",
+        ];
+        let away = away.map(|it| problem(it, Warning, 0));
+        let back = [problem("volume-degraded:v1", Warning, 0)];
+        assert_eq!(
+            messages(&[(0, &[&away]), (100, &[&away]), (130, &[&back]), (140, &[])]),
+            [""; 0]
+        );
+        assert_eq!(
+            messages(&[(0, &[&away]), (30, &[&back]), (60, &[&back])]),
+            ["60 +volume-degraded:v1 WARNING"]
+        );
+        let other = [problem("device-failed:d9", Warning, 20)];
+        assert_eq!(
+            messages(&[(0, &[&away]), (20, &[&away[..2], &other])]),
+            ["20 +device-failed:d9 WARNING"]
+        );
+        assert_eq!(
+            messages(&[(0, &[&away[..2]]), (900, &[&away[..2]])]),
+            ["900 +machine:b WARNING", "900 +maintenance:b WARNING"]
         );
     }
 
