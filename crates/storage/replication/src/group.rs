@@ -185,14 +185,14 @@ impl From<i64> for Span {
     }
 }
 
-/// The points that this site has taken of the groups that it serves. A point that it has received is never one of them.
+/// The points of the groups that this site serves, also those that it had received before its promotion. They give way to a
+/// guest's write.
 pub(crate) fn outgoing_points(config: &Config) -> BTreeSet<Uuid> {
     let documents = config.documents.values().filter(|it| it.kind == GROUP_KIND);
     documents
         .filter_map(|it| GROUPS.decode(it).ok())
         .filter(|group| group.role == Role::Primary)
         .flat_map(|group| group.points)
-        .filter(|point| point.span.is_none())
         .map(|point| point.uuid)
         .collect()
 }

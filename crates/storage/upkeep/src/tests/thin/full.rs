@@ -346,6 +346,35 @@ fn an_outgoing_point_gives_way_to_any_volume_and_before_other_snapshots() {
 }
 
 #[test]
+fn the_point_of_a_thick_volume_gives_way_to_a_thin_one_and_its_other_snapshots_do_not() {
+    let fill = |is_point: bool| {
+        let world = SimWorld::seeded(5212);
+        world.run(async {
+            let (pool, _) = thin_pool(&world, &[96]).await;
+            replicas::watch_outgoing_points(&pool, |_| [Uuid::max()].into());
+            let v = pool.volume_create(thin("v", 1024, 1, &[])).await.unwrap();
+            let db = pool
+                .volume_create(crate::tests::request("db", 24, 1, &[]))
+                .await
+                .unwrap();
+            take_snapshot(&pool, "db", "point", 1).await;
+            let marked = pool.change_settings(&db, |record| {
+                record.snapshots[0].group = is_point.then(Uuid::max);
+                Ok(())
+            });
+            marked.await.unwrap();
+            put(&db, 0..4, 2).await;
+            let written = fill_pool(&v, 0).await;
+            assert_holds(&db, 0..4, 2).await;
+            (written, db.record().good_snapshots().count())
+        })
+    };
+    let (with_point, with_other) = (fill(true), fill(false));
+    assert_eq!((with_point.1, with_other.1), (0, 1));
+    assert!(with_point.0 > with_other.0, "{with_point:?} {with_other:?}");
+}
+
+#[test]
 fn the_keys_of_a_slab_with_only_two_places_need_neither_disk() {
     for (gone, left) in [("d0", 1), ("d1", 0)] {
         let world = SimWorld::seeded(5211);

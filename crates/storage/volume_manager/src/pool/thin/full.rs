@@ -3,7 +3,8 @@
 //! 1. Empty slabs are deleted.
 //! 2. Jobs give their room back.
 //! 3. While a device is out of use, a new slab gets fewer copies.
-//! 4. The snapshots that this site keeps only to send them to another site are given up.
+//! 4. The points of the replica groups that this site serves are given up, on thin volumes and then on thick ones. They are kept
+//!    to be sent, or are left from the time before a promotion.
 //! 5. Other snapshots are given up, if the pool's setting allows that.
 //!
 //! Snapshots go one at a time, and only if that can save the write. A replica loses none.
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use pool_config::{GiveUpSnapshots, SnapshotRecord, SnapshotState, VolumeRecord};
+use pool_config::{GiveUpSnapshots, SnapshotRecord, SnapshotState, StoreKind, VolumeRecord};
 use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume::Volume;
@@ -25,7 +26,7 @@ use super::groups::group_of;
 use super::survey::{self, Removal, is_empty};
 use super::{supply, vacated};
 use crate::pool::moves::{self, Way};
-use crate::pool::{Pool, PoolError, replicas};
+use crate::pool::{Pool, PoolError, replicas, snapshots};
 
 /// How long a write waits for room before the first snapshot is given up, and then before each further one.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2);
@@ -37,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const STILL_WAITING: Duration = Duration::from_secs(1);
 /// How long the room of deleted slabs is left to whatever needed it.
 const YIELDING: Duration = Duration::from_secs(5);
+
+const POOL_FULL: &str = "the pool was full, and a write to a thin volume needed its room";
 
 /// The writes of a group that found no slot.
 #[derive(Clone, Copy)]
@@ -257,13 +260,68 @@ async fn free_outgoing_point<D: BlockDevice>(
         || last_job.is_some_and(|at| clock.now() < at + FREEING_PATIENCE)
         || clock.now() < super::memory(pool).no_spares_until
         || super::is_reclaim_held(pool)
-        || !give_up_next(pool, demands, GiveUpSnapshots::None).await?
     {
         return Ok(false);
+    }
+    if !give_up_next(pool, demands, GiveUpSnapshots::None).await? {
+        return block::join::boxed(free_thick_points(pool, group, demands)).await;
     }
     let until = clock.now() + FIRST_PATIENCE;
     while is_freeing(pool) && clock.now() < until {
         clock.sleep(POLL_INTERVAL).await;
+    }
+    Ok(true)
+}
+
+/// Gives up the points of the thick volume with the largest snapshot store on the group's devices, and waits for that room.
+/// Returns whether there was such a volume.
+async fn free_thick_points<D: BlockDevice>(
+    pool: &Pool<D>,
+    group: Uuid,
+    demands: &[Demand],
+) -> Result<bool, PoolError> {
+    let is_helped = |it: &Demand| {
+        let writer = pool.volume_with(it.volume).map(|it| it.record());
+        // Only the provider's volumes are replicated.
+        it.needed_slots > Some(it.free_slots) && writer.is_some_and(|it| it.tenant().is_none())
+    };
+    let inner = pool.settled().await?;
+    let outgoing = replicas::outgoing_points(pool, inner.config()?);
+    let usable = inner.data_devices(&super::placement_of(inner.config()?, group))?;
+    drop(inner);
+    let points = |record: &VolumeRecord| {
+        let is_point = |it: &&SnapshotRecord| it.group.is_some_and(|it| outgoing.contains(&it));
+        let is_needed = |it: &SnapshotRecord| it.is_pinned() || it.last_sent || it.branch.is_some();
+        let free = record
+            .good_snapshots()
+            .filter(is_point)
+            .filter(|it| !is_needed(it));
+        Vec::from_iter(free.map(|it| it.generation))
+    };
+    let candidates = pool.volumes().into_iter().filter_map(|volume| {
+        let (store, record) = (
+            pool.store_of(&volume, StoreKind::Snapshots)?,
+            volume.record(),
+        );
+        let is_in_the_way = store
+            .record()
+            .extents()
+            .any(|it| usable.contains(&it.device));
+        let is_free = is_in_the_way && record.replica.is_none() && !volume.needs_its_store();
+        let points = Some(points(&record)).filter(|it| is_free && !it.is_empty())?;
+        Some((store.size_bytes(), volume, points))
+    });
+    let largest = candidates.max_by_key(|(size_bytes, ..)| *size_bytes);
+    let Some((size_bytes, volume, points)) = largest.filter(|_| demands.iter().any(is_helped))
+    else {
+        return Ok(false);
+    };
+    let is_lost = |generation| points.contains(&generation);
+    snapshots::record_loss(pool, &volume, SnapshotState::NoRoom, POOL_FULL, is_lost).await?;
+    let until = pool.clock.now() + FIRST_PATIENCE;
+    let store = || pool.store_of(&volume, StoreKind::Snapshots);
+    while store().is_some_and(|it| it.size_bytes() >= size_bytes) && pool.clock.now() < until {
+        pool.clock.sleep(POLL_INTERVAL).await;
     }
     Ok(true)
 }
@@ -305,8 +363,7 @@ async fn give_up_next<D: BlockDevice>(
         if let Some((volume, snapshot)) =
             snapshot_for(pool, demand, &waiting, whose, &outgoing).await
         {
-            let reason = "the pool was full, and a write to a thin volume needed its room";
-            give_up(pool, &volume, snapshot, is_expendable, reason).await?;
+            give_up(pool, &volume, snapshot, is_expendable, POOL_FULL).await?;
             return Ok(true);
         }
     }
