@@ -99,9 +99,10 @@ impl<D: BlockDevice> Task<D> {
         if word.has(GateWord::ATTENTION)
             && !named.is_ok_and(|(id, _)| commands::ignores_unit_attention(id))
             && let Some(first) = nexus.pending_attentions().first()
-            // The warning waits for the next command, so that a pool that is filling up fails no fence.
-            && !(first == UnitAttention::ThinProvisioningSoftThreshold
-                && named.is_ok_and(|(id, _)| commands::is_persistent_reserve(id)))
+            // The warning waits for a write. A pool that is filling up must fail no fence, and Windows drops a new path whose
+            // REPORT TARGET PORT GROUPS gets it.
+            && (first != UnitAttention::ThinProvisioningSoftThreshold
+                || named.is_ok_and(|(_, row)| row.writes_medium()))
         {
             // SAM-5 5.3.3: a conflict takes precedence over all unit attentions except resets and nexus loss. The condition
             // stays pending.

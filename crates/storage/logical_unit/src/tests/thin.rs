@@ -160,40 +160,40 @@ fn only_a_thin_volume_reports_its_chunks_and_its_space() {
 }
 
 #[test]
-fn each_nexus_is_warned_once_at_each_crossing_of_the_threshold() {
+fn each_nexus_is_warned_once_at_each_crossing_of_the_threshold_when_it_writes() {
     run(async {
         let world = World::thin().await;
         let thick = world.add_volume("v1", BlockSize::B512).await;
         let (a, b) = (world.initiator("a").await, world.initiator("b").await);
+        let warning = async |initiator: &Initiator| {
+            let response = initiator.send(write(0, 1), &[1; 512]).await;
+            sense(&response).map(|it| it.additional)
+        };
         a.send_to(thick, Cdb::TestUnitReady, &[]).await;
         world.set_space(9, true);
         register(&a, KEY_A).await;
-        assert_eq!(
-            keys(&a).await.1,
-            [1],
-            "commands on reservations pass the warning"
-        );
-        assert_eq!(
-            a.send_to(thick, Cdb::TestUnitReady, &[]).await.status,
-            Status::Good
-        );
-        assert_eq!(a.settle().await, [WARNING]);
+        assert_eq!(keys(&a).await.1, [1]);
+        assert_eq!(a.settle().await, []);
+        let written = a.send_to(thick, write(0, 1), &[1; 512]).await;
+        assert_eq!(written.status, Status::Good);
+        assert_eq!(warning(&a).await, Some(WARNING));
         world.set_space(8, true);
         let late = world.fresh("c");
         assert_eq!(
             late.settle().await,
-            [AdditionalSense::POWER_ON_RESET_OR_BUS_DEVICE_RESET, WARNING]
+            [AdditionalSense::POWER_ON_RESET_OR_BUS_DEVICE_RESET]
         );
-        assert_eq!(a.settle().await, []);
+        assert_eq!(warning(&late).await, Some(WARNING));
+        assert_eq!(warning(&a).await, None);
         world.set_space(20, false);
         assert_eq!(
-            b.settle().await,
-            [],
+            warning(&b).await,
+            None,
             "a warning that is out of date is dropped"
         );
         world.set_space(9, true);
         for initiator in [&a, &b, &late] {
-            assert_eq!(initiator.settle().await, [WARNING]);
+            assert_eq!(warning(initiator).await, Some(WARNING));
         }
     });
 }

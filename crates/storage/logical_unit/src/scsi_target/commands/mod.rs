@@ -163,8 +163,3 @@ pub(crate) fn medium_failure(error: &VolumeError, lba: u64, write: bool) -> Fail
 pub(crate) fn is_persistent_reserve_out(id: CommandId) -> bool {
     id.descriptor().operation_code == 0x5f
 }
-
-/// Whether a command is PERSISTENT RESERVE IN or OUT.
-pub(crate) fn is_persistent_reserve(id: CommandId) -> bool {
-    id.descriptor().operation_code == 0x5e || is_persistent_reserve_out(id)
-}
