@@ -49,6 +49,16 @@ pub(super) fn scan<'a, D: BlockDevice>(
     now: Duration,
 ) -> bool {
     let record = volume.record();
+    if record.resume.remembered_copies > 0 && !view.machines.lacks_server_for(&record) {
+        let volume = volume.clone();
+        tasks.start(Key::Queue(record.uuid), async move {
+            if let Err(error) = volume_manager::pool::servers::queue_remembered(pool, &volume).await {
+                tracing::debug!(%error, "the copies that a volume has lost with a server are not queued yet");
+                pool.clock().sleep(Duration::from_secs(5)).await;
+            }
+        });
+        return false;
+    }
     if record.waiting_jobs().next().is_none() {
         return true;
     }

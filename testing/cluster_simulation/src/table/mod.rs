@@ -7,6 +7,7 @@ mod cell;
 mod commands;
 mod events;
 mod fault;
+mod healing;
 pub(crate) mod rack;
 mod shutdown;
 

@@ -302,6 +302,13 @@ impl VolumeOps {
             .threads
             .run(creating)?
             .map_err(|error| self.refusal(&error, asked))?;
+        if is_default && has_rules {
+            let (pool, new) = (Arc::clone(&self.pool), Arc::clone(&volume));
+            let remember = move || async move { servers::remember_like_others(&pool, &new).await };
+            if let Err(error) = self.threads.run(remember)? {
+                tracing::warn!(volume = name, %error, "the new volume will get a second copy only with 'ringfence pool protect'");
+            }
+        }
         let served = self.serving.bring_in_line(&volume);
         served.map_err(|failure| {
             Failure::failed(format!(

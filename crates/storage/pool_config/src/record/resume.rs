@@ -21,6 +21,10 @@ pub struct Resume {
     /// The jobs that could not begin at once.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub queue: Vec<QueuedJob>,
+    /// How many copies the volume had before a server was removed; 0 if it lacks none of them. They are queued when the pool has
+    /// enough servers again. An older version drops this.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub remembered_copies: usize,
     /// The verifications that have run long enough to store their position.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub verifications: Vec<VerificationRecord>,
@@ -33,6 +37,10 @@ pub struct Resume {
     /// The job that moves the chunks of a thin volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relocation: Option<RelocationRecord>,
+}
+
+fn is_zero(copies: &usize) -> bool {
+    *copies == 0
 }
 
 /// The identity of a job, and what an operator has set for it.
@@ -153,6 +161,7 @@ impl VolumeRecord {
     pub fn stored_job_mut(&mut self, uuid: Uuid) -> Option<&mut StoredJob> {
         self.resume.rollback = self.rollback();
         let Resume {
+            remembered_copies: _,
             rollback,
             transfer,
             queue,

@@ -172,6 +172,35 @@ pub(super) async fn counting<D: BlockDevice>(
     (forecast, keys.len())
 }
 
+/// The names of the disks whose loss alone would stop a pool of local disks that has several, while all votes are on one server.
+pub async fn vital_disks<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
+    let view = pool.device_view().await;
+    let disks = view.records.values();
+    let disks = Vec::from_iter(disks.filter(|it| it.role == pool_config::DeviceRole::Data));
+    let (all, mut vital) = (
+        BTreeSet::from_iter(view.records.keys().copied()),
+        Vec::new(),
+    );
+    let machines = &view.machines;
+    if !machines.exist()
+        || machines.is_spread()
+        || disks.len() < 2
+        || opens_with(pool, &all).await.is_none()
+    {
+        return vital;
+    }
+    for disk in disks {
+        if opens_with(pool, &(&all - &[disk.uuid].into()))
+            .await
+            .is_none()
+        {
+            vital.push(disk.name.clone());
+        }
+    }
+    vital.sort();
+    vital
+}
+
 /// If the pool would open: the devices that would be used, and the sequence of the configuration.
 async fn opens_with<D: BlockDevice>(
     pool: &Pool<D>,

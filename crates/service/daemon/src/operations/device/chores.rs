@@ -42,8 +42,8 @@ impl DeviceOps {
             let done_with = devices::witnesses_to_remove(&pool).await;
             (needed, done_with, devices::states(&pool).await)
         })?;
-        // The other servers could not reach a file of this one.
-        if needed && !self.servers.is_shared() {
+        // On shared disks, the other servers could not reach a file of this one.
+        if needed && (!self.servers.is_shared() || self.links.is_in_pool()) {
             self.tiebreaker_add()?;
         }
         // The keys that are on it are moved by the keeper first.
@@ -75,9 +75,16 @@ impl DeviceOps {
         if !is_needed || !self.encryption.allows_tiebreaker()? {
             return Ok(());
         }
-        let path = tiebreaker::new_path(&self.state);
+        let file = tiebreaker::new_path(&self.state);
         // Sparse: what is put on it gets its space when it is put there.
-        new_file::create(&path, WITNESS_BYTES, Space::Sparse)?;
+        new_file::create(&file, WITNESS_BYTES, Space::Sparse)?;
+        let path = match self.links.me() {
+            Some(me) => PathBuf::from(links::Address {
+                machine: me.name,
+                path: file.clone(),
+            }),
+            None => file.clone(),
+        };
         let entry = |unsettled| Entry {
             path: path.clone(),
             unsettled,
@@ -108,8 +115,8 @@ impl DeviceOps {
             }
             Err(failure) => {
                 list.remove(&path).map_err(|error| unwritten(&error))?;
-                std::fs::remove_file(&path).map_err(|error| {
-                    Failure::failed(format!("{} was left behind: {error}", path.display()))
+                std::fs::remove_file(&file).map_err(|error| {
+                    Failure::failed(format!("{} was left behind: {error}", file.display()))
                 })?;
                 Err(failure)
             }

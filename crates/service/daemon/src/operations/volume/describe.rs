@@ -272,7 +272,8 @@ impl VolumeOps {
         });
         let is_good = |plex: &&Plex| plex.state != PlexStatus::Detached && plex.reason.is_none();
         let (good, copies) = (settled().filter(is_good).count(), settled().count());
-        let missing_copies = record.queued_copies().saturating_sub(copies);
+        let wanted_copies = record.queued_copies().max(record.resume.remembered_copies);
+        let missing_copies = wanted_copies.saturating_sub(copies);
         let copies = copies + missing_copies;
         let missing = (missing_copies > 0)
             .then(|| format!("it has yet to get {missing_copies} of its {copies} copies"));

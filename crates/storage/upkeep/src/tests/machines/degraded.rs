@@ -43,7 +43,8 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
             };
             let view = clone(durable("view", 0, 2, &[]), Reader::View).await;
             assert_holds(&view.unwrap(), 0..2, 1).await;
-            assert!(clone(thin("fork"), Reader::Clone).await.is_err());
+            let strict = clone(thin("strict"), Reader::Clone).await;
+            assert_eq!(strict.is_ok(), down == 'w');
             let fork = clone(degraded(thin("fork")), Reader::Clone).await.unwrap();
             assert!(fork.record().origin.is_none(), "it shares the chunks");
             put(&fork, 2..4, 2).await;

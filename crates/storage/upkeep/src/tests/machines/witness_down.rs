@@ -6,7 +6,7 @@ use volume_manager::pool::NewSnapshot;
 use volume_manager::pool::snapshots;
 
 #[test]
-fn a_first_snapshot_is_taken_and_the_refusal_of_a_mirror_names_the_witness() {
+fn a_first_snapshot_is_taken_and_a_mirror_is_created() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (site, head) = protected(&world, "a1 b1 w1").await;
@@ -25,18 +25,16 @@ fn a_first_snapshot_is_taken_and_the_refusal_of_a_mirror_names_the_witness() {
         let old = volume.read_snapshot(uuid, 0, BLOCK as usize).await;
         assert_eq!(number_of(&old.unwrap()), 1);
 
-        let refusal = head.pool.volume_create(durable("m", 1, 2, &[])).await;
-        let refusal = refusal.map(drop).unwrap_err().to_string();
-        assert!(refusal.contains("witness w is unreachable"), "{refusal}");
+        let mirror = head.pool.volume_create(durable("m", 1, 2, &[])).await;
+        mirror.unwrap();
+        let places = Places::of(&head.pool).await;
+        assert_eq!((&*places.copies("m"), places.keys("m").len()), ("ab", 2));
 
         site.net.power_on('w');
-        site.until("the store has keys on all machines", async |pool| {
-            Places::of(pool).await.keys("v:snapshots").len() == 3
+        site.until("both have keys on all machines", async |pool| {
+            let places = Places::of(pool).await;
+            ["v:snapshots", "m"].map(|it| places.keys(it).len()) == [3; 2]
         })
         .await;
-        head.pool
-            .volume_create(durable("m", 1, 2, &[]))
-            .await
-            .unwrap();
     });
 }

@@ -114,7 +114,9 @@ pub(super) fn place<D: BlockDevice>(
     let keys_wanted = keys_wanted(keys_placement.len())?;
     let mut keys = placing.all_keys(&[], &named_for_keys, &keys_on, keys_wanted)?;
     // A store opens with any one place of its keys, so two are better than one. A pool of two devices needs both anyway.
-    if let ([only], Some(_), 2..) = (&keys[..], key.kind, plexes.len())
+    // While the witness is away, both servers are needed anyway, and the keys must survive the loss of a disk.
+    if let ([only], 2..) = (&keys[..], plexes.len())
+        && (key.kind.is_some() || placing.machines.lacks_only_witness())
         && keys_placement.is_empty()
         && inner.config()?.devices.len() > 2
     {
@@ -125,8 +127,8 @@ pub(super) fn place<D: BlockDevice>(
     }
     // The keys of a store are empty, and are made again if they are lost. The keeper adds the replicas that are missing.
     let refused = request.refused_keys.last();
-    let keys_may_wait =
-        request.allow_degraded && (placing.machines.is_any_away() || refused.is_some());
+    let keys_may_wait = placing.machines.lacks_only_witness() && keys.len() > 1
+        || request.allow_degraded && (placing.machines.is_any_away() || refused.is_some());
     if key.kind.is_none() && !keys_may_wait {
         let checked = placing.machines.check_keys(plexes.len(), keys.len());
         checked.map_err(|error| match refused {

@@ -5,7 +5,8 @@
 //! and it is empty. If the file is lost, a new tiebreaker is added before the old one is removed.
 //!
 //! A pool on shared disks has no such file, because only one server would reach it. In a pool of [local
-//! disks](crate::pool::servers), the file is on the witness, which is a separate computer.
+//! disks](crate::pool::servers), the file is on the witness, which is a separate computer. While all votes are on one server,
+//! that server has a tiebreaker like a single one.
 
 use block::BlockDevice;
 use pool_config::{DeviceRecord, DeviceRole, VolumeRecord};
@@ -29,6 +30,25 @@ impl<D: BlockDevice> Inner<D> {
             .into_iter()
             .flat_map(|config| config.devices.values())
             .filter(move |record| record.role == role)
+    }
+
+    /// The active server, if it has all votes of a pool of local disks.
+    fn only_voter(&self) -> Option<String> {
+        let store = self.config.as_ref()?;
+        let mut machines = self.devices.values().filter_map(|it| it.machine());
+        let own = machines.find(|it| it.is_local)?.name;
+        let mut voters = store
+            .members()
+            .iter()
+            .map(|it| store.config().devices.get(it));
+        let is_own = |it: &DeviceRecord| it.machine.as_ref() == Some(&own);
+        voters.all(|it| it.is_some_and(is_own)).then_some(own)
+    }
+
+    /// Whether a tiebreaker works on `server`, which is `None` in a pool without local disks.
+    fn has_witness_on(&self, server: Option<&String>) -> bool {
+        let mut all = self.of_role(DeviceRole::Witness);
+        all.any(|it| self.is_usable(it.uuid) && (server.is_none() || it.machine.as_ref() == server))
     }
 
     fn witness_wanted(&self) -> bool {
@@ -71,11 +91,10 @@ impl<D: BlockDevice> Inner<D> {
 /// works.
 pub async fn witness_needed<D: BlockDevice>(pool: &Pool<D>) -> bool {
     let inner = pool.inner.lock().await;
+    let server = inner.only_voter();
     inner.witness_wanted()
-        && !pool.life.is_head()
-        && !inner
-            .of_role(DeviceRole::Witness)
-            .any(|record| inner.is_usable(record.uuid))
+        && (!pool.life.is_head() || server.is_some())
+        && !inner.has_witness_on(server.as_ref())
 }
 
 /// Adds a tiebreaker. It is named `witness`, or `witness-2` and so on while an old one exists.
@@ -110,8 +129,13 @@ pub async fn witness_add<D: BlockDevice>(
 pub async fn witnesses_to_remove<D: BlockDevice>(pool: &Pool<D>) -> Vec<DeviceInfo> {
     let inner = pool.inner.lock().await;
     let kept = inner.witness_to_keep().filter(|_| !pool.life.is_head());
+    let home = inner.only_voter().filter(|_| inner.witness_wanted());
     let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
         None => Some(witness.uuid) != kept,
+        // A new one is about to get its vote, and replaces one that was lost.
+        machine if *machine == home => {
+            !inner.is_usable(witness.uuid) && inner.has_witness_on(home.as_ref())
+        }
         // A server's own witness file is of no use once its vote is gone.
         machine => {
             !inner.votes(witness.uuid)

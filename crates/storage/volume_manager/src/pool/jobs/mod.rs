@@ -49,6 +49,7 @@ pub(super) use finish::is_filled;
 pub use job_engine::{DEFAULT_LIMIT, JobState};
 pub use kinds::{move_job, resync_job};
 pub(super) use kinds::{settings_of, stored_job};
+pub(super) use plexes::remove_plex_and;
 pub use plexes::{
     CopyRemoval, add_mirror, add_plex, migrate, remove_mirror, remove_mirror_with, remove_plex,
 };

@@ -172,6 +172,16 @@ pub async fn remove_plex<D: BlockDevice>(
     volume: &str,
     which: WhichPlex,
 ) -> Result<Vec<String>, PoolError> {
+    remove_plex_and(pool, volume, which, |_| {}).await
+}
+
+/// The same, and changes the record with the same commit. `also` sees it with that plex.
+pub(in crate::pool) async fn remove_plex_and<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &str,
+    which: WhichPlex,
+    also: fn(&mut VolumeRecord),
+) -> Result<Vec<String>, PoolError> {
     let found = pool.volume(volume)?;
     let (plexes, plex, rescued) = loop {
         // The lock is not kept, because the keeper must be able to detach a plex during the verification.
@@ -196,6 +206,7 @@ pub async fn remove_plex<D: BlockDevice>(
     };
     plexes
         .commit(|record| {
+            also(record);
             record.plexes.retain(|p| p.uuid != plex.uuid);
             Ok(())
         })

@@ -98,6 +98,17 @@ impl Machines {
         !self.away.is_empty()
     }
 
+    /// Whether a witness is away, and no server that votes.
+    pub(in crate::pool) fn lacks_only_witness(&self) -> bool {
+        self.is_any_away() && self.away.is_subset(&self.witnesses)
+    }
+
+    /// Whether the copies that a volume remembers have to wait for another server.
+    pub fn lacks_server_for(&self, record: &VolumeRecord) -> bool {
+        let wanted = record.resume.remembered_copies;
+        self.exist() && record.plexes.len() < wanted && self.servers < wanted
+    }
+
     /// Whether the copies of a volume must be on different servers.
     pub(in crate::pool) fn separates_copies(&self) -> bool {
         self.servers > 1

@@ -4,6 +4,7 @@
 mod counters;
 mod heads;
 mod life;
+mod lost_copies;
 mod machines;
 mod report;
 mod returning;
@@ -18,6 +19,7 @@ pub use heads::{
 };
 pub(super) use life::{Life, check_no_other_server};
 pub use life::{leave, run_heartbeat};
+pub use lost_copies::{queue_remembered, remember_like_others};
 pub use machines::{Machines, default_mirrors, most_copies};
 pub(super) use machines::{count_voters, end_lease_if_cut_off, relocations};
 pub use report::{

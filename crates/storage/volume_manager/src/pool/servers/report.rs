@@ -143,8 +143,8 @@ pub async fn unprotected_volumes<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> 
     unprotected.map(|record| record.name.clone()).collect()
 }
 
-/// Prepares the removal of a server: drops the copies that it holds, and closes its devices. The keeper then moves its vote
-/// and its keys. Returns the names of its devices, each of which can be removed once it is empty.
+/// Prepares the removal of a server: drops the copies that it holds, which their volumes remember, and closes its devices. The
+/// keeper then moves its vote and its keys. Returns the names of its devices, each of which can be removed once it is empty.
 ///
 /// # Errors
 /// [`PoolError::Machines`] if something exists only there; nothing has changed then. After the error of a commit, it can be
@@ -211,7 +211,9 @@ pub async fn release<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<Vec<S
             .iter()
             .filter(|it| it.uuid == device)
             .map(|it| it.name.clone());
-        let removed = jobs::remove_plex(pool, &volume, WhichPlex::On(names.collect())).await;
+        let which = WhichPlex::On(names.collect());
+        let removed =
+            jobs::remove_plex_and(pool, &volume, which, super::lost_copies::remember).await;
         // The keeper makes a store follow its volume, and may have been faster.
         if pool
             .volume(&volume)
