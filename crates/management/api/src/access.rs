@@ -72,6 +72,9 @@ impl Caller {
     }
 
     fn may_over_http(&self, request: &Request) -> Result<(), Failure> {
+        if let Request::Warnings(about) = request {
+            return self.may(&about.request);
+        }
         match (request.definition().role, request.only_local()) {
             (Role::Local(what), _) | (_, Some(what)) => {
                 Err(denied(format!("{what} only on the server"))
@@ -245,7 +248,8 @@ mod tests {
                 "volume-delete",
                 "volume-grow",
                 "volume-rename",
-                "volume-set"
+                "volume-set",
+                "warnings"
             ]
         );
         let keyed = |request: Value| {

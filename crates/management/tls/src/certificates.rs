@@ -27,6 +27,9 @@ pub const AUTHORITY: &str = "ca.pem";
 /// File of the authority's key, which only who issues certificates needs.
 pub const AUTHORITY_KEY: &str = "ca.key";
 
+/// When each certificate begins, in seconds since 1970. Some programs take 0 for a missing time.
+pub(crate) const BEGINNING_S: u64 = 1;
+
 /// What a certificate is to be for.
 #[derive(Clone, Debug)]
 pub enum Purpose {
@@ -76,10 +79,9 @@ fn new_serial() -> Result<SerialNumber, Failure> {
 }
 
 fn lifetime(params: &mut CertificateParams, days: u32) {
-    let now = SystemTime::now();
-    // Clocks of other machines may be a little behind.
-    params.not_before = (now - Duration::from_secs(3600)).into();
-    params.not_after = (now + Duration::from_secs(u64::from(days) * 86_400)).into();
+    // The clock of this computer may be ahead, and that of another one may have been reset.
+    params.not_before = (SystemTime::UNIX_EPOCH + Duration::from_secs(BEGINNING_S)).into();
+    params.not_after = (SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400)).into();
 }
 
 /// A certificate and its private key, both in PEM form.

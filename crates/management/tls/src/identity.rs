@@ -103,18 +103,22 @@ pub(crate) fn roots_of(
     Ok(Arc::new(roots))
 }
 
+pub(crate) fn client_verifier(
+    roots: Arc<RootCertStore>,
+) -> Result<Arc<dyn rustls::server::danger::ClientCertVerifier>, rustls::Error> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+    verifier.map_err(|error| rustls::Error::General(error.to_string()))
+}
+
 /// A server that refuses each client without a certificate from `roots`.
 pub(crate) fn for_agents(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     roots: Arc<RootCertStore>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .build()
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(client_verifier(roots)?)
         .with_single_cert(chain, key)?;
     Ok(Arc::new(config))
 }

@@ -20,6 +20,12 @@ pub struct Certificate {
     pub serial: String,
     /// When it ends.
     pub ends: Timestamp,
+    /// The only fence domain in which it is valid: the organization of its subject.
+    pub domain: Option<String>,
+    /// When a version up to 0.4.0 has made it. Those certificates begin an hour earlier. Later ones do not tell.
+    pub made: Option<Timestamp>,
+    /// The certificate itself.
+    pub der: Vec<u8>,
 }
 
 impl Certificate {
@@ -32,7 +38,13 @@ impl Certificate {
             .find_map(|name| name.as_str().ok())
             .unwrap_or_default();
         let ends = certificate.validity().not_after.timestamp();
+        let begins = certificate.validity().not_before.timestamp();
+        let made = Timestamp::from_second(begins + 3600).ok();
+        let mut organizations = certificate.subject().iter_organization();
         Some(Self {
+            domain: organizations.find_map(|it| Some(it.as_str().ok()?.to_owned())),
+            made: made.filter(|_| begins.unsigned_abs() != crate::certificates::BEGINNING_S),
+            der: der.to_vec(),
             name: name.to_owned(),
             serial: serial(certificate.raw_serial()),
             ends: Timestamp::from_second(ends).unwrap_or(Timestamp::MAX),

@@ -43,12 +43,25 @@ pub enum CertificateCommand {
     Renew(RenewArgs),
     /// Show the names, serial numbers and expiry dates of certificates in files
     Show(ShowArgs),
-    /// List the certificates that the daemon has seen, and those that it refuses
+    /// List the certificates that the pool has issued, those that the daemon has seen, and those that it refuses
     List,
     /// Refuse a certificate from now on, for example because it was stolen
     Refuse(WhichArgs),
     /// Accept a refused certificate again
     Accept(WhichArgs),
+    /// Revoke all certificates that the pool's CA has issued for one member. 'ringfence client pacemaker' issues a new one
+    Revoke(RevokeArgs),
+}
+
+/// `certificate revoke`.
+#[derive(Debug, Args)]
+pub struct RevokeArgs {
+    /// The fence domain
+    #[arg(value_parser = owned_name)]
+    pub domain: String,
+    /// The member
+    #[arg(value_parser = object_name)]
+    pub member: String,
 }
 
 /// `certificate renew`.
@@ -127,7 +140,7 @@ pub struct IssueArgs {
     pub days: u32,
 }
 
-/// Carries it out. Only `list`, `refuse` and `accept` need the daemon.
+/// Carries it out. Only `list`, `refuse`, `accept` and `revoke` need the daemon.
 pub fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure> {
     match command {
         CertificateCommand::Init(args) => {
@@ -155,6 +168,9 @@ pub fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure
         CertificateCommand::List => ask(context, commands::CertificateList {}),
         CertificateCommand::Refuse(args) => change(context, args.certificate, true),
         CertificateCommand::Accept(args) => change(context, args.certificate, false),
+        CertificateCommand::Revoke(RevokeArgs { domain, member }) => {
+            ask(context, commands::CertificateRevoke { domain, member })
+        }
     }
 }
 
@@ -213,6 +229,8 @@ fn show_files(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
                 at: Some(path.display().to_string()),
                 ends: Some(certificate.ends),
                 refused: false,
+                domain: certificate.domain,
+                replaced: false,
             });
         }
     }
@@ -224,6 +242,7 @@ pub fn describe(certificates: &[CertificateInfo]) -> String {
     let rows = certificates.iter().map(|certificate| {
         let state = match certificate.days_left {
             _ if certificate.refused => "refused".to_owned(),
+            _ if certificate.replaced => "replaced".to_owned(),
             Some(days) if days < 0 => "ENDED".to_owned(),
             Some(days) if days < WARN_DAYS => format!("RENEW, {days} days left"),
             _ => "good".to_owned(),
@@ -238,9 +257,11 @@ pub fn describe(certificates: &[CertificateInfo]) -> String {
             state,
             certificate.at.clone().unwrap_or_else(|| "-".to_owned()),
             certificate.serial.clone().unwrap_or_else(|| "-".to_owned()),
+            certificate.domain.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     });
-    table(&["CERTIFICATE", "ENDS", "STATE", "AT", "SERIAL"], &[], rows)
+    let header = ["CERTIFICATE", "ENDS", "STATE", "AT", "SERIAL", "DOMAIN"];
+    table(&header, &[], rows)
 }
 
 fn purpose(args: &IssueArgs) -> Result<Purpose, Failure> {

@@ -365,9 +365,13 @@ impl Context {
         })
     }
 
-    /// Asks the daemon.
+    /// Asks the daemon. If the command would cut guests off, a person confirms it first, and a script gets a warning afterwards.
     pub fn ask<C: api::protocol::Command>(&self, command: C) -> Result<C::Reply, Failure> {
-        self.connect()?.ask(command)
+        let request = command.into();
+        let warnings = confirm::warnings(self, &request)?;
+        let answer = self.connect()?.request(request, &mut |_| true)?;
+        warnings.iter().for_each(|it| output::warn(it));
+        api::protocol::Reply::from_answer(answer)
     }
 
     /// Asks for an addition to a command's text. `None` if the daemon is too old to know the request, or the caller is a tenant

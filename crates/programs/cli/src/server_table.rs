@@ -46,6 +46,10 @@ fn notes(servers: &[Server]) -> Vec<String> {
         let name = &server.name;
         notes.extend(problems(server).map(|problem| format!("{name}: {problem}")));
         if let Some(failover) = &server.failover {
+            // With local disks, the table has it.
+            let at_risk = failover.guests_at_risk.iter();
+            let at_risk = at_risk.filter(|_| server.local_disks.is_none());
+            notes.extend(at_risk.map(|it| format!("{name}: if it fails, {it}")));
             notes.extend(head::withheld(name, offered, &failover.features));
         }
     }

@@ -77,6 +77,7 @@ impl Head for Fake {
         match request {
             Request::HeadList(commands::HeadList {}) => {
                 let head = |address: &IpAddr| api::model::Head {
+                    guests_at_risk: None,
                     head: address.to_string(),
                     state: HeadState::Standby,
                     seen_ms: None,

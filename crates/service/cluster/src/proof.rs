@@ -82,6 +82,9 @@ pub struct Proof {
     /// What it serves under the pool's CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub https: Option<crate::https::Served>,
+    /// Its clock. Versions up to 0.4.0 do not say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock: Option<jiff::Timestamp>,
 }
 
 /// Who a server is to iSCSI targets.

@@ -18,6 +18,8 @@ use crate::proof::missing_features;
 const KIND: DocumentKind<Record> = DocumentKind::new("heads");
 const NAME: &str = "heads";
 
+const REMOVED_ADDRESSES_MAX: usize = 64;
+
 /// The content of the document. Later versions add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -30,6 +32,9 @@ pub struct Record {
     /// The keys of the servers that were removed, the latest last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<u64>,
+    /// The addresses that those servers had, the latest last. A fence agent that still lists one need not wait for it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed_addresses: Vec<std::net::IpAddr>,
     /// The computers, if the pool is made of local disks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
@@ -109,10 +114,24 @@ impl Record {
 
     /// Adds a server, or replaces the one with its name or key.
     pub fn put(&mut self, server: &KnownServer) {
+        self.removed_addresses
+            .retain(|it| !server.addresses.contains(it));
         self.servers
             .retain(|other| other.name != server.name && other.key != server.key);
         self.servers.push(server.clone());
         self.servers.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+
+    /// Removes the server with this key, and remembers its addresses.
+    pub fn forget_server(&mut self, key: u64) {
+        for server in self.servers.extract_if(.., |it| it.key == key) {
+            self.removed_addresses.extend(server.addresses);
+        }
+        let surplus = self
+            .removed_addresses
+            .len()
+            .saturating_sub(REMOVED_ADDRESSES_MAX);
+        self.removed_addresses.drain(..surplus);
     }
 
     /// The features that some server does not understand, whether it runs or not. The server with the key `own` runs this
@@ -141,6 +160,22 @@ impl Record {
 mod tests {
     use super::*;
     use crate::proof::own_features;
+
+    #[test]
+    fn the_address_of_a_removed_server_is_remembered_until_another_server_has_it() {
+        let stored = r#"{"heads":[{"name":"a","key":1},{"name":"b","key":2}],"addresses":[]}"#;
+        let mut record: Record = serde_json::from_str(stored).unwrap();
+        let addresses = vec!["10.0.1.12".parse().unwrap()];
+        record.servers[1].addresses.clone_from(&addresses);
+        let removed = record.servers[1].clone();
+        record.forget_server(2);
+        assert_eq!(
+            (record.servers.len(), &record.removed_addresses),
+            (1, &addresses)
+        );
+        record.put(&KnownServer { key: 3, ..removed });
+        assert!(record.removed_addresses.is_empty());
+    }
 
     #[test]
     fn features_are_withheld_until_the_last_older_server_is_upgraded() {

@@ -127,6 +127,7 @@ impl View {
             server.cause = None;
         }
         servers.push(Head {
+            guests_at_risk: None,
             head: self.name.clone(),
             state: HeadState::Standby,
             seen_ms: Some(0),

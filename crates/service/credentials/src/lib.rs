@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::credentials::Digests;
+use api::credentials::{ChapAccount, Digests};
 use api::failure::Failure;
 pub use chap::combine as accounts_in_force;
 pub use document::{Document, MAX_BYTES};
@@ -207,6 +207,20 @@ impl Credentials {
         self.state.lock().chap()
     }
 
+    /// The same at a server without `--chap-file`.
+    pub fn chap_without_file(&self) -> Option<Accounts> {
+        let state = self.state.lock();
+        state.chap_of(None, state.cache.document.chap.values())
+    }
+
+    /// The same if `change` were made to the accounts of the pool.
+    pub fn chap_after(&self, change: impl FnOnce(&mut Vec<ChapAccount>)) -> Option<Accounts> {
+        let state = self.state.lock();
+        let mut pool = Vec::from_iter(state.cache.document.chap.values().cloned());
+        change(&mut pool);
+        state.chap_of(state.chap_file.as_ref(), pool.iter())
+    }
+
     /// What health and metrics need to know.
     pub fn facts(&self) -> Facts {
         let mut state = self.state.lock();
@@ -291,10 +305,18 @@ impl Credentials {
 
 impl State {
     fn chap(&self) -> Option<Accounts> {
-        let accounts = &self.cache.document.chap;
-        let is_required =
-            self.chap_file.is_some() || !accounts.is_empty() || self.unreadable.is_some();
-        is_required.then(|| chap::combine(self.chap_file.as_ref(), accounts.values()))
+        self.chap_of(self.chap_file.as_ref(), self.cache.document.chap.values())
+    }
+
+    /// The CHAP settings that follow from a file and the accounts of the pool.
+    fn chap_of<'a>(
+        &self,
+        file: Option<&Accounts>,
+        pool: impl Iterator<Item = &'a ChapAccount>,
+    ) -> Option<Accounts> {
+        let mut pool = pool.peekable();
+        let is_required = file.is_some() || pool.peek().is_some() || self.unreadable.is_some();
+        is_required.then(|| chap::combine(file, pool))
     }
 
     fn announce_chap(&self) {

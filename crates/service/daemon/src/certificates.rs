@@ -2,22 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::events::{Event, ServiceEvent};
 use api::failure::Failure;
-use api::model::CertificateInfo;
+use api::model::{CertificateInfo, Https};
 use disks::disk::Disk;
 use event_log::repeats::Repeats;
 use event_log::writer::EventLog;
 use jiff::Timestamp;
 use server::agent_port::Guard;
 use tls::Identity;
+use tls::pool_ca::check_client;
 use tls::validity::Certificate;
 use volume_manager::Pool;
 use volume_manager::config::DocumentKind;
 use volume_manager::pool::devices;
+
+use crate::domains::Domains;
 
 /// Kind and name of the document in which the pool keeps what is refused. A daemon that does not know it leaves it alone.
 const KIND: DocumentKind<BTreeSet<String>> = DocumentKind::new("certificates");
@@ -29,13 +32,36 @@ pub const REST: Duration = Duration::from_secs(24 * 3600);
 /// How many clients are kept in mind.
 const CLIENTS_MAX: usize = 1000;
 
+/// A client's certificate.
+#[derive(Clone)]
+struct Known {
+    certificate: Certificate,
+    /// The address from which it was last used.
+    at: Option<String>,
+    /// When it was last used, or else issued.
+    latest: Timestamp,
+    /// The pool's record says whether it still counts.
+    is_of_pool: bool,
+}
+
+impl Known {
+    /// Whether `other` has taken its place.
+    fn is_replaced_by(&self, other: &Known) -> bool {
+        let (old, new) = (&self.certificate, &other.certificate);
+        (&old.name, &old.domain) == (&new.name, &new.domain)
+            && old.ends <= new.ends
+            && self.latest < other.latest
+    }
+}
+
 /// What is known of certificates.
 pub struct Certificates {
     log: EventLog,
     /// The daemon's own, with their files.
     own: Mutex<Vec<(String, Certificate)>>,
-    /// Those that clients came with, by serial number, with the last address.
-    clients: Mutex<BTreeMap<String, (String, Certificate)>>,
+    domains: Arc<Domains>,
+    /// Those that clients came with, by serial number.
+    clients: Mutex<BTreeMap<String, Known>>,
     /// Names and serial numbers; why they are not known, where they cannot be read.
     refused: Mutex<Result<BTreeSet<String>, String>>,
     told: Mutex<Repeats>,
@@ -48,9 +74,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Certificates {
     /// Knows none yet.
-    pub fn new(log: EventLog) -> Self {
+    pub fn new(log: EventLog, domains: Arc<Domains>) -> Self {
         Self {
             log,
+            domains,
             own: Mutex::default(),
             clients: Mutex::default(),
             refused: Mutex::new(Ok(BTreeSet::new())),
@@ -108,28 +135,46 @@ impl Certificates {
         }
     }
 
+    /// Those that the pool has issued for its members, and those of other CAs that clients have used.
+    fn of_clients(&self) -> Vec<Known> {
+        let (holders, mut used) = (self.domains.holders(), lock(&self.clients).clone());
+        let issued = holders.into_iter().flat_map(|it| it.certificates);
+        let mut all = Vec::from_iter(issued.map(|(certificate, latest)| {
+            used.remove(&certificate.serial).unwrap_or(Known {
+                certificate,
+                at: None,
+                latest,
+                is_of_pool: true,
+            })
+        }));
+        all.extend(used.into_values().filter(|it| !it.is_of_pool));
+        all
+    }
+
     /// All that are known, the daemon's own first, and what is refused.
     pub fn list(&self) -> Vec<CertificateInfo> {
-        let refused = lock(&self.refused).clone().unwrap_or_default();
-        let now = Timestamp::now();
-        let info = |at: &str, certificate: &Certificate| CertificateInfo {
+        let (refused, now) = (self.refused().unwrap_or_default(), Timestamp::now());
+        let is_refused = |it: &Certificate| refused.iter().any(|entry| it.is_called(entry));
+        let info = |at: Option<&String>, certificate: &Certificate, replaced| CertificateInfo {
             name: certificate.name.clone(),
             serial: Some(certificate.serial.clone()),
-            at: Some(at.to_owned()),
+            at: at.cloned(),
             ends: Some(certificate.ends),
             days_left: Some(certificate.days_left(now)),
-            refused: refused.iter().any(|entry| certificate.is_called(entry)),
+            refused: is_refused(certificate),
+            domain: certificate.domain.clone(),
+            replaced,
         };
-        let own = lock(&self.own);
-        let clients = lock(&self.clients);
-        let mut all: Vec<CertificateInfo> = own
-            .iter()
-            .map(|(file, certificate)| info(file, certificate))
-            .chain(clients.values().map(|(peer, c)| info(peer, c)))
-            .collect();
+        let (own, clients) = (lock(&self.own).clone(), self.of_clients());
+        let mut all = Vec::from_iter(own.iter().map(|(file, it)| info(Some(file), it, false)));
+        for known in &clients {
+            let mut newer = clients.iter().filter(|it| known.is_replaced_by(it));
+            let replaced = newer.any(|it| !is_refused(&it.certificate));
+            all.push(info(known.at.as_ref(), &known.certificate, replaced));
+        }
         for entry in &refused {
-            let known = own.iter().map(|(_, certificate)| certificate);
-            let mut known = known.chain(clients.values().map(|(_, certificate)| certificate));
+            let own = own.iter().map(|(_, certificate)| certificate);
+            let mut known = own.chain(clients.iter().map(|it| &it.certificate));
             if !known.any(|certificate| certificate.is_called(entry)) {
                 all.push(CertificateInfo {
                     name: entry.clone(),
@@ -138,10 +183,43 @@ impl Certificates {
                     ends: None,
                     days_left: None,
                     refused: true,
+                    domain: None,
+                    replaced: false,
                 });
             }
         }
         all
+    }
+
+    /// The members that could not fence, by `DOMAIN/MEMBER` and with the reason, if the pool had these settings and also refused
+    /// `more`. Only domains count in which a member has a certificate of the pool's CA.
+    pub fn unable_to_fence(
+        &self,
+        https: &Https,
+        more: Option<&String>,
+    ) -> BTreeMap<String, String> {
+        let refused = self.refused().unwrap_or_default();
+        let check = |certificate: &Certificate| {
+            let ca = https.ca.as_ref().filter(|_| https.on);
+            let ca = ca.ok_or("the pool does not serve the agent port")?;
+            if refused
+                .iter()
+                .chain(more)
+                .any(|it| certificate.is_called(it))
+            {
+                return Err("its certificate is refused".to_owned());
+            }
+            check_client(ca, certificate, Timestamp::now())
+        };
+        let unable = self.domains.holders().into_iter().filter_map(|holder| {
+            let mut reasons = holder.certificates.iter().map(|(it, _)| check(it).err());
+            let why = match reasons.next() {
+                Some(latest) => latest?,
+                None => "the pool knows no certificate of it".to_owned(),
+            };
+            reasons.all(|it| it.is_some()).then(|| (holder.name(), why))
+        });
+        unable.collect()
     }
 
     /// The names and serial numbers that are refused.
@@ -192,8 +270,40 @@ impl Certificates {
     }
 }
 
+/// Admits fence agents with certificates of the pool's CA.
+pub struct OfPool(pub Arc<Certificates>);
+
+impl Guard for OfPool {
+    fn admit(&self, certificate: &Certificate, peer: SocketAddr) -> Result<(), Failure> {
+        if let Some(domain) = &certificate.domain {
+            let checked = self.0.domains.check_certificate(domain, certificate);
+            checked.inspect_err(|it| self.0.turned_away(Some(certificate), peer, &it.message))?;
+        }
+        self.0.admit_unless_refused(certificate, peer, true)
+    }
+
+    fn handshake_failed(&self, peer: SocketAddr, reason: &str) {
+        self.0.handshake_failed(peer, reason);
+    }
+}
+
 impl Guard for Certificates {
     fn admit(&self, certificate: &Certificate, peer: SocketAddr) -> Result<(), Failure> {
+        self.admit_unless_refused(certificate, peer, false)
+    }
+
+    fn handshake_failed(&self, peer: SocketAddr, reason: &str) {
+        self.turned_away(None, peer, reason);
+    }
+}
+
+impl Certificates {
+    fn admit_unless_refused(
+        &self,
+        certificate: &Certificate,
+        peer: SocketAddr,
+        is_of_pool: bool,
+    ) -> Result<(), Failure> {
         let is_refused = match &*lock(&self.refused) {
             Ok(refused) => refused.iter().any(|entry| certificate.is_called(entry)),
             // Nobody knows who is meant.
@@ -209,13 +319,14 @@ impl Guard for Certificates {
         self.warn_of(certificate, &peer.to_string());
         let mut clients = lock(&self.clients);
         if clients.len() < CLIENTS_MAX || clients.contains_key(&certificate.serial) {
-            let seen = (peer.ip().to_string(), certificate.clone());
-            clients.insert(certificate.serial.clone(), seen);
+            let known = Known {
+                certificate: certificate.clone(),
+                at: Some(peer.ip().to_string()),
+                latest: Timestamp::now(),
+                is_of_pool,
+            };
+            clients.insert(certificate.serial.clone(), known);
         }
         Ok(())
-    }
-
-    fn handshake_failed(&self, peer: SocketAddr, reason: &str) {
-        self.turned_away(None, peer, reason);
     }
 }

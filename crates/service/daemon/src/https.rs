@@ -24,7 +24,6 @@ use tls::pool_ca::Configs;
 
 /// How often the addresses of this server are listed, and a port that was busy is tried again.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-const VALID_DAYS: u32 = 365;
 const RENEW_AFTER: Duration = Duration::from_secs(30 * 86_400);
 /// Each address has two threads. A node of Kubernetes can have thousands of addresses.
 const MOST_ADDRESSES: usize = 32;
@@ -48,7 +47,6 @@ struct Issued {
 }
 
 impl Issued {
-    /// A certificate from before the clock was set back may not be valid yet.
     fn is_current(&self, ca: &Pair, names: &[String], now: SystemTime) -> bool {
         let is_fresh = now
             .duration_since(self.time)
@@ -245,7 +243,7 @@ impl Ports {
         {
             return Ok(issued.configs.clone());
         }
-        let configs = ca.for_server(&self.name, names.clone(), VALID_DAYS)?;
+        let configs = ca.for_server(&self.name, names.clone())?;
         if open
             .issued
             .as_ref()
@@ -315,11 +313,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_made_anew_long_before_it_ends_and_when_its_conditions_change() {
+    fn a_certificate_is_made_anew_each_month_and_when_its_conditions_change() {
         let [ca, other] = [(); 2].map(|()| Pair::new_ca().unwrap());
         let (names, time) = (vec!["10.0.1.11".to_owned()], SystemTime::now());
         let issued = Issued {
-            configs: ca.for_server("a", names.clone(), VALID_DAYS).unwrap(),
+            configs: ca.for_server("a", names.clone()).unwrap(),
             ca: ca.certificate.clone(),
             names: names.clone(),
             time,

@@ -79,7 +79,9 @@ impl<'a> Running<'a> {
         };
         listeners
             .https
-            .admit_agents(Arc::clone(&operations.certificates) as Arc<_>);
+            .admit_agents(Arc::new(crate::certificates::OfPool(Arc::clone(
+                &operations.certificates,
+            ))));
         let (mark, after_crash) = last_run::Mark::set(this_server.state, open_pool::boot_id()?)
             .map_err(|error| this_server.unmarked(&error))?;
         if let Some(crash) = after_crash {

@@ -223,8 +223,11 @@ impl StandbyHandler {
     fn status(&self) -> Status {
         Status {
             heads: self.servers(),
-            // Only the active server knows them, and none may serve.
-            machines: self.computers().unwrap_or_default(),
+            machines: match self.votes_while_unserved() {
+                Some(votes) => unserved::computers(&self.links, &self.probes, &votes),
+                // The active server knows them, but may have just failed.
+                None => self.computers().unwrap_or_default(),
+            },
             ..status_without_pool(&self.state, self.health_of_pool())
         }
     }

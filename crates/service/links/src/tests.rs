@@ -434,7 +434,7 @@ fn only_heads_use_disks_and_a_witness_lends_only_its_file() {
 fn machines_use_the_highest_common_version_and_refuse_an_unknown_request() {
     let [a, b, _w] = pool(true);
     let channel = a.links.call(&b.peer("b")).unwrap();
-    assert_eq!(channel.version(), crate::Version::Five);
+    assert_eq!(channel.version(), crate::Version::Six);
     // What OpenSSL prints when it offers these versions, and sends a request of a later one.
     let answer = |alpn: &[&str]| {
         let mut openssl = Command::new("openssl");

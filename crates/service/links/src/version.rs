@@ -11,12 +11,15 @@ pub enum Version {
     Three,
     /// The machine knows the commands and arguments of version 0.3.0.
     Four,
-    /// The machine knows the arguments that were added after version 0.3.0.
+    /// The machine knows the commands and arguments of version 0.4.0.
     Five,
+    /// The machine knows those that were added after version 0.4.0.
+    Six,
 }
 
 /// The names in the handshake, the preferred one first.
-const NAMES: [(Version, &[u8]); 5] = [
+const NAMES: [(Version, &[u8]); 6] = [
+    (Version::Six, b"ringfence/6"),
     (Version::Five, b"ringfence/5"),
     (Version::Four, b"ringfence/4"),
     (Version::Three, b"ringfence/3"),
@@ -33,6 +36,7 @@ impl Version {
             Self::Three => 3,
             Self::Four => 4,
             Self::Five => 5,
+            Self::Six => 6,
         }
     }
 

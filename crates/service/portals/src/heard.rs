@@ -44,9 +44,10 @@ impl<D: BlockDevice> Service<D> {
         alive.iter().map(|it| it.info.id).collect()
     }
 
-    /// The longest keep-alive time of an NVMe host that is connected; 0 if there is none.
-    pub fn longest_keep_alive_ms(&self) -> u32 {
-        self.subsystem.longest_keep_alive_ms()
+    /// Whether one of these iSCSI sessions answers a ping. Without pings, nothing is known. It blocks for a second at most.
+    pub fn answers_on_any(&self, sessions: &BTreeSet<u64>) -> bool {
+        let has_pings = self.config.lock().ping_interval.is_some();
+        has_pings && self.unanswered(sessions) != *sessions
     }
 
     /// Pings these sessions now, unless pings are turned off. It blocks for a second at most, and returns those that have not

@@ -12,6 +12,7 @@
 //! Every response goes through `leased.rs`, which checks the server's lease.
 
 mod discovery;
+mod forecast;
 mod forwarded;
 pub mod forwarder;
 mod heard;
@@ -24,6 +25,7 @@ pub mod open_files;
 mod paths;
 mod pending_logins;
 mod ping;
+mod refusals;
 mod registry;
 mod signal;
 mod tasks;
@@ -31,7 +33,7 @@ mod tenants;
 mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -40,6 +42,7 @@ use std::time::{Duration, Instant};
 use api::advertised::Advertised;
 use block::BlockDevice;
 use event_listener::Event;
+pub use forecast::LoginRules;
 pub use forwarded::{ForwardedPortal, Forwarding};
 use futures_lite::future;
 use host::chap_file::Accounts;
@@ -54,8 +57,9 @@ pub use nvme_portal::{NvmeConfig, NvmePortal};
 use parking_lot::Mutex;
 use pending_logins::{PendingLogins, Place};
 use reactor::{Accepted, Reactors, TcpListener};
+pub use refusals::FailingLogin;
 use registry::Registry;
-pub use registry::{NvmeSession, SessionInfo};
+pub use registry::{NvmeSession, Presented, SessionInfo};
 pub use tenants::Tenant;
 use volume_manager::Lease;
 pub use withheld::Withheld;
@@ -161,6 +165,7 @@ pub struct Service<D: BlockDevice> {
     observer: Arc<dyn SessionObserver>,
     tenants: Mutex<Arc<tenants::Tenants>>,
     registry: Registry,
+    refusals: refusals::Refusals,
     memory: Arc<memory::SessionMemory>,
     forwarding: Mutex<Arc<Forwarding>>,
     guests: paths::Guests<D>,
@@ -197,6 +202,7 @@ impl<D: BlockDevice> Service<D> {
             observer: config.observer,
             tenants: Mutex::default(),
             registry: Registry::new(config.sessions_max),
+            refusals: Default::default(),
             memory: memory::SessionMemory::of_this_process(),
             forwarding: Mutex::default(),
             guests: paths::Guests::default(),
@@ -404,7 +410,7 @@ impl<D: BlockDevice> Service<D> {
         portal: PortalInfo,
         peer: SocketAddr,
     ) -> Option<(Arc<Config>, Arc<tenants::Logins>)> {
-        let mut config = self.config(portal).or_else(|| {
+        let config = self.config(portal).or_else(|| {
             self.forwarding()
                 .of(Protocol::Iscsi)
                 .find(|it| it.number == portal.target_port)?;
@@ -413,16 +419,23 @@ impl<D: BlockDevice> Service<D> {
                 ..self.config.lock().clone()
             }))
         })?;
-        let peer = peer.ip().to_canonical();
-        if self
-            .no_chap_from
-            .iter()
-            .any(|network| network.contains(&peer))
-        {
+        Some(self.for_peer(config, &self.no_chap_from, self.tenants(), peer.ip()))
+    }
+
+    /// Adds to a portal's settings what depends on the initiator's address.
+    fn for_peer(
+        &self,
+        mut config: Arc<Config>,
+        no_chap_from: &[IpNet],
+        tenants: Arc<tenants::Tenants>,
+        peer: IpAddr,
+    ) -> (Arc<Config>, Arc<tenants::Logins>) {
+        let peer = peer.to_canonical();
+        if no_chap_from.iter().any(|network| network.contains(&peer)) {
             Arc::make_mut(&mut config).is_chap_optional = true;
         }
         let logins = Arc::new(tenants::Logins {
-            tenants: self.tenants(),
+            tenants,
             target: self.target.config().name.to_lowercase(),
             provider: config.clone(),
             peer,
@@ -430,7 +443,7 @@ impl<D: BlockDevice> Service<D> {
         if !logins.tenants.by_name.is_empty() {
             Arc::make_mut(&mut config).tenants = Some(logins.clone());
         }
-        Some((config, logins))
+        (config, logins)
     }
 
     fn tenants(&self) -> Arc<tenants::Tenants> {
@@ -492,8 +505,16 @@ impl<D: BlockDevice> Service<D> {
                 .find_map(|provider| iscsi_name::tenant::of_target(provider, target))
         });
         let tenant = named.filter(|name| self.tenants().by_name.contains_key(*name));
-        self.observer
-            .login_refused(&RefusedLogin { tenant, ..*refused });
+        let refused = RefusedLogin { tenant, ..*refused };
+        self.refusals.note(&refused, Instant::now());
+        self.observer.login_refused(&refused);
+    }
+
+    /// The initiators whose logins keep failing, and that have no session from that address.
+    pub fn failing_logins(&self) -> Vec<FailingLogin> {
+        let mut failing = self.refusals.failing(Instant::now());
+        failing.retain(|it| !self.registry.any(|entry| it.is_of(&entry.info)));
+        failing
     }
 
     /// Whether the service is shutting down.

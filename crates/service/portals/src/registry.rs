@@ -12,14 +12,29 @@ use std::time::Instant;
 
 use api::model::SessionAuth;
 use event_listener::Event;
-use iscsi::target::is_libiscsi_isid;
+use iscsi::target::{LoginRequest, is_libiscsi_isid};
 use jiff::Timestamp;
 use logical_unit::{Ask, Asked};
+use nvme::auth::Account;
 use parking_lot::Mutex;
 use reservation::Nexus;
 
 use super::MAX_SESSIONS;
 use crate::registry::challenge::Challenges;
+
+/// What a guest has shown at its login. It has secrets, which `Debug` leaves out.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Presented {
+    /// By an iSCSI initiator.
+    Iscsi(LoginRequest),
+    /// By an NVMe host.
+    Nvme {
+        /// The account that it has authenticated with.
+        account: Option<Account>,
+        /// The keep-alive time of its Connect.
+        keep_alive_ms: u32,
+    },
+}
 
 /// What is known of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +67,8 @@ pub struct SessionInfo {
     pub since: Timestamp,
     /// What an NVMe association has instead of an ISID. Its `target_port` is the identifier of its NVMe port.
     pub nvme: Option<NvmeSession>,
+    /// What it would show at another login; `None` for discovery.
+    pub presented: Option<Arc<Presented>>,
 }
 
 impl SessionInfo {
@@ -400,6 +417,7 @@ mod tests {
             auth: SessionAuth::None,
             since: Timestamp::UNIX_EPOCH,
             nvme: None,
+            presented: None,
             tenant: None,
         }
     }

@@ -12,7 +12,7 @@ use iscsi_name::tenant;
 use nvme::auth::Account;
 
 /// What the portals know of a tenant.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Tenant {
     /// Tells it from an earlier tenant of the same name.
     pub(crate) id: u128,
@@ -86,6 +86,20 @@ impl Tenants {
             chap: Arc::new(chap.collect()),
             by_name,
         }
+    }
+
+    /// The account with which an NVMe host must authenticate to a tenant, if any. The error says why the host is refused.
+    pub(crate) fn admit_host(
+        &self,
+        tenant: &str,
+        nqn: &str,
+        peer: IpAddr,
+    ) -> Result<Option<&Account>, &'static str> {
+        let tenant = self.by_name.get(tenant);
+        let admitted = tenant.filter(|it| it.trusts(peer) || it.host(nqn).is_some());
+        admitted
+            .map(|it| it.host(nqn))
+            .ok_or("the tenant has no account for this host, and does not admit its address")
     }
 
     /// Every network of every tenant, with the tenant's name.

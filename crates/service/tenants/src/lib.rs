@@ -30,6 +30,7 @@ use api::events::{Event, ServiceEvent};
 use api::failure::{Code, Failure};
 use api::model;
 use api::names::tenant;
+use api::protocol::Request;
 use disks::disk::Disk;
 use disks::explain::explain;
 use event_log::writer::EventLog;
@@ -68,6 +69,19 @@ struct Stored {
     uuid: Uuid,
     record: TenantRecord,
     access: Arc<Access>,
+}
+
+impl Stored {
+    /// What decides the logins of its initiators.
+    fn at_portals(&self, name: &str) -> portals::Tenant {
+        let accounts = credentials::accounts_in_force(None, self.access.chap.iter());
+        // They were checked before they were stored.
+        let from = self.record.from.iter().filter_map(|it| it.parse().ok());
+        let (id, sessions_max) = (self.uuid.as_u128(), self.record.sessions_max as usize);
+        let mut tenant = portals::Tenant::new(name, id, accounts, from.collect(), sessions_max);
+        tenant.is_suspended = self.record.is_suspended;
+        tenant
+    }
 }
 
 /// The tenants of the pool. Its functions block, and must not be called on a reactor.
@@ -175,15 +189,7 @@ impl Tenants {
             all,
         ) = (&self.parts, self.all());
         let mut at_portals = BTreeMap::new();
-        for (
-            name,
-            Stored {
-                uuid,
-                record,
-                access,
-            },
-        ) in all.iter()
-        {
+        for (name, stored @ Stored { uuid, record, .. }) in all.iter() {
             target.node(Some(name)).limiter.set(record.limits);
             if before
                 .as_ref()
@@ -192,22 +198,7 @@ impl Tenants {
             {
                 target.node(Some(name)).limiter.forget_waits();
             }
-            let accounts = credentials::accounts_in_force(None, access.chap.iter());
-            // They were checked before they were stored.
-            let from = record
-                .from
-                .iter()
-                .filter_map(|network| network.parse().ok())
-                .collect();
-            let mut tenant = portals::Tenant::new(
-                name,
-                uuid.as_u128(),
-                accounts,
-                from,
-                record.sessions_max as usize,
-            );
-            tenant.is_suspended = record.is_suspended;
-            at_portals.insert(name.clone(), tenant);
+            at_portals.insert(name.clone(), stored.at_portals(name));
         }
         // The logs of an exported pool are kept for its return.
         if stored.is_some() {
@@ -343,6 +334,27 @@ impl Tenants {
             on: record.on.clone(),
             copies_min: record.copies_min,
         }
+    }
+
+    /// What would decide the logins of a tenant after `request`.
+    ///
+    /// # Errors
+    /// The request would fail.
+    pub fn logins_after(&self, name: &str, request: &Request) -> Result<portals::Tenant, Failure> {
+        let mut stored = self.get(name)?;
+        let (record, access) = (&mut stored.record, Arc::make_mut(&mut stored.access));
+        match request {
+            Request::ChapAdd(add) => access.add_accounts(add.accounts.clone(), add.replace)?,
+            Request::ChapRemove(remove) => access.chap.retain(|it| it.user != remove.user),
+            Request::TenantSet(set) => {
+                record.is_suspended = set.suspended.unwrap_or(record.is_suspended);
+                if let Some(from) = &set.from {
+                    record.from = settings::networks(from)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(stored.at_portals(name))
     }
 
     /// Whether an initiator of the tenant may need an account.

@@ -18,7 +18,7 @@ const SESSIONS_DEFAULT: u32 = 256;
 const NETWORKS_MAX: usize = 64;
 
 /// Networks in their normal form. A single address is a network too.
-fn networks(texts: &[String]) -> Result<Vec<String>, Failure> {
+pub(crate) fn networks(texts: &[String]) -> Result<Vec<String>, Failure> {
     if texts.len() > NETWORKS_MAX {
         return Err(Failure::usage(format!(
             "a tenant has at most {NETWORKS_MAX} networks"

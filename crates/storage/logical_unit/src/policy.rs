@@ -42,6 +42,26 @@ pub struct UnitPolicy {
 }
 
 impl UnitPolicy {
+    /// An initiator's grant: its own, or else that of its domain, of its longest prefix, or of everyone. `None` if no grant
+    /// applies. A view is read-only for all.
+    pub fn granted(
+        &self,
+        record: &volume_manager::VolumeRecord,
+        initiator: &str,
+    ) -> Option<Access> {
+        let own = &record.grants;
+        let access = own
+            .get(initiator)
+            .or_else(|| self.grants.get(initiator))
+            .copied()
+            .or_else(|| Some(record.prefix_grant(initiator)?.1))
+            .or_else(|| own.get("*").copied())?;
+        Some(match record.is_view() {
+            true => access.min(Access::Ro),
+            false => access,
+        })
+    }
+
     /// Whether it asks for nothing.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()

@@ -135,6 +135,46 @@ pub const ROWS: &[Row] = &[
         ..ROW
     },
     Row {
+        name: "chap-beside-guests",
+        covers: "chap-add chap-remove",
+        promise: Promise::Guests,
+        meets_faults: false,
+        steps: &[
+            step("chap add other --secret-file /etc/secret", "status", "'guests-locked-out' 'risk_cause':'guests-locked-out'"),
+        ],
+        afterwards: &["chap remove other --force"],
+        ..ROW
+    },
+    Row {
+        name: "https",
+        covers: "pool-https-on client-add certificate-revoke",
+        meets_faults: false,
+        before: &[DOMAIN, &["pool address add 192.0.2.10"]],
+        steps: &[
+            step("pool https on", "pool https show", "'on':true"),
+            step("client proxmox", "token list", "'volumes'"),
+            step("client pacemaker n1 --domain web", "certificate list", "'n1'"),
+            step("client pacemaker n2 --domain web", "events --kind certificate-issued", "'n2'"),
+            step("certificate revoke web n2", "certificate list", "!'n2'"),
+        ],
+        ..ROW
+    },
+    Row {
+        name: "https-off",
+        covers: "pool-https-off",
+        meets_faults: false,
+        before: &[&["pool https on"]],
+        steps: &[step("pool https off", "pool https show", "'on':false")],
+        ..ROW
+    },
+    Row {
+        name: "fence-on-preempt",
+        covers: "domain-set",
+        before: &[DOMAIN],
+        steps: &[step("domain set web --fence-on-preempt on", "domain show web", "'fence_on_preempt':true")],
+        ..ROW
+    },
+    Row {
         name: "grants",
         covers: "grant grant-remove",
         before: &[&["grant db iqn.2026-11.com.example:former rw"]],
@@ -443,7 +483,7 @@ mod tests {
     /// The commands without a row, and the reasons.
     #[rustfmt::skip]
     const WITHOUT_ROW: &[(&str, &str)] = &[
-        ("token-list chap-list support alert-test snapshot-read session-drop",
+        ("token-list chap-list support alert-test snapshot-read session-drop warnings",
          "They store nothing."),
         ("keyed",
          "It only wraps another command."),
@@ -453,8 +493,6 @@ mod tests {
          "No guest is served meanwhile."),
         ("pool-join head-fence-by head-take-over",
          "They are for shared disks, and the last two for fence agents, which are not simulated."),
-        ("pool-https-on pool-https-off client-add",
-         "They change no path of a guest. The step `clients` takes them through a power cut."),
         ("quorum",
          "A quorum server needs the agent port, which the simulated servers do not open."),
         ("keys-remove volume-cancel-sanitize",

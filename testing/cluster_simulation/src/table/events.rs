@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use simulated_kernel::{now, sleep};
 
+use super::commands::DOMAIN;
 use super::fault::{Loss, slow_standby};
 use super::rack::Rack;
-use super::shutdown;
+use super::{healing, shutdown};
 use crate::guests::{Disk, LONGEST_PAUSE, be_strict};
 use crate::world::{Plan, Topology, World, eventually, items};
 use crate::{Case, replica};
@@ -83,9 +84,29 @@ pub const EVENTS: &[Case] = &[
         script: |world| Box::pin(first_write(world)),
     },
     Case {
+        name: "wrong-clock",
+        plan: local,
+        script: |world| Box::pin(wrong_clock(world)),
+    },
+    Case {
         name: "remove-dead-server",
         plan: local,
-        script: |world| Box::pin(remove_dead_server(world)),
+        script: |world| Box::pin(healing::remove_dead_server(world)),
+    },
+    Case {
+        name: "replace-removed-server",
+        plan: local,
+        script: |world| Box::pin(healing::replace_removed_server(world)),
+    },
+    Case {
+        name: "disk-fails-without-witness",
+        plan: local,
+        script: |world| Box::pin(healing::disk_fails_without_witness(world)),
+    },
+    Case {
+        name: "create-without-witness",
+        plan: local,
+        script: |world| Box::pin(healing::create_without_witness(world)),
     },
 ];
 
@@ -211,16 +232,41 @@ async fn first_cable(world: Rc<World>) -> Result<()> {
         .await
 }
 
-async fn remove_dead_server(world: Rc<World>) -> Result<()> {
+/// A wrong clock is only a warning, until the standby would take the members' certificates for expired.
+async fn wrong_clock(world: Rc<World>) -> Result<()> {
+    const YEAR: i64 = 365 * 86_400;
     let rack = Rack::new(&world).await?;
-    rack.run("snapshot create db,vm@before").await?;
+    for line in DOMAIN
+        .iter()
+        .chain(&["pool address add 192.0.2.10", "pool https on"])
+    {
+        rack.run(line).await?;
+    }
+    for member in ["n1", "n2"] {
+        rack.run(&format!("client pacemaker {member} --domain web"))
+            .await?;
+    }
+    world.expect_problem("clock");
+    for (seconds, side, is_refused) in [
+        (-3 * YEAR, "behind", false),
+        (7200, "ahead", false),
+        (3 * YEAR, "ahead", true),
+    ] {
+        rack.computer("b").host.set_clock_offset(seconds);
+        eventually("health names the clock", async || {
+            let health = rack.ask("health").await?.to_string();
+            let is_named = health.contains(&format!("more than a minute {side}"));
+            ensure!(
+                is_named && health.contains("could not fence") == is_refused,
+                "{health}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    rack.computer("b").host.set_clock_offset(0);
     rack.wait_until_sound().await?;
-    let _strict = be_strict(&world);
-    rack.computer("b").cut_power();
-    rack.let_guests_work().await?;
-    rack.run("server remove b").await?;
-    rack.let_guests_work().await?;
-    rack.check_data().await
+    rack.lose_active_server().await
 }
 
 /// Writes one block of each chunk of 256 KiB, in the first `mib`.

@@ -463,6 +463,7 @@ impl World {
         self.heads[at].oracle.leave_asked |= 1 << member;
         let member = NAMES[member].to_owned();
         let unfence = Input::Unfence {
+            by: None,
             id,
             member,
             incarnation: None,

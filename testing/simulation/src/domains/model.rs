@@ -373,6 +373,7 @@ impl Model for Cluster {
                 state.oracle.leave_asked |= 1 << member;
                 let member = NAMES[member].to_owned();
                 state.give(Input::Unfence {
+                    by: None,
                     id,
                     member,
                     incarnation: None,

@@ -58,6 +58,8 @@ pub enum Input {
         member: String,
         /// The guest's current [`incarnation`](crate::incarnation()), if it is known. The boot that was fenced is refused.
         incarnation: Option<Uuid>,
+        /// The member that asks, if that is known. A fenced one may unfence only itself.
+        by: Option<String>,
     },
     /// Tells a restarted coordinator which boot of a member was last unfenced by a request.
     Admitted {
@@ -177,6 +179,8 @@ pub enum Change {
     Quorum(Option<Quorum>),
     /// Sets which group the quorum device prefers.
     Prefer(Prefer),
+    /// Sets [`Domain::fence_on_preempt`](crate::Domain::fence_on_preempt).
+    FenceOnPreempt(bool),
     /// Replaces the set of volumes.
     Volumes(BTreeSet<Uuid>),
 }
@@ -337,7 +341,7 @@ pub enum RequestError {
     #[error("{0} is no member of the domain")]
     NoMember(String),
     /// The loser of a split still runs, and asks to fence the winner.
-    #[error("{by} is fenced, so it may not fence {member}; restart {by}")]
+    #[error("{by} is fenced, so it may not fence or unfence {member}; restart {by}")]
     AskerFenced {
         /// The member that asks.
         by: String,

@@ -189,10 +189,12 @@ impl Coordinator {
                 id,
                 member,
                 incarnation,
+                by,
             } => {
                 let wish = request::Wish::Unfence {
                     member,
                     incarnation,
+                    by,
                 };
                 self.request(id, wish);
             }

@@ -28,6 +28,7 @@ pub(super) enum Wish {
     Unfence {
         member: String,
         incarnation: Option<Uuid>,
+        by: Option<String>,
     },
     Preempt {
         member: String,
@@ -61,7 +62,15 @@ impl Coordinator {
             } => self.serve_fence(id, member, methods, by),
             Wish::Unfence {
                 member,
+                by: Some(by),
+                ..
+            } if by != member && self.domain.is_fenced(&by) && self.domain.is_fenced(&member) => {
+                Err(RequestError::AskerFenced { by, member })
+            }
+            Wish::Unfence {
+                member,
                 incarnation,
+                ..
             } => self.serve_unfence(id, member, incarnation),
             Wish::Preempt { member, sender } => self.serve_preempt(id, member, sender),
             Wish::Readmit {
@@ -235,6 +244,7 @@ fn changed(domain: &Domain, change: Change) -> Result<Domain, DomainError> {
         Change::RemoveMember { member } => next.remove_member(&member)?,
         Change::Quorum(quorum) => next.quorum = quorum,
         Change::Prefer(prefer) => next.prefer = prefer,
+        Change::FenceOnPreempt(is_on) => next.fence_on_preempt = is_on,
         Change::Volumes(volumes) => {
             // A new volume gets the fences before the change is answered. A removed volume would lose them.
             if !next.volumes.is_subset(&volumes) && !next.state.fenced.is_empty() {

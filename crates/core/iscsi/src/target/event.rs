@@ -75,6 +75,8 @@ pub struct LoginRequest {
     pub chap_name: Option<String>,
     /// The initiator asked the target to prove itself too, and it did (mutual CHAP, RFC 7143 12.1.3).
     pub mutual_chap: bool,
+    /// What [`LoginRequest::rehearse`] needs beyond that.
+    pub presented: super::Presented,
 }
 
 /// A SCSI command (RFC 7143 11.3).

@@ -120,7 +120,8 @@ impl Login {
             session_type: self.negotiation.parameters.session_type,
             target_name: identity.target_name.clone(),
             chap_name: self.security.chap_name().map(str::to_owned),
-            mutual_chap: self.security.is_mutual(),
+            mutual_chap: self.security.presented().target.is_some(),
+            presented: self.security.presented().clone(),
         })
     }
 
@@ -250,7 +251,7 @@ impl Login {
     }
 
     /// Takes the keys that are declared once, at the beginning, out of the pairs (RFC 7143 13.3 to 13.6, 13.21).
-    fn declarations<'a>(
+    pub fn declarations<'a>(
         &mut self,
         pairs: Vec<(&'a str, &'a str)>,
         config: &Config,
@@ -333,7 +334,7 @@ impl Login {
     }
 
     /// The keys of the current stage.
-    fn negotiate(
+    pub fn negotiate(
         &mut self,
         pairs: &[(&str, &str)],
         config: &Config,

@@ -15,6 +15,7 @@ mod login;
 mod read;
 mod receive;
 mod refusal;
+mod rehearsal;
 mod response;
 mod security;
 mod task;
@@ -29,6 +30,7 @@ pub use event::{
 };
 pub use receive::Reception;
 pub use refusal::{LoginError, RefusedLogin};
+pub use rehearsal::{Obstacle, Presented};
 pub use response::{AsyncEvent, DiscoveredTarget, LoginStatus, ScsiResponse, UnknownTask};
 pub use task::{ByTag, TagHasher};
 

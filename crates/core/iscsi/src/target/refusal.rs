@@ -46,7 +46,7 @@ pub enum LoginError {
     #[error("it does not use CHAP, which is required here")]
     ChapMissing,
     /// It wants CHAP and none is configured.
-    #[error("it insists on CHAP, and no --chap-file is in use here")]
+    #[error("it insists on CHAP, and there is no CHAP account here")]
     ChapNotConfigured,
     /// No algorithm, or one that is not offered here.
     #[error("it offers no CHAP algorithm that is known here (MD5 or SHA-256)")]

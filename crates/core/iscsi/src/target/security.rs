@@ -2,6 +2,7 @@
 
 use super::config::{ChapAccount, ChapConfig};
 use super::refusal::LoginError;
+use super::rehearsal::Presented;
 use super::response::LoginStatus;
 use crate::chap::{Algorithm, Challenge, equal};
 use crate::parameters::SessionType;
@@ -25,7 +26,7 @@ enum State {
 pub(super) struct Security {
     state: State,
     challenge_seed: [u8; 32],
-    mutual: bool,
+    presented: Presented,
 }
 
 /// The keys of this stage (RFC 7143 12, 13), none of which is an operational key.
@@ -44,7 +45,7 @@ pub(super) fn is_security_key(key: &str) -> bool {
     KEYS.contains(&key)
 }
 
-fn find<'a>(pairs: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
+pub(super) fn find<'a>(pairs: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
     pairs.iter().find(|(k, _)| *k == key).map(|(_, v)| *v)
 }
 
@@ -53,13 +54,13 @@ impl Security {
         Self {
             state: State::Start,
             challenge_seed,
-            mutual: false,
+            presented: Presented::default(),
         }
     }
 
-    /// Whether the target has proved itself too (mutual CHAP).
-    pub fn is_mutual(&self) -> bool {
-        self.mutual
+    /// What the initiator has offered and proved so far.
+    pub fn presented(&self) -> &Presented {
+        &self.presented
     }
 
     /// The CHAP name that was proved.
@@ -107,8 +108,11 @@ impl Security {
                         None => Ok(()),
                     };
                 };
+                let offers = |wanted| methods.split(',').any(|method| method == wanted);
+                self.presented.offers_chap = offers("CHAP");
+                self.presented.insists = !offers("None");
                 let wanted = if chap.is_some() { "CHAP" } else { "None" };
-                if !methods.split(',').any(|method| method == wanted) {
+                if !offers(wanted) {
                     return Err(match chap {
                         Some(_) => LoginError::ChapMissing,
                         None => LoginError::ChapNotConfigured,
@@ -129,9 +133,9 @@ impl Security {
             State::Algorithm => self.challenge(pairs, answers),
             State::Response(algorithm, challenge) => {
                 let chap = chap.ok_or(LoginStatus::TARGET_ERROR)?;
-                let name = verify(pairs, chap, *algorithm, challenge, initiator_name, answers)?;
+                let (asked, presented) = ((*algorithm, challenge), &mut self.presented);
+                let name = verify(pairs, chap, asked, initiator_name, presented, answers)?;
                 self.state = State::Done(Some(name));
-                self.mutual = find(pairs, "CHAP_C").is_some();
                 Ok(())
             }
             State::Done(_) => match KEYS.iter().find_map(|key| find(pairs, key)) {
@@ -168,9 +172,9 @@ fn required(chap: Option<&ChapConfig>, session_type: SessionType) -> Option<&Cha
 fn verify(
     pairs: &[(&str, &str)],
     chap: &ChapConfig,
-    algorithm: Algorithm,
-    challenge: &Challenge,
+    (algorithm, challenge): (Algorithm, &Challenge),
     initiator_name: &str,
+    presented: &mut Presented,
     answers: &mut Vec<u8>,
 ) -> Result<String, LoginError> {
     let malformed = LoginError::ChapMalformed;
@@ -187,11 +191,12 @@ fn verify(
         .initiators
         .get(name)
         .ok_or_else(|| LoginError::UnknownUser(shortened(name)))?;
-    let proves = |secret: &Vec<u8>| {
+    let proves = |secret: &&Vec<u8>| {
         let expected = algorithm.response(challenge.identifier, secret, &challenge.bytes);
         equal(&expected, &response)
     };
-    if !account.secrets.iter().any(proves) {
+    presented.secret = account.secrets.iter().find(proves).cloned();
+    if presented.secret.is_none() {
         return Err(LoginError::WrongSecret(name.to_owned()));
     }
     if let Some(only) = &account.initiator_name
@@ -221,6 +226,7 @@ fn verify(
             let proof = algorithm.response(identifier, own_secret, &theirs);
             text::put(answers, "CHAP_N", own_name);
             text::put(answers, "CHAP_R", &text::to_hex(&proof));
+            presented.target.clone_from(&chap.target);
         }
         _ => return Err(LoginStatus::INITIATOR_ERROR.into()),
     }

@@ -13,15 +13,15 @@ use crate::state::{Key, Nexus, State};
 pub struct Referral {
     /// The member that the domain is to fence.
     pub member: String,
-    /// The command that gives the reservation its new type after the fence. `None` if the type stays.
-    pub retype: Option<Command>,
+    /// The commands that have the rest of the preempt's effect, after the fence.
+    pub afterwards: Vec<Command>,
 }
 
 /// Returns the referral if `step`, the result of `command`, is one member's PREEMPT AND ABORT of another member. The caller then
 /// discards the step. `members` has the member of each initiator.
 ///
 /// # Errors
-/// The fence of one member would not have the command's effect, because a key is shared.
+/// The fence of one member would not have the command's effect, because members share a key.
 pub fn referral(
     before: &State,
     members: &BTreeMap<String, String>,
@@ -45,7 +45,7 @@ pub fn referral(
     let changes_type = kind(before) != kind(&step.state.persistent);
     let own_key = Key(out.reservation_key);
     let with_own_key = before.registrants.values().filter(|it| it.key == own_key);
-    if losers.len() > 1 || changes_type && with_own_key.count() > 1 {
+    if losers.iter().flatten().count() > 1 || changes_type && with_own_key.count() > 1 {
         return Err(Reject::Invalid(Field::ActionKey));
     }
     // The sender holds the reservation after the fence, and a holder changes the type by preempting itself. The key of a
@@ -55,8 +55,13 @@ pub fn referral(
         action_key: if out.action_key == 0 { 0 } else { own_key.0 },
         ..out.clone()
     });
+    // An initiator that is no member has the key too, as after a reinstallation with another name. The fence leaves it its key.
+    let again = losers.contains(&None).then(|| command.clone());
     Ok(Some(Referral {
         member: member.clone(),
-        retype: changes_type.then_some(retype),
+        afterwards: again
+            .into_iter()
+            .chain(changes_type.then_some(retype))
+            .collect(),
     }))
 }

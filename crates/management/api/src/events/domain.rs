@@ -57,6 +57,16 @@ pub enum DomainEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// A setting of a domain was changed.
+    #[display("domain {domain}: --fence-on-preempt turned {} by {by}", if *fence_on_preempt { "on" } else { "off" })]
+    DomainSet {
+        /// The domain.
+        domain: String,
+        /// Whether a member's preempt now fences the other member on all volumes.
+        fence_on_preempt: bool,
+        /// Who requested it.
+        by: Operator,
+    },
     /// A guest became a member.
     #[display("domain {domain}: member {member} ({}, votes {votes}, fenced by {}) added by {by}", initiators.join(", "), methods.join(", "))]
     MemberAdded {

@@ -10,11 +10,18 @@ use super::{Event, FencingEvent, SessionEvent};
 
 impl Event {
     /// The [revision](Event::revision) that this version knows.
-    pub const REVISION: u32 = 2;
+    pub const REVISION: u32 = 3;
 
-    /// The revision of the events that has added this kind: 0 up to version 0.2.0, 1 for 0.3.0, and 2 after it. A client gives up
-    /// at a kind that it does not know, so it gets none of a later revision.
+    /// The revision of the events that has added this kind: 0 up to version 0.2.0, 1 for 0.3.0, 2 for 0.4.0, and 3 after it. A
+    /// client gives up at a kind that it does not know, so it gets none of a later revision.
     pub fn revision(&self) -> u32 {
+        if matches!(
+            self,
+            Self::Service(ServiceEvent::CertificatesRevoked { .. })
+                | Self::Domain(DomainEvent::DomainSet { .. })
+        ) {
+            return 3;
+        }
         if matches!(
             self,
             Self::Service(
@@ -120,6 +127,7 @@ impl Event {
                 event,
                 ServiceEvent::CertificateRefused { .. }
                     | ServiceEvent::CertificateAccepted { .. }
+                    | ServiceEvent::CertificatesRevoked { .. }
                     | ServiceEvent::CertificateIssued { .. }
                     | ServiceEvent::HttpsSet { .. }
                     | ServiceEvent::TenantCreated { .. }

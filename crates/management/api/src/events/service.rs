@@ -114,6 +114,16 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// The certificates that the pool's CA had issued for a member were revoked.
+    #[display("certificates of {member} in fence domain {domain} revoked by {by}")]
+    CertificatesRevoked {
+        /// The fence domain.
+        domain: String,
+        /// The member.
+        member: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// HTTPS and the agent port with the pool's own CA were turned on, changed, or turned off.
     #[display(
         "HTTPS turned {} by {by}{}",

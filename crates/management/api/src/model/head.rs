@@ -59,6 +59,9 @@ pub struct Head {
     /// How far its maintenance has come. It is missing if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance: Option<MaintenanceState>,
+    /// The guests that would lose their disks if it failed, in words. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guests_at_risk: Option<String>,
 }
 
 /// What keeps a server from serving guests. A later version may add causes.

@@ -79,6 +79,8 @@ pub enum RiskCause {
     NoStandby,
     /// The volumes would be served, but some guests are logged in only at this server's own address.
     GuestsAtOwnAddress,
+    /// The volumes would be served, but some guests could not log in again.
+    GuestsLockedOut,
     /// No other cause applies.
     #[serde(other)]
     Other,

@@ -180,7 +180,17 @@ pub struct CertificateInfo {
     pub days_left: Option<i64>,
     /// Whether the daemon refuses it.
     pub refused: bool,
+    /// The only fence domain in which it is valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+    /// Its owner has a newer one, and has not used this one since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaced: bool,
 }
+
+/// What a change would do to guests, one sentence each.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Warnings(pub Vec<String>);
 
 /// The number of volumes in each write mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -64,6 +64,9 @@ pub struct Failover {
     pub addresses: Vec<IpAddr>,
     /// See [`Head::features`].
     pub features: Vec<String>,
+    /// See [`Head::guests_at_risk`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guests_at_risk: Option<String>,
 }
 
 /// What a server or a witness contributes to a pool of local disks.
@@ -124,6 +127,14 @@ fn state(head: Option<&Head>, machine: Option<&Machine>) -> ServerState {
     }
 }
 
+impl Failover {
+    /// Whether its first problem is that some volumes would not be served. The others would be.
+    pub fn would_serve_some(&self) -> bool {
+        let first = self.problems.first();
+        first.is_some_and(|it| it.starts_with("it would not serve volume"))
+    }
+}
+
 impl From<Head> for Failover {
     fn from(head: Head) -> Self {
         Self {
@@ -134,6 +145,7 @@ impl From<Head> for Failover {
             tried_ms: head.tried_ms,
             addresses: head.addresses,
             features: head.features,
+            guests_at_risk: head.guests_at_risk,
         }
     }
 }

@@ -193,6 +193,8 @@ answers! {
     Https(crate::model::Https),
     /// What a new client needs.
     ClientSetup(crate::model::ClientSetup),
+    /// What a change would do to guests.
+    Warnings(crate::model::Warnings),
     /// A fence that is proven.
     Fence(Fence),
 }

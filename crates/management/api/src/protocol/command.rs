@@ -44,6 +44,12 @@ pub trait Command: Into<Request> {
         1
     }
 
+    /// Whether it can cut off guests that it does not name, or keep them from fencing. Clients then ask for its
+    /// [`Warnings`](super::commands::Warnings) first.
+    fn has_warnings(&self) -> bool {
+        false
+    }
+
     /// The paths in the arguments. With a token, each must be an unused disk of the server.
     fn disks(&self) -> &[PathBuf] {
         &[]
@@ -66,6 +72,7 @@ impl Definition {
     pub fn takes_key(&self) -> bool {
         let excluded = [
             "Keyed",
+            "Warnings",
             "PoolImport",
             "PoolExport",
             "SnapshotRead",
@@ -309,6 +316,11 @@ macro_rules! requests {
             /// See [`Command::link_version`].
             pub fn link_version(&self) -> u8 {
                 match self { $(Self::$name(command) => command.link_version(),)* }
+            }
+
+            /// See [`Command::has_warnings`].
+            pub fn has_warnings(&self) -> bool {
+                match self { $(Self::$name(command) => command.has_warnings(),)* }
             }
 
             /// See [`Command::disks`].

@@ -474,7 +474,7 @@ fn keys_lost(volume: &Volume) -> Option<Finding> {
         let what = format!("the keys of volume {name} were recovered, and initiators get errors until they register again");
         Finding::new("keys-lost", name, Level::Warning, what)
             .advise(format!(
-                "let the guests register again, or run '{}'",
+                "let the guests register again ('stonith_admin --unfence NODE' under Pacemaker); run '{}' only while no node of a cluster runs",
                 advice::command!("keys clear {}", name)
             ))
     })
@@ -526,7 +526,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
         ),
         VolumeHealth::Degraded if volume.missing_copies > 0 => Some(
             one("volume-degraded", Level::Warning, format!("volume {name} has fewer good copies than it should{}", reason()))
-                .advise("the copies are added automatically when a device has room for them; 'ringfence job list' shows what they wait for"),
+                .advise("the copies are added automatically when a device has room for them; 'ringfence job list' shows what they wait for; after 'ringfence server remove', they wait for the next server ('ringfence server invite'), unless this one runs 'ringfence server leave'"),
         ),
         VolumeHealth::Degraded => Some(
             one("volume-degraded", Level::Warning, format!("volume {name} has fewer good copies than it should{}", reason()))
@@ -629,7 +629,7 @@ fn member_waits(domain: &str, member: &str) -> Finding {
 fn certificate(certificate: &CertificateInfo) -> Option<Finding> {
     let days = certificate
         .days_left
-        .filter(|days| *days < WARN_DAYS && !certificate.refused)?;
+        .filter(|days| *days < WARN_DAYS && !certificate.refused && !certificate.replaced)?;
     let name = &certificate.name;
     let one = |level, what| Finding::new("certificate", name, level, what);
     let finding = match days {

@@ -284,6 +284,7 @@ fn is_urgent(request: &Request) -> bool {
 fn may_revoke(request: &Request) -> bool {
     match request.innermost() {
         Request::Grant(grant) => grant.access != api::model::AccessRight::ReadWrite,
+        Request::Warnings(about) => may_revoke(&about.request),
         Request::Fence(_)
         | Request::DomainRace(_)
         | Request::GrantRemove(_)

@@ -43,6 +43,8 @@ pub enum DomainCommand {
     List,
     /// Show a domain's members, votes, fenced members and last verdict
     Show(NameArgs),
+    /// Turn --fence-on-preempt on or off, while the guests keep running
+    Set(SetArgs),
     /// Delete a domain and its mailbox. Its volumes and their data are kept
     Delete(NameArgs),
     /// Manage the guests of a domain
@@ -62,7 +64,7 @@ pub enum DomainCommand {
 pub enum VolumeCommand {
     /// Add a volume to a domain. Fenced members lose access to it before the command returns
     Add(VolumeArgs),
-    /// Remove a volume from a domain. It is no longer fenced with the other volumes
+    /// Remove a volume from a domain. A fence still covers it while it is granted to the domain
     Remove(VolumeArgs),
 }
 
@@ -72,6 +74,19 @@ pub struct NameArgs {
     /// The domain's name
     #[arg(value_parser = owned_name)]
     pub name: String,
+}
+
+/// `domain set`.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  ringfence domain set web --fence-on-preempt on")]
+pub struct SetArgs {
+    /// The domain's name
+    #[arg(value_parser = owned_name)]
+    pub name: String,
+    /// As for 'domain create'. With 'on', the volumes get --registrants initiator and --persist always
+    #[arg(long, value_name = "on|off", required = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "on", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    pub fence_on_preempt: bool,
 }
 
 /// A volume of a domain.
@@ -206,6 +221,13 @@ pub fn run(context: &Context, command: DomainCommand) -> Result<(), Failure> {
         }
         DomainCommand::Show(NameArgs { name }) => {
             let domain = context.ask(commands::DomainShow { name })?;
+            context.output.show(&domain, describe)
+        }
+        DomainCommand::Set(args) => {
+            let domain = context.ask(commands::DomainSet {
+                name: args.name,
+                fence_on_preempt: args.fence_on_preempt,
+            })?;
             context.output.show(&domain, describe)
         }
         DomainCommand::Delete(NameArgs { name }) => {

@@ -195,6 +195,13 @@ fn hardware(servers: &[Server], devices: &[Device]) -> String {
             _ if server.failover.as_ref().is_some_and(|it| it.automatic) => {
                 "takes over automatically"
             }
+            _ if server
+                .failover
+                .as_ref()
+                .is_some_and(|it| it.would_serve_some()) =>
+            {
+                "would take over, but not all volumes"
+            }
             _ => "would not take over",
         };
         let state = server.state.to_string();

@@ -20,6 +20,7 @@ mod devices;
 mod encryption;
 mod fencing;
 mod figures;
+mod forecast;
 mod foreign_target;
 mod full;
 mod grants;

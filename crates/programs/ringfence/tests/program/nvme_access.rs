@@ -318,3 +318,17 @@ fn mistakes_that_would_leave_a_host_unfenced_or_without_disks_are_pointed_out() 
         problems(&daemon).contains("nvme-unauthenticated")
     });
 }
+
+#[test]
+fn the_first_chap_account_warns_of_a_guest_that_is_connected_without_a_secret() {
+    let daemon = daemon();
+    let _connected = host(&daemon, VM1);
+    let file = daemon.path("secret");
+    std::fs::write(&file, SECRETS[0]).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let added = daemon.run(&["chap", "add", VM2, "--secret-file", text(&file)]);
+    let warning = String::from_utf8(added.stderr).unwrap();
+    assert!(added.status.success() && warning.contains(VM1), "{warning}");
+    assert!(problems(&daemon).contains("guests-locked-out"));
+    assert!(daemon.nvme_host(VM1).connect_admin().is_err());
+}

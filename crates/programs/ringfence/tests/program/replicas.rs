@@ -440,3 +440,27 @@ fn an_older_point_is_drilled_and_promoted_and_only_named_initiators_keep_access(
     #[ignore = "needs root and FUSE"]
     a_lost_block_is_marked_in_the_replica_and_stops_no_point,
 }
+
+#[test]
+fn certificates_are_prepared_at_the_other_site_and_the_dry_run_names_who_has_none() {
+    let (_a, b) = sites_with_domain();
+    let [_, agents] = crate::https::turn_on(&b);
+    let node = run(&b, "client pacemaker vm1 --domain web");
+    let plan = run(
+        &b,
+        "replica promote web --force --members vm1,vm2 --dry-run",
+    )
+    .to_string();
+    assert!(plan.contains("site: vm2, vm3 got no certificate"), "{plan}");
+    promote(&b, "web --force --members vm1,vm2");
+    let agent = client::agent_port::RemoteClient::new(&crate::https::identity(&b, &node)).unwrap();
+    let fence = api::commands::Fence {
+        domain: "web".into(),
+        member: "vm2".into(),
+        methods: Default::default(),
+        wait_ms: 20_000,
+        asked_by: Default::default(),
+    };
+    let patience = std::time::Duration::from_secs(30);
+    agent.ask(&agents, fence.into(), patience).unwrap();
+}

@@ -310,3 +310,85 @@ fn health_names_a_guest_that_registers_again_on_its_fenced_session() {
         wait_until("the end of the problem", || level().is_null());
     }
 }
+
+#[test]
+fn a_running_cluster_gets_the_option_and_health_names_members_that_no_preempt_would_fence() {
+    let daemon = with_domain();
+    run(&daemon, "domain set web --fence-on-preempt off");
+    run(&daemon, "volume set v --registrants session");
+    let [mut first, mut second] = [1, 2].map(|it| log_in(&daemon, name(it)));
+    assert!(register(&mut first, 1) && register(&mut second, 2));
+    first.reserve(lun(), 1, TYPE).unwrap();
+    run(&daemon, "domain set web --fence-on-preempt on");
+    first
+        .write(lun(), 0, vec![1; 512].into(), 512, false)
+        .unwrap();
+    first.preempt_and_abort(lun(), 1, 2, TYPE).unwrap();
+    assert!(!register(&mut second, 2));
+    run(&daemon, "unfence web vm2");
+    let level = |id| problem(&daemon, id).map(|it| it["level"].clone());
+    assert_eq!(
+        [level("member-unregistered:web"), level("key-shared:web")],
+        [None, None]
+    );
+
+    run(&daemon, "keys clear v --yes");
+    assert_eq!(level("member-unregistered:web").unwrap(), "critical");
+    assert!(register(&mut first, 1));
+    assert_eq!(level("member-unregistered:web").unwrap(), "critical");
+    first.reserve(lun(), 1, TYPE).unwrap();
+    assert_eq!(level("member-unregistered:web"), None);
+    assert!(register(&mut second, 1));
+    assert_eq!(level("key-shared:web").unwrap(), "critical");
+}
+
+#[test]
+fn a_fenced_guest_that_registers_on_its_other_session_is_reported() {
+    let daemon = with_volume();
+    let [mut winner, mut loser] = [1, 2].map(|it| log_in(&daemon, name(it)));
+    let target_name = tools::daemon::TARGET_NAME.to_owned();
+    let target = iscsi::initiator::Session::Normal { target_name };
+    let config = Config::new(&name(2), [0x80, 0, 0, 0, 7, 7], target);
+    let mut other = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();
+    other.clear_unit_attentions(lun()).unwrap();
+    assert!(register(&mut winner, 1) && register(&mut loser, 2));
+    winner.reserve(lun(), 1, TYPE).unwrap();
+    winner.preempt_and_abort(lun(), 1, 2, TYPE).unwrap();
+    let id = format!("registered-again:{}", name(2));
+    assert_eq!(problem(&daemon, &id), None);
+    assert!(register(&mut other, 9));
+    assert!(problem(&daemon, &id).is_some());
+}
+
+#[test]
+fn a_node_is_not_readmitted_while_its_fenced_session_answers() {
+    let mut daemon = with_domain();
+    daemon.terminate();
+    daemon.restart(&["--nop-interval", "600"]);
+    let readmit = |boot: u128, condition| {
+        let request = commands::Unfence {
+            domain: "web".into(),
+            member: "vm1".into(),
+            boot: Some(Uuid::from_u128(boot)),
+            only_if: Some(condition),
+        };
+        Client::connect(&daemon.state()).unwrap().ask(request)
+    };
+    readmit(1, NotFenced).unwrap();
+    let target_name = tools::daemon::TARGET_NAME.to_owned();
+    let target = iscsi::initiator::Session::Normal { target_name };
+    let config = Config::new(&name(1), [0, 2, 0x3d, 0, 0, 1], target);
+    let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();
+    run(&daemon, "fence web vm1");
+    let refusal = std::thread::scope(|scope| {
+        let asking = scope.spawn(|| readmit(2, Rebooted));
+        // This initiator answers a ping only while it waits for a command.
+        while !asking.is_finished() {
+            let _ = session.clear_unit_attentions(lun());
+        }
+        asking.join().unwrap().unwrap_err()
+    });
+    assert!(refusal.message.contains("has not rebooted"), "{refusal}");
+    // A guest that was reset leaves its connection open, and silent.
+    wait_until("the readmission", || readmit(2, Rebooted).is_ok());
+}

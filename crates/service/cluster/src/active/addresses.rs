@@ -443,6 +443,7 @@ impl ActiveServer {
     /// What keeps guests from their disks, now or after a failover.
     pub fn address_findings(&self) -> Vec<Finding> {
         let mut found = self.local_guest_findings();
+        found.extend(self.login_findings());
         found.extend(self.listener_findings());
         found.extend(self.one_network_finding());
         // An older version has accepted these.

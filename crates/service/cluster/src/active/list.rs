@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::Failure;
-use api::model::{ChapSource, Head, HeadCause, HeadState, Machine, RiskCause, SessionAuth};
+use api::model::{Head, HeadCause, HeadState, Machine};
 use disks::disk::lent;
 use fencing::Method;
 use monitoring::health::Sharing;
@@ -15,7 +15,6 @@ use super::SILENT;
 use crate::active::ActiveServer;
 use crate::by_disks::ByDisks;
 use crate::fences::check_methods;
-use crate::logins::Guests;
 use crate::options::target_name_digest;
 use crate::proof;
 use crate::proof::{Checked, Sender, Serving, Verdict};
@@ -77,47 +76,12 @@ impl ActiveServer {
             verdict.automatic = false;
             verdict.problems.insert(0, collision);
         }
-        let (ours, theirs) = (
-            &self.me.options.logins,
-            says.proof.as_ref().and_then(|it| it.logins.as_ref()),
-        );
-        if let Some(theirs) = theirs.filter(|it| *it != ours) {
-            let lock_outs = theirs.lock_outs(ours, &self.present_guests());
-            verdict.automatic &= lock_outs.is_empty();
-            verdict.problems = [lock_outs, verdict.problems, theirs.differences(ours)].concat();
+        if let Some(proof) = &says.proof {
+            let (blockers, notes) = self.differences_for_guests(proof, age);
+            verdict.automatic &= blockers.is_empty();
+            verdict.problems = [blockers, verdict.problems, notes].concat();
         }
         Ok(verdict)
-    }
-
-    /// What the guests that are logged in rely on. Tenants have their own accounts and addresses.
-    fn present_guests(&self) -> Guests {
-        let users = self.parts.credentials.chap_users();
-        let is_in_pool = |user: &str| {
-            users
-                .iter()
-                .any(|it| it.user == user && it.source == ChapSource::Pool)
-        };
-        let sessions = self
-            .parts
-            .service
-            .sessions()
-            .into_iter()
-            .filter(|it| !it.discovery && it.tenant.is_none());
-        let (open, authenticated): (Vec<_>, Vec<_>) =
-            sessions.partition(|it| it.auth == SessionAuth::None);
-        Guests {
-            pool_has_accounts: users.iter().any(|it| it.source == ChapSource::Pool),
-            use_chap_file: !authenticated.is_empty()
-                && users
-                    .iter()
-                    .any(|it| it.source == ChapSource::File && !is_in_pool(&it.user)),
-            without_chap: open
-                .iter()
-                .filter(|it| it.nvme.is_none())
-                .map(|it| it.peer.ip().to_canonical())
-                .collect(),
-            keep_alive_ms: self.parts.service.longest_keep_alive_ms(),
-        }
     }
 
     /// The same if this computer failed. Its own disks would fail with it, while they remain in a switch.
@@ -163,6 +127,17 @@ impl ActiveServer {
         self.server_list_except(&[])
     }
 
+    /// The same for a fence agent, which does not wait for a silent address of this pool. The active server also answers for the
+    /// addresses of removed servers.
+    pub fn server_list_for_agents(&self) -> Result<Vec<Head>, Failure> {
+        let removed = self.record.lock().removed_addresses.clone();
+        let mut servers = self.server_list()?;
+        for server in servers.iter_mut().filter(|it| it.serving) {
+            server.addresses.extend(&removed);
+        }
+        Ok(servers)
+    }
+
     /// The same, if the volumes with the names `paused` need not be served.
     pub(super) fn server_list_except(&self, paused: &[String]) -> Result<Vec<Head>, Failure> {
         if !self.is_shared() {
@@ -194,6 +169,7 @@ impl ActiveServer {
             servers.push(Head {
                 methods: by_disks.public_methods(&server),
                 maintenance: self.maintenance_of(&server.name),
+                guests_at_risk: self.risk_to_guests(&server.name).map(|it| it.1),
                 head: server.name,
                 state: match is_there {
                     Some(_) => HeadState::Standby,
@@ -226,6 +202,7 @@ impl ActiveServer {
         servers.push(Head {
             methods: by_disks.public_methods(&me),
             maintenance: self.maintenance_of(&me.name),
+            guests_at_risk: self.risk_to_guests(&me.name).map(|it| it.1),
             head: me.name,
             state: match serving {
                 true => HeadState::Active,
@@ -260,10 +237,8 @@ impl ActiveServer {
         let mut all =
             crate::local_disks::describe::computers(&roster, me, &states, probes, has_standby);
         for computer in all.iter_mut().filter(|it| it.survives_loss) {
-            computer.at_risk = self.risk_to_local_guests(&computer.name);
+            (computer.risk_cause, computer.at_risk) = self.risk_to_guests(&computer.name).unzip();
             computer.survives_loss = computer.at_risk.is_none();
-            computer.risk_cause =
-                (!computer.survives_loss).then_some(RiskCause::GuestsAtOwnAddress);
         }
         for computer in &mut all {
             computer.maintenance = self.maintenance_of(&computer.name);

@@ -3,6 +3,7 @@
 mod addresses;
 mod admit;
 pub mod credentials;
+mod guests;
 mod https;
 mod list;
 mod maintenance;
@@ -31,6 +32,7 @@ use volume_manager::{DeviceInfo, Pool};
 
 use self::addresses::OwnAddresses;
 pub use self::addresses::WantedAddress;
+pub use self::guests::with_reasons;
 pub(crate) use self::list::unknown;
 pub use self::parts::{FenceDomains, Parts, Start};
 use self::record::StoredRecord;

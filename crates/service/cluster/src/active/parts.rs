@@ -91,4 +91,6 @@ pub trait FenceDomains: Send + Sync {
     fn is_fenced(&self, tenant: Option<&str>, initiator: &str) -> bool;
     /// The initiators of all members.
     fn initiators(&self) -> Vec<String>;
+    /// The certificates of the pool's CA, by `DOMAIN/MEMBER`.
+    fn certificates(&self) -> Vec<(String, Vec<tls::validity::Certificate>)>;
 }

@@ -97,7 +97,7 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
         .iter()
         .map(|name| format!("'{}'", advice::command!("server address {} ADDRESS", name)));
     Some(format!(
-        "check this server's network, because the others may serve the pool without it; start ringfence on {}; if one has \
+        "start ringfence on {}; if they run, check this server's network, because they may serve the pool without it; if one has \
          a new address: {}; {recover}",
         silent.join(" or "),
         commands.collect::<Vec<_>>().join(", ")

@@ -74,7 +74,7 @@ impl Members {
     pub(super) fn forget_server(&self, key: u64) -> Result<(), Failure> {
         let secret = crate::responder::fresh_secret()?;
         self.active.change_record(|record| {
-            record.servers.retain(|other| other.key != key);
+            record.forget_server(key);
             record.removed.push(key);
             let surplus = record.removed.len().saturating_sub(REMEMBERED);
             record.removed.drain(..surplus);

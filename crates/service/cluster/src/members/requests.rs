@@ -62,9 +62,8 @@ impl Members {
                 }
             }
             Ask::Leave => {
-                self.active.change_record(|record| {
-                    record.servers.retain(|other| other.key != server.key)
-                })?;
+                self.active
+                    .change_record(|record| record.forget_server(server.key))?;
                 self.active.forget_report(&server.name);
                 self.log.record(Event::Head(HeadEvent::HeadLeft {
                     head: server.name.clone(),

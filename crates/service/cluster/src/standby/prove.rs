@@ -208,6 +208,7 @@ impl Standby {
         let devices = self.devices.prove(notice, &mut proof, &mut problems);
         problems.extend(proof.notes.iter().cloned());
         proof.logins = Some(self.me.options.logins.clone());
+        proof.clock = Some(jiff::Timestamp::now());
         self.prover.problems = problems;
         Sender {
             name: self.me.name.clone(),

@@ -368,6 +368,7 @@ mod tests {
     fn session(name: &str, id: u64, port: u16) -> SessionInfo {
         SessionInfo {
             nvme: None,
+            presented: None,
             id,
             initiator: format!("iqn.x:{name}"),
             isid: nexus(name).initiator.isid,

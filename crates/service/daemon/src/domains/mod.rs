@@ -9,6 +9,7 @@
 
 pub(crate) mod boots;
 mod carry_out;
+pub(crate) mod certificates;
 mod draining;
 mod mailbox;
 mod methods;
@@ -67,6 +68,10 @@ pub struct Domains {
     table: RwLock<BTreeMap<Uuid, Arc<Running>>>,
     /// The table is that of the pool.
     are_known: AtomicBool,
+    /// When this daemon has last fenced each member, by its domain and its name.
+    fenced_at: parking_lot::Mutex<BTreeMap<(Uuid, String), jiff::Timestamp>>,
+    /// Held while a record of certificates is changed.
+    certifying: parking_lot::Mutex<()>,
 }
 
 impl Domains {
@@ -87,6 +92,8 @@ impl Domains {
             service: OnceLock::new(),
             table: RwLock::default(),
             are_known: AtomicBool::new(false),
+            fenced_at: Default::default(),
+            certifying: Default::default(),
         });
         let preempts = preempts::Preempts(Arc::downgrade(&domains));
         domains.target.set_arbiter(Box::new(preempts));
@@ -323,7 +330,15 @@ impl Domains {
         let before = running.domain();
         running.adopt(domain);
         let after = running.domain();
-        if before.volumes == after.volumes && before.members == after.members {
+        let fenced = after.state.fenced.keys().filter(|it| !before.is_fenced(it));
+        let now = jiff::Timestamp::now();
+        self.fenced_at
+            .lock()
+            .extend(fenced.map(|it| ((after.uuid, it.clone()), now)));
+        if before.volumes == after.volumes
+            && before.members == after.members
+            && before.fence_on_preempt == after.fence_on_preempt
+        {
             return;
         }
         let joins = !after.volumes.is_subset(&before.volumes);
@@ -409,6 +424,28 @@ impl Domains {
     /// Forgets which boots of the members of a domain had access: it is deleted.
     pub async fn forget_boots(&self, domain: Uuid) -> Result<(), PoolError> {
         boots::forget(self, domain).await
+    }
+
+    /// Whether a fenced member still answers on an iSCSI session from before its fence, and so has not rebooted. QEMU's sessions
+    /// prove nothing, because they outlast a reboot. It blocks for a second at most.
+    pub fn still_runs(&self, domain: &Domain, member: &str) -> bool {
+        let fenced_at = self
+            .fenced_at
+            .lock()
+            .get(&(domain.uuid, member.to_owned()))
+            .copied();
+        let Some((fenced_at, service)) = fenced_at.zip(self.service.get()) else {
+            return false;
+        };
+        let old = service.sessions().into_iter().filter(|it| {
+            it.since < fenced_at
+                && it.nvme.is_none()
+                && !iscsi::target::is_libiscsi_isid(it.isid)
+                && it.tenant.as_deref() == api::names::tenant::of(&domain.name)
+                && domain.member_of(&it.initiator) == Some(member)
+        });
+        let old = BTreeSet::from_iter(old.map(|it| it.id));
+        domain.is_fenced(member) && service.answers_on_any(&old)
     }
 
     /// The member that an initiator is, and whether that is fenced.

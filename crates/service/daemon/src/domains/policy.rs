@@ -16,7 +16,7 @@ pub fn grantee_of(domain: &str) -> String {
 }
 
 /// The policy of the volume with this identity and these grants.
-pub(super) fn unit_policy<'a>(
+pub fn unit_policy<'a>(
     volume: Uuid,
     grants: &BTreeMap<String, Access>,
     domains: impl IntoIterator<Item = &'a Domain>,

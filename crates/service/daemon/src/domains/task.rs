@@ -36,6 +36,7 @@ pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
                 if coordinator.may_return(&member, incarnation) {
                     let id = Uuid::new_v4();
                     let unfence = Input::Unfence {
+                        by: None,
                         id,
                         member,
                         incarnation: Some(incarnation),

@@ -52,7 +52,10 @@ impl Operations {
             key: None,
         };
         if let Some(domain) = &add.domain {
-            let members = self.members_with(domain, &add.name)?;
+            // No member of that name can leave and join meanwhile.
+            let (_pool, _turn) = (self.locks.shared()?, self.fence_domains.hold_changes());
+            let found = self.domain_with(domain, &add.name)?;
+            let members = Vec::from_iter(found.members.keys().cloned());
             let refused = self.certificates.refused().map_err(Failure::refused)?;
             if refused.contains(&add.name) {
                 let message = format!("the pool refuses all certificates of {}", add.name);
@@ -66,11 +69,14 @@ impl Operations {
                 domain: Some(domain.clone()),
             };
             let issued = ca.issue(&add.name, &purpose, DEFAULT_CERTIFICATE_DAYS)?;
+            let unreadable = || Failure::failed("the new certificate cannot be read");
+            let certificate = issued.read().ok_or_else(unreadable)?;
+            self.domains.list_certificate(&found, &certificate)?;
             self.audit
                 .log()
                 .record(Event::Service(ServiceEvent::CertificateIssued {
                     certificate: add.name.clone(),
-                    serial: issued.serial().unwrap_or_default(),
+                    serial: certificate.serial,
                     domain: domain.clone(),
                     by: operator.clone(),
                 }));
@@ -106,18 +112,23 @@ impl Operations {
         Ok(setup)
     }
 
-    /// The members of a fence domain, which must include `member`.
-    fn members_with(&self, domain: &str, member: &str) -> Result<Vec<String>, Failure> {
-        let found = self.fence_domains.domain_show(domain)?;
-        let members = Vec::from_iter(found.members.into_iter().map(|it| it.member));
-        match members.iter().any(|it| it == member) {
-            true => Ok(members),
+    /// A fence domain that has `member`. It may be served at another site, so that a change of sites can be prepared.
+    pub(super) fn domain_with(
+        &self,
+        domain: &str,
+        member: &str,
+    ) -> Result<Arc<fencing::Domain>, Failure> {
+        let served = self.domains.find(domain).map(|it| it.domain());
+        let found =
+            served.or_else(|failure| self.replicas.received_domain(domain).ok_or(failure))?;
+        match found.members.contains_key(member) {
+            true => Ok(found),
             false => Err(Failure::not_found(format!(
                 "fence domain {domain} has no member {member}"
             ))
             .advise(format!(
                 "name one of its members: {}",
-                first_few(members.iter().map(String::as_str))
+                first_few(found.members.keys().map(String::as_str))
             ))),
         }
     }
@@ -203,7 +214,7 @@ fn for_proxmox(name: &str, setup: &ClientSetup, port: u16) -> String {
     }
     format!(
         "# Install ringfence-pve on every Proxmox node. Then run this as root on one of them.\n\
-         # To create disks also while a server or the witness is down, add: --ringfence-allow-degraded 1\n\
+         # To create disks also while a server is down, add: --ringfence-allow-degraded 1\n\
          {}{add} --password {token} --ca-file {file} --volume-thin 1\n",
         write_file(&file, &setup.ca)
     )

@@ -121,14 +121,17 @@ impl Context {
             target: units.target,
             serving: units.serving,
             service,
-            domains: units.domains,
+            domains: Arc::clone(&units.domains),
             tenants,
             endings: units.endings,
             opener: Arc::clone(opener),
             links: Arc::clone(links),
             alerts: Arc::clone(&this_server.alerts),
             credentials: Arc::clone(credentials),
-            certificates: Arc::new(Certificates::new(this_server.log.clone())),
+            certificates: Arc::new(Certificates::new(
+                this_server.log.clone(),
+                Arc::clone(&units.domains),
+            )),
             history,
         };
         Ok((context, for_cluster))

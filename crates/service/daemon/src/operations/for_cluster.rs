@@ -26,6 +26,12 @@ impl FenceDomains for Domains {
             .is_some_and(|(_, is_fenced)| is_fenced)
     }
 
+    fn certificates(&self) -> Vec<(String, Vec<tls::validity::Certificate>)> {
+        let holders = self.holders().into_iter();
+        let named = holders.map(|it| (it.name(), it.certificates.into_iter().map(|it| it.0)));
+        named.map(|(name, all)| (name, all.collect())).collect()
+    }
+
     fn initiators(&self) -> Vec<String> {
         self.all()
             .iter()

@@ -6,6 +6,7 @@ mod metrics;
 mod overview;
 mod state_directory;
 mod stored_data;
+mod unfenceable;
 mod unwell_volumes;
 
 use std::path::{Path, PathBuf};
@@ -33,7 +34,8 @@ use portals::Service;
 use rustix::time::{ClockId, clock_gettime};
 use tenants::Tenants;
 use volume_manager::pool::{
-    block_checksums, devices, integrity, maps, placement, region_logs, snapshots, stores, thin,
+    block_checksums, devices, forecast, integrity, maps, placement, region_logs, snapshots, stores,
+    thin,
 };
 use volume_manager::{DeviceInfo, Pool};
 
@@ -317,8 +319,13 @@ impl HealthOps {
         findings.extend(lost_fences::returned_guests(&self.target));
         findings.extend(dropped.findings(&self.pool, &self.target, &facts.domains));
         for domain in &facts.domains {
-            findings.extend(lost_fences::gaps_in(domain, &self.pool, &self.target));
+            findings.extend(unfenceable::in_domain(domain, &self.pool, &self.target));
         }
+        findings.extend(unfenceable::outside(&facts.domains, &self.target));
+        let https = self.servers.https_show();
+        findings.extend(unfenceable::agents(
+            self.certificates.unable_to_fence(&https, None),
+        ));
         let single_maps = maps::without_duplicate(&self.pool).into_iter();
         findings.extend(
             single_maps.map(|(store, reason)| monitoring::health::single_map(&store, &reason)),
@@ -336,6 +343,7 @@ impl HealthOps {
         }
         findings.extend(self.verification.verification_findings(Timestamp::now()));
         findings.extend(self.encryption.tiebreaker_finding()?);
+        findings.extend(self.vital_disks_finding()?);
         findings.extend(self.servers.address_findings());
         self.servers.add_maintenance(&mut findings);
         findings.extend(self.servers.record_finding());
@@ -356,6 +364,18 @@ impl HealthOps {
             well: well(&facts),
             facts: Arc::new(facts),
         })
+    }
+
+    fn vital_disks_finding(&self) -> Result<Option<Finding>, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let vital = move || async move { forecast::vital_disks(&pool).await };
+        let vital = self.threads.run(vital)?;
+        let what = format!("the whole pool would stop if {} failed", vital.join(" or "));
+        let finding = Finding::new("disk-stops-pool", "", Level::Warning, what).advise(
+            "give the pool two servers and a witness ('ringfence server invite'), or add a disk to the server that has the votes",
+        );
+        // A tiebreaker may be about to be added.
+        Ok((!vital.is_empty()).then(|| finding.after(Duration::from_secs(30))))
     }
 
     /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.

@@ -33,6 +33,7 @@ mod subjects;
 mod tenant;
 mod verify;
 mod volume;
+mod warnings;
 mod wiring;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -86,6 +87,8 @@ pub struct Operations {
     timer: Timer,
     serving: Arc<Serving>,
     pub(super) service: Arc<Service<Disk>>,
+    target: Arc<logical_unit::Target<Disk>>,
+    domains: Arc<crate::domains::Domains>,
     tenants: Arc<Tenants>,
     links: Arc<Links>,
     credentials: Arc<Credentials>,

@@ -24,7 +24,10 @@ api::handles! { Operations (self, operator, sink):
     PoolHttpsShow {} => Ok(self.servers.https_show()),
     PoolHttpsOn(request) => self.servers.https_on(request, operator),
     PoolHttpsOff {} => self.servers.https_off(operator),
-    HeadList {} => self.servers.server_list(),
+    HeadList {} => match operator {
+        api::events::Operator::Remote { .. } => self.servers.server_list_for_agents(),
+        _ => self.servers.server_list(),
+    },
     HeadFenceBy { head, methods } => self.servers.set_fence_methods(&head, methods, operator),
     MaintenanceShow { server, accept_pause } => self.servers.maintain(server, Action::Show, names_in(accept_pause.as_deref()), None, operator),
     MaintenanceBegin { server, accept_pause, timeout_ms } => self.servers.maintain(server, Action::Begin, accept_pause, timeout_ms, operator),

@@ -60,6 +60,8 @@ impl Operations {
             timer: context.timer,
             serving: context.serving,
             service: context.service,
+            target: context.target,
+            domains: context.domains,
             tenants: context.tenants,
             links: context.links,
             credentials: context.credentials,

@@ -124,6 +124,7 @@ pub(super) async fn admit<D: BlockDevice>(
         },
         since: Timestamp::now(),
         nvme: None,
+        presented: (!discovery).then(|| Arc::new(crate::Presented::Iscsi(request.clone()))),
     };
     let entry = match service.registry.enter(
         info,
@@ -149,6 +150,7 @@ pub(super) async fn admit<D: BlockDevice>(
         service.registry.leave(entry.info.id);
         return Err(refused);
     }
+    service.refusals.forget(&entry.info);
     Ok(Admitted {
         nexus,
         targets: owners

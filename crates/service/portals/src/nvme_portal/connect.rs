@@ -18,7 +18,7 @@ use nvme::{Command, Completion, Status};
 use super::association::{Association, host_of};
 use super::connection::{Connection, End, IoQueue, Member};
 use crate::memory;
-use crate::{NvmeSession, RefusedLogin, SessionInfo};
+use crate::{NvmeSession, Presented, RefusedLogin, SessionInfo};
 
 use crate::tenants::Tenants;
 
@@ -54,6 +54,23 @@ impl Refusal {
         let mut completion = Completion::from(field);
         completion.status = Status(completion.status.code());
         Self(completion, why.to_owned())
+    }
+}
+
+/// Why a host of the provider is refused.
+pub(crate) const NO_ACCOUNT: &str =
+    "authentication is required, and the host has no account ('ringfence chap add')";
+
+/// The error says why a host with this keep-alive time is refused.
+pub(crate) fn check_keep_alive(keep_alive_ms: u32, max_ms: u32) -> Result<(), String> {
+    match (1..=max_ms).contains(&keep_alive_ms) {
+        true => Ok(()),
+        false => Err(format!(
+            "its keep-alive time is {} s, and must be 1 to {} s ('serve --nvme-keep-alive-max'); otherwise a delayed write could \
+             overwrite a newer one",
+            keep_alive_ms.div_ceil(1000),
+            max_ms / 1000
+        )),
     }
 }
 
@@ -185,14 +202,9 @@ impl<D: BlockDevice> Connection<D> {
             return Err(Refusal::passing("the daemon is stopping"));
         }
         let tenant = iscsi_name::tenant::of_target(&subsystem.nqn, &connect.subsystem);
-        let admits = |tenant: &crate::Tenant| {
-            tenant.trusts(self.stream.peer_addr().ip()) || tenant.host(&connect.host).is_some()
-        };
-        if tenant.is_some_and(|name| !tenants.by_name.get(name).is_some_and(admits)) {
-            return Err(Refusal::for_now(
-                Field::Subsystem,
-                "the tenant has no account for this host, and does not admit its address",
-            ));
+        if let Some(tenant) = tenant {
+            let admitted = tenants.admit_host(tenant, &connect.host, self.stream.peer_addr().ip());
+            admitted.map_err(|why| Refusal::for_now(Field::Subsystem, why))?;
         }
         let node = self.service.target.node(tenant);
         if let Some(why) = node
@@ -214,9 +226,7 @@ impl<D: BlockDevice> Connection<D> {
             && subsystem.requires_authentication()
             && subsystem.account(&connect.host).is_none()
         {
-            return Err(Refusal::passing(
-                "authentication is required, and the host has no account ('ringfence chap add')",
-            ));
+            return Err(Refusal::passing(NO_ACCOUNT));
         }
         if connect.queue != 0 {
             let found = subsystem.association(connect.controller).filter(|found| {
@@ -242,14 +252,9 @@ impl<D: BlockDevice> Connection<D> {
             })?;
             return Ok((found, epoch));
         }
-        if !is_discovery && !(1..=subsystem.keep_alive_max_ms).contains(&connect.keep_alive_ms) {
-            let why = format!(
-                "its keep-alive time is {} s, and must be 1 to {} s ('serve --nvme-keep-alive-max'); otherwise a delayed write could \
-                 overwrite a newer one",
-                connect.keep_alive_ms.div_ceil(1000),
-                subsystem.keep_alive_max_ms / 1000
-            );
-            return Err(Refusal(Status::KEEP_ALIVE_INVALID.into(), why));
+        if !is_discovery {
+            check_keep_alive(connect.keep_alive_ms, subsystem.keep_alive_max_ms)
+                .map_err(|why| Refusal(Status::KEEP_ALIVE_INVALID.into(), why))?;
         }
         if !is_discovery && !(subsystem.is_understood)() {
             return Err(Refusal::passing(
@@ -432,7 +437,13 @@ impl<D: BlockDevice> Connection<D> {
         auth: SessionAuth,
     ) -> Result<Member<D>, String> {
         let tenant = association.node.tenant();
+        let account = self.account(tenants, tenant, &connect.host);
+        let presented = Presented::Nvme {
+            account: account.filter(|_| auth != SessionAuth::None),
+            keep_alive_ms: connect.keep_alive_ms,
+        };
         let info = SessionInfo {
+            presented: session.is_some().then(|| Arc::new(presented)),
             id: 0,
             tenant: tenant.map(str::to_owned),
             initiator: connect.host.clone(),
@@ -470,6 +481,7 @@ impl<D: BlockDevice> Connection<D> {
             registry.leave(entry.info.id);
             return Err(why);
         }
+        self.service.refusals.forget(&entry.info);
         self.service.observer.session_started(&entry.info);
         Ok(Member::Admin {
             association,

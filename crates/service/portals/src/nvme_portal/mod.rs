@@ -12,6 +12,7 @@ mod solicit;
 mod subsystem;
 mod view;
 
+pub(crate) use connect::{NO_ACCOUNT, check_keep_alive};
 use std::net::SocketAddr;
 use std::sync::Arc;
 

@@ -64,17 +64,6 @@ fn generation_now() -> u64 {
 }
 
 impl<D: BlockDevice> Subsystem<D> {
-    /// The longest keep-alive time of a host that is connected; 0 if there is none.
-    pub(crate) fn longest_keep_alive_ms(&self) -> u32 {
-        let all = Vec::from_iter(self.associations.lock().values().filter_map(Weak::upgrade));
-        let live = all
-            .iter()
-            .filter(|it| !it.is_discovery && it.epoch().is_some());
-        live.filter_map(|it| it.controller.lock().keep_alive_ms())
-            .max()
-            .unwrap_or(0)
-    }
-
     pub(crate) fn new(target: &Target<D>, config: NvmeConfig) -> Arc<Self> {
         let subsystem = Arc::new(Self {
             nqn: iscsi_name::subsystem_nqn(&target.config().name),

@@ -14,7 +14,7 @@ mod space;
 use api::commands::{self, Request};
 use api::events::Operator;
 use api::failure::{Code, Failure, FailureKind};
-use api::model::{Job, JobEnd, JobKind, JobOutcome};
+use api::model::{Job, JobEnd, JobKind, JobOutcome, Warnings};
 use api::protocol::{Answer, Command, Frame, Handler, NoFrames, Reply, Sink};
 use api::protocol::{JobChoice, JobScope};
 
@@ -159,6 +159,7 @@ impl View<'_> {
             Request::ChapRemove(remove) => {
                 tenants.remove_account(name, remove.user, by)?.into_answer()
             }
+            Request::Warnings(about) => self.warnings(*about.request)?.into_answer(),
             Request::JobShow(show) => self
                 .job(&show.volume, JobChoice(show.job.as_deref()))?
                 .into_answer(),
@@ -182,6 +183,20 @@ impl View<'_> {
                 self.answer(self.daemon.handle(request, by, &mut Progress(sink))?)?
             }
         })
+    }
+
+    fn warnings(&self, mut request: Request) -> Result<Warnings, Failure> {
+        match request {
+            Request::ChapAdd(_) | Request::ChapRemove(_) => {
+                request = request.as_tenant(Some(self.name));
+            }
+            _ => self.translate(&mut request)?,
+        }
+        let (request, prefix) = (Box::new(request), format!("{}/", self.name));
+        let Warnings(all) = self.ask(commands::Warnings { request })?;
+        Ok(Warnings(
+            all.iter().map(|it| it.replace(&prefix, "")).collect(),
+        ))
     }
 
     /// A job of the tenant. Jobs that move or compare copies are the provider's.

@@ -219,7 +219,9 @@ impl View<'_> {
             if problem.id.split_once(':').is_some_and(|(kind, of)| {
                 [
                     "fence-bypass",
+                    "key-shared",
                     "member-missing",
+                    "member-unregistered",
                     "member-waits",
                     "nqn-case",
                     "qemu-registrants",

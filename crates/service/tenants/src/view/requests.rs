@@ -60,6 +60,7 @@ pub(super) fn is_for_suspended(request: &Request) -> bool {
         R::GrantRemove(_) | R::Fence(_) | R::TokenRemove(_) | R::ChapRemove(_) => true,
         // They tell the names of what can be removed.
         R::TokenList(_) | R::ChapList(_) => true,
+        R::Warnings(about) => is_for_suspended(&about.request),
         other => other.definition().role == api::protocol::command::Role::Read,
     }
 }
@@ -312,6 +313,7 @@ impl View<'_> {
                 self.own(it.volumes.iter_mut().chain([&mut it.name]))?;
                 self.quorum(&mut it.quorum, it.volumes.first())
             }
+            R::DomainSet(it) => self.own([&mut it.name]),
             R::DomainQuorum(it) => {
                 self.own([&mut it.domain])?;
                 let volumes = self

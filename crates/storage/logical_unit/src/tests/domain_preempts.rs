@@ -140,12 +140,56 @@ fn other_commands_follow_the_standard_and_a_shared_key_is_refused() {
         let abort =
             async |key| pr_out(&a, Action::PreemptAndAbort, WE_REGISTRANTS_ONLY, key, KEY_B).await;
         assert_eq!(abort(OTHER_KEY).await.status, Status::ReservationConflict);
-        pr(&c, Action::Register, NO_TYPE, KEY_C, KEY_B).await;
+        pr(&a, Action::Register, NO_TYPE, KEY_A, KEY_B).await;
+        let own = pr_out(
+            &a,
+            Action::PreemptAndAbort,
+            WE_ALL_REGISTRANTS,
+            KEY_B,
+            KEY_B,
+        )
+        .await;
         assert_eq!(
-            sense(&abort(KEY_A).await).unwrap().additional,
+            sense(&own).unwrap().additional,
             AdditionalSense::INVALID_FIELD_IN_PARAMETER_LIST
         );
-        assert_eq!(keys(&a).await.1, [KEY_A, KEY_B, KEY_B]);
+        assert_eq!(keys(&a).await.1, [KEY_B, KEY_B, KEY_C]);
         assert!(domain.asked.lock().is_empty());
     });
+}
+
+/// The node was reinstalled, so its key is also registered under a name that is no member's.
+#[test]
+fn a_preempt_fences_the_member_and_removes_its_key_from_other_initiators() {
+    for holder_is_member in [true, false] {
+        run(async {
+            let (world, domain, [a, b, c]) = members(WE_REGISTRANTS_ONLY).await;
+            pr(&c, Action::Register, NO_TYPE, KEY_C, KEY_A).await;
+            if !holder_is_member {
+                pr(&a, Action::Release, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
+                b.settle().await;
+                c.settle().await;
+                pr(&c, Action::Reserve, WE_REGISTRANTS_ONLY, KEY_A, NO_KEY).await;
+            }
+            let mut preempt = pin!(pr(
+                &b,
+                Action::PreemptAndAbort,
+                EA_REGISTRANTS_ONLY,
+                KEY_B,
+                KEY_A
+            ));
+            assert!(stuck(preempt.as_mut()).await);
+            assert_eq!(*domain.asked.lock(), [(name("b"), "a".into())]);
+            world.fence(&order(&["a"], &["b"])).await.unwrap();
+            *domain.decision.lock() = Some(Arbitration::Won);
+            preempt.await;
+            c.settle().await;
+            c.conflicts(write(0, 1), &[1; 512]).await;
+            let stored = world.stored("v0").await;
+            let held = stored.reservation.unwrap();
+            assert_eq!(stored.registrants.len(), 1);
+            assert_eq!(held.kind, ReservationType::ExclusiveAccessRegistrantsOnly);
+            assert_eq!(*held.holder.unwrap().initiator.name, name("b"));
+        });
+    }
 }

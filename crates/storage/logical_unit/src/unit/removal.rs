@@ -92,8 +92,18 @@ impl<D: BlockDevice> LogicalUnit<D> {
 
     /// Names of the initiators that have sent the logical unit a command since they logged in, and may do so still.
     pub fn users(&self) -> BTreeSet<String> {
+        self.users_that(|_| true)
+    }
+
+    /// Those of them that have sent a write.
+    pub fn writers(&self) -> BTreeSet<String> {
+        self.users_that(|it| it.has_counted(figures::Kind::Write))
+    }
+
+    fn users_that(&self, have: impl Fn(&figures::Counters) -> bool) -> BTreeSet<String> {
         let access = self.access.lock();
-        let there = access.nexuses.values().filter(|unit| !unit.is_gone());
+        let there = access.nexuses.values();
+        let there = there.filter(|unit| !unit.is_gone() && have(&unit.counters));
         let granted = there.filter(|unit| unit.gate.word().grant() != Grant::None);
         granted
             .map(|unit| unit.nexus.initiator.name.to_string())

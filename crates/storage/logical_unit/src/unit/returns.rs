@@ -1,4 +1,5 @@
-//! Notices a session that registers again after it was fenced. SCSI allows that, but its guest has probably not rebooted.
+//! Notices a guest that registers again while it has a session from before its fence. SCSI allows that, but
+//! the guest has probably not rebooted.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +37,15 @@ impl<D: BlockDevice> LogicalUnit<D> {
         let (access, now) = (self.access.lock(), self.shared.runtime.now());
         let is_other = |it: &&Nexus| it.initiator.name != sender.nexus.initiator.name;
         let losers = Vec::from_iter(effects.abort.iter().filter(is_other));
-        for session in losers.iter().flat_map(|it| access.sessions_of(it)) {
+        // The guest can return on any of its sessions, also on one that had no key.
+        let has_lost = |it: &Nexus| {
+            losers
+                .iter()
+                .any(|loser| loser.initiator.name == it.initiator.name)
+        };
+        let keys = &access.current.reservations.persistent;
+        let is_fenced = |it: &Nexus| has_lost(it) && !keys.is_registered(&keys.registrant_of(it));
+        for session in access.nexuses.values().filter(|it| is_fenced(&it.nexus)) {
             *session.fence_history.lock() = FenceHistory::Fenced;
         }
         let registers = effects

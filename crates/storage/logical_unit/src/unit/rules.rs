@@ -51,20 +51,9 @@ impl Rules {
         granted.map_or(Grant::None, Grant::from)
     }
 
-    /// An initiator's grant: its own, or else that of its domain, of its longest prefix, or of everyone. `None` if no grant
-    /// applies. A view is read-only for all. A fence overrides every grant, through the column.
+    /// See [`UnitPolicy::granted`]. A fence overrides every grant, through the column.
     pub(crate) fn granted(&self, initiator: &str) -> Option<Granted> {
-        let (own, of_domains) = (&self.record.grants, &self.policy.grants);
-        let access = own
-            .get(initiator)
-            .or_else(|| of_domains.get(initiator))
-            .copied()
-            .or_else(|| Some(self.record.prefix_grant(initiator)?.1))
-            .or_else(|| own.get("*").copied())?;
-        Some(match self.record.is_view() {
-            true => access.min(Granted::Ro),
-            false => access,
-        })
+        self.policy.granted(&self.record, initiator)
     }
 
     /// Whether a SANITIZE that this initiator has begun may continue.

@@ -226,6 +226,7 @@ fn a_fence_waits_for_an_unfence_in_flight() {
     };
     assert_eq!(step(&mut coordinator, fence(1), false).0, ["revoke"]);
     let unfence = Input::Unfence {
+        by: None,
         id: id(2),
         member: "B".into(),
         incarnation: None,

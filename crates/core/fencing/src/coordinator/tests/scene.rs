@@ -141,6 +141,7 @@ impl Scene {
 
     pub fn unfence(&mut self, number: u128, member: &str) {
         self.give(Input::Unfence {
+            by: None,
             id: id(number),
             member: member.into(),
             incarnation: None,
@@ -150,6 +151,7 @@ impl Scene {
     /// A guest asks to be unfenced, and names its boot.
     pub fn come_back(&mut self, number: u128, member: &str, incarnation: Uuid) {
         self.give(Input::Unfence {
+            by: None,
             id: id(number),
             member: member.into(),
             incarnation: Some(incarnation),

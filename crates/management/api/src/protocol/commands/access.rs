@@ -4,6 +4,12 @@ use crate::model::{self, AccessRight, LostUntil};
 use crate::protocol::arguments::WhichKeys;
 use crate::protocol::command::commands;
 
+/// Whether a grant is for more than one initiator.
+fn is_group(grantee: &str) -> bool {
+    let grantee = crate::names::Grantee::parse(grantee);
+    grantee.is_pattern() || grantee.domain().is_some() || grantee == crate::names::Grantee::Everyone
+}
+
 commands! { $
     /// Sets the access of an initiator. The reply comes when I/O that is no longer allowed has drained.
     Grant {
@@ -18,7 +24,11 @@ commands! { $
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         only: bool,
     } -> model::Grant,
-    route: PUT "/volumes/{volume}/grants/{initiator}", role: Volumes, runs_on: Serving;
+    route: PUT "/volumes/{volume}/grants/{initiator}", role: Volumes, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            self.access != AccessRight::ReadWrite && is_group(&self.initiator)
+        }
+    };
 
     /// Removes a grant, so that the more general ones apply. The reply comes when I/O that is no longer allowed has drained.
     GrantRemove {
@@ -27,7 +37,11 @@ commands! { $
         /// The initiator, domain or prefix whose grant is removed.
         initiator: String,
     } -> model::Grants,
-    route: DELETE "/volumes/{volume}/grants/{initiator}", role: Volumes, runs_on: Serving;
+    route: DELETE "/volumes/{volume}/grants/{initiator}", role: Volumes, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            is_group(&self.initiator)
+        }
+    };
 
     /// Lists the grants of a volume.
     Grants {

@@ -94,7 +94,11 @@ commands! { $
         #[serde(default)]
         replace: bool,
     } -> Vec<ChapUser>,
-    route: POST "/chap", role: Admin, runs_on: AnyHead;
+    route: POST "/chap", role: Admin, runs_on: AnyHead, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Lists the CHAP accounts.
     ChapList {} -> Vec<ChapUser>,
@@ -108,7 +112,11 @@ commands! { $
         #[serde(default)]
         force: bool,
     } -> (),
-    route: DELETE "/chap/{user}", role: Admin, runs_on: AnyHead;
+    route: DELETE "/chap/{user}", role: Admin, runs_on: AnyHead, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Lists the certificates that the daemon knows, including refused ones.
     CertificateList {} -> Vec<model::CertificateInfo>,
@@ -121,7 +129,24 @@ commands! { $
         /// True refuses the certificate. False accepts it again.
         refuse: bool,
     } -> Vec<model::CertificateInfo>,
-    route: POST "/certificates/{certificate}", role: Operate, runs_on: Serving;
+    route: POST "/certificates/{certificate}", role: Operate, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            self.refuse
+        }
+    };
+
+    /// Revokes all certificates that the pool's CA has issued for a member. New ones can be issued afterwards.
+    CertificateRevoke {
+        /// The fence domain.
+        domain: String,
+        /// The member.
+        member: String,
+    } -> Vec<model::CertificateInfo>,
+    route: DELETE "/domains/{domain}/members/{member}/certificates", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            6
+        }
+    };
 
     /// Shows whether and where the pool serves HTTPS and the agent port with its own CA.
     PoolHttpsShow {} -> model::Https,
@@ -151,6 +176,10 @@ commands! { $
         new_ca: bool,
     } -> model::Https,
     route: POST "/pool/https", role: Admin, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+
         fn link_version(&self) -> u8 {
             5
         }
@@ -159,6 +188,10 @@ commands! { $
     /// Closes those ports on all servers, within a few seconds. The CA stays.
     PoolHttpsOff {} -> model::Https,
     route: DELETE "/pool/https", role: Admin, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+
         fn link_version(&self) -> u8 {
             5
         }

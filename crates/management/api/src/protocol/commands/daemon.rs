@@ -95,9 +95,29 @@ commands! { $
         only_if_known: bool,
     } -> crate::protocol::Answer,
     role: Volumes, runs_on: Serving;
+
+    /// Tells which guests a change would cut off, now or at the next failover. It changes nothing, but requires the right to make
+    /// that change. Over HTTP, the warnings are headers of the change's response.
+    Warnings {
+        /// The change.
+        #[schemars(with = "serde_json::Value")]
+        request: Box<super::Request>,
+    } -> model::Warnings,
+    role: Volumes, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            6
+        }
+    };
 }
 
 impl super::Request {
+    /// The question for its warnings, if it can have any.
+    pub fn ask_for_warnings(&self) -> Option<Self> {
+        let request = Some(self.innermost()).filter(|it| it.has_warnings())?;
+        let request = Box::new(request.clone());
+        Some(Self::from(Warnings { request }).as_tenant(self.tenant()))
+    }
+
     /// The request itself, if it has an idempotency key or not.
     pub fn without_key(&self) -> &Self {
         match self {

@@ -78,7 +78,11 @@ commands! { $
         /// Its name.
         name: String,
     } -> (),
-    route: DELETE "/domains/{name}", role: Operate, runs_on: Serving;
+    route: DELETE "/domains/{name}", role: Operate, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Adds a volume to a domain.
     DomainVolumeAdd {
@@ -97,6 +101,19 @@ commands! { $
         volume: String,
     } -> model::Domain,
     route: DELETE "/domains/{domain}/volumes/{volume}", role: Operate, runs_on: Serving;
+
+    /// Changes a setting of a domain. Its guests can keep running.
+    DomainSet {
+        /// The domain.
+        name: String,
+        /// As for a new domain. Turning it off leaves the settings of the volumes as they are.
+        fence_on_preempt: bool,
+    } -> model::Domain,
+    route: POST "/domains/{name}/set", role: Operate, runs_on: Serving, rules: {
+        fn link_version(&self) -> u8 {
+            6
+        }
+    };
 
     /// Gives a domain another quorum device, or none.
     DomainQuorum {
@@ -136,7 +153,11 @@ commands! { $
         /// Its name.
         member: String,
     } -> model::Domain,
-    route: DELETE "/domains/{domain}/members/{member}", role: Operate, runs_on: Serving;
+    route: DELETE "/domains/{domain}/members/{member}", role: Operate, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Lists the members of a domain.
     MemberList {

@@ -120,7 +120,11 @@ commands! { $
         /// The address.
         address: IpAddr,
     } -> Vec<model::PoolAddress>,
-    route: DELETE "/pool/addresses/{address}", role: Admin, runs_on: Serving;
+    route: DELETE "/pool/addresses/{address}", role: Admin, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Lists the servers that share the pool, by name.
     HeadList {} -> Vec<model::Head>,
@@ -136,7 +140,11 @@ commands! { $
         /// Its name.
         head: String,
     } -> Vec<model::Head>,
-    route: POST "/heads/{head}/switch", role: Operate, runs_on: AnyHead;
+    route: POST "/heads/{head}/switch", role: Operate, runs_on: AnyHead, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Tells whether a server or the witness can be stopped now, and how far its maintenance has come.
     MaintenanceShow {
@@ -180,7 +188,11 @@ commands! { $
         #[serde(default)]
         dead: bool,
     } -> Vec<model::Head>,
-    route: DELETE "/heads/{head}", role: Admin, runs_on: Serving;
+    route: DELETE "/heads/{head}", role: Admin, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            true
+        }
+    };
 
     /// Sets how a server is fenced before another one takes over.
     HeadFenceBy {

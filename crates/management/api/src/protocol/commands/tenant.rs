@@ -69,7 +69,11 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         suspended: Option<bool>,
     } -> model::Tenant,
-    route: POST "/tenants/{name}/set", role: Admin, runs_on: Serving;
+    route: POST "/tenants/{name}/set", role: Admin, runs_on: Serving, rules: {
+        fn has_warnings(&self) -> bool {
+            self.from.is_some() || self.suspended == Some(true)
+        }
+    };
 
     /// Gives a volume of the provider to a tenant, with its identity, snapshots, grants and keys. No data is copied. The volume
     /// leaves the provider's target, and gets a LUN in the tenant's.

@@ -154,11 +154,13 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
             )));
             continue;
         }
-        // Guests at the server's own address have a finding of their own.
+        // Guests have findings of their own.
+        let is_about_guests = matches!(
+            machine.risk_cause,
+            Some(RiskCause::GuestsAtOwnAddress | RiskCause::GuestsLockedOut)
+        );
         let at_risk = machine.at_risk.as_ref();
-        if let Some(at_risk) = at_risk
-            .filter(|_| is_spread && machine.risk_cause != Some(RiskCause::GuestsAtOwnAddress))
-        {
+        if let Some(at_risk) = at_risk.filter(|_| is_spread && !is_about_guests) {
             let finding = one("machine-loss", format!("if {name} failed now, {at_risk}"));
             let advice = match machine.risk_cause {
                 _ if machine.resync_source => {

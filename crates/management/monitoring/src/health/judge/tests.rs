@@ -214,6 +214,8 @@ fn domains_certificates_and_the_machine() {
     let quorum =
         json!({"device": "d1", "server": null, "votes": 1, "votes_fixed": true, "state": "lost"});
     let certificate = |name: &str, days_left, refused| CertificateInfo {
+        domain: None,
+        replaced: false,
         name: name.into(),
         serial: None,
         at: None,

@@ -8,6 +8,7 @@ mod operation;
 mod request;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 use std::time::Duration;
 
@@ -136,11 +137,16 @@ async fn carry_out(
 ) -> Result<Response, Refusal> {
     let body = whole(body, caller).await?;
     let request = request::read(operation, path.iter(), query, &body)?;
-    let answer = daemon.ask(with_headers(request, headers), caller).await?;
-    match (operation.route.body)(answer)? {
-        Value::Null => Ok(StatusCode::NO_CONTENT.into_response()),
-        value => Ok(object(&value)),
+    let request = with_headers(request, headers);
+    let warnings = warnings::of(&request, daemon, caller).await;
+    if let Some(stopped) = warnings::stop(&warnings, headers) {
+        return Ok(warnings::attach(&warnings, stopped.into_response()));
     }
+    let response = match (operation.route.body)(daemon.ask(request, caller).await?)? {
+        Value::Null => StatusCode::NO_CONTENT.into_response(),
+        value => object(&value),
+    };
+    Ok(warnings::attach(&warnings, response))
 }
 
 /// Applies the headers `Idempotency-Key` and `Ringfence-Tenant`.

@@ -164,7 +164,7 @@ impl ActiveServer {
     }
 
     /// What they would lose if `server` failed.
-    pub(crate) fn risk_to_local_guests(&self, server: &str) -> Option<String> {
+    pub fn risk_to_local_guests(&self, server: &str) -> Option<String> {
         let guests = self.local_guests(server);
         (!guests.is_empty()).then(|| format!("{} {AT_OWN_ADDRESS}", list(&guests)))
     }

@@ -57,6 +57,11 @@ impl ActiveServer {
         plan.obstacles
             .extend(self.guests_that_need(server, &counts));
         plan.needs_operator |= self.has_lasting_local_guest(server, &counts);
+        if let Some(locked_out) = self.lock_outs_without(server, &counts) {
+            plan.obstacles
+                .push(format!("without {server}, {locked_out}"));
+            plan.needs_operator = true;
+        }
         let mut missing = Vec::from_iter(stored.iter().flat_map(|it| &it.expected).cloned());
         missing.retain(|it| server != self.name() && counts(it) && !plan.guests.contains(it));
         if !missing.is_empty() {

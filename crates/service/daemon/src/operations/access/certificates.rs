@@ -12,6 +12,14 @@ use crate::operations::Operations;
 api::handles! { Operations (self, operator, sink):
     CertificateList {} => Ok(self.certificates.list()),
     CertificateChange { certificate, refuse } => self.access.certificate_change(&certificate, refuse, operator),
+    CertificateRevoke { domain, member } => {
+        let _shared = self.locks.shared()?;
+        self.domain_with(&domain, &member)?;
+        self.domains.revoke_certificates(&domain, &[&member])?;
+        let by = operator.clone();
+        self.audit.log().record(Event::Service(ServiceEvent::CertificatesRevoked { domain, member, by }));
+        Ok(self.certificates.list())
+    },
 }
 
 impl AccessOps {

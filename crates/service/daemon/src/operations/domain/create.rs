@@ -66,6 +66,8 @@ impl DomainOps {
             .collect::<Result<_, _>>()?;
         let uuids = volumes.iter().map(|volume| volume.uuid()).collect();
         let mut domain = self.planned(&wanted, uuids)?;
+        let joining = Vec::from_iter(wanted.members.keys().map(String::as_str));
+        self.revoke_earlier_certificates(&wanted.name, &joining)?;
         let mailbox = self.make_mailbox(&wanted, &volumes)?;
         domain.mailbox = mailbox.uuid();
         let mut to_prepare = wanted.volumes.iter().filter(|_| domain.fence_on_preempt);
@@ -457,6 +459,9 @@ impl DomainOps {
             .on_control(move || async move { domains.forget_boots(uuid).await })?
         {
             tracing::warn!(domain = name, %error, "the record of the members' boots could not be removed; it stays in the pool, unused");
+        }
+        if let Err(failure) = self.domains.forget_certificates(name) {
+            tracing::warn!(domain = name, %failure, "the record of the members' certificates could not be removed; it stays in the pool, unused");
         }
         self.drop_unused_need();
         let volumes = self.volumes_of(&domain);

@@ -2,8 +2,10 @@
 
 use std::sync::{Arc, MutexGuard};
 
-use api::events::Operator;
+use api::events::domain::DomainEvent;
+use api::events::{Event, Operator};
 use api::failure::{Code, Failure};
+use fencing::coordinator::Change;
 use volume_manager::Feature;
 use volume_manager::pool::documents;
 
@@ -11,8 +13,48 @@ use super::DomainOps;
 use crate::domains::{KIND, parse};
 use crate::explain::explain;
 use crate::lookup;
+use crate::operations::Operations;
+
+api::handles! { Operations (self, operator, sink):
+    DomainSet { name, fence_on_preempt } => self.fence_domains.set_fence_on_preempt(&name, fence_on_preempt, operator),
+}
 
 impl DomainOps {
+    fn set_fence_on_preempt(
+        &self,
+        name: &str,
+        is_on: bool,
+        operator: &Operator,
+    ) -> Result<api::model::Domain, Failure> {
+        let _shared = self.locks.shared()?;
+        let _changing = self.hold_changes();
+        let running = self.domains.find(name)?;
+        let before = running.domain();
+        self.check_stays(&before)?;
+        if is_on {
+            self.check_servers_fence_on_preempt()?;
+            for volume in &before.volumes {
+                self.prepare_for_preempts(&lookup::volume_name(&self.pool, *volume), operator)?;
+            }
+            let pool = Arc::clone(&self.pool);
+            let need = move || async move { pool.set_needed(Feature::FenceOnPreempt, true).await };
+            self.threads.run(need)?.map_err(|error| explain(&error))?;
+        }
+        let changed = self.change(&running, Change::FenceOnPreempt(is_on));
+        if running.domain().fence_on_preempt != before.fence_on_preempt {
+            let event = DomainEvent::DomainSet {
+                domain: name.to_owned(),
+                fence_on_preempt: is_on,
+                by: operator.clone(),
+            };
+            self.audit.log().record(Event::Domain(event));
+        }
+        // After a timeout, the change may still be made.
+        let changed = changed?;
+        self.drop_unused_need();
+        Ok(changed)
+    }
+
     /// Refuses the option while a server of the pool does not know it.
     pub(super) fn check_servers_fence_on_preempt(&self) -> Result<(), Failure> {
         let allowed = self
@@ -67,7 +109,9 @@ impl DomainOps {
         match self.domains.of_volume(volume) {
             Some(domain) if domain.fence_on_preempt && domain.mailbox != volume => Err(Failure::wrong_state(format!(
                 "volume {name} needs --registrants initiator, because fence domain {} has --fence-on-preempt", domain.name
-            )).advise("take the volume out of that domain first, or delete the domain")),
+            )).advise(format!(
+                "take the volume out of that domain first, or run '{}'", advice::command!("domain set {} --fence-on-preempt off", domain.name)
+            ))),
             _ => Ok(held),
         }
     }

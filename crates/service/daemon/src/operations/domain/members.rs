@@ -20,6 +20,18 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl DomainOps {
+    /// An earlier member may have had the name of one that is about to join. Its certificates must not become valid again.
+    pub(super) fn revoke_earlier_certificates(
+        &self,
+        domain: &str,
+        joining: &[&str],
+    ) -> Result<(), Failure> {
+        match self.servers.https_show().ca.is_some() && !joining.is_empty() {
+            true => self.domains.revoke_certificates(domain, joining),
+            false => Ok(()),
+        }
+    }
+
     pub(in crate::operations) fn member_add(
         &self,
         joining: MemberAdd,
@@ -53,6 +65,7 @@ impl DomainOps {
             .add_member(&joining.member, &initiators, joining.votes, &methods)
             .map_err(|error| wrong(&error))?;
         self.check(&planned)?;
+        self.revoke_earlier_certificates(domain, &[&joining.member])?;
         let public: Vec<String> = methods.iter().map(Method::public_name).collect();
         let change = Change::AddMember {
             member: joining.member.clone(),

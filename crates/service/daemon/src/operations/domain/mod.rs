@@ -48,6 +48,7 @@ pub(crate) struct DomainOps {
     serving: Arc<Serving>,
     service: Arc<Service<Disk>>,
     domains: Arc<Domains>,
+    servers: Arc<cluster::active::ActiveServer>,
     access: Arc<AccessOps>,
     volumes: Arc<VolumeOps>,
 
@@ -70,6 +71,7 @@ impl DomainOps {
             serving: Arc::clone(&context.serving),
             service: Arc::clone(&context.service),
             domains: Arc::clone(&context.domains),
+            servers: Arc::clone(&context.servers),
             access: Arc::clone(access),
             volumes: Arc::clone(volumes),
             turn: Default::default(),

@@ -29,6 +29,14 @@ fn left(name: &str) -> Failure {
     )
 }
 
+/// The name in the certificate of a fence agent.
+fn certificate_of(operator: &Operator) -> Option<&str> {
+    match operator {
+        Operator::Remote { certificate, .. } => Some(certificate),
+        _ => None,
+    }
+}
+
 api::handles! { Operations (self, operator, sink):
     DomainRace(claim) => self.fence_domains.domain_race(claim, operator, sink),
     Fence(request) => self.fence_domains.fence(request, operator, sink),
@@ -119,10 +127,7 @@ impl DomainOps {
             .iter()
             .find_map(|it| domain.member_of(&api::names::fold(it)));
         // A guest whose initiator is the hypervisor's knows no initiator name.
-        let by = by.or(match operator {
-            Operator::Remote { certificate, .. } => Some(certificate.as_str()),
-            _ => None,
-        });
+        let by = by.or(certificate_of(operator));
         let input = Input::Fence {
             id,
             member: member.to_owned(),
@@ -176,12 +181,24 @@ impl DomainOps {
                 )?
                 .map_err(|error| explain(&error))?;
         }
+        if request.only_if == Some(UnfenceCondition::Rebooted)
+            && self.domains.still_runs(&domain, member)
+        {
+            let message = format!(
+                "{member} still has a session from before its fence, so it has not rebooted"
+            );
+            // That session may just have ended.
+            return Err(Failure::refused(message)
+                .with_code(Code::TryAgain)
+                .advise(format!("reboot {member}")));
+        }
         let id = Uuid::new_v4();
         let input = match request.only_if {
             None => Input::Unfence {
                 id,
                 member: member.to_owned(),
                 incarnation,
+                by: certificate_of(operator).map(str::to_owned),
             },
             Some(condition) => Input::Readmit {
                 id,

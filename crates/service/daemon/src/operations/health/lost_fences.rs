@@ -10,7 +10,6 @@ use disks::disk::Disk;
 use iscsi::target::is_libiscsi_isid;
 use logical_unit::{Return, Target};
 use monitoring::health::{Finding, Memory};
-use reservation::Identity;
 use uuid::Uuid;
 use volume_manager::pool::ChangedVolumes;
 use volume_manager::{Persist, Pool};
@@ -43,7 +42,7 @@ pub(super) fn returned_guests(target: &Target<Disk>) -> Vec<Finding> {
         };
         let volumes = first_few(volumes.keys().map(String::as_str));
         let what = format!(
-            "{guest} was fenced on {volumes}, and has registered again on the same session{sequel}"
+            "{guest} was fenced on {volumes}, and has registered again on a session from before the fence{sequel}"
         );
         Finding::new("registered-again", &guest, level, what).advise(
             "unless that guest has rebooted since the fence, reboot it and check its data; a fence domain with --fence-on-preempt \
@@ -54,60 +53,9 @@ pub(super) fn returned_guests(target: &Target<Disk>) -> Vec<Finding> {
 }
 
 /// The names of the volumes in domains with `--fence-on-preempt`.
-fn fenced_on_preempt(domains: &[Domain]) -> impl Iterator<Item = &String> {
+pub(super) fn fenced_on_preempt(domains: &[Domain]) -> impl Iterator<Item = &String> {
     let domains = domains.iter().filter(|it| it.fence_on_preempt);
     domains.flat_map(|it| &it.volumes).map(|it| &it.volume)
-}
-
-/// What keeps a domain with `--fence-on-preempt` from deciding a split.
-pub(super) fn gaps_in(domain: &Domain, pool: &Pool<Disk>, target: &Target<Disk>) -> Vec<Finding> {
-    let (mut findings, mut outsiders) = (Vec::new(), BTreeSet::new());
-    for name in fenced_on_preempt(std::slice::from_ref(domain)) {
-        let unit = pool
-            .volume(name)
-            .ok()
-            .and_then(|it| target.logical_unit(it.lun()));
-        let Some(keys) = unit.and_then(|it| it.reservations()) else {
-            continue;
-        };
-        outsiders.extend(
-            keys.persistent
-                .registrants
-                .keys()
-                .map(|it| it.initiator.name.to_string()),
-        );
-        // `keys recover` can bring that setting back.
-        if keys.persistent.identity == Identity::Session {
-            let what = format!(
-                "volume {name} has lost the setting --registrants initiator, which its fence domain needs"
-            );
-            findings.push(
-                Finding::new("volume-registrants", name, Level::Warning, what).advise(format!(
-                    "when the guests have registered again, run '{}'",
-                    advice::command!("volume set {} --registrants initiator", name)
-                )),
-            );
-        }
-    }
-    outsiders.retain(|name| !domain.members.iter().any(|it| it.initiators.contains(name)));
-    if let Some(first) = outsiders.first() {
-        let what = format!(
-            "domain {} does not decide the fences of {}: such an initiator has a key on its volumes, but is no member",
-            domain.name,
-            first_few(outsiders.iter().map(String::as_str))
-        );
-        findings.push(
-            Finding::new("member-missing", &domain.name, Level::Warning, what).advise(format!(
-                "run '{}', or remove a key that is no longer used with 'ringfence keys remove'",
-                advice::command!(
-                    "domain member add {} MEMBER --initiator {}",
-                    domain.name,
-                    first
-                )
-            )),
-        );
-    }
-    findings
 }
 
 /// The volumes whose reservation was dropped by a reboot of the server.

@@ -14,7 +14,7 @@ use volume_manager::config::{DocumentRecord, RepairRecord};
 use volume_manager::pool::documents;
 
 use super::PoolOps;
-use crate::domains::boots;
+use crate::domains::{boots, certificates};
 use crate::explain::explain;
 use crate::operations::Operations;
 
@@ -35,7 +35,7 @@ struct Record {
     afterwards: &'static str,
 }
 
-static RECORDS: [Record; 3] = [
+static RECORDS: [Record; 4] = [
     Record {
         name: "target-ports",
         kind: target_ports::KIND.kind,
@@ -51,6 +51,14 @@ static RECORDS: [Record; 3] = [
         level: Level::Critical,
         effect: "fence agents cannot unfence the members of a domain",
         afterwards: "make sure that each fenced guest restarts before it returns",
+    },
+    Record {
+        name: "certificates",
+        kind: certificates::KIND.kind,
+        is_unreadable: |it| certificates::KIND.decode(it).is_err(),
+        level: Level::Critical,
+        effect: "the fence agents of a domain are refused",
+        afterwards: "give each of its members a new certificate with 'ringfence client pacemaker'",
     },
     Record {
         name: "repair",

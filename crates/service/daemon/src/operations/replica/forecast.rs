@@ -65,6 +65,36 @@ impl ReplicaOps {
         Ok(lacks.iter().map(warning).chain(left_out).collect())
     }
 
+    /// The fence domain of this name, as another site has last sent it.
+    pub(in crate::operations) fn received_domain(
+        &self,
+        name: &str,
+    ) -> Option<Arc<fencing::Domain>> {
+        let groups = self.replicator.groups().into_iter();
+        let mut domains = groups.filter_map(|it| Some(it.domain.as_ref()?.domain.clone()));
+        domains.find(|it| it.name == name).map(Arc::new)
+    }
+
+    /// Names the members of a group's domain that could not use `fence_ringfence` at this site.
+    pub(super) fn certificate_warning(&self, group: &Group) -> Option<String> {
+        let domain = &group.domain.as_ref()?.domain;
+        let holders = self.domains.holders_in(domain);
+        let has_one = |member: &&String| {
+            let mut holders = holders.iter();
+            holders.any(|it| it.member == **member && !it.certificates.is_empty())
+        };
+        let lacking = Vec::from_iter(domain.members.keys().filter(|it| !has_one(it)));
+        // With a CA of the operator's, the pool does not know who has a certificate.
+        let first = lacking
+            .first()
+            .filter(|_| !self.domains.can_ask_servers())?;
+        Some(format!(
+            "if the cluster uses fence_ringfence, it cannot fence at this site: {} got no certificate from it (run '{}' here, for each)",
+            api::names::first_few(lacking.iter().map(|it| it.as_str())),
+            advice::command!("client pacemaker {} --domain {}", first, domain.name)
+        ))
+    }
+
     /// Says how much room the other site needs, if volumes of a group share data here.
     pub(super) fn sharing_warning(&self, group: &Group) -> Result<Option<String>, Failure> {
         let records = Vec::from_iter(self.replicator.volumes(group).iter().map(|it| it.record()));

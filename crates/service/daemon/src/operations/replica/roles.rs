@@ -186,8 +186,10 @@ impl ReplicaOps {
             )
             .await
         })?;
+        let mut warnings = promoted.warnings;
+        warnings.extend(self.certificate_warning(&before));
         let group = ReplicaGroup {
-            warnings: promoted.warnings,
+            warnings,
             ..self.replica_show(&name)?
         };
         if !dry_run {

@@ -47,8 +47,8 @@ pub(crate) async fn change<D: BlockDevice>(
     let admit = || task.admit();
     if let Some(referral) = unit.reserve(nexus, task.tag, command, admit).await? {
         fence_member(task, &referral.member).await?;
-        if let Some(retype) = &referral.retype {
-            unit.reserve(nexus, task.tag, retype, admit).await?;
+        for command in &referral.afterwards {
+            unit.reserve(nexus, task.tag, command, admit).await?;
         }
     }
     Ok(Reply::good())

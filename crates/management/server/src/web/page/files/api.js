@@ -24,6 +24,9 @@ export const token = kept("token");
 /** The tenant that the provider acts as. */
 export const actingAs = kept("tenant");
 
+/** The warnings that the user has accepted for the change that is being submitted. */
+export const accepted = /** @type {Set<string>} */ (new Set());
+
 /** Why a request failed. The status is 0 if there was no answer. */
 export class Refusal extends Error {
   /**
@@ -35,6 +38,8 @@ export class Refusal extends Error {
     this.status = status;
     this.code = failure.code;
     this.advice = failure.advice;
+    /** The change would cut guests off, and was not made. */
+    this.isWarning = false;
   }
 }
 
@@ -68,14 +73,24 @@ export async function send(route, given, { seconds = 30, secret = token.get(), d
   if (body && route === "POST /volumes/{volume}/keys/recover") body = body.replace(/"proof":"(\d+)"/, '"proof":$1');
   const signal = isRead ? AbortSignal.timeout(seconds * 1000) : null;
   const advice = isRead ? null : "the change may have been made; look before you try again";
+  const request = () => fetch(`api/v1${path}`, { method, headers, body: data ?? body, signal });
+  if (!isRead) headers.set("ringfence-stop-on-warning", "1");
   let response, text;
   try {
-    response = await fetch(`api/v1${path}`, { method, headers, body: data ?? body, signal });
+    response = await request();
     text = await response.text();
+    if (!response.ok && response.headers.has("ringfence-warning") && accepted.has(JSON.parse(text).error.message)) {
+      headers.delete("ringfence-stop-on-warning");
+      response = await request();
+      text = await response.text();
+    }
   } catch {
     throw new Refusal(0, { message: "the daemon does not respond", advice });
   }
   if (response.ok) return text;
+  if (response.headers.has("ringfence-warning")) {
+    throw Object.assign(new Refusal(response.status, { message: JSON.parse(text).error.message }), { isWarning: true });
+  }
   const isOurs = response.headers.get("content-type") === "application/json" && text.startsWith('{"error"');
   if (isOurs) throw new Refusal(response.status, JSON.parse(text).error);
   // A proxy that has stopped waiting does not stop the change.

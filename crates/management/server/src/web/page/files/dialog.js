@@ -1,8 +1,9 @@
 // Every change is made in a dialog. It says what will happen, shows the command line that does the same, and tells how it went.
 
-import { actingAs, asRefusal } from "./api.js";
+import { accepted, actingAs, asRefusal } from "./api.js";
 import { fill, focusTitle, h, update } from "./dom.js";
 import { Form, flag, text } from "./form.js";
+import { sentence } from "./format.js";
 import { quoted } from "./shell.js";
 import { changed, signIn, state } from "./store.js";
 import { buttons, copyable, failure, notice } from "./widgets.js";
@@ -84,8 +85,14 @@ function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
     h("div", { class: "end" }, buttons(cancel, go)));
   const preview = () => update(command, [h("small", {}, "On the command line"), copyable(commands(new Form(form, true)).map(commandLine).join("\n"))]);
   preview();
+  const forgetWarnings = () => {
+    accepted.clear();
+    go.textContent = submit;
+  };
+  forgetWarnings();
   form.oninput = () => {
     if (!go.disabled) fill(outcome);
+    forgetWarnings();
     preview();
   };
   form.addEventListener("invalid", (event) => /** @type {Element} */ (event.target).closest("details")?.setAttribute("open", ""), true);
@@ -115,8 +122,13 @@ function ask({ title, says, fields, submit, danger, confirm, commands, run }) {
       if (result) tell(title, result);
       else dialog.close();
     } catch (error) {
-      if (!isShown()) return void tellLater(title, failure(asRefusal(error)));
-      fill(outcome, failure(asRefusal(error)));
+      const refusal = asRefusal(error);
+      if (!isShown()) return void tellLater(title, failure(refusal));
+      if (refusal.isWarning) {
+        accepted.add(refusal.message);
+        go.textContent = `${submit} anyway`;
+      }
+      fill(outcome, refusal.isWarning ? notice("warn", sentence(refusal.message)) : failure(refusal));
       outcome.scrollIntoView({ block: "nearest" });
     } finally {
       cancel.textContent = "Cancel";

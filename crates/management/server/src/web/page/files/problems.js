@@ -99,7 +99,7 @@ const REMEDIES = [
     return [toDomain(both), button("It is off", () => confirmOff(both.slice(0, at), both.slice(at + 1)), "risky")];
   }],
   [/^(configuration|(copies|keys)-on-one-disk|copy-on-two-servers|writes-refused|pool-unresponsive|domain-draining)$/, toDevices],
-  [/^(domain-|member-|quorum-|fence-|nqn-case$)/, toDomain],
+  [/^(domain-|member-|quorum-|fence-|nqn-case$|key-shared$)/, toDomain],
   [/^replica-/, (name) => !isAt("replicas", name) && linkButton("Show the group", "replicas", name)],
   [/^sites$/, () => linkButton("Show sites", "replicas")],
   [/^repair-(suspended|cancelled)$/, () => button("Resume repair", resumeRepair)],
@@ -110,13 +110,14 @@ const REMEDIES = [
   [/^machines-votes$/, () => [toServers(), addVotes()]],
   [/^machine-loss$/, (name) => [toServers(), wouldCopiesHelp(name) && button("Mirror all volumes", protect)]],
   [/^(machine-removed|witness-file)$/, () => button("Leave the pool", leave, "risky")],
-  [/^(head|machine|pool-|nvme$)/, toServers],
+  [/^(head|machine|pool-|nvme$|disk-stops-pool$)/, toServers],
   [/^(open-to-tenants|no-logins)$/, () => button("Add a CHAP account", addAccount)],
   [/^no-room-for-tenants$/, () => [linkButton("Show volumes", "volumes"), linkButton("Show snapshots", "snapshots")]],
-  [/^nvme-unauthenticated$/, () => linkButton("Show sessions", "sessions")],
+  [/^split-undecided$/, () => linkButton("Show fence domains", "domains")],
+  [/^(nvme-unauthenticated|guests-locked-out)$/, () => linkButton("Show sessions", "sessions")],
   [/^(grant-literal|over-quota)$/, () => linkButton("Show volumes", "volumes")],
   [/^alert/, (name) => button("Send a test", () => testAlert(name))],
-  [/^(certificate|https|credentials-|state-file)/, () => linkButton("Show access", "access")],
+  [/^(certificate|https|credentials-|state-file|members-cannot-fence$)/, () => linkButton("Show access", "access")],
   [/./, () => linkButton("Show events", "events")],
 ];
 

@@ -86,6 +86,28 @@ export const quorum = ({ name, quorum: now }) => ({
   run: (form) => done(call("PUT /domains/{domain}/quorum", { domain: name, quorum: quorumOf(form) })),
 });
 
+/** @type {(domain: Domain) => Action} */
+export const preempts = ({ name, fence_on_preempt }) => ({
+  title: `Preempts in ${name}`,
+  says: [fence_on_preempt
+    ? "A preempt then applies to one volume only. In a split, a node that fence_scsi or fence_mpath has fenced can register again."
+    : "A member that another member preempts is then fenced on all volumes. That is for fence_scsi and fence_mpath, and not for Windows."],
+  submit: fence_on_preempt ? "Turn off" : "Turn on",
+  danger: fence_on_preempt,
+  commands: () => [["domain", "set", name, "--fence-on-preempt", fence_on_preempt ? "off" : "on"]],
+  run: () => done(call("POST /domains/{name}/set", { name, fence_on_preempt: !fence_on_preempt })),
+});
+
+/** @type {(domain: string, member: string) => Action} */
+export const revokeCertificates = (domain, member) => ({
+  title: `Revoke the certificates of ${member} in ${domain}`,
+  says: [`${member} cannot use fence_ringfence until it has a new certificate.`],
+  submit: "Revoke",
+  danger: true,
+  commands: () => [["certificate", "revoke", domain, member]],
+  run: () => done(call("DELETE /domains/{domain}/members/{member}/certificates", { domain, member })),
+});
+
 /** @type {(domain: string) => Action} */
 export const addVolume = (domain) => ({
   title: `Add volumes to ${domain}`,
@@ -103,7 +125,7 @@ export const addVolume = (domain) => ({
 /** @type {(domain: string, volume: string) => Action} */
 export const removeVolume = (domain, volume) => ({
   title: `Take ${volume} out of ${domain}`,
-  says: [`A fence of the domain then no longer keeps a member away from ${volume}. Its data stays.`],
+  says: [`A fence of the domain then covers ${volume} only while it is granted to the domain. Its data stays.`],
   submit: "Take out",
   danger: true,
   commands: () => [["domain", "volume", "remove", domain, volume]],

@@ -3,6 +3,7 @@
 import * as accounts from "../actions/accounts.js";
 import * as clients from "../actions/clients.js";
 import * as actions from "../actions/pool.js";
+import { revokeCertificates } from "../actions/domains.js";
 import { askForToken, button, may } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, duration, list, moment, sentence, size } from "../format.js";
@@ -81,12 +82,15 @@ const certificates = () => loaded(use("GET /certificates", {}), (rows) => table(
   key: (it) => `${it.name} ${it.serial}`,
   empty: "The daemon has seen no certificates.",
   columns: [
-    { title: "Name", cell: (it) => [it.name, " ", it.refused && badge("refused", "bad")], by: (it) => it.name },
+    { title: "Name", cell: (it) => [it.name, " ", it.refused ? badge("refused", "bad") : it.replaced && badge("replaced", "quiet")], by: (it) => it.name },
+    { title: "Fence domain", cell: (it) => it.domain },
     { title: "Serial number", cell: (it) => it.serial },
     { title: "Seen at", cell: (it) => it.at },
     { title: "Expires", cell: (it) => it.ends && moment(it.ends), by: (it) => it.ends ?? "" },
   ],
-  actions: (it) => it.refused && button("Accept again", () => accounts.judgeCertificate(false, it)),
+  actions: (it) => (it.refused
+    ? button("Accept again", () => accounts.judgeCertificate(false, it))
+    : it.domain && button("Revoke", () => revokeCertificates(it.domain ?? "", it.name), "risky")),
 }));
 
 const https = () => loaded(use("GET /pool/https", {}, { everyMs: 5000 }), (now) => (now.on

@@ -80,7 +80,11 @@ export function domainView(name) {
       "It has no volumes.",
       (it) => button("Take out", () => actions.removeVolume(name, it.name), "risky"))),
     h("div", { class: "columns" },
-      card("Votes", [button("Quorum device", () => actions.quorum(domain)), button("Start a race", () => actions.race(domain), "risky")], facts({
+      card("Votes", [
+        button("Quorum device", () => actions.quorum(domain)),
+        button("Preempts", () => actions.preempts(domain)),
+        button("Start a race", () => actions.race(domain), "risky"),
+      ], facts({
         "To win a race": domain.votes_total === 0
           ? "Nobody has a vote now. A member gets its votes when it registers."
           : `${Math.floor(domain.votes_total / 2) + 1} of ${count(domain.votes_total, "vote")}`,

@@ -54,6 +54,7 @@ function ifDeviceFailed(device) {
 function ifHeadFailed(head, all) {
   const heirs = all.filter((it) => it !== head && !it.serving && it.automatic).map((it) => it.head);
   if (["silent", "fenced"].includes(head.state)) return undefined;
+  if (head.guests_at_risk) return harmful("Guests lose their disks", sentence(head.guests_at_risk));
   if (!head.serving) return harmless("Guests would continue.", heirs.length === 0 ? "No server would be left to take over." : "");
   return heirs.length > 0
     ? takenOver(`One of the standbys (${list(heirs)})`)
@@ -63,7 +64,7 @@ function ifHeadFailed(head, all) {
 /** @type {(machine: Api["Machine"]) => Verdict | undefined} */
 function ifMachineFailed({ state: reached, survives_loss, serving, at_risk, risk_cause, devices }) {
   if (reached === "unreachable") return undefined;
-  const brief = risk_cause === "guests-at-own-address" ? "Guests lose their disks" : "Its loss stops volumes";
+  const brief = risk_cause?.startsWith("guests-") ? "Guests lose their disks" : "Its loss stops volumes";
   if (!survives_loss) return harmful(brief, sentence(at_risk ?? "volumes would stop"));
   const own = serving ? takenOver("Another server") : harmless("No volume would stop.");
   // Its devices fail with it.

@@ -49,6 +49,7 @@ function whatToDo(heads) {
 export function unservedView(why) {
   const [health, status] = [useHealth(), use("GET /status", {}, { everyMs: 0 })];
   const heads = status.data?.heads ?? [];
+  const witnesses = (status.data?.machines ?? []).filter((it) => it.role === "witness");
   const isDown = isOutage(health.data);
   // A standby is running, and this server is one of them.
   const suspects = heads.filter((it) => it.state !== "standby").map((it) => it.head);
@@ -58,7 +59,8 @@ export function unservedView(why) {
       // A pool that is only slow is still served here.
       why.code !== "try-again" && [
         isDown && suspects.length > 0 && !hasLocalDisks(heads) && button("Take over", () => takeOver(suspects), "risky"),
-        button("Leave the pool", leave, "risky"),
+        // In an outage, this server's disks may be the only way back.
+        !isDown && button("Leave the pool", leave, "risky"),
       ]),
     isDown && notice("bad", h("strong", {}, "What to do"), whatToDo(heads).map((step) => h("p", {}, step))),
     loaded(health, (it) => incidentList(it) || (why.code !== "try-again" && h("p", {}, it.line))),
@@ -74,5 +76,6 @@ export function unservedView(why) {
       ],
       actions: (it) => !isDown && canSwitchTo(it) && button("Switch to it", () => switchTo(it.head)),
     })),
+    witnesses.map((it) => h("p", {}, `Witness ${it.name}: `, stateOf(it.state))),
   ];
 }

@@ -1,0 +1,200 @@
+//! The forecast for the guests: whether each could log in again and fence, after a failover or after a change.
+//!
+//! The portals repeat each login, and TLS checks each certificate. This file only says under which settings.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use api::health::Level;
+use api::model::RiskCause;
+use jiff::{SignedDuration, Timestamp};
+use monitoring::health::Finding;
+use portals::{LoginRules, SessionInfo};
+use tls::pool_ca::check_client;
+use volume_manager::Access;
+
+use super::ActiveServer;
+use super::addresses::local_guests::{list, name_of};
+use crate::proof::Proof;
+
+/// Clocks that differ by more are reported. A proof needs a few seconds at most to arrive.
+const CLOCKS_APART: SignedDuration = SignedDuration::from_secs(60);
+/// How many reasons a message gives.
+const REASONS_MAX: usize = 3;
+
+/// A reason for each guest, by its name.
+type Reasons = BTreeMap<String, String>;
+
+/// Guests for a message, grouped by their reasons. `None` if there is no guest.
+pub fn with_reasons(guests: Reasons) -> Option<String> {
+    let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (name, why) in guests {
+        groups.entry(why).or_default().push(name);
+    }
+    let mut groups = groups.into_iter();
+    let named = groups.by_ref().take(REASONS_MAX);
+    let mut parts = Vec::from_iter(named.map(|(why, names)| format!("{} ({why})", list(&names))));
+    let others = Vec::from_iter(groups.flat_map(|(_, names)| names));
+    parts.extend((!others.is_empty()).then(|| list(&others)));
+    (!parts.is_empty()).then(|| parts.join(", "))
+}
+
+impl ActiveServer {
+    /// What decides the logins here.
+    pub fn login_rules(&self) -> LoginRules {
+        self.me.options.logins.rules(self.parts.credentials.chap())
+    }
+
+    /// Whether a guest has access to any volume, or would have it without its fence.
+    fn has_grant(&self, tenant: Option<&str>, initiator: &str) -> bool {
+        self.parts.target.logical_units().iter().any(|unit| {
+            unit.volume().record().tenant() == tenant
+                && unit.granted(initiator).is_some_and(|it| it != Access::None)
+        })
+    }
+
+    /// The guests with a disk that could not log in again under `rules`.
+    fn locked_out_by(&self, rules: LoginRules) -> Reasons {
+        let sessions = self.parts.service.locked_out(rules).into_iter();
+        let guests = sessions.filter(|(it, _)| self.has_grant(it.tenant.as_deref(), &it.initiator));
+        guests.map(|(it, why)| (name_of(&it), why)).collect()
+    }
+
+    /// Those that could not log in again under the present settings. Their sessions end with this server's service.
+    pub(crate) fn locked_out(&self) -> Reasons {
+        self.locked_out_by(self.login_rules())
+    }
+
+    /// Those that could log in again now, but not under `rules`.
+    pub fn newly_locked_out(&self, rules: LoginRules) -> Option<String> {
+        let mut guests = self.locked_out_by(rules);
+        if !guests.is_empty() {
+            let already = self.locked_out();
+            guests.retain(|name, _| !already.contains_key(name));
+        }
+        with_reasons(guests)
+    }
+
+    /// Which guests would lose their disks if `server` failed, although the volumes were served.
+    pub(crate) fn risk_to_guests(&self, server: &str) -> Option<(RiskCause, String)> {
+        let at_own_address = self.risk_to_local_guests(server);
+        let at_own_address = at_own_address.map(|it| (RiskCause::GuestsAtOwnAddress, it));
+        let locked_out = || self.lock_outs_without(server, &|_| true);
+        at_own_address.or_else(|| Some((RiskCause::GuestsLockedOut, locked_out()?)))
+    }
+
+    /// The guests that count, and that could not log in again after `server` has stopped.
+    pub(crate) fn lock_outs_without(
+        &self,
+        server: &str,
+        counts: &dyn Fn(&str) -> bool,
+    ) -> Option<String> {
+        let mut guests = (server == self.name()).then(|| self.locked_out())?;
+        guests.retain(|name, _| counts(name));
+        Some(format!("{} could not log in again", with_reasons(guests)?))
+    }
+
+    /// What a standby does differently for guests: what would lock some out, and what may matter later.
+    pub(super) fn differences_for_guests(
+        &self,
+        proof: &Proof,
+        age: Duration,
+    ) -> (Vec<String>, Vec<String>) {
+        let (mut blockers, mut notes) = (Vec::new(), Vec::new());
+        let ours = &self.me.options.logins;
+        if let Some(theirs) = proof.logins.as_ref().filter(|it| *it != ours) {
+            // The digests tell whether its file is the same.
+            let accounts = match theirs.has_chap_file {
+                true => self.parts.credentials.chap(),
+                false => self.parts.credentials.chap_without_file(),
+            };
+            let refused = self.newly_locked_out(theirs.rules(accounts));
+            blockers.extend(refused.map(|it| format!("it would refuse {it}")));
+            notes = theirs.differences(ours);
+        }
+        let clock = proof.clock.and_then(|it| it.checked_add(age).ok());
+        if let Some(clock) = clock
+            && clock.duration_since(Timestamp::now()).abs() > CLOCKS_APART
+        {
+            let refused = with_reasons(self.unable_to_fence_at(clock));
+            blockers.extend(refused.map(|it| format!("by its clock, {it} could not fence")));
+            // The difference itself would change the text with each proof.
+            let side = match clock > Timestamp::now() {
+                true => "ahead of",
+                false => "behind",
+            };
+            notes.push(format!(
+                "its clock is more than a minute {side} that of the active server: synchronize both with NTP"
+            ));
+        }
+        (blockers, notes)
+    }
+
+    /// The members with a certificate that this server accepts, and none that a server with this `clock` would.
+    fn unable_to_fence_at(&self, clock: Timestamp) -> Reasons {
+        let Some(ca) = self.https_show().ca else {
+            return Reasons::new();
+        };
+        let members = self.parts.domains.certificates().into_iter();
+        let unable = members.filter_map(|(member, mut certificates)| {
+            certificates.retain(|it| check_client(&ca, it, Timestamp::now()).is_ok());
+            let there = certificates.iter().map(|it| check_client(&ca, it, clock));
+            Some((member, there.reduce(Result::or)?.err()?))
+        });
+        unable.collect()
+    }
+
+    /// The guests that have no other path than the pool address `ip`.
+    pub fn guests_only_at(&self, ip: IpAddr) -> Option<String> {
+        let service = &self.parts.service;
+        let sessions = service.sessions().into_iter().filter(|it| !it.discovery);
+        let (lost, others): (Vec<_>, Vec<_>) = sessions.partition(|it| it.portal.ip() == ip);
+        // QEMU has no multipath: each of its sessions is another disk.
+        let of_qemu = service.sessions_of_qemu();
+        let is_cut_off = |it: &&SessionInfo| {
+            of_qemu.contains(it) || others.iter().all(|other| name_of(other) != name_of(it))
+        };
+        let mut names = Vec::from_iter(lost.iter().filter(is_cut_off).map(name_of));
+        names.sort();
+        names.dedup();
+        (!names.is_empty()).then(|| list(&names))
+    }
+
+    /// What a planned switch to another server would do to guests.
+    pub fn switch_warnings(&self) -> Vec<String> {
+        let at_own_address = self.risk_to_local_guests(self.name());
+        let at_own_address = at_own_address.filter(|_| !self.takes_tunnels());
+        let locked_out = self.lock_outs_without(self.name(), &|_| true);
+        let all = at_own_address.into_iter().chain(locked_out);
+        all.map(|it| format!("after the switch, {it}")).collect()
+    }
+
+    /// The guests whose next login would fail, and those whose logins do.
+    pub(super) fn login_findings(&self) -> Vec<Finding> {
+        let locked_out = self.lock_outs_without(self.name(), &|_| true).map(|it| {
+            let what = format!("after a failover, a restart or a network fault, {it}");
+            Finding::new("guests-locked-out", "", Level::Warning, what).advise(
+                "give each guest its CHAP account, and let it log in again now; or undo the last change of the accounts \
+                 ('ringfence events' shows it); guests that cannot use CHAP need 'serve --no-chap-from' on each server",
+            )
+        });
+        let mut failing = self.parts.service.failing_logins();
+        failing.retain(|it| {
+            let (tenant, name) = (it.tenant.as_deref(), &it.initiator);
+            !self.parts.domains.is_fenced(tenant, name) && self.has_grant(tenant, name)
+        });
+        let failing = failing.into_iter().map(|it| {
+            let name = iscsi_name::tenant::join(it.tenant.as_deref(), &it.initiator);
+            (format!("{name} at {}", it.peer.to_canonical()), it.reason)
+        });
+        let failing = with_reasons(failing.collect()).map(|it| {
+            let what = format!("guests with a grant keep failing to log in: {it}");
+            Finding::new("logins-failing", "", Level::Warning, what).advise(
+                "correct the guest's settings or its account ('ringfence chap list'); this warning clears when the guest logs in, or \
+                 five minutes after its last try",
+            )
+        });
+        locked_out.into_iter().chain(failing).collect()
+    }
+}

@@ -1,0 +1,300 @@
+//! The certificates that the pool's CA has issued for the members of a domain: one document for each domain, by its name.
+//!
+//! A certificate is valid only while it is listed for a member of that very domain. Versions up to 0.4.0 keep no list, and leave
+//! these documents alone. Their certificates are listed when they are first used, unless they are older than a revocation.
+//!
+//! The functions block, and must not be called on a reactor.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::failure::{Code, Failure};
+use disks::on_reactor::on_reactor;
+use fencing::Domain;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tls::validity::Certificate;
+use uuid::Uuid;
+use volume_manager::config::DocumentKind;
+use volume_manager::pool::documents;
+
+use super::Domains;
+use crate::explain::explain;
+
+pub(crate) const KIND: DocumentKind<Record> = DocumentKind::new("issued-certificates");
+
+/// How many certificates of one member can be valid together.
+const OF_MEMBER_MAX: usize = 16;
+
+/// The content of a document.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    members: BTreeMap<String, OfMember>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct OfMember {
+    /// When its certificates were last revoked, which also happens when it joins.
+    revoked: Option<Timestamp>,
+    certificates: Vec<Listed>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Listed {
+    /// A later domain can have the same name.
+    domain: Uuid,
+    /// When it was issued, or first used.
+    since: Timestamp,
+    /// The certificate, in hexadecimal. Its key is not stored.
+    der: String,
+}
+
+impl Listed {
+    fn read(&self) -> Option<Certificate> {
+        Certificate::of(&hex::decode(&self.der).ok()?)
+    }
+}
+
+/// What the record says of a certificate that a member shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Listed,
+    /// An older version has issued it, and it has not been used since.
+    Unlisted,
+    Revoked,
+}
+
+impl Record {
+    fn standing(&self, domain: Uuid, certificate: &Certificate) -> Standing {
+        let (member, der) = (
+            self.members.get(&certificate.name),
+            hex::encode(&certificate.der),
+        );
+        let mut all = member.iter().flat_map(|it| &it.certificates);
+        let revoked = member.and_then(|it| it.revoked);
+        match (all.find(|it| it.der == der), certificate.made) {
+            (Some(listed), _) if listed.domain == domain => Standing::Listed,
+            (None, Some(made)) if revoked.is_none_or(|it| it < made) => Standing::Unlisted,
+            _ => Standing::Revoked,
+        }
+    }
+
+    fn add(&mut self, domain: &Domain, new: &Certificate, now: Timestamp) -> Result<(), Failure> {
+        let all = &mut self
+            .members
+            .entry(new.name.clone())
+            .or_default()
+            .certificates;
+        // By a clock that is far ahead, they would all seem to have expired.
+        if all.len() >= OF_MEMBER_MAX {
+            all.retain(|it| it.read().is_some_and(|it| it.ends > now));
+        }
+        if all.len() >= OF_MEMBER_MAX {
+            let message = format!("{} already has {OF_MEMBER_MAX} certificates", new.name);
+            return Err(Failure::refused(message).advise(format!(
+                "run '{}', and then install a new one at once",
+                advice::command!("certificate revoke {} {}", domain.name, new.name)
+            )));
+        }
+        all.push(Listed {
+            domain: domain.uuid,
+            since: now,
+            der: hex::encode(&new.der),
+        });
+        Ok(())
+    }
+
+    fn revoke(&mut self, member: &str, now: Timestamp) {
+        let member = self.members.entry(member.to_owned()).or_default();
+        (member.revoked, member.certificates) = (Some(now), Vec::new());
+    }
+}
+
+/// A member of a domain in which some member has a certificate.
+pub(crate) struct Holder {
+    pub(crate) domain: String,
+    pub(crate) member: String,
+    /// With the time since which each is known, the latest first.
+    pub(crate) certificates: Vec<(Certificate, Timestamp)>,
+}
+
+impl Holder {
+    /// `DOMAIN/MEMBER`.
+    pub(crate) fn name(&self) -> String {
+        format!("{}/{}", self.domain, self.member)
+    }
+}
+
+impl Domains {
+    fn certificate_record(&self, domain: &str) -> Result<Record, Failure> {
+        let (pool, name) = (Arc::clone(&self.pool), domain.to_owned());
+        let load = move || async move { pool.documents_of(KIND).load(&name).await };
+        let stored = on_reactor(&self.control, load)?.map_err(|_| {
+            Failure::wrong_state(format!(
+                "the pool's record of the certificates of domain {domain} cannot be read"
+            ))
+            .advise("see 'ringfence health'")
+        });
+        Ok(stored?.unwrap_or_default())
+    }
+
+    fn change_certificates(
+        &self,
+        domain: &str,
+        change: impl FnOnce(&mut Record) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let _alone = self.certifying.lock();
+        let mut record = self.certificate_record(domain)?;
+        change(&mut record)?;
+        let (pool, name) = (Arc::clone(&self.pool), domain.to_owned());
+        let store = move || async move { pool.documents_of(KIND).store(&name, &record).await };
+        on_reactor(&self.control, store)?.map_err(|error| explain(&error))
+    }
+
+    /// Lists a new certificate, before it is handed out.
+    pub(crate) fn list_certificate(
+        &self,
+        domain: &Domain,
+        new: &Certificate,
+    ) -> Result<(), Failure> {
+        self.change_certificates(&domain.name, |it| it.add(domain, new, Timestamp::now()))
+    }
+
+    /// Revokes all certificates for these names of members, listed or not.
+    pub(crate) fn revoke_certificates(
+        &self,
+        domain: &str,
+        members: &[&str],
+    ) -> Result<(), Failure> {
+        self.change_certificates(domain, |record| {
+            let now = Timestamp::now();
+            members.iter().for_each(|it| record.revoke(it, now));
+            Ok(())
+        })
+    }
+
+    /// Removes the record of a domain that was deleted.
+    pub(crate) fn forget_certificates(&self, domain: &str) -> Result<(), Failure> {
+        let _alone = self.certifying.lock();
+        let (pool, name) = (Arc::clone(&self.pool), domain.to_owned());
+        let remove = move || async move {
+            for document in documents::find(&pool, KIND.kind, |it| it.name == name).await? {
+                documents::remove(&pool, document.uuid).await?;
+            }
+            Ok(())
+        };
+        on_reactor(&self.control, remove)?.map_err(|error| explain(&error))
+    }
+
+    /// Refuses a certificate of the pool's CA unless its member is in the domain that it was issued for.
+    pub(crate) fn check_certificate(&self, name: &str, shown: &Certificate) -> Result<(), Failure> {
+        let member = &shown.name;
+        let refused = |why: String| {
+            let message = format!("the certificate of {member} is not valid: {why}");
+            Err(Failure::refused(message)
+                .with_code(Code::NotPermitted)
+                .advise(format!(
+                    "a member gets a new one with '{}' on a server",
+                    advice::command!("client pacemaker {} --domain {}", member, name)
+                )))
+        };
+        let Some(domain) = self.named(name).map(|it| it.domain()) else {
+            return Err(Failure::not_found(format!(
+                "there is no fence domain {name}"
+            )));
+        };
+        if !domain.members.contains_key(member) {
+            return refused(format!("domain {name} has no such member"));
+        }
+        let standing = |record: &Record| record.standing(domain.uuid, shown);
+        match standing(&self.certificate_record(name)?) {
+            Standing::Listed => {}
+            Standing::Revoked => {
+                return refused("it was revoked, or is for an earlier member of that name".into());
+            }
+            Standing::Unlisted => {
+                let listed = self.change_certificates(name, |record| match standing(record) {
+                    Standing::Unlisted => record.add(&domain, shown, Timestamp::now()),
+                    Standing::Listed | Standing::Revoked => Ok(()),
+                });
+                if let Err(failure) = listed {
+                    tracing::warn!(member, %failure, "a certificate is not listed yet, so health does not know when it expires");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The members of `domain` with their certificates. It is empty if none has one, or if the record cannot be read, which
+    /// `health` reports.
+    pub(crate) fn holders_in(&self, domain: &Domain) -> Vec<Holder> {
+        let record = self.certificate_record(&domain.name).unwrap_or_default();
+        let holder = |member: &String| {
+            let all = record.members.get(member).into_iter();
+            let all = all.flat_map(|it| it.certificates.iter().rev());
+            let valid = all.filter(|it| it.domain == domain.uuid);
+            Holder {
+                domain: domain.name.clone(),
+                member: member.clone(),
+                certificates: valid
+                    .filter_map(|it| Some((it.read()?, it.since)))
+                    .collect(),
+            }
+        };
+        let all = Vec::from_iter(domain.members.keys().map(holder));
+        match all.iter().all(|it| it.certificates.is_empty()) {
+            true => Vec::new(),
+            false => all,
+        }
+    }
+
+    /// The same for all domains that this pool serves.
+    pub(crate) fn holders(&self) -> Vec<Holder> {
+        let pool = Arc::clone(&self.pool);
+        let list = move || async move { documents::list(&pool, KIND.kind).await };
+        // It fails only while the daemon stops.
+        let records = on_reactor(&self.control, list).unwrap_or_default();
+        let domains = records.iter().filter_map(|it| self.named(&it.name));
+        domains
+            .flat_map(|it| self.holders_in(&it.domain()))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_of_an_older_version_counts_unless_it_is_older_than_a_revocation() {
+        let time = |seconds| Timestamp::from_second(seconds).unwrap();
+        let certificate = |made: Option<i64>| Certificate {
+            name: "vm1".to_owned(),
+            serial: String::new(),
+            ends: Timestamp::MAX,
+            domain: None,
+            made: made.map(time),
+            der: vec![1],
+        };
+        let (mut record, [this, other]) = (Record::default(), [1, 2].map(Uuid::from_u128));
+        let standings = |record: &Record, domain| {
+            [Some(10), Some(30), None].map(|made| record.standing(domain, &certificate(made)))
+        };
+        use Standing::{Listed as Valid, Revoked, Unlisted};
+        assert_eq!(standings(&record, this), [Unlisted, Unlisted, Revoked]);
+        record.revoke("vm1", time(20));
+        assert_eq!(standings(&record, this), [Revoked, Unlisted, Revoked]);
+        record
+            .members
+            .get_mut("vm1")
+            .unwrap()
+            .certificates
+            .push(Listed {
+                domain: this,
+                since: time(40),
+                der: "01".to_owned(),
+            });
+        assert_eq!(standings(&record, this), [Valid; 3]);
+        assert_eq!(standings(&record, other), [Revoked; 3]);
+    }
+}

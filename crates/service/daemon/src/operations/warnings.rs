@@ -1,0 +1,226 @@
+//! What a command would do to guests that it does not name. Each answer comes from the check that would later refuse them.
+
+use std::collections::BTreeSet;
+
+use api::credentials::ChapAccount;
+use api::failure::Failure;
+use api::model::{Https, Machine, MachineRole, Warnings};
+use api::names::{Grantee, first_few, grantee, tenant};
+use api::protocol::Request;
+use cluster::active::with_reasons;
+use fencing::Domain;
+use portals::LoginRules;
+use volume_manager::{Access, VolumeRecord};
+
+use super::Operations;
+use crate::domains::policy::{grantee_of, unit_policy};
+use crate::lookup;
+
+api::handles! { Operations (self, operator, sink):
+    Warnings { request } => self.warnings(request.tenant(), request.innermost()).map(Warnings),
+}
+
+impl Operations {
+    fn warnings(&self, tenant: Option<&str>, request: &Request) -> Result<Vec<String>, Failure> {
+        if let Some(tenant) = tenant {
+            return self.about_tenant(tenant, request);
+        }
+        let https = self.servers.https_show();
+        Ok(match request {
+            Request::TenantSet(set) => self.about_tenant(&set.name, request)?,
+            Request::ChapAdd(add) => self.about_accounts(|pool| {
+                let is_new = |old: &ChapAccount| add.accounts.iter().any(|it| it.user == old.user);
+                pool.retain(|old| !(add.replace && is_new(old)));
+                pool.extend(add.accounts.iter().map(|it| ChapAccount {
+                    added: Some(jiff::Timestamp::now()),
+                    ..it.clone()
+                }));
+            }),
+            Request::ChapRemove(remove) => {
+                self.about_accounts(|pool| pool.retain(|it| it.user != remove.user))
+            }
+            Request::Grant(it) => {
+                let access = super::access::access(it.access);
+                self.about_grant(&it.volume, &it.initiator, Some(access))?
+            }
+            Request::GrantRemove(it) => self.about_grant(&it.volume, &it.initiator, None)?,
+            Request::DomainDelete(it) => self.about_members(&it.name, |_| true)?,
+            Request::MemberRemove(it) => {
+                self.about_members(&it.domain, |name| name == it.member)?
+            }
+            Request::CertificateChange(it) => self.about_agents(&https, Some(&it.certificate)),
+            Request::PoolHttpsOff(_) => self.about_agents(&Https { on: false, ..https }, None),
+            Request::PoolHttpsOn(on) if on.new_ca => {
+                let ca = Some(tls::certificates::Pair::new_ca()?.certificate);
+                self.about_agents(&Https { ca, ..https }, None)
+            }
+            Request::PoolHttpsOn(on) => {
+                let moves = on
+                    .agent_port
+                    .is_some_and(|it| it != https.options.agent_port);
+                let warning = moves.then(|| self.agents_that_use("the present agent port"));
+                Vec::from_iter(warning.flatten())
+            }
+            Request::PoolAddressRemove(it) => self.about_address(it.address),
+            Request::HeadSwitch(_) => self.servers.switch_warnings(),
+            Request::HeadRemove(it) => self.about_server(&it.head)?,
+            _ => Vec::new(),
+        })
+    }
+
+    fn about_logins(&self, rules: LoginRules) -> Vec<String> {
+        let guests = self.servers.newly_locked_out(rules);
+        Vec::from_iter(guests.map(|it| {
+            format!("{it} cannot log in again after this change, which a failover or a network fault would require")
+        }))
+    }
+
+    fn about_accounts(&self, change: impl FnOnce(&mut Vec<ChapAccount>)) -> Vec<String> {
+        self.about_logins(LoginRules {
+            accounts: self.credentials.chap_after(change),
+            ..self.servers.login_rules()
+        })
+    }
+
+    fn about_tenant(&self, name: &str, request: &Request) -> Result<Vec<String>, Failure> {
+        Ok(self.about_logins(LoginRules {
+            changed_tenant: Some((name.to_owned(), self.tenants.logins_after(name, request)?)),
+            ..self.servers.login_rules()
+        }))
+    }
+
+    /// Who uses one of these volumes, and would have less access with these records and `domains`.
+    fn about_access(&self, records: &[VolumeRecord], domains: &[Domain]) -> Vec<String> {
+        let (mut guests, mut volumes) = (BTreeSet::new(), BTreeSet::new());
+        for record in records {
+            let Some(unit) = self.target.logical_unit(record.lun) else {
+                continue;
+            };
+            let (now, then) = (
+                unit.policy(),
+                unit_policy(record.uuid, &record.grants, domains),
+            );
+            for user in unit.users().iter().filter(|it| !now.is_fenced(it)) {
+                if then.granted(record, user) < unit.granted(user) {
+                    guests.insert(tenant::join(record.tenant(), user));
+                    volumes.insert(record.name.as_str());
+                }
+            }
+        }
+        Vec::from_iter((!guests.is_empty()).then(|| {
+            let guests = first_few(guests.iter().map(String::as_str));
+            format!(
+                "this takes access to {} away from {guests}",
+                first_few(volumes.into_iter())
+            )
+        }))
+    }
+
+    fn all_domains(&self) -> Vec<Domain> {
+        let all = self.domains.documents().into_iter();
+        all.map(std::sync::Arc::unwrap_or_clone).collect()
+    }
+
+    fn about_grant(
+        &self,
+        volume: &str,
+        to: &str,
+        access: Option<Access>,
+    ) -> Result<Vec<String>, Failure> {
+        let to = grantee(to).map_err(Failure::usage)?;
+        let mut record = VolumeRecord::clone(&lookup::volume(&self.pool, volume)?.record());
+        let (grants, name) = match Grantee::parse(&to).prefix() {
+            Some(prefix) => (&mut record.prefix_grants, prefix),
+            None => (&mut record.grants, &*to),
+        };
+        grants.remove(name);
+        grants.extend(access.map(|it| (name.to_owned(), it)));
+        Ok(self.about_access(&[record], &self.all_domains()))
+    }
+
+    fn about_members(
+        &self,
+        domain: &str,
+        leaves: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>, Failure> {
+        let (uuid, grantee) = (self.domains.find(domain)?.domain().uuid, grantee_of(domain));
+        let mut domains = self.all_domains();
+        for domain in domains.iter_mut().filter(|it| it.uuid == uuid) {
+            domain.members.retain(|name, _| !leaves(name));
+        }
+        let records = self.pool.volumes().into_iter().map(|it| it.record());
+        let granted = records.filter(|it| it.grants.contains_key(&grantee));
+        let records = Vec::from_iter(granted.map(|it| VolumeRecord::clone(&it)));
+        Ok(self.about_access(&records, &domains))
+    }
+
+    /// The members that can fence now, but could not with these settings, or if the pool also refused `more`.
+    fn about_agents(&self, https: &Https, more: Option<&String>) -> Vec<String> {
+        let already = self
+            .certificates
+            .unable_to_fence(&self.servers.https_show(), None);
+        let mut unable = self.certificates.unable_to_fence(https, more);
+        unable.retain(|name, _| !already.contains_key(name));
+        Vec::from_iter(
+            with_reasons(unable).map(|it| format!("after this change, {it} cannot fence")),
+        )
+    }
+
+    /// The pool does not know what a cluster has in `ip=` now.
+    fn agents_that_use(&self, what: &str) -> Option<String> {
+        let domains = BTreeSet::from_iter(self.domains.holders().into_iter().map(|it| it.domain));
+        (!domains.is_empty()).then(|| {
+            let domains = first_few(domains.iter().map(String::as_str));
+            format!("if fence_ringfence of {domains} uses {what}, change its option ip")
+        })
+    }
+
+    fn about_address(&self, ip: std::net::IpAddr) -> Vec<String> {
+        if self
+            .servers
+            .address_list()
+            .iter()
+            .all(|it| it.address != ip)
+        {
+            return Vec::new();
+        }
+        let guests = self.servers.guests_only_at(ip);
+        let guests = guests
+            .map(|it| format!("this cuts off the guests that are logged in only at {ip}: {it}"));
+        guests
+            .into_iter()
+            .chain(self.agents_that_use(&ip.to_string()))
+            .collect()
+    }
+
+    fn about_server(&self, name: &str) -> Result<Vec<String>, Failure> {
+        let servers = self.servers.server_list()?;
+        let Some(server) = servers.iter().find(|it| it.head == name && !it.serving) else {
+            return Ok(Vec::new());
+        };
+        let guests = server.guests_at_risk.as_ref();
+        let mut warnings = Vec::from_iter(guests.map(|it| format!("without {name}, {it}")));
+        let computers = self.servers.computer_list()?;
+        let has_disks = |it: &&Machine| it.role == MachineRole::Server && !it.devices.is_empty();
+        let with_disks = Vec::from_iter(computers.iter().filter(has_disks));
+        if with_disks.len() == 2 && with_disks.iter().any(|it| it.name == name) {
+            warnings.push(format!(
+                "without {name}, the volumes have one copy and no failover until another server joins; if it has a replacement, let \
+                 that join first, or give it the disks of {name} ('{}')",
+                advice::command!("server invite --replace {}", name)
+            ));
+        }
+        // Otherwise clients connect to the pool address.
+        if self.servers.address_list().is_empty() {
+            let address = format!("an address of {name}");
+            warnings.extend(self.agents_that_use(&address));
+            let mut tokens = self.credentials.tokens.list();
+            tokens.retain(|it| it.role == api::model::TokenRole::Volumes);
+            warnings.extend((!tokens.is_empty()).then(|| {
+                let clients = first_few(tokens.iter().map(|it| it.name.as_str()));
+                format!("if the clients with the tokens {clients} use {address}, change their lists of servers")
+            }));
+        }
+        Ok(warnings)
+    }
+}
