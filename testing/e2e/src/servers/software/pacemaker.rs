@@ -111,7 +111,7 @@ pub fn open_agent_ports(context: &Context, scene: &mut Scene) -> Result<String> 
     for name in ["node.pem", "node.key", "ca.pem"] {
         let text = std::fs::read_to_string(folder.join(name))?;
         scene.each(&format!(
-            "umask 077; mkdir -p /etc/ringfence/tls; echo '{text}' > /etc/ringfence/tls/{name}"
+            "umask 077; mkdir -p /etc/ringfence/tls; echo '{text}' | tee /etc/ringfence/tls/shared-{name} > /etc/ringfence/tls/{name}"
         ))?;
     }
     Ok(addresses.map(|it| it.to_string()).join(","))

@@ -61,6 +61,12 @@ fn set_up(scene: &mut Scene, guide: &Guide) -> Result<()> {
     (0..2).try_for_each(|index| scene.passes_check(index))
 }
 
+fn reboot_and_unfence(scene: &mut Scene, index: usize) -> Result<()> {
+    scene.reboot(index)?;
+    let member = format!("guest{}", index + 1);
+    scene.head()?.cli_ok(&["unfence", "db", &member]).map(drop)
+}
+
 /// Neither the clients nor Pacemaker see an error.
 fn lose_server(scene: &mut Scene, bench: &Bench) -> Result<()> {
     scene.fail_over(|_| bench.wait_for_commits())?;
@@ -80,7 +86,7 @@ fn split(scene: &mut Scene, bench: &mut Bench) -> Result<()> {
         let keys = scene.head()?.cli_ok(&["keys", volume])?;
         ensure!(!keys.contains("guest2"), "the loser has a key:\n{keys}");
     }
-    scene.reboot(1)?;
+    reboot_and_unfence(scene, 1)?;
     scene.split(1, false)?;
     scene.connect(1, &VOLUMES)?;
     pacemaker::start_in(scene, 1)?;
@@ -116,7 +122,7 @@ fn start_clone(scene: &mut Scene, guide: &Guide, bench: &Bench) -> Result<()> {
             .head()?
             .cli_ok(&["grant", clone, &scene.guests[0].initiator, "rw"])?;
     }
-    scene.reboot(0)?;
+    reboot_and_unfence(scene, 0)?;
     scene.connect(0, &CLONES)?;
     with_devices(scene, guide, CLONES)?.follow(scene, "Start a clone")?;
     scene.guests[0].ok("grep 'redo done' /var/log/postgresql/clone.log")?;
