@@ -272,7 +272,10 @@ impl VolumeOps {
         });
         let is_good = |plex: &&Plex| plex.state != PlexStatus::Detached && plex.reason.is_none();
         let (good, copies) = (settled().filter(is_good).count(), settled().count());
-        let wanted_copies = record.queued_copies().max(record.resume.remembered_copies);
+        // A pool may have shrunk to two servers on purpose, so a third copy is missed only once it is queued.
+        let wanted_copies = record
+            .queued_copies()
+            .max(record.resume.remembered_copies.min(2));
         let missing_copies = wanted_copies.saturating_sub(copies);
         let copies = copies + missing_copies;
         let missing = (missing_copies > 0)

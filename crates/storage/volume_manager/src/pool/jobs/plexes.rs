@@ -172,7 +172,8 @@ pub async fn remove_plex<D: BlockDevice>(
     volume: &str,
     which: WhichPlex,
 ) -> Result<Vec<String>, PoolError> {
-    remove_plex_and(pool, volume, which, |_| {}).await
+    let forget = |record: &mut VolumeRecord| record.resume.remembered_copies = 0;
+    remove_plex_and(pool, volume, which, forget).await
 }
 
 /// The same, and changes the record with the same commit. `also` sees it with that plex.

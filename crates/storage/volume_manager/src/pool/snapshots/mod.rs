@@ -44,7 +44,7 @@ pub use store::{
     SnapshotStatus, delete_unneeded, earmark, exist, grow_store, shrink_store, status, wanted_end,
     wanted_growth,
 };
-pub(super) use store::{StoreSizing, sizes};
+pub(super) use store::{StoreSizing, can_shrink, sizes};
 pub(super) use subject::Subject;
 
 /// The right to change which snapshots some volumes have.

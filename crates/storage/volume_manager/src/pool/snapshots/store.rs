@@ -304,7 +304,7 @@ pub async fn delete_unneeded<D: BlockDevice>(
 }
 
 /// A store shrinks only while all of its copies are complete and stay where they are.
-fn can_shrink<D: BlockDevice>(store: &Volume<D>) -> bool {
+pub(in crate::pool) fn can_shrink<D: BlockDevice>(store: &Volume<D>) -> bool {
     let record = store.record();
     record.job.is_none()
         && store.fault().is_none()

@@ -274,7 +274,7 @@ async fn free_outgoing_point<D: BlockDevice>(
 }
 
 /// Gives up the points of the thick volume with the largest snapshot store on the group's devices, and waits for that room.
-/// Returns whether there was such a volume.
+/// Returns whether there was such a volume. It must have no other snapshot, because only an empty store is sure to shrink.
 async fn free_thick_points<D: BlockDevice>(
     pool: &Pool<D>,
     group: Uuid,
@@ -282,41 +282,40 @@ async fn free_thick_points<D: BlockDevice>(
 ) -> Result<bool, PoolError> {
     let is_helped = |it: &Demand| {
         let writer = pool.volume_with(it.volume).map(|it| it.record());
-        // Only the provider's volumes are replicated.
-        it.needed_slots > Some(it.free_slots) && writer.is_some_and(|it| it.tenant().is_none())
+        // Only the provider's volumes are replicated. The filling of a clone can wait for an operator.
+        it.needed_slots > Some(it.free_slots)
+            && writer.is_some_and(|it| it.tenant().is_none() && it.origin.is_none())
     };
     let inner = pool.settled().await?;
     let outgoing = replicas::outgoing_points(pool, inner.config()?);
     let usable = inner.data_devices(&super::placement_of(inner.config()?, group))?;
     drop(inner);
-    let points = |record: &VolumeRecord| {
-        let is_point = |it: &&SnapshotRecord| it.group.is_some_and(|it| outgoing.contains(&it));
+    let has_only_points = |record: &VolumeRecord| {
+        let is_point = |it: &SnapshotRecord| it.group.is_some_and(|it| outgoing.contains(&it));
         let is_needed = |it: &SnapshotRecord| it.is_pinned() || it.last_sent || it.branch.is_some();
-        let free = record
-            .good_snapshots()
-            .filter(is_point)
-            .filter(|it| !is_needed(it));
-        Vec::from_iter(free.map(|it| it.generation))
+        record.replica.is_none()
+            && record.good_snapshots().next().is_some()
+            && record
+                .good_snapshots()
+                .all(|it| is_point(it) && !is_needed(it))
     };
     let candidates = pool.volumes().into_iter().filter_map(|volume| {
-        let (store, record) = (
-            pool.store_of(&volume, StoreKind::Snapshots)?,
-            volume.record(),
-        );
+        let store = pool.store_of(&volume, StoreKind::Snapshots)?;
         let is_in_the_way = store
             .record()
             .extents()
             .any(|it| usable.contains(&it.device));
-        let is_free = is_in_the_way && record.replica.is_none() && !volume.needs_its_store();
-        let points = Some(points(&record)).filter(|it| is_free && !it.is_empty())?;
-        Some((store.size_bytes(), volume, points))
+        let is_free = has_only_points(&volume.record())
+            && !volume.needs_its_store()
+            && snapshots::can_shrink(&store);
+        (is_in_the_way && is_free).then(|| (store.size_bytes(), volume))
     });
-    let largest = candidates.max_by_key(|(size_bytes, ..)| *size_bytes);
-    let Some((size_bytes, volume, points)) = largest.filter(|_| demands.iter().any(is_helped))
-    else {
+    let largest = candidates.max_by_key(|(size_bytes, _)| *size_bytes);
+    let Some((size_bytes, volume)) = largest.filter(|_| demands.iter().any(is_helped)) else {
         return Ok(false);
     };
-    let is_lost = |generation| points.contains(&generation);
+    // An operator may have held or taken a snapshot since.
+    let is_lost = |_| has_only_points(&volume.record());
     snapshots::record_loss(pool, &volume, SnapshotState::NoRoom, POOL_FULL, is_lost).await?;
     let until = pool.clock.now() + FIRST_PATIENCE;
     let store = || pool.store_of(&volume, StoreKind::Snapshots);
