@@ -39,12 +39,12 @@ pub enum UnitAttention {
     CapacityDataChanged,
     /// 28h/00h.
     NotReadyToReady,
-    /// 38h/07h.
-    ThinProvisioningSoftThreshold,
     /// 3Fh/03h.
     InquiryDataChanged,
     /// 3Fh/0Eh.
     ReportedLunsDataChanged,
+    /// 38h/07h. It is the last, because it can wait long for a write.
+    ThinProvisioningSoftThreshold,
 }
 
 impl UnitAttention {
@@ -65,9 +65,9 @@ impl UnitAttention {
         UnitAttention::AsymmetricAccessStateChanged,
         UnitAttention::CapacityDataChanged,
         UnitAttention::NotReadyToReady,
-        UnitAttention::ThinProvisioningSoftThreshold,
         UnitAttention::InquiryDataChanged,
         UnitAttention::ReportedLunsDataChanged,
+        UnitAttention::ThinProvisioningSoftThreshold,
     ];
 
     /// The additional sense code reported.

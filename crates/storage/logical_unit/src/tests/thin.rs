@@ -174,6 +174,13 @@ fn each_nexus_is_warned_once_at_each_crossing_of_the_threshold_when_it_writes() 
         register(&a, KEY_A).await;
         assert_eq!(keys(&a).await.1, [1]);
         assert_eq!(a.settle().await, []);
+        world.add_volume("v2", BlockSize::B512).await;
+        assert_eq!(
+            a.settle().await,
+            [AdditionalSense::REPORTED_LUNS_DATA_HAS_CHANGED]
+        );
+        b.settle().await;
+        a.send_to(thick, Cdb::TestUnitReady, &[]).await;
         let written = a.send_to(thick, write(0, 1), &[1; 512]).await;
         assert_eq!(written.status, Status::Good);
         assert_eq!(warning(&a).await, Some(WARNING));
