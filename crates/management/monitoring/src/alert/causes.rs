@@ -36,7 +36,15 @@ fn is_planned(id: &str, cause: Option<&String>, computer: &str) -> bool {
         ];
         name == computer && kinds.contains(&kind)
     };
-    let follows = ["heads", "machine-loss", "keys-copies"].contains(&kind_and_object(id).0);
+    // A standby cannot take over while another computer is away.
+    let effects = [
+        "head",
+        "head-standby",
+        "heads",
+        "machine-loss",
+        "keys-copies",
+    ];
+    let follows = effects.contains(&kind_and_object(id).0);
     cause.map_or(is_about_it(id) || follows || is_volume_effect(id), |it| {
         is_about_it(it)
     })
@@ -330,6 +338,8 @@ mod tests {
             "head-silent:b",
             "machine-loss:a",
             "heads",
+            "head",
+            "head-standby:d",
         ];
         let away = away.map(|it| problem(it, Warning, 0));
         let back = [problem("volume-degraded:v1", Warning, 0)];
