@@ -46,6 +46,11 @@ pub const CASES: &[Case] = &[
         script: |world| Box::pin(guests::stock_agents::dropped_reservation(world)),
     },
     Case {
+        name: "undecided-split",
+        plan: || Plan::new(&[Topology::Single]),
+        script: |world| Box::pin(guests::stock_agents::undecided_split(world)),
+    },
+    Case {
         name: "busy-witness",
         plan: || Plan::new(&[Topology::LocalDisks]),
         script: |world| Box::pin(forecast::busy_witness(world)),

@@ -67,9 +67,10 @@ impl OfKind {
 }
 
 impl Counters {
-    /// Whether any operation of this kind was counted, with whichever result.
-    pub fn has_counted(&self, kind: Kind) -> bool {
-        self.kinds[kind as usize].get().is_some()
+    /// Whether operations of this kind have transferred any data.
+    pub fn has_transferred(&self, kind: Kind) -> bool {
+        let counters = self.kinds[kind as usize].get();
+        counters.is_some_and(|it| it.read().bytes > 0)
     }
 
     #[inline]

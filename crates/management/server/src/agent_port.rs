@@ -1,7 +1,7 @@
 //! The listener: a thread a client, blocking, as the control socket has.
 
 use std::io::{self, BufReader};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -34,11 +34,16 @@ const WRITE_LIMIT: Duration = Duration::from_secs(20);
 
 /// Looks at certificates beyond what their signature says.
 pub trait Guard: Send + Sync + 'static {
-    /// Whether the client with this certificate may ask for anything; asked before each request.
+    /// Whether the client with this certificate may ask for anything; asked before each request. It has connected to `local`.
     ///
     /// # Errors
     /// It may not, and why.
-    fn admit(&self, certificate: &Certificate, peer: SocketAddr) -> Result<(), Failure>;
+    fn admit(
+        &self,
+        certificate: &Certificate,
+        peer: SocketAddr,
+        local: IpAddr,
+    ) -> Result<(), Failure>;
 
     /// A client was cut off for its certificate: one that has ended, for instance.
     fn handshake_failed(&self, peer: SocketAddr, reason: &str);
@@ -191,6 +196,7 @@ fn converse(
     slot: &Slot,
     shared: &Shared,
 ) -> Result<(), LineError> {
+    let local = stream.local_addr()?.ip().to_canonical();
     stream.set_nodelay(true)?;
     stream.set_write_timeout(Some(WRITE_LIMIT))?;
     stream.set_read_timeout(Some(HANDSHAKE_LIMIT))?;
@@ -236,7 +242,7 @@ fn converse(
                 ));
             }
             match &shown {
-                Some(certificate) => shared.guard.admit(certificate, peer),
+                Some(certificate) => shared.guard.admit(certificate, peer, local),
                 None => Err(Failure::refused("the certificate is not understood")),
             }
         };

@@ -1,7 +1,7 @@
 //! The certificates that the daemon has to do with: its own, those of the clients that came, and those that are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -212,12 +212,14 @@ impl Certificates {
             check_client(ca, certificate, Timestamp::now())
         };
         let unable = self.domains.holders().into_iter().filter_map(|holder| {
-            let mut reasons = holder.certificates.iter().map(|(it, _)| check(it).err());
-            let why = match reasons.next() {
-                Some(latest) => latest?,
-                None => "the pool knows no certificate of it".to_owned(),
-            };
-            reasons.all(|it| it.is_some()).then(|| (holder.name(), why))
+            let checked = holder.certificates.iter().map(|(it, _)| check(it));
+            let checked = checked.reduce(|latest, older| older.or(latest));
+            let checked =
+                checked.unwrap_or_else(|| Err("the pool knows no certificate of it".to_owned()));
+            let why = checked
+                .err()
+                .or_else(|| unreached(https, &holder.addresses))?;
+            Some((holder.name(), why))
         });
         unable.collect()
     }
@@ -270,13 +272,29 @@ impl Certificates {
     }
 }
 
+/// Names a server that agents would not reach if they knew only these addresses. Without any, nothing is known of the agents.
+fn unreached(https: &Https, known: &[IpAddr]) -> Option<String> {
+    let mut servers = https.servers.iter().filter(|it| it.problems.is_empty());
+    let server = servers
+        .find(|it| !known.is_empty() && !it.addresses.iter().any(|it| known.contains(it)))?;
+    Some(format!(
+        "its option ip is not known to reach server {}",
+        server.server
+    ))
+}
+
 /// Admits fence agents with certificates of the pool's CA.
 pub struct OfPool(pub Arc<Certificates>);
 
 impl Guard for OfPool {
-    fn admit(&self, certificate: &Certificate, peer: SocketAddr) -> Result<(), Failure> {
+    fn admit(
+        &self,
+        certificate: &Certificate,
+        peer: SocketAddr,
+        local: IpAddr,
+    ) -> Result<(), Failure> {
         if let Some(domain) = &certificate.domain {
-            let checked = self.0.domains.check_certificate(domain, certificate);
+            let checked = self.0.domains.check_certificate(domain, certificate, local);
             checked.inspect_err(|it| self.0.turned_away(Some(certificate), peer, &it.message))?;
         }
         self.0.admit_unless_refused(certificate, peer, true)
@@ -288,7 +306,7 @@ impl Guard for OfPool {
 }
 
 impl Guard for Certificates {
-    fn admit(&self, certificate: &Certificate, peer: SocketAddr) -> Result<(), Failure> {
+    fn admit(&self, certificate: &Certificate, peer: SocketAddr, _: IpAddr) -> Result<(), Failure> {
         self.admit_unless_refused(certificate, peer, false)
     }
 

@@ -143,7 +143,8 @@ impl Guests {
     }
 
     fn new_key(&self) -> u64 {
-        self.new_number().into()
+        // These guests decide a split themselves. `health` would take short keys for those of `fence_scsi`.
+        1 << 32 | u64::from(self.new_number())
     }
 
     /// It never waits.

@@ -208,3 +208,28 @@ pub async fn dropped_reservation(world: Rc<World>) -> Result<()> {
     site.command("volume set two --persist always").await?;
     expect(&[]).await
 }
+
+/// Health warns of a cluster that no domain protects, until the operator has followed its advice.
+pub async fn undecided_split(world: Rc<World>) -> Result<()> {
+    let site = world.site();
+    for name in VOLUMES {
+        site.command(&format!("volume create {name} --size 1M"))
+            .await?;
+    }
+    let mut nodes = Vec::new();
+    for index in 0..2 {
+        nodes.push(Node::log_in(&world, index, &site.servers[0]).await?);
+        nodes[index].on().await?;
+    }
+    let health_warns = async |expected: bool| {
+        let health = site.request(json!({"op": "health"})).await?;
+        let warns = items(&health["problems"]).any(|it| it["id"] == "split-undecided");
+        ensure!(warns == expected, "{health}");
+        Ok(())
+    };
+    eventually("health warns", async || health_warns(true).await).await?;
+    site.command("domain create web --volumes one,two").await?;
+    health_warns(true).await?;
+    site.command("domain set web --fence-on-preempt on").await?;
+    health_warns(false).await
+}

@@ -147,16 +147,23 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "https",
-        covers: "pool-https-on client-add certificate-revoke",
+        covers: "pool-https-on client-add",
         meets_faults: false,
         before: &[DOMAIN, &["pool address add 192.0.2.10"]],
         steps: &[
             step("pool https on", "pool https show", "'on':true"),
             step("client proxmox", "token list", "'volumes'"),
             step("client pacemaker n1 --domain web", "certificate list", "'n1'"),
-            step("client pacemaker n2 --domain web", "events --kind certificate-issued", "'n2'"),
-            step("certificate revoke web n2", "certificate list", "!'n2'"),
+            step("client pacemaker n2 --domain web", "certificate list", "'n2'"),
         ],
+        ..ROW
+    },
+    Row {
+        name: "revoke-certificate",
+        covers: "certificate-revoke",
+        meets_faults: false,
+        before: &[DOMAIN, &["pool address add 192.0.2.10", "pool https on", "client pacemaker n2 --domain web"]],
+        steps: &[step("certificate revoke web n2", "certificate list", "!'n2'")],
         ..ROW
     },
     Row {

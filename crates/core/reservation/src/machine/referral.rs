@@ -57,6 +57,8 @@ pub fn referral(
     });
     // An initiator that is no member has the key too, as after a reinstallation with another name. The fence leaves it its key.
     let again = losers.contains(&None).then(|| command.clone());
+    // With the key 0, that command changes the type too.
+    let changes_type = changes_type && (again.is_none() || out.action_key != 0);
     Ok(Some(Referral {
         member: member.clone(),
         afterwards: again

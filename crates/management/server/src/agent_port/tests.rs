@@ -1,6 +1,6 @@
 //! Both ends against each other, with certificates of an authority made for it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ impl Handler for Fake {
 struct Doorman(parking_lot::Mutex<Vec<String>>);
 
 impl Guard for Doorman {
-    fn admit(&self, certificate: &Certificate, _: SocketAddr) -> Result<(), Failure> {
+    fn admit(&self, certificate: &Certificate, _: SocketAddr, _: IpAddr) -> Result<(), Failure> {
         match certificate.is_called("stolen") {
             true => Err(Failure::refused("stolen")),
             false => Ok(()),

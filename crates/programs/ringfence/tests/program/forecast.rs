@@ -187,7 +187,8 @@ impl Cluster {
         self.daemon.kill();
         self.daemon
             .restart(&self.options.each_ref().map(String::as_str));
-        if run(&self.daemon, "pool https show")["on"] == true {
+        let https = run(&self.daemon, "pool https show");
+        if https["on"] == true && https["options"]["networks"][0] == "127.0.0.1/32" {
             wait_until("the agent port", || {
                 std::net::TcpStream::connect(&self.agents).is_ok()
             });
@@ -211,7 +212,7 @@ fn health_is_ok_exactly_if_the_guests_survive_and_can_fence_and_the_command_warn
     const AGAIN: &str = "domain member remove web n1; domain member add web n1 --initiator iqn.2026-11.com.example:n1";
     const MUTUAL: &str = "chap remove n2; chap add n1 --secret-file SECRET --replace --mutual-user pool --mutual-secret-file THIRD";
     #[rustfmt::skip]
-    let rows: [(Login, &str, &[&str], &str); 17] = [
+    let rows: [(Login, &str, &[&str], &str); 18] = [
         (Open, "client kubernetes; client pacemaker n1 --domain web; pool https on --name pool.example", &[], ""),
         (Open, "domain set web --fence-on-preempt; domain set web --fence-on-preempt off", &[], ""),
         (Open, "chap add other --secret-file OTHER", OUT, "example:n2 (it does not use CHAP"),
@@ -225,8 +226,9 @@ fn health_is_ok_exactly_if_the_guests_survive_and_can_fence_and_the_command_warn
         (Open, "pool https off", UNABLE, "web/n1, web/n2"),
         (Open, "pool https off; pool https on", &[], "web/n1"),
         (Open, "pool https on --new-ca", UNABLE, "earlier CA"),
+        (Open, "pool https on --network 127.0.0.2", UNABLE, "not known to reach server"),
         (Open, "certificate refuse n2", UNABLE, "web/n2 (its certificate is refused"),
-        (Open, "certificate revoke web n2", UNABLE, ""),
+        (Open, "certificate revoke web n2", UNABLE, "web/n2 cannot fence"),
         (Open, AGAIN, UNABLE, "data away from iqn.2026-11.com.example:n1"),
         (Open, "grant data * rw; domain member remove web n1", &["member-missing:web"], ""),
     ];

@@ -348,7 +348,7 @@ fn a_fenced_guest_that_registers_on_its_other_session_is_reported() {
     let [mut winner, mut loser] = [1, 2].map(|it| log_in(&daemon, name(it)));
     let target_name = tools::daemon::TARGET_NAME.to_owned();
     let target = iscsi::initiator::Session::Normal { target_name };
-    let config = Config::new(&name(2), [0x80, 0, 0, 0, 7, 7], target);
+    let config = Config::new(name(2), [0x80, 0, 0, 0, 7, 7], target);
     let mut other = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();
     other.clear_unit_attentions(lun()).unwrap();
     assert!(register(&mut winner, 1) && register(&mut loser, 2));
@@ -377,7 +377,7 @@ fn a_node_is_not_readmitted_while_its_fenced_session_answers() {
     readmit(1, NotFenced).unwrap();
     let target_name = tools::daemon::TARGET_NAME.to_owned();
     let target = iscsi::initiator::Session::Normal { target_name };
-    let config = Config::new(&name(1), [0, 2, 0x3d, 0, 0, 1], target);
+    let config = Config::new(name(1), [0, 2, 0x3d, 0, 0, 1], target);
     let mut session = Session::connect(daemon.portals[0].parse().unwrap(), config).unwrap();
     run(&daemon, "fence web vm1");
     let refusal = std::thread::scope(|scope| {

@@ -2,6 +2,7 @@
 //!
 //! The portals repeat each login, and TLS checks each certificate. This file only says under which settings.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -46,19 +47,27 @@ impl ActiveServer {
         self.me.options.logins.rules(self.parts.credentials.chap())
     }
 
-    /// Whether a guest has access to any volume, or would have it without its fence.
-    fn has_grant(&self, tenant: Option<&str>, initiator: &str) -> bool {
-        self.parts.target.logical_units().iter().any(|unit| {
-            unit.volume().record().tenant() == tenant
-                && unit.granted(initiator).is_some_and(|it| it != Access::None)
-        })
+    /// Returns the check whether a guest has access to any volume, or would have it without its fence.
+    fn grant_check(&self) -> impl Fn(Option<&str>, &str) -> bool {
+        let units = LazyCell::new(|| self.parts.target.logical_units());
+        move |tenant, initiator| {
+            units.iter().any(|unit| {
+                unit.granted(initiator).is_some_and(|it| it != Access::None)
+                    && unit.volume().record().tenant() == tenant
+            })
+        }
     }
 
     /// The guests with a disk that could not log in again under `rules`.
     fn locked_out_by(&self, rules: LoginRules) -> Reasons {
         let sessions = self.parts.service.locked_out(rules).into_iter();
-        let guests = sessions.filter(|(it, _)| self.has_grant(it.tenant.as_deref(), &it.initiator));
-        guests.map(|(it, why)| (name_of(&it), why)).collect()
+        let mut guests = BTreeMap::from_iter(sessions.map(|it| (name_of(&it.0), it)));
+        let has_grant = self.grant_check();
+        guests.retain(|_, (it, _)| has_grant(it.tenant.as_deref(), &it.initiator));
+        guests
+            .into_iter()
+            .map(|(name, (_, why))| (name, why))
+            .collect()
     }
 
     /// Those that could not log in again under the present settings. Their sessions end with this server's service.
@@ -118,7 +127,8 @@ impl ActiveServer {
             && clock.duration_since(Timestamp::now()).abs() > CLOCKS_APART
         {
             let refused = with_reasons(self.unable_to_fence_at(clock));
-            blockers.extend(refused.map(|it| format!("by its clock, {it} could not fence")));
+            // A handover is still better than no service at all.
+            notes.extend(refused.map(|it| format!("by its clock, {it} could not fence")));
             // The difference itself would change the text with each proof.
             let side = match clock > Timestamp::now() {
                 true => "ahead of",
@@ -179,10 +189,10 @@ impl ActiveServer {
                  ('ringfence events' shows it); guests that cannot use CHAP need 'serve --no-chap-from' on each server",
             )
         });
-        let mut failing = self.parts.service.failing_logins();
+        let (mut failing, has_grant) = (self.parts.service.failing_logins(), self.grant_check());
         failing.retain(|it| {
             let (tenant, name) = (it.tenant.as_deref(), &it.initiator);
-            !self.parts.domains.is_fenced(tenant, name) && self.has_grant(tenant, name)
+            !self.parts.domains.is_fenced(tenant, name) && has_grant(tenant, name)
         });
         let failing = failing.into_iter().map(|it| {
             let name = iscsi_name::tenant::join(it.tenant.as_deref(), &it.initiator);

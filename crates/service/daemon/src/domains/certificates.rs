@@ -5,7 +5,8 @@
 //!
 //! The functions block, and must not be called on a reactor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use api::failure::{Code, Failure};
@@ -25,11 +26,14 @@ pub(crate) const KIND: DocumentKind<Record> = DocumentKind::new("issued-certific
 
 /// How many certificates of one member can be valid together.
 const OF_MEMBER_MAX: usize = 16;
+const ADDRESSES_MAX: usize = 32;
 
 /// The content of a document.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     members: BTreeMap<String, OfMember>,
+    /// The addresses that the cluster's agents have connected to, and those of servers that they were given. The latest is last.
+    addresses: Vec<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -41,12 +45,28 @@ struct OfMember {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Listed {
-    /// A later domain can have the same name.
-    domain: Uuid,
+    #[serde(flatten)]
+    owner: Owner,
     /// When it was issued, or first used.
     since: Timestamp,
     /// The certificate, in hexadecimal. Its key is not stored.
     der: String,
+}
+
+/// What tells a member from a later one of its name, which may have joined at another site.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Owner {
+    domain: Uuid,
+    initiators: BTreeSet<String>,
+}
+
+impl Owner {
+    fn of(domain: &Domain, member: &str) -> Option<Self> {
+        Some(Self {
+            domain: domain.uuid,
+            initiators: domain.members.get(member)?.initiators.clone(),
+        })
+    }
 }
 
 impl Listed {
@@ -65,7 +85,7 @@ enum Standing {
 }
 
 impl Record {
-    fn standing(&self, domain: Uuid, certificate: &Certificate) -> Standing {
+    fn standing(&self, owner: &Owner, certificate: &Certificate) -> Standing {
         let (member, der) = (
             self.members.get(&certificate.name),
             hex::encode(&certificate.der),
@@ -73,13 +93,15 @@ impl Record {
         let mut all = member.iter().flat_map(|it| &it.certificates);
         let revoked = member.and_then(|it| it.revoked);
         match (all.find(|it| it.der == der), certificate.made) {
-            (Some(listed), _) if listed.domain == domain => Standing::Listed,
+            (Some(listed), _) if listed.owner == *owner => Standing::Listed,
             (None, Some(made)) if revoked.is_none_or(|it| it < made) => Standing::Unlisted,
             _ => Standing::Revoked,
         }
     }
 
     fn add(&mut self, domain: &Domain, new: &Certificate, now: Timestamp) -> Result<(), Failure> {
+        let owner = Owner::of(domain, &new.name)
+            .ok_or_else(|| Failure::not_found(format!("{} is no member", new.name)))?;
         let all = &mut self
             .members
             .entry(new.name.clone())
@@ -97,16 +119,29 @@ impl Record {
             )));
         }
         all.push(Listed {
-            domain: domain.uuid,
+            owner,
             since: now,
             der: hex::encode(&new.der),
         });
         Ok(())
     }
 
+    fn note_address(&mut self, address: IpAddr) {
+        self.addresses.retain(|it| *it != address);
+        self.addresses.push(address);
+        if self.addresses.len() > ADDRESSES_MAX {
+            self.addresses.remove(0);
+        }
+    }
+
     fn revoke(&mut self, member: &str, now: Timestamp) {
         let member = self.members.entry(member.to_owned()).or_default();
-        (member.revoked, member.certificates) = (Some(now), Vec::new());
+        // The clock may be behind.
+        let made = member
+            .certificates
+            .drain(..)
+            .filter_map(|it| it.read()?.made);
+        member.revoked = made.chain(member.revoked).chain([now]).max();
     }
 }
 
@@ -116,6 +151,8 @@ pub(crate) struct Holder {
     pub(crate) member: String,
     /// With the time since which each is known, the latest first.
     pub(crate) certificates: Vec<(Certificate, Timestamp)>,
+    /// Where the agents of its domain are known to ask.
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
 impl Holder {
@@ -126,7 +163,15 @@ impl Holder {
 }
 
 impl Domains {
-    fn certificate_record(&self, domain: &str) -> Result<Record, Failure> {
+    /// The record of a served domain stays in memory, so that a fence agent does not wait for a commit of the pool.
+    fn certificate_record(&self, domain: &str) -> Result<Arc<Record>, Failure> {
+        let running = self.named(domain);
+        if let Some(known) = running
+            .as_ref()
+            .and_then(|it| it.certificates.lock().clone())
+        {
+            return Ok(known);
+        }
         let (pool, name) = (Arc::clone(&self.pool), domain.to_owned());
         let load = move || async move { pool.documents_of(KIND).load(&name).await };
         let stored = on_reactor(&self.control, load)?.map_err(|_| {
@@ -135,7 +180,11 @@ impl Domains {
             ))
             .advise("see 'ringfence health'")
         });
-        Ok(stored?.unwrap_or_default())
+        let record = Arc::new(stored?.unwrap_or_default());
+        Ok(match running {
+            Some(it) => Arc::clone(it.certificates.lock().get_or_insert(record)),
+            None => record,
+        })
     }
 
     fn change_certificates(
@@ -145,19 +194,35 @@ impl Domains {
     ) -> Result<(), Failure> {
         let _alone = self.certifying.lock();
         let mut record = self.certificate_record(domain)?;
-        change(&mut record)?;
-        let (pool, name) = (Arc::clone(&self.pool), domain.to_owned());
-        let store = move || async move { pool.documents_of(KIND).store(&name, &record).await };
-        on_reactor(&self.control, store)?.map_err(|error| explain(&error))
+        let before = Arc::clone(&record);
+        change(Arc::make_mut(&mut record))?;
+        if record == before {
+            return Ok(());
+        }
+        let (pool, name, new) = (
+            Arc::clone(&self.pool),
+            domain.to_owned(),
+            Arc::clone(&record),
+        );
+        let store = move || async move { pool.documents_of(KIND).store(&name, &new).await };
+        let stored = on_reactor(&self.control, store)?;
+        if let Some(running) = self.named(domain) {
+            *running.certificates.lock() = stored.is_ok().then_some(record);
+        }
+        stored.map_err(|error| explain(&error))
     }
 
-    /// Lists a new certificate, before it is handed out.
+    /// Lists a new certificate, before it is handed out with these `addresses`.
     pub(crate) fn list_certificate(
         &self,
         domain: &Domain,
         new: &Certificate,
+        addresses: &[IpAddr],
     ) -> Result<(), Failure> {
-        self.change_certificates(&domain.name, |it| it.add(domain, new, Timestamp::now()))
+        self.change_certificates(&domain.name, |record| {
+            addresses.iter().for_each(|it| record.note_address(*it));
+            record.add(domain, new, Timestamp::now())
+        })
     }
 
     /// Revokes all certificates for these names of members, listed or not.
@@ -186,8 +251,14 @@ impl Domains {
         on_reactor(&self.control, remove)?.map_err(|error| explain(&error))
     }
 
-    /// Refuses a certificate of the pool's CA unless its member is in the domain that it was issued for.
-    pub(crate) fn check_certificate(&self, name: &str, shown: &Certificate) -> Result<(), Failure> {
+    /// Refuses a certificate of the pool's CA unless its member is in the domain that it was issued for. The agent has
+    /// connected to `local`.
+    pub(crate) fn check_certificate(
+        self: &Arc<Self>,
+        name: &str,
+        shown: &Certificate,
+        local: IpAddr,
+    ) -> Result<(), Failure> {
         let member = &shown.name;
         let refused = |why: String| {
             let message = format!("the certificate of {member} is not valid: {why}");
@@ -203,25 +274,32 @@ impl Domains {
                 "there is no fence domain {name}"
             )));
         };
-        if !domain.members.contains_key(member) {
+        let Some(owner) = Owner::of(&domain, member) else {
             return refused(format!("domain {name} has no such member"));
-        }
-        let standing = |record: &Record| record.standing(domain.uuid, shown);
-        match standing(&self.certificate_record(name)?) {
-            Standing::Listed => {}
+        };
+        let record = self.certificate_record(name)?;
+        match record.standing(&owner, shown) {
             Standing::Revoked => {
                 return refused("it was revoked, or is for an earlier member of that name".into());
             }
-            Standing::Unlisted => {
-                let listed = self.change_certificates(name, |record| match standing(record) {
-                    Standing::Unlisted => record.add(&domain, shown, Timestamp::now()),
-                    Standing::Listed | Standing::Revoked => Ok(()),
-                });
-                if let Err(failure) = listed {
-                    tracing::warn!(member, %failure, "a certificate is not listed yet, so health does not know when it expires");
-                }
-            }
+            Standing::Listed if record.addresses.contains(&local) => return Ok(()),
+            Standing::Listed | Standing::Unlisted => {}
         }
+        let (this, shown) = (Arc::clone(self), shown.clone());
+        let note = move || {
+            let noted = this.change_certificates(&domain.name, |record| {
+                record.note_address(local);
+                match record.standing(&owner, &shown) {
+                    Standing::Unlisted => record.add(&domain, &shown, Timestamp::now()),
+                    Standing::Listed | Standing::Revoked => Ok(()),
+                }
+            });
+            if let Err(failure) = noted {
+                tracing::warn!(member = shown.name, %failure, "health does not know yet which certificate and address a fence agent uses");
+            }
+        };
+        // The fence must not wait for that commit. If no thread can be started, the next request tries again.
+        drop(std::thread::Builder::new().spawn(note));
         Ok(())
     }
 
@@ -232,10 +310,12 @@ impl Domains {
         let holder = |member: &String| {
             let all = record.members.get(member).into_iter();
             let all = all.flat_map(|it| it.certificates.iter().rev());
-            let valid = all.filter(|it| it.domain == domain.uuid);
+            let owner = Owner::of(domain, member);
+            let valid = all.filter(|it| Some(&it.owner) == owner.as_ref());
             Holder {
                 domain: domain.name.clone(),
                 member: member.clone(),
+                addresses: record.addresses.clone(),
                 certificates: valid
                     .filter_map(|it| Some((it.read()?, it.since)))
                     .collect(),
@@ -276,13 +356,18 @@ mod tests {
             made: made.map(time),
             der: vec![1],
         };
-        let (mut record, [this, other]) = (Record::default(), [1, 2].map(Uuid::from_u128));
+        let [this, other] = &["old", "new"].map(|it| Owner {
+            domain: Uuid::max(),
+            initiators: [it.to_owned()].into(),
+        });
+        let mut record = Record::default();
         let standings = |record: &Record, domain| {
             [Some(10), Some(30), None].map(|made| record.standing(domain, &certificate(made)))
         };
         use Standing::{Listed as Valid, Revoked, Unlisted};
         assert_eq!(standings(&record, this), [Unlisted, Unlisted, Revoked]);
         record.revoke("vm1", time(20));
+        record.revoke("vm1", time(5));
         assert_eq!(standings(&record, this), [Revoked, Unlisted, Revoked]);
         record
             .members
@@ -290,7 +375,7 @@ mod tests {
             .unwrap()
             .certificates
             .push(Listed {
-                domain: this,
+                owner: this.clone(),
                 since: time(40),
                 der: "01".to_owned(),
             });

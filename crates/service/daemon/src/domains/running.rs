@@ -80,6 +80,8 @@ pub struct Running {
     pub(super) following: Following,
     /// One at a time changes what is remembered of the members' boots.
     pub(super) boots: async_lock::Mutex<()>,
+    /// The pool's record of the members' certificates, once it has been read.
+    pub(super) certificates: Mutex<Option<Arc<super::certificates::Record>>>,
 }
 
 impl Running {
@@ -91,6 +93,7 @@ impl Running {
             domain: Mutex::new(Arc::new(domain)),
             observed: Mutex::default(),
             askers: Mutex::default(),
+            certificates: Mutex::default(),
             inbox: Mutex::default(),
             wakeup: Wakeup::new(),
             waiting: Mutex::default(),

@@ -45,7 +45,7 @@ impl Operations {
         let mut setup = ClientSetup {
             commands: String::new(),
             afterwards: None,
-            addresses: addresses(&https, of_pool, &add.addresses)?,
+            addresses: addresses(&https, of_pool.clone(), &add.addresses)?,
             ca: ca.certificate.clone(),
             token: None,
             certificate: None,
@@ -71,7 +71,18 @@ impl Operations {
             let issued = ca.issue(&add.name, &purpose, DEFAULT_CERTIFICATE_DAYS)?;
             let unreadable = || Failure::failed("the new certificate cannot be read");
             let certificate = issued.read().ok_or_else(unreadable)?;
-            self.domains.list_certificate(&found, &certificate)?;
+            // The pool address is only a default. It counts once an agent has used it.
+            let given = |it: &String| setup.addresses.contains(it);
+            let of_servers = https.servers.iter().flat_map(|server| {
+                let own = server
+                    .addresses
+                    .iter()
+                    .filter(|it| !of_pool.contains(&it.to_string()));
+                own.filter(|it| given(&it.to_string()) || given(&server.server))
+            });
+            let of_servers = Vec::from_iter(of_servers.copied());
+            self.domains
+                .list_certificate(&found, &certificate, &of_servers)?;
             self.audit
                 .log()
                 .record(Event::Service(ServiceEvent::CertificateIssued {

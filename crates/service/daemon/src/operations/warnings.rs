@@ -1,6 +1,7 @@
 //! What a command would do to guests that it does not name. Each answer comes from the check that would later refuse them.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use api::credentials::ChapAccount;
 use api::failure::Failure;
@@ -30,7 +31,11 @@ impl Operations {
             Request::TenantSet(set) => self.about_tenant(&set.name, request)?,
             Request::ChapAdd(add) => self.about_accounts(|pool| {
                 let is_new = |old: &ChapAccount| add.accounts.iter().any(|it| it.user == old.user);
-                pool.retain(|old| !(add.replace && is_new(old)));
+                // The command will be refused.
+                if !add.replace && pool.iter().any(is_new) {
+                    return;
+                }
+                pool.retain(|old| !is_new(old));
                 pool.extend(add.accounts.iter().map(|it| ChapAccount {
                     added: Some(jiff::Timestamp::now()),
                     ..it.clone()
@@ -58,8 +63,26 @@ impl Operations {
                 let moves = on
                     .agent_port
                     .is_some_and(|it| it != https.options.agent_port);
-                let warning = moves.then(|| self.agents_that_use("the present agent port"));
-                Vec::from_iter(warning.flatten())
+                let moved = moves.then(|| self.agents_that_use("the present agent port"));
+                let networks = on.networks.iter().flatten();
+                let networks =
+                    Vec::from_iter(networks.filter_map(|it| api::serve::network(it).ok()));
+                let of_pool = self.servers.address_list();
+                let mut warnings = self.about_agents_without(|ip| {
+                    !networks.is_empty()
+                        && networks.iter().all(|it| !it.contains(&ip))
+                        && of_pool.iter().all(|it| it.address != ip)
+                });
+                warnings.extend(moved.flatten());
+                warnings
+            }
+            Request::CertificateRevoke(it) => {
+                let name = format!("{}/{}", it.domain, it.member);
+                let mut holders = self.domains.holders().into_iter();
+                let has_one = holders.any(|it| it.name() == name && !it.certificates.is_empty());
+                Vec::from_iter(has_one.then(|| {
+                    format!("after this change, {name} cannot fence until it has a new certificate")
+                }))
             }
             Request::PoolAddressRemove(it) => self.about_address(it.address),
             Request::HeadSwitch(_) => self.servers.switch_warnings(),
@@ -166,7 +189,16 @@ impl Operations {
         )
     }
 
-    /// The pool does not know what a cluster has in `ip=` now.
+    /// The same if the servers no longer listened at some addresses.
+    fn about_agents_without(&self, is_closed: impl Fn(IpAddr) -> bool) -> Vec<String> {
+        let mut https = self.servers.https_show();
+        for server in &mut https.servers {
+            server.addresses.retain(|it| !is_closed(*it));
+        }
+        self.about_agents(&https, None)
+    }
+
+    /// The pool does not know all that a cluster has in `ip=` now.
     fn agents_that_use(&self, what: &str) -> Option<String> {
         let domains = BTreeSet::from_iter(self.domains.holders().into_iter().map(|it| it.domain));
         (!domains.is_empty()).then(|| {
@@ -175,7 +207,7 @@ impl Operations {
         })
     }
 
-    fn about_address(&self, ip: std::net::IpAddr) -> Vec<String> {
+    fn about_address(&self, ip: IpAddr) -> Vec<String> {
         if self
             .servers
             .address_list()
@@ -187,20 +219,27 @@ impl Operations {
         let guests = self.servers.guests_only_at(ip);
         let guests = guests
             .map(|it| format!("this cuts off the guests that are logged in only at {ip}: {it}"));
-        guests
-            .into_iter()
-            .chain(self.agents_that_use(&ip.to_string()))
-            .collect()
+        let agents = self.about_agents_without(|it| it == ip).pop();
+        let agents = agents.or_else(|| self.agents_that_use(&ip.to_string()));
+        guests.into_iter().chain(agents).collect()
     }
 
     fn about_server(&self, name: &str) -> Result<Vec<String>, Failure> {
         let servers = self.servers.server_list()?;
+        let computers = self.servers.computer_list()?;
+        let witness = computers
+            .iter()
+            .find(|it| it.name == name && it.role == MachineRole::Witness);
+        if witness.is_some() && computers.len() == 3 {
+            return Ok(vec![format!(
+                "without {name}, there is no failover until another witness joins; if it has a replacement, let that join first"
+            )]);
+        }
         let Some(server) = servers.iter().find(|it| it.head == name && !it.serving) else {
             return Ok(Vec::new());
         };
         let guests = server.guests_at_risk.as_ref();
         let mut warnings = Vec::from_iter(guests.map(|it| format!("without {name}, {it}")));
-        let computers = self.servers.computer_list()?;
         let has_disks = |it: &&Machine| it.role == MachineRole::Server && !it.devices.is_empty();
         let with_disks = Vec::from_iter(computers.iter().filter(has_disks));
         if with_disks.len() == 2 && with_disks.iter().any(|it| it.name == name) {

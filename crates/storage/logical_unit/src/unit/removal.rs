@@ -95,9 +95,9 @@ impl<D: BlockDevice> LogicalUnit<D> {
         self.users_that(|_| true)
     }
 
-    /// Those of them that have sent a write.
+    /// Those of them that have written.
     pub fn writers(&self) -> BTreeSet<String> {
-        self.users_that(|it| it.has_counted(figures::Kind::Write))
+        self.users_that(|it| it.has_transferred(figures::Kind::Write))
     }
 
     fn users_that(&self, have: impl Fn(&figures::Counters) -> bool) -> BTreeSet<String> {

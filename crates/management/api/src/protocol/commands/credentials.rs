@@ -146,6 +146,10 @@ commands! { $
         fn link_version(&self) -> u8 {
             6
         }
+
+        fn has_warnings(&self) -> bool {
+            true
+        }
     };
 
     /// Shows whether and where the pool serves HTTPS and the agent port with its own CA.

@@ -59,6 +59,14 @@ impl Members {
 
     /// What to do about a computer that the pool still needs.
     fn way_to_remove(&self, name: &str) -> String {
+        let mut computers = self.links.roster().into_iter().flat_map(|it| it.machines);
+        if computers.any(|it| it.name == name && it.is_witness) {
+            return format!(
+                "for each domain that has its quorum device on {name}, run '{}' or '{}', and give the command again",
+                advice::command!("domain quorum DOMAIN --device DEVICE"),
+                advice::command!("domain quorum DOMAIN --none")
+            );
+        }
         if self.probes.of(name).is_none_or(|found| found.answers()) {
             return "mirror a volume that is only there ('ringfence pool protect'), and move a quorum device ('ringfence domain quorum')"
                 .to_owned();

@@ -28,8 +28,10 @@ fn few<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
 struct Gaps {
     /// They write or have a key, and are no members.
     outsiders: BTreeSet<String>,
-    /// The volumes that each member writes to, although no preempt could fence it there.
-    unregistered: BTreeMap<String, BTreeSet<String>>,
+    /// The volumes that each member writes to, unless it is fenced.
+    written: BTreeMap<String, BTreeSet<String>>,
+    /// The members with a key on a reserved volume. One preempt there fences them on all volumes.
+    registered: BTreeSet<String>,
     /// The members that have each key.
     owners: BTreeMap<String, BTreeSet<String>>,
 }
@@ -45,21 +47,20 @@ impl Gaps {
         if !domain.fence_on_preempt {
             return;
         }
-        let mut registered = BTreeSet::new();
         for (nexus, registrant) in &keys.registrants {
             let name = &*nexus.initiator.name;
             let Some(DomainMember { member, .. }) = member_of(name) else {
                 self.outsiders.insert(name.to_owned());
                 continue;
             };
-            registered.insert(member);
+            self.registered
+                .extend(keys.reservation.as_ref().map(|_| member.clone()));
             let owners = self.owners.entry(key_text(registrant.key)).or_default();
             owners.insert(member.clone());
         }
         for writer in writers.iter().filter_map(|it| member_of(it)) {
-            let is_covered = keys.reservation.is_some() && registered.contains(&writer.member);
-            if !is_covered && writer.fence.is_none() {
-                let volumes = self.unregistered.entry(writer.member.clone()).or_default();
+            if writer.fence.is_none() {
+                let volumes = self.written.entry(writer.member.clone()).or_default();
                 volumes.insert(volume.to_owned());
             }
         }
@@ -78,12 +79,14 @@ impl Gaps {
                 advice::command!("domain member add {} MEMBER --initiator {}", domain, first)
             )));
         }
-        if !self.unregistered.is_empty() {
+        let mut unregistered = self.written;
+        unregistered.retain(|member, _| !self.registered.contains(member));
+        if !unregistered.is_empty() {
             let what = format!(
-                "fence_scsi and fence_mpath would report success without fencing {}: such a member of domain {domain} writes to {} \
-                 without a key, or without a reservation",
-                few(self.unregistered.keys()),
-                few(BTreeSet::from_iter(self.unregistered.values().flatten()))
+                "fence_scsi and fence_mpath would report success without fencing {}: such a member of domain {domain} writes to {}, \
+                 and has no key on a reserved volume",
+                few(unregistered.keys()),
+                few(BTreeSet::from_iter(unregistered.values().flatten()))
             );
             found.push(Finding::new("member-unregistered", domain, Level::Critical, what).advise(
                 "let each running node register again ('stonith_admin --unfence NODE' under Pacemaker)",
@@ -173,7 +176,9 @@ pub(super) fn outside(domains: &[Domain], target: &Target<Disk>) -> Option<Findi
 pub(super) fn agents(unable: BTreeMap<String, String>) -> Option<Finding> {
     let what = format!("these members cannot fence: {}", with_reasons(unable)?);
     Some(Finding::new("members-cannot-fence", "", Level::Warning, what).advise(
-        "give each a certificate with 'ringfence client pacemaker'; one from version 0.4.0 is known once its node has used it; if \
-         the cluster no longer uses fence_ringfence, run 'ringfence certificate revoke' for each member",
+        "give each a certificate with 'ringfence client pacemaker' (after 'ringfence certificate accept', if it is refused); one from \
+         version 0.4.0 is known once its node has used it; for the option ip, use a pool address and let the agent run once, or list \
+         all servers there and with 'ringfence client pacemaker --address'; if the cluster no longer uses fence_ringfence, run \
+         'ringfence certificate revoke' for each member",
     ))
 }
