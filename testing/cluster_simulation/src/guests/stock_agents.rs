@@ -216,6 +216,7 @@ pub async fn undecided_split(world: Rc<World>) -> Result<()> {
         site.command(&format!("volume create {name} --size 1M"))
             .await?;
     }
+    site.command("grant two * rw").await?;
     let mut nodes = Vec::new();
     for index in 0..2 {
         nodes.push(Node::log_in(&world, index, &site.servers[0]).await?);

@@ -259,7 +259,9 @@ impl Lab {
         for machine in roles.all() {
             let problems = Value::from(self.problems(machine)?);
             // Without a pool address, a client that has logged out just before a failover is missed for an hour.
-            let is_expected = |it: &Value| self.hides_witness && it["id"] == "guests-left-behind";
+            let is_missed = |it: &Value| self.hides_witness && it["id"] == "guests-left-behind";
+            // Some steps run the stock agents without a domain on purpose.
+            let is_expected = |it: &Value| is_missed(it) || it["id"] == "split-undecided";
             ensure!(
                 items(&problems).all(is_expected),
                 "health of {}: {problems}",

@@ -140,7 +140,9 @@ fn lose_first_server(lab: &mut Lab) -> Result<()> {
     gold.check_snapshot(lab, B)?;
     let volumes = lab.machines[B].cli_json(&["volume", "list"])?;
     let is_alone = |it: &serde_json::Value| {
-        it["thin"] == true && it["mirrors"] == 1 && it["devices"] == serde_json::json!(["b1"])
+        it["thin"] == true
+            && it["missing_copies"] == 1
+            && it["devices"] == serde_json::json!(["b1"])
     };
     ensure!(
         items(&volumes).count() == 2 && items(&volumes).all(is_alone),

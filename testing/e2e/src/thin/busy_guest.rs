@@ -50,16 +50,24 @@ impl Iscsi {
             initiator: format!("iqn.2026-11.com.example:member{number}"),
             ..disk.clone()
         };
-        Ok(Self {
-            session: address.log_in()?,
-            lun: disk.unit(),
-        })
+        let (session, lun) = (address.log_in()?, disk.unit());
+        let mut this = Self { session, lun };
+        this.take_warning();
+        Ok(this)
+    }
+
+    /// Sends a write without data, which gets the attention for the pool's threshold unless a reservation refuses it.
+    fn take_warning(&mut self) {
+        let _ = self
+            .session
+            .write(self.lun, 0, Vec::new().into(), 512, false);
     }
 
     /// Registers a key. The key 1 also reserves.
     pub(super) fn member(disk: &Address, key: u8) -> Result<Self> {
         let mut this = Self::log_in(disk, key)?;
         this.session.register(this.lun, 0, key.into(), true)?;
+        this.take_warning();
         if key == 1 {
             this.session.reserve(this.lun, 1, KIND)?;
         }

@@ -82,8 +82,9 @@ pub(super) fn under_qemu(context: &Context) -> Result<String> {
             "QEMU does not know that the pool is full: {drives}"
         );
 
+        observer.test_unit_ready(lun).context("before a write")?;
         let warning = observer
-            .test_unit_ready(lun)
+            .write(lun, 8, vec![9; 512].into(), 512, true)
             .err()
             .and_then(|error| error.sense());
         let expected = AdditionalSense::THIN_PROVISIONING_SOFT_THRESHOLD_REACHED;
@@ -91,7 +92,6 @@ pub(super) fn under_qemu(context: &Context) -> Result<String> {
             warning.is_some_and(|sense| sense.additional == expected),
             "no warning, but {warning:?}"
         );
-        observer.test_unit_ready(lun).context("after the warning")?;
         observer
             .write(lun, 8, vec![9; 512].into(), 512, true)
             .context("a write to a chunk that has space")?;

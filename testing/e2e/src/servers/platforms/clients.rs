@@ -113,6 +113,7 @@ fn scenario(rig: &mut Rig, client: &Client) -> Result<()> {
         let printed = cli(&rig.lab.machines[1], &format!("client {kind}"))?;
         client.run(rig, &printed.replace("\n#   pcs ", "\npcs "))?;
     }
+    cli(rig.active(), "client pacemaker n2 --domain prod")?;
     only_servers_have_the_key(rig)?;
     for host in [POOL_ADDRESS, "10.0.1.11", "10.0.1.12"] {
         client.visits(rig, host)?;

@@ -191,7 +191,7 @@ pub fn new_addresses_on_witness(scene: &mut Scene) -> Result<()> {
     scene.run(head, &words).map(drop)
 }
 
-/// The witness is down for a while. A volume's first snapshot works meanwhile, and the refusal of a new volume names the witness.
+/// The witness is down for a while. A volume's first snapshot and a new volume work meanwhile.
 pub fn witness_down(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[C])?;
@@ -203,12 +203,9 @@ pub fn witness_down(scene: &mut Scene) -> Result<()> {
     let image = image.to_string_lossy();
     scene.run(A, &["snapshot", "send", &snapshot, &image])?;
     qemu_io(&image, "qcow2", &[&format!("read -P {old} 1M 1M")])?;
-    let create = ["volume", "create", "second", "--size", "1M"];
-    let refusal = scene.refused(A, &create)?;
-    ensure!(refusal.contains("witness c is unreachable"), "{refusal}");
+    scene.run(A, &["volume", "create", "second", "--size", "1M"])?;
     scene.switch_on(&[C])?;
-    scene.lab.wait_until_well()?;
-    scene.run(A, &create).map(drop)
+    scene.lab.wait_until_well().map(drop)
 }
 
 /// The witness is lost, and a new one has its name.
@@ -229,7 +226,7 @@ pub fn lost_witness(scene: &mut Scene) -> Result<()> {
     scene.paste(C, &scene.follow(A, "server invite --witness")?)
 }
 
-/// The standby is lost with its disk, and a new server has its name.
+/// The standby is lost with its disk, and a new server has its name. The volumes get their copies back without a command.
 pub fn lost_server(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[B])?;
@@ -237,5 +234,6 @@ pub fn lost_server(scene: &mut Scene) -> Result<()> {
     scene.follow(A, "server remove b")?;
     scene.write()?;
     scene.paste(B, &scene.follow(A, "server invite")?)?;
-    scene.add_advised_disk(A, B)
+    scene.add_advised_disk(A, B)?;
+    scene.lab.wait_until_well().map(drop)
 }

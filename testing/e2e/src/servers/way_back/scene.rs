@@ -202,10 +202,11 @@ impl Scene {
         let other = self.lab.other_server(on);
         self.lab.join(on, other, &[])?;
         self.paste(C, &self.follow(on, "server invite --witness")?)?;
-        self.add_advised_disk(on, other)
+        self.add_advised_disk(on, other)?;
+        self.follow(on, "pool protect").map(drop)
     }
 
-    /// Adds the disk that `health` asks for, and mirrors the volumes as it then says.
+    /// Adds the disk that `health` asks for.
     pub fn add_advised_disk(&self, on: usize, server: usize) -> Result<()> {
         let (name, file) = (format!("{}1", NAMES[server]), self.file(server));
         let words = self.advised(on, "device add")?;
@@ -213,8 +214,7 @@ impl Scene {
         let (place, disk) = (on_server("/path"), on_server(&file.to_string_lossy()));
         let mut words = filled(words, &[("NAME", &name), (&place, &disk)]);
         words.extend(["--size".to_owned(), "256M".to_owned()]);
-        self.run(on, &words)?;
-        self.follow(on, "pool protect").map(drop)
+        self.run(on, &words).map(drop)
     }
 
     /// The end of every case: all is well, and both servers have the newest data.
