@@ -61,10 +61,9 @@ fn set_up(scene: &mut Scene, guide: &Guide) -> Result<()> {
     (0..2).try_for_each(|index| scene.passes_check(index))
 }
 
-fn reboot_and_unfence(scene: &mut Scene, index: usize) -> Result<()> {
-    scene.reboot(index)?;
-    let member = format!("guest{}", index + 1);
-    scene.head()?.cli_ok(&["unfence", "db", &member]).map(drop)
+/// The guest is off, or has rebooted.
+fn unfence(scene: &Scene, member: &str) -> Result<()> {
+    scene.head()?.cli_ok(&["unfence", "db", member]).map(drop)
 }
 
 /// Neither the clients nor Pacemaker see an error.
@@ -86,7 +85,8 @@ fn split(scene: &mut Scene, bench: &mut Bench) -> Result<()> {
         let keys = scene.head()?.cli_ok(&["keys", volume])?;
         ensure!(!keys.contains("guest2"), "the loser has a key:\n{keys}");
     }
-    reboot_and_unfence(scene, 1)?;
+    scene.reboot(1)?;
+    unfence(scene, "guest2")?;
     scene.split(1, false)?;
     scene.connect(1, &VOLUMES)?;
     pacemaker::start_in(scene, 1)?;
@@ -102,6 +102,7 @@ fn lose_server_and_guest(scene: &mut Scene, bench: &mut Bench) -> Result<()> {
         scene.guests[0].kill()?;
         pacemaker::wait_for_fence(scene, 0)?;
         pacemaker::wait_for_resource(scene, 1, "postgres")?;
+        unfence(scene, "guest1")?;
         bench.connect(scene)
     })?;
     let acknowledged = bench.acknowledged()?;
@@ -122,7 +123,7 @@ fn start_clone(scene: &mut Scene, guide: &Guide, bench: &Bench) -> Result<()> {
             .head()?
             .cli_ok(&["grant", clone, &scene.guests[0].initiator, "rw"])?;
     }
-    reboot_and_unfence(scene, 0)?;
+    scene.reboot(0)?;
     scene.connect(0, &CLONES)?;
     with_devices(scene, guide, CLONES)?.follow(scene, "Start a clone")?;
     scene.guests[0].ok("grep 'redo done' /var/log/postgresql/clone.log")?;
