@@ -224,7 +224,7 @@ fn assemble(
     let server = server.clone();
     let counters = cluster::standby::counters::load(list.state());
     disks::on_reactor::on_reactor(control, move || async move {
-        Pool::open_knowing(sources, server, None, counters, reactor::clock()).await
+        Pool::open_lazily(sources, server, None, counters, reactor::clock()).await
     })
 }
 

@@ -45,16 +45,15 @@ impl<'a> Running<'a> {
             operations,
             listening,
         } = assembled;
-        if !is_takeover || this_server.args.wait_for_sites {
+        if (!is_takeover || this_server.args.wait_for_sites)
+            && operations.replicas.has_primary_groups()
+        {
+            // The other site may have been promoted, and the answer then changes these volumes.
+            operations.wait_until_open()?;
             operations
                 .replicas
                 .ask_before_serving(this_server.args.wait_for_sites);
         }
-        operations.start_chores().map_err(|error| {
-            Failure::failed(format!(
-                "cannot start a thread for background tasks: {error}"
-            ))
-        })?;
         let is_announced = listeners.is_some() || restart::why().is_some();
         let listeners = match listeners {
             Some(listeners) => {
@@ -89,7 +88,6 @@ impl<'a> Running<'a> {
             operations.health.started_after(crash);
         }
         listening.serve(operations.service.clone());
-        operations.members.finish_recovery()?;
         this_server.requests.serve(
             Arc::clone(&operations.members),
             Arc::clone(&operations) as Arc<_>,
@@ -107,6 +105,15 @@ impl<'a> Running<'a> {
                 .collect(),
             after_crash,
         });
+        restart::end_wait();
+        // Guests are served meanwhile. Signals are not handled, because a pool must not be closed while it opens volumes.
+        operations.wait_until_open()?;
+        operations.start_chores().map_err(|error| {
+            Failure::failed(format!(
+                "cannot start a thread for background tasks: {error}"
+            ))
+        })?;
+        operations.members.finish_recovery()?;
         let running = Self {
             this_server,
             operations,
@@ -117,7 +124,6 @@ impl<'a> Running<'a> {
         if !is_announced {
             running.announce()?;
         }
-        restart::end_wait();
         notify::notify("READY=1");
         Ok(running)
     }

@@ -153,11 +153,14 @@ impl Serving {
         self.run(move |serving| async move {
             for volume in serving.pool.volumes() {
                 let name = volume.record().name.clone();
-                if let Some(reason) = volume.fault() {
-                    let volume = name.clone();
-                    let what = Event::VolumeNotServed { volume, reason };
-                    serving.audit.log().record(what);
-                }
+                let (log, opening) = (serving.audit.log().clone(), Arc::clone(&volume));
+                reactor::begin_detached(async move {
+                    opening.opening_ended().await;
+                    if let Some(reason) = opening.fault() {
+                        let volume = opening.record().name.clone();
+                        log.record(Event::VolumeNotServed { volume, reason });
+                    }
+                });
                 serving.follow(&volume).await.map_err(|failure| {
                     Failure::failed(format!("volume {name} cannot be served: {failure}"))
                 })?;

@@ -68,7 +68,9 @@ impl<D: BlockDevice> Batch<D> {
         mut tried: impl FnMut(Tried<D>),
     ) {
         task.begin(since);
-        let transfers = matches!(task.cdb, Cdb::Read(_) | Cdb::Write(_)) && !task.is_limited();
+        let transfers = matches!(task.cdb, Cdb::Read(_) | Cdb::Write(_))
+            && !task.is_limited()
+            && !task.is_early;
         let beside = |entry: &Entry<D>| Arc::ptr_eq(entry.task.attached(), task.attached());
         if !(transfers && self.entries.first().is_some_and(beside)) {
             self.execute(since, &mut tried);

@@ -204,6 +204,7 @@ impl<D: BlockDevice> Target<D> {
                 }
             }
         }
+        let was_unopened = unit.is_unopened();
         let refreshed = unit.refresh().await;
         node.tell_visibility(|nexus| {
             let visible = |grant| grant != Grant::None;
@@ -212,6 +213,11 @@ impl<D: BlockDevice> Target<D> {
         node.tell_hosts(unit.lun, |nexus| {
             refreshed.before.grant(nexus) != refreshed.after.grant(nexus)
         });
+        if was_unopened && refreshed.after.policy.all_fenced().next().is_some() {
+            // The fence is in force already. It is complete when the keys are read, and the fenced ones are removed durably.
+            unit.open_first().await;
+            return unit.refresh().await.fenced;
+        }
         refreshed.fenced
     }
 

@@ -107,10 +107,34 @@ async fn read_copy<D: BlockDevice>(
             Err(error) => return HeaderRead::Unreadable(error.to_string()),
         };
     }
-    match Header::decode(&buf, identity, replica.uuid, geometry.capacity_pages) {
+    decode(&buf, replica.uuid, geometry, identity)
+}
+
+fn decode(bytes: &[u8], replica: Uuid, geometry: Geometry, identity: Identity) -> HeaderRead {
+    match Header::decode(bytes, identity, replica, geometry.capacity_pages) {
         Ok(header) => HeaderRead::Valid(Box::new(header)),
         Err(error) => HeaderRead::Bad(error),
     }
+}
+
+/// Reads both header copies. Those of a small store lie side by side, and take one request unless that fails.
+async fn read_copies<D: BlockDevice>(
+    replica: &Replica<D>,
+    geometry: Geometry,
+    identity: Identity,
+    source: Source,
+) -> [HeaderRead; 2] {
+    if source == Source::Cache
+        && geometry.header_copy_bytes == PAGE_BYTES
+        && let Ok(both) = replica.read(source, 0, 2 * PAGE_BYTES).await
+    {
+        let (first, second) = both.split_at(PAGE_BYTES as usize);
+        return [first, second].map(|it| decode(it, replica.uuid, geometry, identity));
+    }
+    [
+        read_copy(replica, geometry, identity, source, 0).await,
+        read_copy(replica, geometry, identity, source, 1).await,
+    ]
 }
 
 /// Reads both header copies of a replica and takes the newer valid one. The replica does not count if the other
@@ -121,8 +145,7 @@ pub(super) async fn read_replica<D: BlockDevice>(
     identity: Identity,
     source: Source,
 ) -> CopyRead {
-    let first = read_copy(replica, geometry, identity, source, 0).await;
-    let second = read_copy(replica, geometry, identity, source, 1).await;
+    let [first, second] = read_copies(replica, geometry, identity, source).await;
     // A device that has failed between the two reads has more than a bad sector.
     let suffices = |header: &Header| header.is_duplicated && replica.device.is_online();
     let take_first = match (&first, &second) {

@@ -271,7 +271,8 @@ impl<D: BlockDevice> PrivateRegion<D> {
     }
 
     /// As [`PrivateRegion::open`], after the pool was exported cleanly, perhaps on another server. That is no power cycle, so
-    /// registrations made without APTPL stay. The current boot id is committed, so that the next reboot drops them.
+    /// registrations made without APTPL stay. If a power cycle would change anything, the current boot id is committed, so that
+    /// only the next reboot counts as one.
     ///
     /// # Errors
     /// [`PrivateRegionError`]: the volume must not be served then.
@@ -284,30 +285,34 @@ impl<D: BlockDevice> PrivateRegion<D> {
         let region = PrivateRegion::loaded(volume, replicas, boot_id, persist).await?;
         let mut inner = region.inner.lock().await;
         let state = inner.table.state().clone();
-        region.commit_locked(&mut inner, &state).await?;
+        let record = stored_record(&inner)?;
+        if record.persist_always != (persist == Persist::Always)
+            || after_power_on(&state, record.persist_always) != state
+        {
+            region.commit_locked(&mut inner, &state).await?;
+        }
         drop(inner);
         Ok(region)
     }
 
     async fn power_on_after_reboot(&self) -> Result<(), PrivateRegionError> {
         let mut inner = self.lock().await?;
-        let record = commit_record::CommitRecord::decode(inner.store.record())
-            .map_err(|problem| inconsistent(problem.into()))?;
+        let record = stored_record(&inner)?;
         if record.boot_id == self.boot_id {
             return Ok(());
         }
-        let before = LuReservations::from(inner.table.state().clone());
-        let power_on = Event::PowerOn {
-            persist_always: record.persist_always || self.persist == Persist::Always,
-        };
-        let after = apply(&before, &power_on).state.persistent;
-        if after == before.persistent {
+        let before = inner.table.state();
+        let after = after_power_on(
+            before,
+            record.persist_always || self.persist == Persist::Always,
+        );
+        if after == *before {
             // Power on changes nothing, so repeating it at the next opening is harmless.
             return Ok(());
         }
         tracing::info!(
             volume = %self.volume,
-            before = before.persistent.registrants.len(),
+            before = before.registrants.len(),
             after = after.registrants.len(),
             "the server was rebooted since the registrations were made"
         );
@@ -443,6 +448,21 @@ fn load<D: BlockDevice>(
         retired: false,
         is_moving: false,
     })
+}
+
+fn stored_record<D: BlockDevice>(
+    inner: &Inner<D>,
+) -> Result<commit_record::CommitRecord, PrivateRegionError> {
+    commit_record::CommitRecord::decode(inner.store.record())
+        .map_err(|problem| inconsistent(problem.into()))
+}
+
+/// What a power cycle leaves of `state`.
+fn after_power_on(state: &State, persist_always: bool) -> State {
+    let before = LuReservations::from(state.clone());
+    apply(&before, &Event::PowerOn { persist_always })
+        .state
+        .persistent
 }
 
 fn inconsistent(problem: String) -> PrivateRegionError {

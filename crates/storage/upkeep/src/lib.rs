@@ -55,10 +55,11 @@ mod troubled_devices;
 use std::time::Duration;
 
 use block::BlockDevice;
-use futures_lite::future::or;
+use futures_lite::future::{or, zip};
 use job_engine::Tasks;
 use volume_manager::Pool;
 use volume_manager::pool::keeper::{TICK, watch_disks};
+use volume_manager::pool::opening;
 
 #[cfg(test)]
 use repeatable_clock as _;
@@ -76,7 +77,11 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// Runs the keeper of a pool, and never returns. Only one call may run for a pool at a time.
 pub async fn keep<D: BlockDevice>(pool: &Pool<D>) {
     let _running = pool.keeper().begin_running();
-    or(watch_disks(pool), keep_scanning(pool)).await;
+    zip(
+        opening::open_volumes(pool),
+        or(watch_disks(pool), keep_scanning(pool)),
+    )
+    .await;
 }
 
 async fn keep_scanning<D: BlockDevice>(pool: &Pool<D>) {

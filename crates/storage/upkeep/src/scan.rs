@@ -14,7 +14,9 @@ use volume::Volume;
 use volume_manager::Pool;
 use volume_manager::pool::integrity::{self, Due};
 use volume_manager::pool::keeper::{self, DeviceView, Timer};
-use volume_manager::pool::{config_copies, devices, maps, moves, region_logs, repair, thin};
+use volume_manager::pool::{
+    config_copies, devices, maps, moves, opening, region_logs, repair, thin,
+};
 
 use crate::copier::{self, SettlingTurns, Work};
 use crate::emptying::{self, SparseSlabs};
@@ -110,6 +112,10 @@ pub(super) fn scan<'a, D: BlockDevice>(
     if thin::is_in_use(pool) && !tasks.has(&Key::Thin) {
         tasks.start(Key::Thin, slabs::keep(pool));
     }
+    pool.wake_changed(snapshot, now);
+    if opening::is_under_way(pool) {
+        return scan_for_guests(pool, memory, snapshot, tasks, now);
+    }
     if !tasks.has(&Key::Empty)
         && let Some(slab) = emptying::slab_to_empty(pool, &memory.sparse_slabs, now)
     {
@@ -136,7 +142,6 @@ pub(super) fn scan<'a, D: BlockDevice>(
             );
         }
     }
-    pool.wake_changed(snapshot, now);
     let awake = pool.awake_volumes();
     pool.scan_notices(snapshot, &awake);
     if repair::watch(pool, snapshot, &awake, now) {
@@ -156,6 +161,27 @@ pub(super) fn scan<'a, D: BlockDevice>(
         let checksums_rest = scan_integrity(pool, tasks, &volume, now);
         if rests && snapshots_rest && moves_rest && checksums_rest {
             pool.let_rest(volume.key());
+        }
+    }
+}
+
+/// Starts only the work that guests may wait for, because other volumes are still being opened. No volume rests meanwhile.
+fn scan_for_guests<'a, D: BlockDevice>(
+    pool: &'a Pool<D>,
+    memory: &'a Memory,
+    snapshot: &DeviceView<D>,
+    tasks: &mut Tasks<'a, Key>,
+    now: Duration,
+) {
+    for volume in pool
+        .awake_volumes()
+        .iter()
+        .filter(|it| it.fault().is_none())
+    {
+        stores::start_layers(pool, tasks, volume);
+        scan_troubles(pool, memory, snapshot, tasks, volume, now);
+        if volume.mirror().wants_room() {
+            start_sweep(tasks, volume.clone());
         }
     }
 }
@@ -239,7 +265,7 @@ fn scan_devices<'a, D: BlockDevice>(
         }
     }
     metadata::record_repairs(pool, snapshot);
-    if metadata::is_verification_due(&memory.metadata_due, now) {
+    if !opening::is_under_way(pool) && metadata::is_verification_due(&memory.metadata_due, now) {
         tasks.start(Key::Metadata, config_copies::verify_everything(pool));
     }
     if pool.keeper().begin_config_check(now, REPLICAS_EVERY) {
@@ -259,29 +285,11 @@ fn scan_volume<'a, D: BlockDevice>(
     volume: &Arc<Volume<D>>,
     now: Duration,
 ) -> bool {
-    let uuid = volume.uuid();
-    let record = volume.record();
+    let (uuid, record) = (volume.uuid(), volume.record());
     let keys_rest = scan_keys(pool, memory, tasks, volume, now);
     let queue_rests = queue::scan(pool, &memory.queues, snapshot, tasks, volume, now);
-    let troubled = keeper::troubled(pool, snapshot, volume, &record, now, false);
-    if !troubled.is_empty() {
-        let volume = volume.clone();
-        tasks.start(Key::Detach(uuid), async move {
-            keeper::detach_troubled(pool, &volume).await;
-        });
-    }
+    let troubles_rest = scan_troubles(pool, memory, snapshot, tasks, volume, now);
     copier::follow_copy_jobs(pool, &snapshot.records, volume);
-    let is_stuck = volume.has_stuck_intents();
-    if is_stuck {
-        scan_intents(pool, memory, tasks, volume, now);
-    }
-    let has_late_reads = volume.mirror().has_late_reads();
-    if has_late_reads && memory.timers(uuid).late_reads.fires(now, LATE_READS_EVERY) {
-        let volume = volume.clone();
-        tasks.start(Key::LateReads(uuid), async move {
-            volume.mirror().follow_late_reads().await;
-        });
-    }
     let takes_part = |plex: &Plex| {
         plex.is_attached()
             && snapshot.plex_unusable(plex).is_none()
@@ -303,10 +311,39 @@ fn scan_volume<'a, D: BlockDevice>(
         && format_rests
         && plexes_rest
         && queue_rests
-        && troubled.is_empty()
-        && !is_stuck
-        && !has_late_reads
+        && troubles_rest
         && record.plexes.iter().all(takes_part)
+}
+
+/// Returns true when the volume has no failing copy, stuck write or late read.
+fn scan_troubles<'a, D: BlockDevice>(
+    pool: &'a Pool<D>,
+    memory: &'a Memory,
+    snapshot: &DeviceView<D>,
+    tasks: &mut Tasks<'a, Key>,
+    volume: &Arc<Volume<D>>,
+    now: Duration,
+) -> bool {
+    let (uuid, record) = (volume.uuid(), volume.record());
+    let troubled = keeper::troubled(pool, snapshot, volume, &record, now, false);
+    if !troubled.is_empty() {
+        let volume = volume.clone();
+        tasks.start(Key::Detach(uuid), async move {
+            keeper::detach_troubled(pool, &volume).await;
+        });
+    }
+    let is_stuck = volume.has_stuck_intents();
+    if is_stuck {
+        scan_intents(pool, memory, tasks, volume, now);
+    }
+    let has_late_reads = volume.mirror().has_late_reads();
+    if has_late_reads && memory.timers(uuid).late_reads.fires(now, LATE_READS_EVERY) {
+        let volume = volume.clone();
+        tasks.start(Key::LateReads(uuid), async move {
+            volume.mirror().follow_late_reads().await;
+        });
+    }
+    troubled.is_empty() && !is_stuck && !has_late_reads
 }
 
 /// Returns true when the keys were found healthy, and the volume was not marked as changed since.
@@ -412,18 +449,7 @@ fn scan_mirror<'a, D: BlockDevice>(
         });
     }
     if sweep_due || volume.mirror().wants_room() {
-        let volume = volume.clone();
-        tasks.start(Key::Sweep(uuid), async move {
-            let mut swept = volume.mirror().sweep().await;
-            // Writes may be waiting for room, and the next scan may have to wait for a commit.
-            while swept.is_ok() && volume.mirror().wants_room() {
-                yield_now().await;
-                swept = volume.mirror().sweep().await;
-            }
-            if let Err(error) = swept {
-                tracing::debug!(%error, "a sweep ended early");
-            }
-        });
+        start_sweep(tasks, volume.clone());
     }
     let work = Work::of(&volume, record);
     let (job_paused, resync_paused) = copier::paused(pool, record);
@@ -448,6 +474,20 @@ fn scan_mirror<'a, D: BlockDevice>(
         && !work.is_open(false, false)
         && volume.mirror().dirty().is_empty()
         && !volume.mirror().has_checksum_work()
+}
+
+fn start_sweep<'a, D: BlockDevice>(tasks: &mut Tasks<'a, Key>, volume: Arc<Volume<D>>) {
+    tasks.start(Key::Sweep(volume.uuid()), async move {
+        let mut swept = volume.mirror().sweep().await;
+        // Writes may be waiting for room, and the next scan may have to wait for a commit.
+        while swept.is_ok() && volume.mirror().wants_room() {
+            yield_now().await;
+            swept = volume.mirror().sweep().await;
+        }
+        if let Err(error) = swept {
+            tracing::debug!(%error, "a sweep ended early");
+        }
+    });
 }
 
 /// Runs the job with this identity, which `volume` has. It returns when the job has ended, or cannot run for now.

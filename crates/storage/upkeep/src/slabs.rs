@@ -14,7 +14,7 @@ use pool_config::StoreKind;
 use uuid::Uuid;
 use volume_manager::pool::lock::PublishedDevices;
 use volume_manager::pool::thin::{self, Want, free_bytes, is_open};
-use volume_manager::pool::{block_checksums, jobs};
+use volume_manager::pool::{block_checksums, jobs, opening};
 use volume_manager::{Pool, PoolError};
 
 /// The interval between two looks at the free slots and at the families that have changed.
@@ -166,6 +166,9 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         thin::report_repairs(pool);
         self.supply(now);
+        if opening::is_under_way(pool) {
+            return;
+        }
         for branch in map.families_with_work() {
             let collect = async move || thin::map(pool).collect(branch).await;
             self.start(Task::Collect(branch), thin::in_steps(pool, collect));

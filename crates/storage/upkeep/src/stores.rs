@@ -49,12 +49,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
     snapshots::rollback_job(pool, &owner);
     let record = owner.record();
     let needs_store = owner.snapshots().look(|state| state.needs_store());
-    if needs_store && is_open {
-        tasks.start(Key::Save(uuid), saver::run(pool, owner.clone()));
-    }
-    if record.origin.is_some() && is_open {
-        tasks.start(Key::Fill(uuid), filler::run(pool, owner.clone()));
-    }
+    start_layers(pool, tasks, &owner);
     if record.rollback_source().is_some_and(|it| it.is_good()) && is_open && !is_receiving {
         tasks.start(Key::Restore(uuid), rollback::restore(pool, owner.clone()));
     }
@@ -113,6 +108,23 @@ pub(super) fn scan<'a, D: BlockDevice>(
         tasks.start(Key::Store(uuid), adjust_store(pool, owner, store, step));
     }
     false
+}
+
+/// Starts the saver and the filler of a volume, for which its guests may wait.
+pub(super) fn start_layers<'a, D: BlockDevice>(
+    pool: &'a Pool<D>,
+    tasks: &mut Tasks<'a, Key>,
+    volume: &Arc<Volume<D>>,
+) {
+    if volume.is_closed() {
+        return;
+    }
+    if volume.snapshots().look(|state| state.needs_store()) {
+        tasks.start(Key::Save(volume.uuid()), saver::run(pool, volume.clone()));
+    }
+    if volume.record().origin.is_some() {
+        tasks.start(Key::Fill(volume.uuid()), filler::run(pool, volume.clone()));
+    }
 }
 
 /// What is to be done with a store.

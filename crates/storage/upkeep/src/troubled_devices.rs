@@ -9,8 +9,8 @@ use pool_device::device::{Device, DeviceHealth, repair_label};
 use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume_manager::Pool;
-use volume_manager::pool::filling;
 use volume_manager::pool::keeper::{self, DeviceTrouble};
+use volume_manager::pool::{filling, opening};
 
 fn trouble_of<D: BlockDevice>(pool: &Pool<D>, device: Uuid) -> MappedMutexGuard<'_, DeviceTrouble> {
     MappedMutexGuard::map(pool.keeper().device(device), |known| &mut known.trouble)
@@ -35,6 +35,8 @@ pub(super) async fn look_after<D: BlockDevice>(pool: &Pool<D>, device: Arc<Devic
         DeviceHealth::Online => suspect,
     };
     if let Some((cause, reason)) = broken {
+        // Only an open volume knows which of its copies are complete.
+        opening::ended(pool).await;
         let needing = keeper::needing(pool, uuid);
         if needing.is_empty() {
             if let Err(error) = keeper::device_down(pool, uuid, cause, &reason).await {

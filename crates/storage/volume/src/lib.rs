@@ -20,6 +20,7 @@ pub mod bit_sectors;
 mod both_kinds;
 mod data_path;
 mod maintenance;
+pub mod opening;
 pub mod origin;
 pub mod requests;
 pub mod shutter;
@@ -28,7 +29,7 @@ mod state;
 pub mod switch;
 pub mod thin;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use block::{BlockDevice, Clock};
 use pool_config::change_marks::ChangeMark;
@@ -64,7 +65,8 @@ pub struct Volume<D> {
     key: VolumeKey,
     block_size: BlockSize,
     context: Context,
-    private_region: Option<PrivateRegion<D>>,
+    private_region: OnceLock<PrivateRegion<D>>,
+    opening: opening::Opening,
     stack: Shutter<Snapshots<Origin<Switch<Thin<D>>>, D>>,
     transfer: Watched<Option<Transfer>>,
     sanitizers: Sanitizers,
@@ -134,7 +136,8 @@ impl<D: BlockDevice> Volume<D> {
             block_size: record.block_size,
             stack: Shutter::new(snapshots, context.clone()),
             context,
-            private_region,
+            private_region: private_region.map(OnceLock::from).unwrap_or_default(),
+            opening: Default::default(),
             transfer: Watched::default(),
             sanitizers: Sanitizers::default(),
             map_sectors: async_lock::Mutex::new(()),
@@ -144,9 +147,9 @@ impl<D: BlockDevice> Volume<D> {
     /// Sets where its failing copies and its changes are reported. All volumes of a pool share `reports`.
     pub fn with_reports(mut self, reports: Arc<Reports>) -> Volume<D> {
         let change_mark = ChangeMark::of(self.key, &reports.change_marks);
-        self.private_region = self
-            .private_region
-            .map(|keys| keys.with_change_mark(change_mark.clone()));
+        if let Some(keys) = self.private_region.take() {
+            self.private_region = keys.with_change_mark(change_mark.clone()).into();
+        }
         self.stack
             .below
             .below
@@ -226,8 +229,9 @@ impl<D: BlockDevice> Volume<D> {
     /// # Errors
     /// [`VolumeError::NotServed`] when it could not be read with quorum and validated.
     pub fn private_region(&self) -> Result<&PrivateRegion<D>, VolumeError> {
+        self.check_served()?;
         self.private_region
-            .as_ref()
+            .get()
             .ok_or_else(|| self.mirror().not_served())
     }
 

@@ -6,6 +6,7 @@ use block::BlockDevice;
 use pool_device::error::VolumeError;
 
 use crate::Volume;
+use crate::opening::UNOPENED;
 use crate::translate::Map;
 
 impl<D> Volume<D> {
@@ -23,11 +24,18 @@ impl<D: BlockDevice> Volume<D> {
 
     /// Why it is not served, for example a missing device. `None` if it is served.
     pub fn fault(&self) -> Option<String> {
-        self.mirror().fault()
+        match self.is_unopened() {
+            true => Some(UNOPENED.into()),
+            false => self.mirror().fault(),
+        }
     }
 
-    /// Fails if it could not be opened.
+    /// Fails if it is not open yet, or could not be opened.
     pub fn check_served(&self) -> Result<(), VolumeError> {
+        if self.is_unopened() {
+            let (volume, reason) = (self.context.name(), UNOPENED.into());
+            return Err(VolumeError::NotServed { volume, reason });
+        }
         self.mirror().check_served()
     }
 

@@ -11,7 +11,7 @@ use diagnosis::packets::Quality;
 use diagnosis::server::{Facts, Remedy, Symptom, judge};
 use event_log::writer::EventLog;
 use links::Links;
-use volume_manager::pool::{keeper, servers};
+use volume_manager::pool::{keeper, opening, servers};
 
 use super::carrier::Outage;
 use crate::active::ActiveServer;
@@ -122,6 +122,9 @@ impl Members {
     }
 
     fn act_on(&self, suspicion: Suspicion) -> Result<bool, Failure> {
+        if opening::is_under_way(&self.pool) {
+            return Ok(false);
+        }
         let remedy = judge(&Facts {
             symptom: suspicion.symptom,
             has_lease: servers::lease(&self.pool).is_in_force(reactor::now()),

@@ -17,7 +17,7 @@ use disks::explain::explain;
 use disks::on_reactor::on_reactor;
 use event_listener::Listener;
 use links::{Peer, Roster, WITNESS_PATH};
-use volume_manager::pool::{devices, servers};
+use volume_manager::pool::{devices, opening, servers};
 use volume_manager::{DeviceSource, Feature};
 
 use crate::local_disks::invitation::MOST_LINKS;
@@ -115,6 +115,9 @@ impl Members {
             Task::Servers,
             Next::After(Duration::ZERO),
             move |is_woken| {
+                if opening::is_under_way(&this.pool) {
+                    return Next::After(LOOK_EVERY);
+                }
                 if !is_recorded {
                     let me = this.own_peer().and_then(|me| this.record_peer(me));
                     is_recorded = me.and_then(|()| this.need_local_disks(true)).is_ok();

@@ -149,7 +149,7 @@ impl Standby {
         let (server, counters) = (self.me.server.clone(), self.devices.counters());
         let opened = on_reactor(&self.devices.opener.control, move || async move {
             let opened =
-                Pool::open_knowing(sources, server, Some(claim), counters, reactor::clock()).await;
+                Pool::open_lazily(sources, server, Some(claim), counters, reactor::clock()).await;
             let pool = opened.map_err(|error| error.to_string())?;
             match Record::load(&pool).await {
                 Ok(record) => {

@@ -23,10 +23,13 @@ pub(super) async fn action(
     action: Action,
 ) -> Option<Input> {
     Some(match action {
-        Action::Survey { ticket } => Input::Surveyed {
-            ticket,
-            survey: survey(domains, &running.domain()),
-        },
+        Action::Survey { ticket } => {
+            domains.open_first(&running.domain()).await;
+            Input::Surveyed {
+                ticket,
+                survey: survey(domains, &running.domain()),
+            }
+        }
         Action::AskQuorum { ticket, ask } => Input::Asked {
             ticket,
             answer: quorum::ask(domains, running, &ask).await,

@@ -73,6 +73,14 @@ pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
         directory: None,
     };
     let mut failing = false;
+    if let Some(volume) = mailbox
+        .domains
+        .pool
+        .volume_with(mailbox.running.domain().mailbox)
+    {
+        volume.ask_to_open();
+        volume.opening_ended().await;
+    }
     while !mailbox.running.has_ended() {
         match mailbox.turn().await {
             Ok(()) => failing = false,

@@ -401,6 +401,17 @@ impl Domains {
         join_all(refreshes).await;
     }
 
+    /// Has the volumes of a domain opened before others, and waits until their keys are known.
+    pub async fn open_first(&self, domain: &Domain) {
+        let volumes = volumes::volumes(self, domain);
+        let units = Vec::from_iter(
+            volumes
+                .iter()
+                .filter_map(|it| self.target.logical_unit(it.lun())),
+        );
+        join_all(units.iter().map(|it| boxed(it.open_first()))).await;
+    }
+
     /// Members with a key on a volume of the domain; nobody while that cannot be seen.
     pub fn registered(&self, domain: &Domain) -> BTreeSet<String> {
         carry_out::registered(self, domain)

@@ -119,7 +119,7 @@ impl Watch {
 }
 
 api::handles! { Operations (self, operator, sink):
-    Health {} => self.health.health(),
+    Health {} => self.health_while_opening()?.map_or_else(|| self.health.health(), Ok),
 }
 
 /// Health, and the figures for monitoring and the web UI.

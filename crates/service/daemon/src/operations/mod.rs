@@ -20,6 +20,7 @@ mod health;
 mod idempotency;
 mod jobs;
 mod keys;
+mod opening;
 mod pool;
 mod progress;
 mod quorum;
@@ -115,6 +116,8 @@ pub struct Operations {
     chores: Arc<Chores>,
     pub(super) status: Arc<StatusOps>,
     receipts: Receipts,
+    /// Set when all volumes are open.
+    is_open: std::sync::OnceLock<()>,
 }
 
 /// Ignores poisoning: each value behind these locks is written in one piece.

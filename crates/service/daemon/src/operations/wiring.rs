@@ -50,6 +50,7 @@ impl Operations {
             chores: Chores::new(&context, &subjects),
             status: StatusOps::new(&context, &subjects, &health, &this_server.data),
             health,
+            is_open: Default::default(),
             members: Members::new(for_cluster, &context.servers, Box::new(storage)),
             receipts: Receipts::new(context.threads.control.clone(), Arc::clone(&context.pool)),
 

@@ -88,7 +88,7 @@ pub(super) async fn admit<D: BlockDevice>(
             isid: request.isid,
             host: None,
         };
-        let (target_port, replaces) = target_port(service, &node, &initiator, portal, local);
+        let (target_port, replaces) = target_port(service, &node, &initiator, portal, local).await;
         let nexus = Nexus {
             initiator,
             target_port,
@@ -166,7 +166,7 @@ pub(super) async fn admit<D: BlockDevice>(
 }
 
 /// The target port of a login's nexus, and whether a session at the same address has that nexus: see [`inherit`].
-fn target_port<D: BlockDevice>(
+async fn target_port<D: BlockDevice>(
     service: &Service<D>,
     node: &logical_unit::TargetNode<D>,
     initiator: &InitiatorPort,
@@ -178,13 +178,14 @@ fn target_port<D: BlockDevice>(
     if service.is_of_pool(own) || iscsi::target::is_libiscsi_isid(initiator.isid) {
         return (own, true);
     }
+    let registered = node.registered_ports(initiator).await;
+    let registered = &registered - &*service.of_pool.lock();
     let sessions = service
         .registry
         .ports_in_use(node.tenant(), &initiator.name, initiator.isid);
     if let Some(port) = inherit::replaced(own, local, &sessions) {
         return (port, true);
     }
-    let registered = &node.registered_ports(initiator) - &*service.of_pool.lock();
     (inherit::target_port(own, &sessions, &registered), false)
 }
 

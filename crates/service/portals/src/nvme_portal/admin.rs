@@ -14,7 +14,7 @@ use nvme::{Command, Completion, Status};
 
 use super::association::Association;
 use super::connection::{Connection, End};
-use super::io::{Ahead, completion_of, submit};
+use super::io::{Ahead, submit};
 use super::view::View;
 use crate::Withheld;
 use crate::discovery::Arrival;
@@ -72,13 +72,10 @@ impl<D: BlockDevice> Connection<D> {
             (Action::Wait, _) => self.queue.borrow_mut().set_aside(id),
             (Action::GetPersistence(lun), Some(session)) => {
                 let report = nvme::io::report();
-                let task =
-                    submit(session, id.into(), lun, &report.cdb, &report).map_err(Completion::from);
-                let state = task.and_then(|task| task.into_reservations().map_err(completion_of));
-                self.respond(
-                    id,
-                    state.map_or_else(|failed| failed, |state| Completion::result(state.aptpl)),
-                );
+                match submit(session, id.into(), lun, &report.cdb, &report) {
+                    Ok(task) => self.report_keys(id, task, |state| Completion::result(state.aptpl)),
+                    Err(refused) => self.respond(id, refused),
+                }
             }
             (Action::SetPersistence(lun, aptpl), Some(session)) => {
                 let change = reservation::Command::Persist(aptpl);

@@ -158,13 +158,10 @@ impl<D: BlockDevice> Connection<D> {
                 self.run(queue, task, BytesMut::new(), then);
             }
             Payload::Report => {
-                let report = |state| {
-                    Completion::data(nvme::reservations::report(&state, command.data_bytes()))
-                };
-                self.respond(
-                    command.id(),
-                    task.into_reservations().map_or_else(completion_of, report),
-                );
+                let bytes = command.data_bytes();
+                let report =
+                    move |state| Completion::data(nvme::reservations::report(&state, bytes));
+                self.report_keys(command.id(), task, report);
             }
             Payload::Blocks => {
                 let pending = Pending::Single(command, Payload::Blocks, task);
@@ -367,6 +364,29 @@ impl<D: BlockDevice> Connection<D> {
                 }
             }
             this.complete(tag, completion);
+            if !this.starting.get() {
+                this.output.call();
+            }
+        });
+        self.starting.set(false);
+    }
+
+    /// Answers a command from the keys, which may have to be read first.
+    pub(super) fn report_keys(
+        self: &Rc<Self>,
+        id: u16,
+        task: Task<D>,
+        report: impl FnOnce(reservation::State) -> Completion + 'static,
+    ) {
+        let this = self.clone();
+        self.starting.set(true);
+        reactor::begin_detached(async move {
+            this.respond(
+                id,
+                task.into_reservations()
+                    .await
+                    .map_or_else(completion_of, report),
+            );
             if !this.starting.get() {
                 this.output.call();
             }

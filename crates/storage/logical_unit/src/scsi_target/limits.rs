@@ -102,7 +102,7 @@ impl<D: BlockDevice> Task<D> {
     }
 
     /// Counts as held back until `released` is ready or the task is aborted.
-    async fn hold_until(&self, released: impl Future<Output = ()>) {
+    pub(crate) async fn hold_until(&self, released: impl Future<Output = ()>) {
         self.set_held(true);
         or(released, self.until_aborted()).await;
         self.set_held(false);

@@ -155,9 +155,16 @@ impl<D: BlockDevice> Target<D> {
         }
         let policy = self.policies.lock().cell(volume.record().uuid);
         let unit = Arc::new(LogicalUnit::open(volume, self.shared.clone(), policy).await);
-        unit.resume_sanitizing().await;
+        if !unit.is_unopened() {
+            unit.resume_sanitizing().await;
+        }
         while !self.insert(&node, &unit) {
             unit.refresh().await;
+        }
+        if unit.is_unopened() {
+            self.shared
+                .runtime
+                .spawn(Box::pin(unit.clone().finish_opening()));
         }
         node.tell_visibility(|nexus| unit.grant(nexus) != Grant::None);
         let before = node.withdrawn.lock().remove(&public_lun);

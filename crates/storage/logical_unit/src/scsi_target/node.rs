@@ -129,8 +129,17 @@ impl<D: BlockDevice> TargetNode<D> {
         self.attach_at(nexus, port, peer)
     }
 
-    /// The target ports through which an initiator port is registered with any logical unit.
-    pub fn registered_ports(&self, initiator: &reservation::InitiatorPort) -> BTreeSet<u16> {
+    /// The target ports through which an initiator port is registered with any logical unit. It waits until the units that are
+    /// granted to the initiator are open.
+    pub async fn registered_ports(&self, initiator: &reservation::InitiatorPort) -> BTreeSet<u16> {
+        let mut unopened = self.logical_units();
+        unopened.retain(|it| it.is_unopened() && it.granted(&initiator.name).is_some());
+        block::join::join_all(
+            unopened
+                .iter()
+                .map(|it| block::join::boxed(it.open_first())),
+        )
+        .await;
         let mut ports = BTreeSet::new();
         for unit in self.units.load().values() {
             let current = unit.access.lock().current.clone();

@@ -60,6 +60,8 @@ pub struct Task<D: BlockDevice> {
     pub(crate) change: Option<Box<reservation::Command>>,
     /// It has waited for the rate limits.
     pub(super) is_charged: bool,
+    /// It has arrived before its logical unit was open, and has not been checked against the gate yet.
+    pub(crate) is_early: bool,
     /// How often its session had lost the right to write when it arrived.
     write_losses: u64,
     /// See [`Task::set_aside`].
@@ -94,7 +96,12 @@ impl<D: BlockDevice> Task<D> {
         }
         // Before the gate is read, so that a fence shows in one of the two.
         let write_losses = nexus.write_losses();
+        // Before the gate is read too, because the gate admits nothing until the unit is open.
+        let is_early = unit.is_unopened();
         let word = nexus.gate.word();
+        if is_early {
+            unit.volume.ask_to_open();
+        }
         let named = CommandId::of(request.cdb).map(|id| (id, access::row(id, request.cdb)));
         if word.has(GateWord::ATTENTION)
             && !named.is_ok_and(|(id, _)| commands::ignores_unit_attention(id))
@@ -108,6 +115,7 @@ impl<D: BlockDevice> Task<D> {
             // stays pending.
             if !first.is_reset()
                 && let Ok((id, row)) = named
+                && !is_early
                 && judge(attached, id, row, word) == Err(Failure::Conflict)
             {
                 return Err(Failure::Conflict.into());
@@ -117,7 +125,9 @@ impl<D: BlockDevice> Task<D> {
             }
         }
         let (id, row) = named?;
-        judge(attached, id, row, word)?;
+        if !is_early {
+            judge(attached, id, row, word)?;
+        }
         let cdb = Cdb::decode_as(id, request.cdb)?;
         window::contains(attached, word, row, Some(&cdb))?;
         let plan = Plan::of(unit, &cdb, request)?;
@@ -138,6 +148,7 @@ impl<D: BlockDevice> Task<D> {
             data_in_bytes: request.data_in_bytes,
             change: None,
             is_charged: false,
+            is_early,
             write_losses,
             aside: None,
             copied_bytes: Cell::new(None),
@@ -156,9 +167,12 @@ impl<D: BlockDevice> Task<D> {
     ///
     /// # Errors
     /// The outcome of a task that is refused.
-    pub fn into_reservations(self) -> Result<reservation::State, Outcome> {
+    pub async fn into_reservations(self) -> Result<reservation::State, Outcome> {
         let unit = &self.attached().unit;
-        let known = self.allowed().and_then(|()| unit.reported_keys());
+        let known = self
+            .wait_until_open()
+            .await
+            .and_then(|()| unit.reported_keys());
         known.map_err(|failure| self.conclude(Err(failure), Duration::ZERO))
     }
 
@@ -296,6 +310,11 @@ impl<D: BlockDevice> Task<D> {
         since: Instant,
         on_aside: impl FnOnce(),
     ) -> Outcome {
+        if self.is_early
+            && let Err(failure) = Box::pin(self.wait_until_open()).await
+        {
+            return self.conclude(Err(failure), self.time_since(since));
+        }
         if self.is_limited() {
             // The future is boxed, so that it does not enlarge tasks without limits.
             Box::pin(self.wait_for_limits(&data)).await;
@@ -307,6 +326,16 @@ impl<D: BlockDevice> Task<D> {
             result = Box::pin(self.repeat_with_space(lun, kept, memory_bytes, on_aside)).await;
         }
         self.conclude(result, self.time_since(since))
+    }
+
+    /// Waits outside the gate until the logical unit is open, and makes the checks that the task has skipped at its arrival.
+    async fn wait_until_open(&self) -> Result<(), Failure> {
+        self.hold_until(self.attached().unit.opening_ended()).await;
+        self.allowed()?;
+        match self.row.writes_medium() {
+            true => self.check_never_fenced(self.attached()),
+            false => Ok(()),
+        }
     }
 
     /// The time that figures count for a command that ends now.

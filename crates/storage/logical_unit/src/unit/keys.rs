@@ -202,7 +202,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
         let change = self.changing().await;
         let current = self.access.lock().current.clone();
         // The space of a removed logical unit may belong to another volume by now.
-        if !current.unreadable || self.is_removed() {
+        if !current.unreadable || self.is_removed() || self.is_unopened() {
             return;
         }
         let state = match (self.volume.fault(), self.volume.private_region()) {
@@ -213,10 +213,18 @@ impl<D: BlockDevice> LogicalUnit<D> {
                 .await
                 .map_err(|error| error.to_string()),
         };
-        let state = match state {
-            Ok(state) => state,
-            Err(reason) => return self.condition.fail(reason, &self.shared.runtime),
-        };
+        match state {
+            Ok(state) => {
+                tracing::info!(lun = self.lun, "the private region is readable again");
+                self.serve_keys(&change, state).await;
+            }
+            Err(reason) => self.condition.fail(reason, &self.shared.runtime),
+        }
+    }
+
+    /// Applies the fences to keys that have just been read, and makes the unit ready.
+    pub(super) async fn serve_keys(self: &Arc<Self>, change: &Changing<'_, D>, state: State) {
+        let current = self.access.lock().current.clone();
         let policy = self.policy.load_full();
         let found = LuReservations {
             persistent: state,
@@ -233,7 +241,6 @@ impl<D: BlockDevice> LogicalUnit<D> {
             let reason = error.reason().to_owned();
             return self.condition.fail(reason, &self.shared.runtime);
         }
-        tracing::info!(lun = self.lun, "the private region is readable again");
         let next = Rules {
             unreadable: false,
             reservations,

@@ -7,6 +7,7 @@ pub(crate) mod identity;
 mod keys;
 pub(crate) mod mode;
 pub(crate) mod nexus_unit;
+mod opening;
 pub(crate) mod outline;
 mod patience;
 mod policy;
@@ -79,6 +80,7 @@ pub struct LogicalUnit<D> {
     pub(crate) condition: Condition,
     pub(crate) mode: ModeParameters,
     pub(crate) removed: AtomicBool,
+    opening: opening::Opening,
 }
 
 impl<D: BlockDevice> LogicalUnit<D> {
@@ -90,7 +92,9 @@ impl<D: BlockDevice> LogicalUnit<D> {
         policy: Arc<PolicyCell>,
     ) -> Self {
         let condition = Condition::default();
+        let is_unopened = volume.is_unopened();
         let (reservations, write_cache_off) = match Self::load(&volume).await {
+            _ if is_unopened => (None, false),
             Ok((state, medium)) => {
                 let reservations = LuReservations {
                     persistent: state,
@@ -132,6 +136,7 @@ impl<D: BlockDevice> LogicalUnit<D> {
             condition,
             mode,
             removed: AtomicBool::new(false),
+            opening: opening::Opening::new(is_unopened),
             volume,
             shared,
         }
@@ -216,7 +221,8 @@ impl<D: BlockDevice> LogicalUnit<D> {
         let rules = self.access.lock().current.clone();
         let is_clustered = !rules.reservations.persistent.registrants.is_empty()
             || rules.reservations.scsi2.is_some()
-            || !rules.policy.is_empty();
+            || !rules.policy.is_empty()
+            || self.is_unopened();
         is_clustered && rules.grant(nexus) != Grant::None
     }
 

@@ -115,6 +115,12 @@ impl<D: BlockDevice> LogicalUnit<D> {
         Ok(())
     }
 
+    /// Takes over the stored setting of the cache, before any initiator has seen it.
+    pub(super) fn restore_write_cache_off(&self, is_off: bool) {
+        self.volume.make_durable(is_off);
+        self.mode.write_cache_off.store(is_off, SeqCst);
+    }
+
     /// Restores the cache's setting after a failure of the private region. A cache that initiators believe to be off stays off.
     pub(super) async fn restore_write_cache(
         &self,

@@ -17,7 +17,7 @@ use super::write::{Change, push_writes};
 use super::{HANG_LIMIT, Layout, LayoutGuard, Mirror};
 use crate::layer::Admission;
 use crate::translate::Area;
-use block::join::boxed;
+use block::join::{boxed, join_all};
 use block::{BlockDevice, Written, aligned_buffer};
 use page_store::{QUORUM_PATIENCE, READ_PATIENCE};
 use pool_device::device::LONGEST_READ;
@@ -147,6 +147,29 @@ impl<D: BlockDevice> Mirror<D> {
             });
         }
         fan_out.for_client().await
+    }
+
+    /// Whether all slots of all logs are known to be empty, as they nearly always are. The slots are read together. After an
+    /// error or a delay the answer is false, and the replay deals with the disk.
+    pub async fn has_only_empty_slots(&self) -> bool {
+        let Ok(layout) = self.layout() else {
+            return false;
+        };
+        let is_read = |plex: &Uuid| layout.tracker.as_ref().is_none_or(|it| it.is_logged(*plex));
+        let mut reads = Vec::new();
+        for plex in layout.plexes.iter().filter(|it| is_read(&it.uuid)) {
+            let Some((device, log_offset)) = layout.log_place(plex.position) else {
+                return false;
+            };
+            for slot in 0..INTENT_SLOTS {
+                let at = log_offset + slot * INTENT_SLOT_BYTES;
+                reads.push(boxed(async move {
+                    let read = device.read_data_in_time(at, HEADER_BYTES, READ_PATIENCE, || false);
+                    matches!(read.await, Ok(Ok(header)) if block::is_zero(&header))
+                }));
+            }
+        }
+        !reads.is_empty() && join_all(reads).await.into_iter().all(|is_empty| is_empty)
     }
 
     /// Replays the intents that a crash left behind. It runs before the volume is served. A plex that fails is marked for

@@ -371,6 +371,13 @@ impl<D: BlockDevice> Layout<D> {
             .map_or(Uuid::nil(), |range| range.device)
     }
 
+    /// The device and the offset of a plex's log, if the device is there.
+    pub(super) fn log_place(&self, position: usize) -> Option<(&Arc<Device<D>>, u64)> {
+        let range = self.log_range(position)?;
+        let member = self.devices.get(range.device_index)?.as_ref()?;
+        Some((&member.device, range.device_offset_bytes))
+    }
+
     fn log_range(&self, position: usize) -> Option<DeviceRange> {
         let area = Area::Log { plex: position };
         let ranges = self.map.translate(area, 0, self.map.area_bytes(area));

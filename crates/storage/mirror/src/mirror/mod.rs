@@ -32,7 +32,7 @@ mod write_cache;
 mod write_table;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use block::{BlockDevice, Clock};
@@ -94,7 +94,9 @@ pub struct Mirror<D> {
     map: ArcSwap<Map>,
     layout: ArcSwapOption<Layout<D>>,
     /// Why the volume is not served.
-    fault: Option<String>,
+    fault: ArcSwapOption<String>,
+    /// There is a `fault`. Every request reads it.
+    has_fault: AtomicBool,
     refusals: parking_lot::Mutex<Refusals>,
     /// There are `refusals`. Every write reads it.
     refuses_writes: AtomicBool,
@@ -120,14 +122,31 @@ pub struct Mirror<D> {
 
 impl<D: BlockDevice> Mirror<D> {
     /// The copies of a volume that is served.
-    pub fn new(mut layout: Layout<D>, context: Context) -> Self {
-        let mut mirror = Mirror::faulted(layout.map.clone(), String::new(), context);
-        mirror.fault = None;
-        mirror.tracker.store(layout.tracker.clone());
-        layout.generation = Some(mirror.generations.begin());
-        mirror.give_table(&mut layout, None);
-        mirror.layout.store(Some(Arc::new(layout)));
+    pub fn new(layout: Layout<D>, context: Context) -> Self {
+        let mirror = Mirror::faulted(layout.map.clone(), String::new(), context);
+        mirror.open(layout);
         mirror
+    }
+
+    /// Gives a mirror that has never been served its first layout, and ends its fault.
+    pub fn open(&self, mut layout: Layout<D>) {
+        self.tracker.store(layout.tracker.clone());
+        layout.generation = Some(self.generations.begin());
+        self.give_table(&mut layout, None);
+        self.layout.store(Some(Arc::new(layout)));
+        self.let_log_follow(&self.record());
+        self.has_fault.store(false, SeqCst);
+        self.fault.store(None);
+    }
+
+    /// Gives a fault to a mirror that no guest has used yet.
+    pub fn fail(&self, fault: String) {
+        self.fault.store(Some(Arc::new(fault)));
+        self.has_fault.store(true, SeqCst);
+        self.layout.store(None);
+        if let Some(tracker) = self.tracker.swap(None) {
+            tracker.leave_budget();
+        }
     }
 
     /// The copies of a volume that is not served, and the reason.
@@ -141,7 +160,8 @@ impl<D: BlockDevice> Mirror<D> {
             stays_dirty: AtomicBool::new(record.verify.is_some()),
             map: ArcSwap::new(map),
             layout: ArcSwapOption::empty(),
-            fault: Some(fault),
+            fault: ArcSwapOption::from_pointee(fault),
+            has_fault: AtomicBool::new(true),
             refusals: parking_lot::Mutex::default(),
             refuses_writes: AtomicBool::new(false),
             is_undecided: AtomicBool::new(false),
@@ -194,22 +214,23 @@ impl<D: BlockDevice> Mirror<D> {
 
     /// Why the volume is not served, for example a missing device. `None` if it is served.
     pub fn fault(&self) -> Option<String> {
-        self.fault.clone()
+        self.fault.load().as_deref().cloned()
     }
 
     /// Fails if the volume could not be opened.
     pub fn check_served(&self) -> Result<(), VolumeError> {
-        self.fault
-            .as_ref()
-            .map_or(Ok(()), |_| Err(self.not_served()))
+        match self.has_fault.load(SeqCst) {
+            true => Err(self.not_served()),
+            false => Ok(()),
+        }
     }
 
     /// The error of a request while the volume is not served.
     pub fn not_served(&self) -> VolumeError {
         VolumeError::NotServed {
             volume: self.record.load().name.clone(),
-            reason: match &self.fault {
-                Some(fault) => fault.clone(),
+            reason: match self.fault() {
+                Some(fault) => fault,
                 None => "it was deleted, or is being reopened after a failure of its device".into(),
             },
         }
@@ -266,6 +287,11 @@ impl<D: BlockDevice> Mirror<D> {
 }
 
 impl<D> Mirror<D> {
+    /// What [`Mirror::mark_changed`] sets.
+    pub fn change_mark(&self) -> ChangeMark {
+        self.change_mark.clone()
+    }
+
     /// Makes the keeper and the health check examine the volume again.
     pub fn mark_changed(&self) {
         self.change_mark.note();

@@ -172,6 +172,9 @@ impl<D: BlockDevice> Thin<D> {
     /// Finds the intents of interrupted atomic writes. They are replayed when the tables are read, before any data is served. So
     /// no guest can tell that a fence has not waited for them.
     pub(crate) async fn find_intents(&self) -> Result<u32, VolumeError> {
+        if self.below.has_only_empty_slots().await {
+            return Ok(0);
+        }
         let record = self.context.record();
         if let Some(thin) = &record.thin {
             let found = self

@@ -189,7 +189,7 @@ impl<D: BlockDevice> Pool<D> {
         record.renew_attachments(before);
         region_logs::follow_change(self, before, &mut record);
         integrity::note_new_job(self, volume, before, &record);
-        let layout = if same_places(before, &record) || volume.fault().is_some() {
+        let layout = if same_places(before, &record) || volume.mirror().fault().is_some() {
             None
         } else {
             let layout = volume.mirror().prepare_layout(&record, &inner.devices);

@@ -220,6 +220,13 @@ async fn opens_with<D: BlockDevice>(
 
 /// What a volume would lack with only these devices. A volume that is not served now has nothing to lose.
 async fn lack<D: BlockDevice>(volume: &Volume<D>, devices: &Devices<D>) -> Option<Lack> {
+    if volume.is_unopened() {
+        // Its record is all that is known so far.
+        let is_usable = |plex: &pool_config::Plex| {
+            plex.is_attached() && plex.extents().all(|it| devices.contains_key(&it.device))
+        };
+        return (!volume.record().plexes.iter().any(is_usable)).then_some(Lack::Data);
+    }
     if volume.fault().is_some() {
         return None;
     }

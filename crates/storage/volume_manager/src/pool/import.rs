@@ -2,7 +2,7 @@
 //!
 //! **Handover.** A clean export marks the pool (`PoolRecord::handover`) after it has stopped serving. The import of a marked
 //! pool is no power cycle, so registrations made without APTPL stay, although a reboot would drop them. The import first
-//! durably stamps every private region with the boot id of the new server. It then removes the mark, and then serves the
+//! durably stamps each private region that a reboot would change with the boot id of the new server. It then removes the mark, and then serves the
 //! volumes.
 //!
 //! | crash | what is found |
@@ -27,6 +27,7 @@ use pool_device::device::Device;
 use uuid::Uuid;
 
 use super::devices::PATIENCE;
+use super::open::Volumes;
 use super::{DeviceSource, Pool, PoolError, thin};
 
 /// How often devices with operations in flight are polled.
@@ -39,6 +40,14 @@ impl<D: BlockDevice> Pool<D> {
     /// # Errors
     /// [`PoolError::NotEmpty`]; as for [`Pool::open`]. The pool is empty then.
     pub async fn import(&self, devices: Vec<DeviceSource<D>>) -> Result<(), PoolError> {
+        self.import_with(devices, Volumes::Now).await
+    }
+
+    pub(super) async fn import_with(
+        &self,
+        devices: Vec<DeviceSource<D>>,
+        when: Volumes,
+    ) -> Result<(), PoolError> {
         let mut inner = self.inner.lock().await;
         if let Some(store) = &inner.config {
             return Err(PoolError::NotEmpty {
@@ -53,7 +62,7 @@ impl<D: BlockDevice> Pool<D> {
         // Tasks that ended after the last export may have left state of the old pool.
         self.keeper.forget_pool();
         self.engine.jobs().iter().for_each(job_engine::Job::leave);
-        self.assemble(&mut inner, devices).await?;
+        self.assemble(&mut inner, devices, when).await?;
         // `Pool::close` was called before the last export.
         self.resume();
         Ok(())

@@ -20,6 +20,7 @@
 //! | [`tenants`], [`documents`], [`quorum`] | quotas; the records and regions whose content belongs to other crates |
 //! | [`plan`], [`forecast`] | placing the volumes of a backup; what a standby could serve |
 //! | `features`, `consistency` | which features all servers understand; the rules between records |
+//! | [`open`], [`opening`] | opening the pool; opening its volumes while guests are served |
 //! | [`keeper`] | what the pool shares with its background work |
 //!
 //! # Rules
@@ -63,6 +64,7 @@ mod model;
 pub mod moves;
 mod names;
 pub mod open;
+pub mod opening;
 pub mod placement;
 pub mod plan;
 pub mod quorum;
@@ -149,6 +151,7 @@ pub struct Pool<D> {
     contradictions: ArcSwap<consistency::Contradictions>,
     keeper: keeper::Keeper<D>,
     engine: job_engine::Engine,
+    opening: opening::Opening,
     resizes: grow::Resizes,
     thin: thin::ThinState<D>,
     quorum: quorum::Turn,

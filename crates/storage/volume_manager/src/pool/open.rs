@@ -31,6 +31,13 @@ use super::{DeviceSource, Inner, Pool, PoolError, block_checksums, region_logs, 
 /// Volumes opened at the same time.
 const OPEN_TOGETHER: usize = 64;
 
+/// When the volumes of a pool are opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Volumes {
+    Now,
+    Later,
+}
+
 impl<D: BlockDevice> Pool<D> {
     /// Opens the pool on `devices`. Without devices, the pool is empty until the first `device_add`. `boot_id` is the kernel's
     /// (/proc/sys/kernel/random/boot_id), and `clock` belongs to the runtime of the devices. A volume with missing devices or
@@ -48,7 +55,16 @@ impl<D: BlockDevice> Pool<D> {
         boot_id: Uuid,
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
-        Self::open_with(devices, boot_id, None, None, Counters::new(), clock).await
+        Self::open_with(
+            devices,
+            boot_id,
+            None,
+            None,
+            Counters::new(),
+            clock,
+            Volumes::Now,
+        )
+        .await
     }
 
     /// As [`Pool::open`], for devices that other servers may reach. It is refused while another server serves the pool. From
@@ -91,7 +107,39 @@ impl<D: BlockDevice> Pool<D> {
         counters: Counters,
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
-        Self::open_with(devices, server.boot, Some(server), head, counters, clock).await
+        Self::open_with(
+            devices,
+            server.boot,
+            Some(server),
+            head,
+            counters,
+            clock,
+            Volumes::Now,
+        )
+        .await
+    }
+
+    /// As [`Pool::open_knowing`], but the volumes are only listed. The keeper [opens them](super::opening).
+    ///
+    /// # Errors
+    /// As for that.
+    pub async fn open_lazily(
+        devices: Vec<DeviceSource<D>>,
+        server: Server,
+        head: Option<Head>,
+        counters: Counters,
+        clock: Clock,
+    ) -> Result<Pool<D>, PoolError> {
+        Self::open_with(
+            devices,
+            server.boot,
+            Some(server),
+            head,
+            counters,
+            clock,
+            Volumes::Later,
+        )
+        .await
     }
 
     async fn open_with(
@@ -101,6 +149,7 @@ impl<D: BlockDevice> Pool<D> {
         head: Option<Head>,
         counters: Counters,
         clock: Clock,
+        when: Volumes,
     ) -> Result<Pool<D>, PoolError> {
         let keeper = super::keeper::Keeper::default();
 
@@ -116,6 +165,7 @@ impl<D: BlockDevice> Pool<D> {
             volumes: ArcSwap::default(),
             keys_by_uuid: Default::default(),
             keeper,
+            opening: Default::default(),
             resizes: Default::default(),
             quorum: Default::default(),
             secured: Default::default(),
@@ -128,7 +178,7 @@ impl<D: BlockDevice> Pool<D> {
         };
         pool.recorded.raise(counters);
         if !devices.is_empty() {
-            pool.import(devices).await?;
+            pool.import_with(devices, when).await?;
         }
         Ok(pool)
     }
@@ -138,6 +188,7 @@ impl<D: BlockDevice> Pool<D> {
         &self,
         inner: &mut Inner<D>,
         devices: Vec<DeviceSource<D>>,
+        when: Volumes,
     ) -> Result<(), PoolError> {
         let read = devices
             .into_iter()
@@ -157,7 +208,7 @@ impl<D: BlockDevice> Pool<D> {
         let handles: Vec<_> = labelled.iter().map(|l| l.device.clone()).collect();
         let (_, remembered) = self.recorded.all();
         self.recorded.begin(remembered.clone());
-        let bringing = self.bring_up(inner, pool, &mut offers, labelled);
+        let bringing = self.bring_up(inner, pool, &mut offers, labelled, when);
         let brought = self.life.during(pool, &handles, bringing).await;
         if brought.is_err() {
             self.recorded.begin(remembered);
@@ -173,6 +224,7 @@ impl<D: BlockDevice> Pool<D> {
         pool: Uuid,
         offers: &mut [OfferedDevice],
         mut labelled: Vec<Labelled<D>>,
+        when: Volumes,
     ) -> Result<(), PoolError> {
         let counters = self.read_counters(pool, offers, &mut labelled).await?;
         let replicas = labelled.iter().map(config_replica).collect();
@@ -228,31 +280,16 @@ impl<D: BlockDevice> Pool<D> {
             // writable majority, so that a device can be brought back.
             tracing::warn!(%error, "the new paths of devices could not be recorded");
         }
-        let handover = config.config().pool.handover;
-        let restart = if handover {
-            Restart::Handover
-        } else {
-            self.restart()
-        };
         thin::follow(self, config.config());
-        let mut volumes = open_volumes(self, &handles, config.config(), restart).await;
-        if handover {
-            // Every private region now has this boot's id, so the next reboot counts as a power cycle again.
-            let mut record = config.config().pool.clone();
-            record.handover = false;
-            if let Err(error) = config.commit(vec![Change::Pool(record)]).await {
-                // If they were served, the next power cut would count as a handover. The next commit removes the mark.
-                for volume in &mut volumes {
-                    if volume.fault().is_none() {
-                        let fault =
-                            format!("the pool could not be marked as in use again: {error}");
-                        *volume = with_fault(volume, fault);
-                    }
-                }
+        // No commit may remove the mark of an export before all keys have this boot's id.
+        let volumes = match when == Volumes::Later && !config.config().pool.handover {
+            true => {
+                self.opening.begin(self.life.follows_clean_stop());
+                let records = config.config().volumes.values();
+                Vec::from_iter(records.map(|it| Arc::new(unopened(self, it.clone()))))
             }
-        }
-        // Durably detach the plexes that cannot take part, before anything is served.
-        let volumes = keeper::detach_missing(self, &mut config, &handles, volumes).await?;
+            false => self.open_all(&mut config, &handles).await?,
+        };
         inner.devices = handles;
         self.apply_settings(&config.config().pool);
         inner.config = Some(config);
@@ -266,6 +303,36 @@ impl<D: BlockDevice> Pool<D> {
             }
         });
         Ok(())
+    }
+
+    /// Opens all volumes, and detaches the copies that cannot take part.
+    async fn open_all(
+        &self,
+        config: &mut ConfigStore<D>,
+        devices: &BTreeMap<Uuid, Arc<Device<D>>>,
+    ) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
+        let handover = config.config().pool.handover;
+        let restart = if handover {
+            Restart::Handover
+        } else {
+            self.restart()
+        };
+        let volumes = open_volumes(self, devices, config.config(), restart).await;
+        if handover {
+            // Every private region now has this boot's id, so the next reboot counts as a power cycle again.
+            let mut record = config.config().pool.clone();
+            record.handover = false;
+            if let Err(error) = config.commit(vec![Change::Pool(record)]).await {
+                // If they were served, the next power cut would count as a handover. The next commit removes the mark.
+                for volume in volumes.iter().filter(|it| it.fault().is_none()) {
+                    volume.mirror().fail(format!(
+                        "the pool could not be marked as in use again: {error}"
+                    ));
+                }
+            }
+        }
+        keeper::detach_missing(self, config, devices, &volumes).await?;
+        Ok(volumes)
     }
 
     /// Applies the pool's settings after the configuration was read.
@@ -328,15 +395,8 @@ impl<D: BlockDevice> Pool<D> {
         let uuids: BTreeSet<Uuid> = known.values().map(|volume| volume.uuid()).collect();
         for record in config.config().volumes.values() {
             if !uuids.contains(&record.uuid) {
-                let map = map_to_open(record);
-                let volume = open_volume(
-                    self,
-                    &at_rest(&inner.devices),
-                    record.clone(),
-                    map,
-                    self.restart(),
-                )
-                .await;
+                let devices = at_rest(&inner.devices);
+                let volume = open_volume(self, &devices, record.clone(), self.restart()).await;
                 known.insert(record.key(), Arc::new(volume));
             }
         }
@@ -398,16 +458,9 @@ async fn open_volumes<D: BlockDevice>(
     let records = Vec::from_iter(config.volumes.values());
     let mut volumes = Vec::with_capacity(records.len());
     for batch in records.chunks(OPEN_TOGETHER) {
-        let opened = join_all(batch.iter().map(|record| {
-            boxed(open_volume(
-                pool,
-                devices,
-                (*record).clone(),
-                map_to_open(record),
-                restart,
-            ))
-        }))
-        .await;
+        let open =
+            |record: &&VolumeRecord| boxed(open_volume(pool, devices, (*record).clone(), restart));
+        let opened = join_all(batch.iter().map(open)).await;
         volumes.extend(opened.into_iter().map(Arc::new));
     }
     volumes
@@ -418,11 +471,6 @@ pub(super) fn map_of(record: &VolumeRecord) -> Result<Map, PoolError> {
     Map::new(record).map_err(|error| PoolError::Inconsistent {
         problem: format!("volume {}: {error}", record.name),
     })
-}
-
-/// The map for [`open_volume`]. A volume whose extents are wrong is withheld, and gets a map without addresses.
-pub(super) fn map_to_open(record: &VolumeRecord) -> Arc<Map> {
-    Arc::new(Map::new(record).unwrap_or_default())
 }
 
 /// The devices without abandoned operations. A volume that is opened in a running daemon treats the others as missing. A write
@@ -441,46 +489,66 @@ pub(super) async fn open_volume<D: BlockDevice>(
     pool: &Pool<D>,
     devices: &BTreeMap<Uuid, Arc<Device<D>>>,
     record: VolumeRecord,
-    map: Arc<Map>,
     restart: Restart,
 ) -> Volume<D> {
-    let (boot_id, clock) = (pool.boot_id, &pool.clock);
-    if let Err(error) = pool.contradictions.load().check(record.uuid) {
-        return Volume::faulted(record, map, error.to_string(), clock.clone());
+    let volume = unopened(pool, record);
+    read_volume(pool, devices, &volume, restart).await;
+    volume.end_opening();
+    volume
+}
+
+/// A volume of which nothing has been read yet. One whose extents are wrong is withheld, and gets a map without addresses.
+fn unopened<D: BlockDevice>(pool: &Pool<D>, record: VolumeRecord) -> Volume<D> {
+    let map = Arc::new(Map::new(&record).unwrap_or_default());
+    Volume::unopened(record, map, &pool.opening.wanted, pool.clock.clone())
+        .with_reports(pool.keeper.reports())
+        .with_thin(&thin::map(pool))
+}
+
+/// Reads the logs and the keys of an unopened volume, and replays its intents. Any error becomes its fault.
+pub(super) async fn read_volume<D: BlockDevice>(
+    pool: &Pool<D>,
+    devices: &BTreeMap<Uuid, Arc<Device<D>>>,
+    volume: &Volume<D>,
+    restart: Restart,
+) {
+    if let Err(fault) = try_to_read(pool, devices, volume, restart).await {
+        volume.mirror().fail(fault);
     }
+}
+
+async fn try_to_read<D: BlockDevice>(
+    pool: &Pool<D>,
+    devices: &BTreeMap<Uuid, Arc<Device<D>>>,
+    volume: &Volume<D>,
+    restart: Restart,
+) -> Result<(), String> {
+    let (record, map) = (volume.record(), volume.map());
+    pool.contradictions
+        .load()
+        .check(record.uuid)
+        .map_err(|error| error.to_string())?;
     if let Some(hold) = &record.rolled_back {
-        let fault = not_served(&record.name, hold);
-        return Volume::faulted(record, map, fault, clock.clone());
+        return Err(not_served(&record.name, hold));
     }
     if record.keys_doubtful {
-        let fault = doubtful(&record.name);
-        return Volume::faulted(record, map, fault, clock.clone());
+        return Err(doubtful(&record.name));
     }
     if record.plexes.len() == 1
         && let Some(missing) = map.missing_device(0, devices)
     {
-        return Volume::faulted(
-            record,
-            map,
-            format!("device {missing} is missing"),
-            clock.clone(),
-        );
+        return Err(format!("device {missing} is missing"));
     }
-    let tracker = match RegionTracker::open_if_needed(&record, &map, devices).await {
-        Ok(tracker) => tracker,
-        Err(error) => return Volume::faulted(record, map, error.to_string(), clock.clone()),
-    };
-    let layout = match Layout::new(&record, Map::clone(&map), devices, tracker) {
-        Ok(layout) => layout,
-        Err(fault) => return Volume::faulted(record, map, fault, clock.clone()),
-    };
+    let tracker = RegionTracker::open_if_needed(&record, &map, devices).await;
+    let tracker = tracker.map_err(|error| error.to_string())?;
+    let layout = Layout::new(&record, Map::clone(&map), devices, tracker)?;
     let replicas = keys_replicas(devices, &record, &map);
-    let (uuid, persist) = (record.uuid, record.persist);
+    let (uuid, persist, boot_id) = (record.uuid, record.persist, pool.boot_id);
     let opened = match restart {
         Restart::PowerOn => PrivateRegion::open(uuid, replicas, boot_id, persist).await,
         Restart::Handover => PrivateRegion::take_over(uuid, replicas, boot_id, persist).await,
     };
-    let opened = match opened {
+    let keys = match opened {
         Err(_) if can_remake_keys(&record, devices) => {
             let mut replicas = keys_replicas(devices, &record, &map);
             replicas.retain(|replica| replica.device.is_online());
@@ -488,44 +556,20 @@ pub(super) async fn open_volume<D: BlockDevice>(
         }
         opened => opened,
     };
-    let private_region = match opened {
-        Ok(private_region) => private_region,
-        Err(error) => return Volume::faulted(record, map, error.to_string(), clock.clone()),
-    };
-    let volume = Volume::new(record, layout, private_region, clock.clone())
-        .with_reports(pool.keeper.reports())
-        .with_thin(&thin::map(pool));
-    match volume.replay_intents().await {
-        Ok(0) => volume,
-        Ok(replayed) => {
-            tracing::info!(
-                volume = volume.record().name,
-                replayed,
-                "atomic writes finished"
-            );
-            volume
-        }
-        Err(error) => Volume::faulted(
-            VolumeRecord::clone(&volume.record()),
-            map,
-            match error {
-                // Its devices are there, so only its region log is missing.
-                VolumeError::NoCopy { .. }
-                    if volume.record().plexes.len() == 1 && !volume.is_store() =>
-                {
-                    format!(
-                        "the region log of its only copy cannot be used; `{}` serves it without one",
-                        advice::command!("volume set {} --checksums off", volume.record().name)
-                    )
-                }
-                VolumeError::NoCopy { .. } => {
-                    "no copy that has all of its data is available".to_owned()
-                }
-                error => format!("its atomic writes could not be checked or finished: {error}"),
-            },
-            clock.clone(),
+    volume.open(layout, keys.map_err(|error| error.to_string())?);
+    let replayed = volume.replay_intents().await.map_err(|error| match error {
+        // Its devices are there, so only its region log is missing.
+        VolumeError::NoCopy { .. } if record.plexes.len() == 1 && !volume.is_store() => format!(
+            "the region log of its only copy cannot be used; `{}` serves it without one",
+            advice::command!("volume set {} --checksums off", record.name)
         ),
+        VolumeError::NoCopy { .. } => "no copy that has all of its data is available".to_owned(),
+        error => format!("its atomic writes could not be checked or finished: {error}"),
+    })?;
+    if replayed > 0 {
+        tracing::info!(volume = record.name, replayed, "atomic writes finished");
     }
+    Ok(())
 }
 
 /// Whether a private region that does not open is made again. That of a store is empty, so nothing is lost with it.

@@ -333,14 +333,11 @@ impl<D: BlockDevice> Pool<D> {
             inner.commit(Vec::new()).await?;
         }
         let record = devices::review_rollback(inner, record).await?;
-        let map = super::open::map_to_open(&record);
-        let mut opened = Arc::new(
-            open_volume(self, &at_rest(&inner.devices), record, map, self.restart()).await,
-        );
+        let opened =
+            Arc::new(open_volume(self, &at_rest(&inner.devices), record, self.restart()).await);
         if let Some(store) = &mut inner.config {
-            let detached =
-                keeper::detach_missing(self, store, &inner.devices, vec![opened.clone()]);
-            opened = detached.await?.pop().unwrap_or(opened);
+            keeper::detach_missing(self, store, &inner.devices, std::slice::from_ref(&opened))
+                .await?;
         }
         self.update_volumes(|volumes| volumes.insert(opened.key(), opened.clone()));
         Ok(opened)

@@ -260,10 +260,18 @@ impl ReplicaOps {
         })
     }
 
+    /// Whether this site serves any replica group.
+    pub(crate) fn has_primary_groups(&self) -> bool {
+        self.refresh();
+        self.replicator
+            .groups()
+            .iter()
+            .any(|it| it.role == Role::Primary)
+    }
+
     /// Closes the data of each group that this site serves, until the other site has said whether it was promoted. It waits for
     /// nothing. If that site does not answer in time, the group is served, unless it `must_answer`.
     pub(crate) fn ask_before_serving(self: &Arc<Self>, must_answer: bool) {
-        self.refresh();
         for group in self
             .replicator
             .groups()

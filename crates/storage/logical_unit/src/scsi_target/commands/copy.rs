@@ -143,6 +143,12 @@ async fn pay<D: BlockDevice>(task: &Task<D>, list: &[u8]) -> Result<(), Failure>
             Ok(destination),
         ) = (&segment.body, end(segment.source), end(segment.destination))
         {
+            for end in [&source, &destination]
+                .into_iter()
+                .filter(|end| end.unit.is_unopened())
+            {
+                task.hold_until(end.unit.open_first()).await;
+            }
             let counted = if *destination_count {
                 &destination
             } else {

@@ -25,7 +25,9 @@ use crate::pool::history::read_counter;
 use crate::pool::jobs::JobError;
 use crate::pool::keeper::{self, wait_until_quiet};
 use crate::pool::verdict::same_areas;
-use crate::pool::{DeviceInfo, DeviceSource, Inner, Pool, PoolError, filling, servers, thin};
+use crate::pool::{
+    DeviceInfo, DeviceSource, Inner, Pool, PoolError, filling, opening, servers, thin,
+};
 
 /// How long a device that is offered may take to answer.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
@@ -175,6 +177,7 @@ pub async fn online<D: BlockDevice>(
     name: &str,
     source: DeviceSource<D>,
 ) -> Result<DeviceInfo, PoolError> {
+    opening::ended(pool).await;
     let record = super::record(pool, name).await?;
     let wrong = |problem: String| JobError::WrongDevice {
         name: name.into(),

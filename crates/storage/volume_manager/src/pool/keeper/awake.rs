@@ -104,7 +104,12 @@ impl<D: BlockDevice> Pool<D> {
     pub fn awake_volumes(&self) -> Vec<Arc<Volume<D>>> {
         let awake = self.keeper.state.awake();
         let keys = awake.keys.iter();
-        keys.filter_map(|key| self.volume_by_key(*key)).collect()
+        let is_open = |it: &Arc<Volume<D>>| {
+            !it.is_unopened() && self.owner_of(it).is_none_or(|it| !it.is_unopened())
+        };
+        keys.filter_map(|key| self.volume_by_key(*key))
+            .filter(is_open)
+            .collect()
     }
 
     /// Lets a volume rest, because there is nothing to do for it.

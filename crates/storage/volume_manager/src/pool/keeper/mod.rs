@@ -66,7 +66,7 @@ pub use detach::{
 pub use events::{EventList, PoolEvents};
 pub use keys::unneeded_keys;
 pub use notices::{FullDevice, KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
-pub(super) use open::detach_missing;
+pub(super) use open::{detach_missing, detach_missing_of};
 pub use pass::Pass;
 pub use pending_free::PendingFree;
 pub(super) use pending_free::wait_until_quiet;

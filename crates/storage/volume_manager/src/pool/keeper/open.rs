@@ -1,169 +1,177 @@
-//! Detaching the plexes on missing devices before a pool is served.
+//! Detaching the plexes that cannot take part, before their volume is served.
+//!
+//! Their dirty regions are marked stale in the logs of the others, and then a commit records `detached`. A volume that cannot be
+//! served without them gets a fault. So does one whose commit fails: a copy that misses its writes would still be attached at the
+//! next start, and could return old data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use block::BlockDevice;
 use block::join::{boxed, join_all};
-use pool_config::{Change, ConfigStore, Plex, PlexState, VolumeRecord};
+use pool_config::{Change, ConfigStore, DeviceRecord, PlexState, VolumeRecord};
 use pool_device::device::Device;
 use pool_model::PoolEvent;
 use uuid::Uuid;
 use volume::Volume;
 
-use super::position;
-use crate::pool::open::with_fault;
-use crate::pool::{Pool, PoolError};
+use super::{DeviceView, device_name, device_names};
+use crate::pool::{Pool, PoolError, thin};
 
 /// Volumes whose logs are written at the same time.
 const TOGETHER: usize = 64;
 
-/// Detaches the plexes that cannot take part. Their dirty regions are marked stale in the logs of the others, and then one
-/// commit records `detached` for all volumes. A volume that cannot be served without them gets a fault, and so do the
-/// affected volumes if the commit fails.
+type Devices<D> = BTreeMap<Uuid, Arc<Device<D>>>;
+type Records = BTreeMap<Uuid, DeviceRecord>;
+
+/// The plexes of a volume whose detach has begun, each with the reason.
+#[derive(Clone)]
+struct Going(BTreeMap<Uuid, String>);
+
+impl Going {
+    /// Begins the detach. `None` if there is nothing to commit. A fault of the volume gets the names of its devices.
+    async fn begin<D: BlockDevice>(
+        volume: &Volume<D>,
+        devices: &Devices<D>,
+        records: &Records,
+        follows_clean_stop: bool,
+    ) -> Option<Going> {
+        let (mirror, record) = (volume.mirror(), volume.record());
+        if let Some(fault) = mirror.fault() {
+            let name =
+                |fault: String, it: &DeviceRecord| fault.replace(&it.uuid.to_string(), &it.name);
+            mirror.fail(thin::with_advice(
+                &record,
+                devices,
+                records.values().fold(fault, name),
+            ));
+            return None;
+        }
+        let (plexes, reasons): (Vec<Uuid>, Vec<String>) = mirror.to_detach().into_iter().unzip();
+        if plexes.is_empty() {
+            return None;
+        }
+        // After a crash, a missing plex may have a write that only its own log knows.
+        if follows_clean_stop && mirror.dirty().is_empty() {
+            mirror.watch_for_missed_writes();
+        }
+        if let Err(error) = mirror.begin_detach(&plexes).await {
+            mirror.fail(format!("{error} ({})", reasons.join("; ")));
+            return None;
+        }
+        let mut going = BTreeMap::from_iter(plexes.into_iter().zip(reasons));
+        for plex in &record.plexes {
+            let missing = plex.extents().find(|it| !devices.contains_key(&it.device));
+            if let Some((missing, reason)) = missing.zip(going.get_mut(&plex.uuid)) {
+                *reason = format!("device {} is missing", device_name(records, missing.device));
+            }
+        }
+        Some(Going(going))
+    }
+
+    fn detach(&self, record: &mut VolumeRecord) {
+        for plex in &mut record.plexes {
+            if let Some(reason) = self.0.get(&plex.uuid).cloned() {
+                plex.state = PlexState::Detached { reason };
+            }
+        }
+    }
+
+    /// Records the events of a committed detach, or gives the volume a fault.
+    fn end<D: BlockDevice>(
+        self,
+        pool: &Pool<D>,
+        volume: &Volume<D>,
+        records: &Records,
+        error: Option<String>,
+    ) {
+        if let Some(error) = error {
+            return volume.mirror().fail(format!(
+                "a copy that is not there could not be taken out: {error}"
+            ));
+        }
+        let record = volume.record();
+        for (position, plex) in record.plexes.iter().enumerate() {
+            if let Some(reason) = self.0.get(&plex.uuid).cloned() {
+                pool.keeper.record_event(PoolEvent::PlexDetached {
+                    volume: record.name.clone(),
+                    plex: position,
+                    devices: device_names(records, plex),
+                    reason,
+                });
+            }
+        }
+    }
+}
+
+/// For volumes that are not in the pool's table yet. One commit serves them all.
 ///
 /// # Errors
 /// [`PoolError::Inconsistent`].
 pub(in crate::pool) async fn detach_missing<D: BlockDevice>(
     pool: &Pool<D>,
     config: &mut ConfigStore<D>,
-    devices: &BTreeMap<Uuid, Arc<Device<D>>>,
-    mut volumes: Vec<Arc<Volume<D>>>,
-) -> Result<Vec<Arc<Volume<D>>>, PoolError> {
-    let known = &config.config().devices;
-    let name = |device: &Uuid| {
-        known
-            .get(device)
-            .map_or_else(|| device.to_string(), |d| d.name.clone())
-    };
-    for volume in &mut volumes {
-        // The fault names devices only by UUID, so substitute their names.
-        if let Some(fault) = volume.fault() {
-            let named = known.keys().fold(fault.clone(), |fault, device| {
-                fault.replace(&device.to_string(), &name(device))
-            });
-            let named = crate::pool::thin::with_advice(&volume.record(), devices, named);
-            if named != fault {
-                let record = VolumeRecord::clone(&volume.record());
-                *volume = Arc::new(volume.with_fault(record, named));
-            }
-        }
-    }
-    let mut faults: BTreeMap<Uuid, String> = BTreeMap::new();
-    let mut changed: Vec<(Arc<Volume<D>>, VolumeRecord)> = Vec::new();
-    let concerned: Vec<_> = volumes
-        .iter()
-        .filter(|volume| volume.fault().is_none())
-        .filter_map(|volume| {
-            let going = volume.mirror().to_detach();
-            (!going.is_empty()).then_some((volume, going))
-        })
-        .collect();
-    for batch in concerned.chunks(TOGETHER) {
-        let outcomes = join_all(batch.iter().map(|(volume, going)| {
-            boxed(async move {
-                let uuids: Vec<Uuid> = going.iter().map(|(uuid, _)| *uuid).collect();
-                // After a crash, a missing plex may have a write that only its own log knows.
-                if pool.life.follows_clean_stop() && volume.mirror().dirty().is_empty() {
-                    volume.mirror().watch_for_missed_writes();
-                }
-                volume.mirror().begin_detach(&uuids).await
-            })
-        }))
-        .await;
-        for ((volume, going), outcome) in batch.iter().zip(outcomes) {
-            match outcome {
-                Err(error) => {
-                    let why: Vec<&str> = going.iter().map(|(_, why)| why.as_str()).collect();
-                    faults.insert(volume.uuid(), format!("{error} ({})", why.join("; ")));
-                }
-                Ok(()) => {
-                    let mut record = VolumeRecord::clone(&volume.record());
-                    for plex in &mut record.plexes {
-                        if let Some((_, why)) = going.iter().find(|(uuid, _)| *uuid == plex.uuid) {
-                            let missing = plex.extents().find_map(|extent| {
-                                let there = devices.contains_key(&extent.device);
-                                (!there).then(|| name(&extent.device))
-                            });
-                            plex.state = PlexState::Detached {
-                                reason: missing.map_or_else(
-                                    || why.clone(),
-                                    |device| format!("device {device} is missing"),
-                                ),
-                            };
-                        }
-                    }
-                    changed.push(((*volume).clone(), record));
-                }
-            }
-        }
-    }
-    for volume in &mut volumes {
-        if let Some(fault) = faults.remove(&volume.uuid()) {
-            *volume = with_fault(volume, fault);
-        }
-    }
-    if changed.is_empty() {
-        return Ok(volumes);
-    }
+    devices: &Devices<D>,
+    volumes: &[Arc<Volume<D>>],
+) -> Result<(), PoolError> {
+    let (records, is_clean) = (
+        config.config().devices.clone(),
+        pool.life.follows_clean_stop(),
+    );
     let mut ready = Vec::new();
-    let names_of = |plex: &Plex| {
-        let mut names: Vec<String> = Vec::new();
-        for extent in plex.extents() {
-            let name = name(&extent.device);
-            if !names.contains(&name) {
-                names.push(name);
-            }
+    for batch in volumes.chunks(TOGETHER) {
+        let begun = batch
+            .iter()
+            .map(|it| boxed(Going::begin(it, devices, &records, is_clean)));
+        for (volume, going) in batch.iter().zip(join_all(begun).await) {
+            let Some(going) = going else { continue };
+            let mut record = VolumeRecord::clone(&volume.record());
+            going.detach(&mut record);
+            let layout = volume.mirror().prepare_layout(&record, devices);
+            let layout = layout.map_err(|problem| PoolError::Inconsistent { problem })?;
+            ready.push((volume, going, record, layout));
         }
-        names
-    };
-    let names: BTreeMap<Uuid, Vec<String>> = changed
-        .iter()
-        .flat_map(|(_, record)| &record.plexes)
-        .map(|plex| (plex.uuid, names_of(plex)))
-        .collect();
-    for (volume, record) in changed {
-        let layout = volume
-            .mirror()
-            .prepare_layout(&record, devices)
-            .map_err(|problem| PoolError::Inconsistent { problem })?;
-        ready.push((volume, record, layout));
+    }
+    if ready.is_empty() {
+        return Ok(());
     }
     let changes = ready
         .iter()
-        .map(|(_, record, _)| Change::Volume(Box::new(record.clone())))
-        .collect();
-    if let Err(error) = config.commit(changes).await {
-        // If they were served, a copy that misses their writes would still be attached at the next start, and could return
-        // old data.
-        for (changed, ..) in ready {
-            let concerned = volumes
-                .iter_mut()
-                .find(|volume| Arc::ptr_eq(volume, &changed));
-            if let Some(volume) = concerned {
-                let fault = format!("a copy that is not there could not be taken out: {error}");
-                *volume = with_fault(volume, fault);
-            }
+        .map(|(_, _, record, _)| Change::Volume(Box::new(record.clone())));
+    let error = config
+        .commit(changes.collect())
+        .await
+        .err()
+        .map(|it| it.to_string());
+    for (volume, going, record, layout) in ready {
+        if error.is_none() {
+            volume.publish(record, layout);
         }
-        return Ok(volumes);
+        going.end(pool, volume, &records, error.clone());
     }
-    for (volume, record, layout) in ready {
-        let before = volume.record();
-        for plex in &record.plexes {
-            let PlexState::Detached { reason } = &plex.state else {
-                continue;
-            };
-            let at = position(&before, plex.uuid);
-            if before.plexes.get(at).is_some_and(|p| p.is_attached()) {
-                pool.keeper.record_event(PoolEvent::PlexDetached {
-                    volume: record.name.clone(),
-                    plex: at,
-                    devices: names.get(&plex.uuid).cloned().unwrap_or_default(),
-                    reason: reason.clone(),
-                });
-            }
-        }
-        volume.publish(record, layout);
+    Ok(())
+}
+
+/// For a listed volume whose opening has not ended. It shares a commit with others.
+pub(in crate::pool) async fn detach_missing_of<D: BlockDevice>(
+    pool: &Pool<D>,
+    volume: &Arc<Volume<D>>,
+    view: &DeviceView<D>,
+    follows_clean_stop: bool,
+) {
+    let plexes = pool.change_plexes(volume).await;
+    if let Some(going) =
+        Going::begin(volume, &view.devices, &view.records, follows_clean_stop).await
+    {
+        let change = going.clone();
+        let committed = plexes
+            .commit_shared(move |record| change.detach(record))
+            .await;
+        going.end(
+            pool,
+            volume,
+            &view.records,
+            committed.err().map(|it| it.to_string()),
+        );
     }
-    Ok(volumes)
 }

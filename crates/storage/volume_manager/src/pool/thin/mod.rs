@@ -196,6 +196,7 @@ pub fn slabs_to_load<D: BlockDevice>(pool: &Pool<D>) -> Vec<u16> {
     let mut unloaded = map(pool).unloaded_slabs();
     // A slab that is being created is opened before it is formatted.
     unloaded.retain(|slab| !memory(pool).making.contains(slab));
+    unloaded.retain(|number| slab(pool, *number).is_none_or(|it| !it.is_unopened()));
     unloaded
 }
 
@@ -233,7 +234,7 @@ pub(super) fn slab_has_changed<D: BlockDevice>(pool: &Pool<D>, number: u16) {
     match slab(pool, number) {
         Some(slab) => {
             map.open_slab(slab.clone());
-            if let Some(reason) = loss::why_unusable(&slab) {
+            if let Some(reason) = loss::why_unusable(&slab).filter(|_| !slab.is_unopened()) {
                 map.stop_slab(number, reason);
             }
         }

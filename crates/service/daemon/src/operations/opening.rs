@@ -1,0 +1,95 @@
+//! Commands that arrive while the [volumes are being opened](volume_manager::pool::opening).
+//!
+//! Fences, grants and what fence agents need run at once. `health` says how far the opening is. All other commands wait for its
+//! end, so none takes an unopened volume for a failed one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::failure::Failure;
+use api::health::{Health, Level, Problem};
+use api::protocol::Request;
+use api::protocol::commands::{DomainRace, DomainShow, Fence, MemberList, Unfence};
+use jiff::Timestamp;
+use volume_manager::pool::opening;
+
+use super::Operations;
+
+/// How long `health` waits for the opening before it reports it.
+const HEALTH_PATIENCE: Duration = Duration::from_secs(3);
+
+impl Operations {
+    /// Waits until all volumes are open or have a fault, and their logical units know it.
+    pub(crate) fn wait_until_open(&self) -> Result<(), Failure> {
+        let (pool, target) = (Arc::clone(&self.pool), Arc::clone(&self.target));
+        self.threads.on_control(move || async move {
+            opening::ended(&pool).await;
+            for unit in target.logical_units() {
+                unit.opening_ended().await;
+            }
+        })?;
+        self.is_open.get_or_init(|| ());
+        Ok(())
+    }
+
+    /// Waits until the volumes that `request` needs are open.
+    pub(super) fn wait_for_volumes(&self, request: &Request) -> Result<(), Failure> {
+        if self.is_open.get().is_some() {
+            return Ok(());
+        }
+        match request.innermost() {
+            Request::Fence(Fence { domain, .. })
+            | Request::Unfence(Unfence { domain, .. })
+            | Request::DomainRace(DomainRace { domain, .. })
+            | Request::MemberList(MemberList { domain })
+            | Request::DomainShow(DomainShow { name: domain }) => {
+                let name = api::names::tenant::join(request.tenant(), domain);
+                let (domains, found) = (Arc::clone(&self.domains), self.domains.named(&name));
+                self.threads.on_control(move || async move {
+                    if let Some(running) = found {
+                        domains.open_first(&running.domain()).await;
+                    }
+                })
+            }
+            Request::Warnings(it) => self.wait_for_volumes(&it.request),
+            Request::Grant(_)
+            | Request::GrantRemove(_)
+            | Request::SessionList(_)
+            | Request::SessionDrop(_)
+            | Request::Quorum(_)
+            | Request::HeadList(_)
+            | Request::Events(_)
+            | Request::Health(_) => Ok(()),
+            _ => self.wait_until_open(),
+        }
+    }
+
+    /// The health of a pool whose volumes take long to open. `None` once they are open.
+    pub(super) fn health_while_opening(&self) -> Result<Option<Health>, Failure> {
+        if self.is_open.get().is_some() {
+            return Ok(None);
+        }
+        let (pool, since) = (Arc::clone(&self.pool), Timestamp::now());
+        let ended = move || async move {
+            reactor::timeout(HEALTH_PATIENCE, opening::ended(&pool))
+                .await
+                .is_ok()
+        };
+        if self.threads.on_control(ended)? {
+            return self.wait_until_open().map(|()| None);
+        }
+        let volumes = self.pool.volumes();
+        let open = volumes.iter().filter(|it| !it.is_unopened()).count();
+        let problem = Problem {
+            id: "volumes-opening".into(),
+            level: Level::Warning,
+            what: format!(
+                "this server has opened {open} of {} volumes, and the pool is not checked yet",
+                volumes.len()
+            ),
+            advice: Some("wait; a volume that a guest asks for is opened first".into()),
+            since,
+        };
+        Ok(Some(Health::new(vec![problem], "")))
+    }
+}
