@@ -23,6 +23,14 @@ pub trait TimeSource: Send + Sync + 'static {
 
     /// See [`Clock::detach`].
     fn detach(&self, task: Wait<'static>);
+
+    /// See [`Clock::compute`]. A simulation has one thread, and only lets its other tasks run first.
+    fn compute(&self, work: Box<dyn FnOnce() + Send>) -> Wait<'_> {
+        Box::pin(async {
+            futures_lite::future::yield_now().await;
+            work();
+        })
+    }
 }
 
 /// The clock of the runtime that drives devices. Clones show the same time.
@@ -54,6 +62,18 @@ impl Clock {
     /// Runs a future to its end as a task of this thread. Nobody waits for it.
     pub fn detach(&self, task: Wait<'static>) {
         self.0.detach(task);
+    }
+
+    /// Runs `work` on another processor, and returns its result. The work must not wait for a device.
+    ///
+    /// # Panics
+    /// If `work` does.
+    pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let (report, result) = std::sync::mpsc::channel();
+        self.0
+            .compute(Box::new(move || drop(report.send(work()))))
+            .await;
+        result.try_recv().expect("a computation has panicked")
     }
 
     /// Waits for anything for at most `limit`; `None` when it was given up. What is ready at once sets no timer.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use block::{Clock, TimeSource, Wait};
 
 use crate::executor::Core;
+use crate::pool::Pool;
 use crate::timers::SECOND;
 
 /// Time since some fixed moment of this process.
@@ -40,6 +41,17 @@ impl TimeSource for ReactorTime {
 
     fn detach(&self, task: Wait<'static>) {
         crate::executor::spawn_detached(task);
+    }
+
+    fn compute(&self, work: Box<dyn FnOnce() + Send>) -> Wait<'_> {
+        // The threads of a runtime may all be waiting for disks.
+        static PROCESSORS: LazyLock<Pool> = LazyLock::new(|| {
+            Pool::new(
+                "compute",
+                std::thread::available_parallelism().map_or(1, usize::from),
+            )
+        });
+        Box::pin(async { drop(PROCESSORS.run(work).await) })
     }
 }
 

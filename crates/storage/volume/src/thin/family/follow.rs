@@ -245,13 +245,17 @@ impl<D: BlockDevice> Family<D> {
     }
 
     /// Takes some entries of a slab that is being loaded. They belong to `branches`, which have listed it from the start.
+    /// `pool_lock` is released once the family is locked, so that other families can take their entries meanwhile.
     pub(in crate::thin) fn absorb(
         &self,
         slab: &Arc<Slab<D>>,
         branches: &[u32],
         entries: Vec<(u32, Entry)>,
+        pool_lock: impl Sized,
     ) {
-        self.absorb_locked(&mut self.state.lock(), slab, branches, entries);
+        let mut state = self.state.lock();
+        drop(pool_lock);
+        self.absorb_locked(&mut state, slab, branches, entries);
     }
 
     fn absorb_locked(

@@ -32,7 +32,7 @@ fn parts_of<D>(slab: &Slab<D>, length: u32) -> impl Iterator<Item = Range<u32>> 
 
 /// For each family, its entries in a slab, sorted by chunk. The index takes them several times faster in that order. A key has
 /// the chunk in its high half, and the position in its low half.
-async fn keys_of<D>(slab: &Slab<D>, listing: &[Listing<D>]) -> Vec<Vec<u64>> {
+fn keys_of<D>(slab: &Slab<D>, listing: &[Listing<D>]) -> Vec<Vec<u64>> {
     let branches = listing.iter().enumerate();
     let family_of = BTreeMap::from_iter(
         branches.flat_map(|(at, (_, it))| it.iter().map(move |branch| (*branch, at))),
@@ -46,7 +46,6 @@ async fn keys_of<D>(slab: &Slab<D>, listing: &[Listing<D>]) -> Vec<Vec<u64>> {
                 }
             }
         });
-        yield_now().await;
     }
     keys.iter_mut().for_each(|it| it.sort_unstable());
     keys
@@ -89,6 +88,12 @@ impl<D: BlockDevice> State<D> {
             let grace = family.follow(None, |number| self.supply(number));
             self.departed.join(grace);
         }
+    }
+
+    /// Whether the entries of this table are still being handed to the families.
+    fn is_taking(&self, slab: &Arc<Slab<D>>) -> bool {
+        let stage = self.slabs.get(&slab.number).map(|it| &it.stage);
+        matches!(stage, Some(Stage::Read(it)) if Arc::ptr_eq(it, slab))
     }
 
     /// Whether a slab still waits for the table that was read from `volume`.
@@ -205,7 +210,7 @@ impl<D: BlockDevice> ThinPool<D> {
     /// # Errors
     /// [`VolumeError`], also if a branch lists the slab or it is loaded.
     pub async fn format_slab(
-        &self,
+        self: &Arc<Self>,
         number: u16,
         has_second_table: bool,
     ) -> Result<(), VolumeError> {
@@ -222,7 +227,7 @@ impl<D: BlockDevice> ThinPool<D> {
     ///
     /// # Errors
     /// [`SlabError`]. The volumes that list the slab serve no data until a later call succeeds.
-    pub async fn load_slab(&self, number: u16) -> Result<(), SlabError> {
+    pub async fn load_slab(self: &Arc<Self>, number: u16) -> Result<(), SlabError> {
         let Some((volume, _turn)) = self.begin_loading(number).await? else {
             return Ok(());
         };
@@ -243,9 +248,9 @@ impl<D: BlockDevice> ThinPool<D> {
     ///
     /// # Errors
     /// [`SlabError`] if the slab cannot be used even without them.
-    pub async fn give_up_lost_sectors(&self, number: u16) -> Result<usize, SlabError> {
+    pub async fn give_up_lost_sectors(self: &Arc<Self>, number: u16) -> Result<usize, SlabError> {
         let sectors = match self.begin_loading(number).await? {
-            Some((volume, _turn)) => Slab::empty_lost_sectors(&volume).await?,
+            Some((volume, _turn)) => Slab::empty_lost_sectors(&volume, &self.signals.clock).await?,
             None => 0,
         };
         self.load_slab(number).await.map(|()| sectors)
@@ -258,7 +263,7 @@ impl<D: BlockDevice> ThinPool<D> {
 
     /// Hands the entries of a slab to their families, in steps.
     async fn take_table(
-        &self,
+        self: &Arc<Self>,
         volume: &Arc<Volume<D>>,
         slab: Arc<Slab<D>>,
     ) -> Result<(), VolumeError> {
@@ -273,30 +278,33 @@ impl<D: BlockDevice> ThinPool<D> {
             state.set_stage(number, Stage::Read(slab.clone()));
             state.listing(number)
         };
-        let is_present = |state: &State<D>| {
-            let stage = state.slabs.get(&number).map(|it| &it.stage);
-            matches!(stage, Some(Stage::Read(it)) if Arc::ptr_eq(it, &slab))
-        };
-        for ((family, branches), keys) in listing.iter().zip(keys_of(&slab, &listing).await) {
+        let (clock, read, families) = (&self.signals.clock, slab.clone(), listing.clone());
+        let keys = clock.compute(move || keys_of(&read, &families)).await;
+        for ((family, branches), keys) in listing.iter().zip(keys) {
             // Without any entry too, the family has to give the slab its places.
             let parts = keys.chunks(POSITIONS_AT_ONCE as usize / 2);
             for keys in parts.chain(keys.is_empty().then_some(&[][..])) {
-                let positions = keys.iter().map(|key| *key as u32);
-                let entries = slab.look(|table| {
-                    Vec::from_iter(positions.filter_map(|it| Some((it, table.get(it)?))))
-                });
-                {
-                    let state = self.state.lock();
-                    if !is_present(&state) {
-                        return Err(replaced());
+                let (pool, slab, keys) = (self.clone(), slab.clone(), keys.to_vec());
+                let (family, branches) = (family.clone(), branches.clone());
+                let absorb = move || {
+                    let positions = keys.iter().map(|key| *key as u32);
+                    let entries = slab.look(|table| {
+                        Vec::from_iter(positions.filter_map(|it| Some((it, table.get(it)?))))
+                    });
+                    let state = pool.state.lock();
+                    let is_taking = state.is_taking(&slab);
+                    if is_taking {
+                        family.absorb(&slab, &branches, entries, state);
                     }
-                    family.absorb(&slab, branches, entries);
+                    is_taking
+                };
+                if !clock.compute(absorb).await {
+                    return Err(replaced());
                 }
-                yield_now().await;
             }
         }
         let mut state = self.state.lock();
-        if !is_present(&state) {
+        if !state.is_taking(&slab) {
             return Err(replaced());
         }
         state.set_stage(number, Stage::Loaded(slab.clone()));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use block::join::{boxed, join_all};
-use block::{BlockDevice, Written, aligned_buffer};
+use block::{BlockDevice, Clock, Written, aligned_buffer};
 use bytes::BytesMut;
 use event_listener::Event;
 use futures_lite::future::{yield_now, zip};
@@ -122,23 +122,21 @@ async fn read_piece<D: BlockDevice>(
 async fn read_table<D: BlockDevice>(
     volume: &Volume<D>,
     header: Header,
+    clock: &Clock,
 ) -> Result<(TableReader, Option<VolumeError>), SlabError> {
     let (geometry, mut reader) = (header.geometry, TableReader::new(header));
     let mut piece = read_piece(volume, &geometry, 0).await;
     for first in (0..geometry.blocks()).step_by(PIECE_BLOCKS as usize) {
-        let decoding = async {
-            yield_now().await;
-            reader.add(
-                first * BLOCK_SECTORS,
-                &Vec::from_iter(piece.iter().map(|it| &it[..])),
-            );
-        };
-        piece = zip(
+        let decoding = clock.compute(move || {
+            let copies = Vec::from_iter(piece.iter().map(|it| &it[..]));
+            reader.add(first * BLOCK_SECTORS, &copies);
+            reader
+        });
+        (piece, reader) = zip(
             read_piece(volume, &geometry, first + PIECE_BLOCKS),
             decoding,
         )
-        .await
-        .0;
+        .await;
     }
     // A mirror has answered from one copy. Another copy may have the sectors that were damaged there.
     let mut failure = None;
@@ -285,7 +283,7 @@ impl<D: BlockDevice> Slab<D> {
         // After kill -9, what is read here may be only in a cache.
         volume.mirror().flush().await?;
         let (header, is_intact) = read_header(&volume).await?;
-        let (reader, failure) = read_table(&volume, header).await?;
+        let (reader, failure) = read_table(&volume, header, &signals.clock).await?;
         let lost = |sectors| failure.map_or(SlabError::Damaged { sectors }, SlabError::Volume);
         let (mut table, repairs) = reader.finish().map_err(lost)?;
         let repairs = blocks_of(repairs);
@@ -318,7 +316,10 @@ impl<D: BlockDevice> Slab<D> {
             signals.note_repair(volume.lun(), devices);
         }
         let is_mirrored = volume.record().plexes.len() > 1;
-        let slab = Slab::new(volume, table, signals);
+        let clock = signals.clock.clone();
+        let slab = clock
+            .compute(move || Slab::new(volume, table, signals))
+            .await;
         slab.unchecked_from
             .store(if is_mirrored { 0 } else { u32::MAX }, SeqCst);
         Ok(slab)
@@ -327,9 +328,10 @@ impl<D: BlockDevice> Slab<D> {
     /// Replaces the sectors of the table that have no intact copy by empty ones, durably. Returns how many there were.
     pub(in crate::thin) async fn empty_lost_sectors(
         volume: &Volume<D>,
+        clock: &Clock,
     ) -> Result<usize, SlabError> {
         let header = read_header(volume).await?.0;
-        let (mut table, lost) = read_table(volume, header).await?.0.without_lost();
+        let (mut table, lost) = read_table(volume, header, clock).await?.0.without_lost();
         let count = lost.len();
         for block in blocks_of(lost) {
             let mut bytes = aligned_buffer(BLOCK_BYTES);
