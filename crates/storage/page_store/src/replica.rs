@@ -217,8 +217,14 @@ impl<D: BlockDevice> ReplicaState<D> {
         if !self.headers.are_equal.swap(false, Relaxed) {
             return self.write_header(header, &[], None).await;
         }
-        self.write_durably(&[], &[(0, header), (1, header)], None)
-            .await?;
+        if header.len() as u64 == self.geometry.header_copy_bytes {
+            // The copies lie side by side, so one request writes both.
+            let both = to_pages(&header.repeat(2));
+            self.write_durably(&[], &[(0, &both)], None).await?;
+        } else {
+            self.write_durably(&[], &[(0, header), (1, header)], None)
+                .await?;
+        }
         self.headers.are_equal.store(true, Relaxed);
         Ok(())
     }

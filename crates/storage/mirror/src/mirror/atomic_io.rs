@@ -5,6 +5,9 @@
 //! the intents left on that plex are erased before it is reattached. The range is locked from before the intent is written
 //! until it is erased, so a replay cannot undo a later write.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
 
@@ -20,8 +23,11 @@ use crate::translate::Area;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Written, aligned_buffer};
 use page_store::{QUORUM_PATIENCE, READ_PATIENCE};
-use pool_device::device::LONGEST_READ;
+use pool_device::device::{Device, LONGEST_READ};
 use pool_device::error::VolumeError;
+
+/// The least that a request takes on a hard disk. It reads 400 KiB in half of that time.
+const SEEK_TIME: Duration = Duration::from_millis(4);
 
 impl<D: BlockDevice> Mirror<D> {
     /// An atomic write on a volume without a region log.
@@ -149,27 +155,41 @@ impl<D: BlockDevice> Mirror<D> {
         fan_out.for_client().await
     }
 
-    /// Whether all slots of all logs are known to be empty, as they nearly always are. The slots are read together. After an
-    /// error or a delay the answer is false, and the replay deals with the disk.
+    /// Whether all slots of all logs are known to be empty, as they nearly always are. The slots are read together. A plex that
+    /// does not answer is marked for detaching. After an error the answer is false, and the replay deals with the disk.
     pub async fn has_only_empty_slots(&self) -> bool {
         let Ok(layout) = self.layout() else {
             return false;
         };
-        let is_read = |plex: &Uuid| layout.tracker.as_ref().is_none_or(|it| it.is_logged(*plex));
+        let Some(tracker) = &layout.tracker else {
+            return false;
+        };
         let mut reads = Vec::new();
-        for plex in layout.plexes.iter().filter(|it| is_read(&it.uuid)) {
+        for plex in layout.plexes.iter().filter(|it| tracker.is_logged(it.uuid)) {
             let Some((device, log_offset)) = layout.log_place(plex.position) else {
                 return false;
             };
+            if prefers_one_long_read(device) {
+                reads.push(boxed(has_empty_slots_in_one_read(device, log_offset)));
+                continue;
+            }
+            let patience = layout.patience_with_log(tracker, plex.uuid);
             for slot in 0..INTENT_SLOTS {
                 let at = log_offset + slot * INTENT_SLOT_BYTES;
                 reads.push(boxed(async move {
-                    let read = device.read_data_in_time(at, HEADER_BYTES, READ_PATIENCE, || false);
-                    matches!(read.await, Ok(Ok(header)) if block::is_zero(&header))
+                    let read = device.read_data_in_time(at, HEADER_BYTES, patience, || false);
+                    match read.await {
+                        Ok(header) => header.is_ok_and(|it| block::is_zero(&it)),
+                        Err(late) => {
+                            tracker.change(|it| it.fail_at_open(plex.uuid, late.to_string()));
+                            true
+                        }
+                    }
                 }));
             }
         }
-        !reads.is_empty() && join_all(reads).await.into_iter().all(|is_empty| is_empty)
+        join_all(reads).await.into_iter().all(|is_empty| is_empty)
+            && !self.has_no_plex_left(&layout, tracker)
     }
 
     /// Replays the intents that a crash left behind. It runs before the volume is served. A plex that fails is marked for
@@ -322,6 +342,18 @@ impl<D: BlockDevice> Mirror<D> {
 }
 
 impl<D: BlockDevice> Layout<D> {
+    /// How long a read of a plex's log may take. The last complete plex is awaited, because its disk may report a bad sector
+    /// late.
+    fn patience_with_log(&self, tracker: &RegionTracker<D>, plex: Uuid) -> Duration {
+        let is_complete =
+            |uuid| tracker.is_logged(uuid) && tracker.stale(uuid).is_some_and(|it| it.is_empty());
+        let mut others = self.plexes.iter().filter(|it| it.uuid != plex);
+        match others.any(|it| is_complete(it.uuid)) {
+            true => READ_PATIENCE,
+            false => LONGEST_READ,
+        }
+    }
+
     /// The different intents that the logs have in a slot. A plex whose log cannot be read is marked for detaching.
     pub(super) async fn intents_in(
         &self,
@@ -337,15 +369,7 @@ impl<D: BlockDevice> Layout<D> {
             let log = Area::Log {
                 plex: plex.position,
             };
-            // The last complete plex is awaited, because its disk may report a bad sector late.
-            let is_complete = |uuid| {
-                tracker.is_logged(uuid) && tracker.stale(uuid).is_some_and(|it| it.is_empty())
-            };
-            let mut others = self.plexes.iter().filter(|it| it.uuid != plex.uuid);
-            let patience = match others.any(|it| is_complete(it.uuid)) {
-                true => READ_PATIENCE,
-                false => LONGEST_READ,
-            };
+            let patience = self.patience_with_log(tracker, plex.uuid);
             let reading = read_intent(self, log, slot_offset, owner);
             match self.on_log(plex.position, patience, reading).await {
                 Ok(Some(intent)) if !intents.contains(&intent) => intents.push(intent),
@@ -355,6 +379,23 @@ impl<D: BlockDevice> Layout<D> {
         }
         intents
     }
+}
+
+/// Whether a request takes so long on a disk of this server that the space between the headers is better read too. On other
+/// disks and over a link, 400 KiB for each volume would cost more than three requests.
+fn prefers_one_long_read<D: BlockDevice>(device: &Device<D>) -> bool {
+    device.machine().is_some_and(|it| it.is_local) && device.best_probe() >= Some(SEEK_TIME)
+}
+
+/// False also after an error or a delay, because a bad sector between the headers says nothing about them.
+async fn has_empty_slots_in_one_read<D: BlockDevice>(
+    device: &Arc<Device<D>>,
+    log_offset: u64,
+) -> bool {
+    let length_bytes = ((INTENT_SLOTS - 1) * INTENT_SLOT_BYTES) as usize + HEADER_BYTES;
+    let read = device.read_data_in_time(log_offset, length_bytes, READ_PATIENCE, || false);
+    let is_empty = |slot: &[u8]| block::is_zero(&slot[..HEADER_BYTES]);
+    matches!(read.await, Ok(Ok(area)) if area.chunks(INTENT_SLOT_BYTES as usize).all(is_empty))
 }
 
 /// The header of a slot. One that lies on a bad sector is erased, because it is as useless as one that fails its checksum. That
