@@ -104,6 +104,11 @@ pub const EVENTS: &[Case] = &[
         script: |world| Box::pin(healing::disk_fails_without_witness(world)),
     },
     Case {
+        name: "witness-dies-after-device-fail",
+        plan: local,
+        script: |world| Box::pin(healing::witness_dies_after_device_fail(world)),
+    },
+    Case {
         name: "create-without-witness",
         plan: local,
         script: |world| Box::pin(healing::create_without_witness(world)),

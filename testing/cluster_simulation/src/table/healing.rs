@@ -93,3 +93,22 @@ pub async fn create_without_witness(world: Rc<World>) -> Result<()> {
     rack.wait_until_sound().await?;
     rack.lose_active_server().await
 }
+
+/// `device fail` has moved the vote and the keys of a working disk when it returns. So the witness may die at once.
+pub async fn witness_dies_after_device_fail(world: Rc<World>) -> Result<()> {
+    let rack = Rack::new(&world).await?;
+    for disk in ["a1", "b1", "b2"] {
+        rack.wait_until_sound().await?;
+        let _strict = be_strict(&world);
+        rack.run(&format!("device fail {disk}")).await?;
+        let goes_on = async {
+            rack.let_guests_work().await?;
+            rack.run(&format!("volume create after-{disk} --size 1M --copies 1"))
+                .await
+                .map(drop)
+        };
+        Loss::Computer("c").during(&rack, true, goes_on).await?;
+        rack.run(&format!("device online {disk}")).await?;
+    }
+    rack.check_data().await
+}

@@ -143,12 +143,13 @@ fn next_voter<D: BlockDevice>(pool: &Pool<D>, inner: &Inner<D>, config: &Config)
             && !awaits_voter(&record.machine);
         let is_well = inner.devices.get(&device).is_some_and(|it| it.is_online())
             && !pool.keeper.hangs(device);
+        let gives_vote_up = pool.keeper.device(device).gives_vote_up;
         Some(Candidate {
             device,
             machine: record.machine.as_deref()?,
             is_local: machine.is_some_and(|it| it.is_local),
             is_witness: record.role == DeviceRole::Witness,
-            is_closed: record.closed,
+            is_closed: record.closed || gives_vote_up,
             has_failed: record.failed.is_some(),
             works: if votes { is_well } else { is_ready },
             votes,

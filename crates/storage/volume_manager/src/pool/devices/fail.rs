@@ -113,6 +113,7 @@ pub async fn fail<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<(), Pool
     let mut losses = losses_without(pool, device).await;
     if losses.is_empty() {
         // This takes time, and the device may become needed meanwhile.
+        Box::pin(super::vacate::vacate(pool, device)).await;
         servers::finish_counter(pool, device).await;
         losses = losses_without(pool, device).await;
     }

@@ -27,6 +27,7 @@ mod rollback;
 mod signature;
 mod states;
 mod uses;
+mod vacate;
 mod witness;
 
 use std::sync::Arc;

@@ -91,6 +91,8 @@ pub struct DeviceKeeper {
     pub(in crate::pool) downtime: Downtime,
     /// Until when it is expected to follow the other disks of its server.
     pub(in crate::pool) awaited_until: Duration,
+    /// An operator is about to fail it, so its vote moves to another disk of its server.
+    pub(in crate::pool) gives_vote_up: bool,
     /// The next attempt to write its copy of the configuration.
     pub(in crate::pool) config: Backoff,
     /// The next attempt to remove it from the pool, after it was replaced.
