@@ -1,5 +1,7 @@
 //! The commands of `ringfence server` that were released as `ringfence head ...`, which still works and prints the same tables.
 
+use std::time::{Duration, Instant};
+
 use api::commands;
 use api::failure::{Failure, FailureKind};
 use api::head_method::method;
@@ -17,6 +19,10 @@ pub(crate) const ALONE: &str = "no other server shares the pool; to add one, run
 
 /// The fence method of a pool of local disks, as JSON names it.
 pub(crate) const BY_LOCAL_DISKS: &str = "machines";
+
+/// How long `server switch` waits for the new server, and how often it asks.
+const SWITCH_PATIENCE: Duration = Duration::from_secs(60);
+const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 /// The commands of the hidden group `head`.
 #[derive(Debug, Subcommand)]
@@ -144,9 +150,10 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
                     ));
                 }
             }
-            context.output.show(&heads, |_| {
-                format!("{name} will serve the pool in a moment; check with 'ringfence server list' there")
-            })
+            wait_until_serving(context, &name)?;
+            context
+                .output
+                .show(&heads, |_| format!("{name} serves the pool"))
         }
         // Scripts may expect the released line.
         HeadCommand::Invite(args) => invite(context, args, |it| {
@@ -196,6 +203,34 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             })
         }
     }
+}
+
+/// Waits until the server `name` serves the pool. The server that has accepted the switch restarts, so it cannot report that.
+fn wait_until_serving(context: &Context, name: &str) -> Result<(), Failure> {
+    let (begun, mut other_since) = (Instant::now(), None);
+    let found = loop {
+        let listed = context.ask(commands::HeadList {});
+        let serving = listed.map(|all| all.into_iter().find(|it| it.serving));
+        other_since =
+            matches!(serving, Ok(Some(_))).then(|| other_since.unwrap_or_else(Instant::now));
+        let found = match serving {
+            Ok(Some(server)) if server.head == name => return Ok(()),
+            Ok(Some(server)) => format!("{} serves it", server.head),
+            Ok(None) => "no server is active".to_owned(),
+            Err(failure) => failure.message,
+        };
+        // A standby lists the former server for as long as its last answer is valid.
+        let has_other =
+            other_since.is_some_and(|it: Instant| it.elapsed() > 2 * api::head_line::VALID);
+        if has_other || begun.elapsed() > SWITCH_PATIENCE {
+            break found;
+        }
+        std::thread::sleep(ASK_AGAIN);
+    };
+    Err(
+        Failure::failed(format!("{name} has not taken the pool over: {found}"))
+            .advise("'ringfence server list' shows what keeps it from serving"),
+    )
 }
 
 /// Creates an invitation, and prints it as an argument of the command `join`.

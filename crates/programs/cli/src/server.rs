@@ -29,7 +29,7 @@ pub enum ServerCommand {
     Invite(InviteArgs),
     /// Join the pool of another server: with an invitation, or as a standby for a pool on shared disks
     Join(JoinArgs),
-    /// Make another server the active one, once it has proven that it can serve. Guests see a short pause and no error
+    /// Make another server the active one, and wait until it serves. Guests see a short pause and no error
     Switch(NameArgs),
     /// Prepare a server or the witness for a reboot or an upgrade. Exits with 0 only when it is safe to stop it
     #[command(after_help = "Example:

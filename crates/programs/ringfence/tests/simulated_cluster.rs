@@ -2,7 +2,7 @@
 #![cfg(target_arch = "x86_64")]
 
 use cluster_simulation::{
-    BAD_SECTOR_CASES, CASES, Outcome, Product, Report, SICK_PARTS, Script, table,
+    BAD_SECTOR_CASES, CASES, Outcome, PAUSES, Product, Report, SICK_PARTS, Script, table,
 };
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_ringfence");
@@ -55,6 +55,14 @@ fn every_case_with_an_unreadable_sector_passes() {
 #[ignore = "further histories: the gate runs them"]
 fn one_slow_disk_or_bad_cable_stops_no_guest() {
     for case in SICK_PARTS {
+        passes(1, Script::Case(case));
+    }
+}
+
+#[test]
+#[ignore = "further histories: the gate runs them"]
+fn a_failover_and_a_switch_pause_guests_no_longer_than_the_manual_says() {
+    for case in PAUSES {
         passes(1, Script::Case(case));
     }
 }

@@ -48,6 +48,9 @@ pub enum Call {
     /// Asks the witness what is wrong with its state directory. The answer is a [`host::state_file::probe::Fault`], or null.
     /// Versions up to 0.4.0 refuse it.
     StateDirectory,
+    /// Tells a standby that the sender has just closed the pool. The standby only reads the devices at once, and decides by what
+    /// they show. Versions up to 0.4.0 refuse it.
+    Closed,
     /// Lists the computer's unused disks.
     AvailableDisks,
     /// Creates a file for a device.

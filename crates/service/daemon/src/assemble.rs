@@ -101,6 +101,7 @@ pub fn all(
         ))
     })?;
     let units = Units::serve(this_server, &pool, &target_name, &portals)?;
+    let of_guests = Arc::clone(&pool);
     let service = Service::new(ServiceConfig {
         target: Arc::clone(&units.target),
         portals,
@@ -114,6 +115,7 @@ pub fn all(
         sessions_max: open_files::for_sessions(open_files::raise()),
         observer: Arc::clone(&units.audit) as Arc<_>,
         lease: servers::lease(&pool),
+        has_pool: Box::new(move || of_guests.exists()),
         nvme,
     });
 

@@ -131,7 +131,8 @@ fn serve(
     let credentials = Credentials::start(state)?;
     let alert = |failure: &Failure| credentials.alerts.not_started(failure);
     let (this_server, mut files) =
-        ThisServer::start(state, args, output, log, &credentials).inspect_err(alert)?;
+        ThisServer::start(state, args, output, log, &credentials, signals.sender())
+            .inspect_err(alert)?;
     let ended = match this_server
         .wait_for_pool(&mut files, signals)
         .inspect_err(alert)?

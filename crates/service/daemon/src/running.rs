@@ -188,10 +188,16 @@ impl<'a> Running<'a> {
                         signals,
                         self.this_server.log,
                     );
+                    if self.operations.servers.is_shared()
+                        && let Err(failure) = self.operations.servers.prepare_to_leave()
+                    {
+                        tracing::warn!(reason = failure.message, "stopping all the same");
+                    }
                     break (signal.to_owned(), false, self.operations.servers.heir());
                 }
                 Order::StartAgain { reason, heir } => break (reason, true, heir),
                 Order::Reload => files.read_again(),
+                Order::Look => {}
             }
         };
         // After this message systemd kills the process when its time to stop is over, even if it has restarted meanwhile.
@@ -231,6 +237,7 @@ impl<'a> Running<'a> {
             &this_server.threads.background,
             Arc::clone(&operations.pool),
         )?;
+        operations.servers.tell_standbys_to_look();
         operations.devices.save_counters();
         this_server.log.record(Event::DaemonStopped {
             reason: reason.to_owned(),

@@ -93,6 +93,7 @@ impl<'a> ThisServer<'a> {
         output: Output,
         log: &'a EventLog,
         credentials: &Arc<Credentials>,
+        orders: cluster::standby::Orders,
     ) -> Result<(Self, PoolFiles), Failure> {
         if let Some(path) = &args.chap_file {
             credentials.set_chap_file(chap::load(path)?);
@@ -129,7 +130,7 @@ impl<'a> ThisServer<'a> {
             &mut membership,
         )?;
         let probes = Probes::new(&links, log);
-        let requests = Requests::install(&links, &probes);
+        let requests = Requests::install(&links, &probes, orders);
         if links.is_in_pool() {
             patience::until(Instant::now() + patience::PATIENCE, || links.start())?;
             probes.start()?;

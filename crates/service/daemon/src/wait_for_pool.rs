@@ -160,7 +160,7 @@ impl ThisServer<'_> {
         }
         loop {
             match signals.wait() {
-                Order::Reload => {}
+                Order::Reload | Order::Look => {}
                 order => return Ok(ended(listeners, order)),
             }
         }
@@ -190,7 +190,7 @@ fn ended(listeners: Listeners, order: Order) -> Ended {
         server: listeners.close(),
         again: match order {
             Order::StartAgain { reason, .. } => Some(reason),
-            Order::Stop(_) | Order::Reload => None,
+            Order::Stop(_) | Order::Reload | Order::Look => None,
         },
     }
 }

@@ -117,7 +117,7 @@ impl ThisServer<'_> {
             let tried = Instant::now();
             while tried.elapsed() < TRY_EVERY && look(list) == locked {
                 match signals.next_within(LOOK_EVERY) {
-                    None | Some(Order::Reload) => {}
+                    None | Some(Order::Reload | Order::Look) => {}
                     Some(order) => return Ok(Unlocked::Ordered(listeners, order)),
                 }
             }

@@ -35,6 +35,8 @@ pub enum Order {
     Stop(&'static str),
     /// To read the files named on the command line again. It is also what a terminal sends that closes.
     Reload,
+    /// To read the marks on the devices now, if it stands by.
+    Look,
     /// To leave the pool, if it has one, to another head, and to start anew.
     StartAgain {
         /// Why.

@@ -121,6 +121,10 @@ pub trait HeadRequests: Send + Sync + 'static {
 /// Takes the bytes that another server has sent, and returns bytes for it. After `Break`, the connection is closed. It may block.
 pub type HeadConnection = Box<dyn FnMut(&[u8]) -> ControlFlow<Vec<u8>, Vec<u8>> + Send>;
 
+/// Why a daemon without a pool admits no guest. It may be a reinstalled server whose guests still have a path to it, and they
+/// would take a missing LUN for a permanent loss.
+const WITHOUT_POOL: &str = "this server has no pool yet";
+
 /// What the portals serve.
 pub struct ServiceConfig<D: BlockDevice> {
     /// The one target.
@@ -145,6 +149,8 @@ pub struct ServiceConfig<D: BlockDevice> {
     pub observer: Arc<dyn SessionObserver>,
     /// How long initiators may be answered.
     pub lease: Arc<Lease>,
+    /// Whether the daemon has a pool.
+    pub has_pool: Box<dyn Fn() -> bool + Send + Sync>,
     /// The settings of NVMe.
     pub nvme: NvmeConfig,
 }
@@ -172,6 +178,7 @@ pub struct Service<D: BlockDevice> {
     subsystem: Arc<nvme_portal::Subsystem<D>>,
     pending_logins: Arc<PendingLogins>,
     lease: Arc<Lease>,
+    has_pool: Box<dyn Fn() -> bool + Send + Sync>,
     heads: OnceLock<Arc<dyn HeadRequests>>,
     /// Each request of another head holds a clone until its reply is sent.
     answering: Arc<()>,
@@ -209,6 +216,7 @@ impl<D: BlockDevice> Service<D> {
             subsystem,
             pending_logins: PendingLogins::new(config.open_files_max),
             lease: config.lease,
+            has_pool: config.has_pool,
             heads: OnceLock::new(),
             answering: Arc::new(()),
             stopping: AtomicBool::new(false),

@@ -83,6 +83,11 @@ impl Lease {
         begun.is_some_and(|begun| now.saturating_sub(begun) < LEASE)
     }
 
+    /// Whether a heartbeat that began at `since` or later has reached this device.
+    pub fn is_signed_since(&self, device: Uuid, since: Duration) -> bool {
+        self.heartbeats.lock().begun.get(&device) >= Some(&since)
+    }
+
     /// Sets whether other servers may take over.
     pub fn limit(&self, limited: bool) {
         let mut heartbeats = self.heartbeats.lock();

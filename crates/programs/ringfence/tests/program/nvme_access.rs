@@ -332,3 +332,25 @@ fn the_first_chap_account_warns_of_a_guest_that_is_connected_without_a_secret() 
     assert!(problems(&daemon).contains("guests-locked-out"));
     assert!(daemon.nvme_host(VM1).connect_admin().is_err());
 }
+
+/// It may be a reinstalled server, to which guests still have a path. They would take a missing LUN for a permanent loss.
+#[test]
+fn a_daemon_without_a_pool_tells_guests_to_try_again() {
+    let mut daemon = Daemon::without_process();
+    daemon.restart(&OPTIONS);
+    let log_in = || {
+        let target_name = tools::daemon::TARGET_NAME.to_owned();
+        let kind = iscsi::initiator::Session::Normal { target_name };
+        let config = iscsi::initiator::Config::new("iqn.x:guest", [0x80, 0, 0, 0, 0, 1], kind);
+        initiator::Session::connect(daemon.portals[0].parse().unwrap(), config)
+    };
+    let refusal = log_in().err().unwrap().to_string();
+    assert!(refusal.contains("unavailable"), "{refusal}");
+    assert_eq!(
+        status(Host::connect(&daemon.nvme_host(VM1))),
+        Status::CONNECT_BUSY
+    );
+    daemon.add_device("d1", "64M");
+    log_in().unwrap();
+    host(&daemon, VM1);
+}

@@ -12,7 +12,7 @@ use api::model::{Maintenance, MaintenanceState};
 use daemon_process::timer::{Next, Task};
 use jiff::Timestamp;
 use monitoring::health::Finding;
-use volume_manager::pool::repair;
+use volume_manager::pool::{opening, repair};
 
 use super::{SILENT, unknown};
 use crate::active::ActiveServer;
@@ -297,6 +297,9 @@ impl ActiveServer {
         let Some(stored) = stored else {
             return Ok(Next::WhenWoken);
         };
+        if opening::is_under_way(&self.parts.pool) {
+            return Ok(Next::After(LOOK_EVERY));
+        }
         let (server, process) = (&*stored.server, self.process_of(&stored.server));
         *back_since = stored
             .has_restarted(process.as_deref())

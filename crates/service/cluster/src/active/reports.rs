@@ -5,10 +5,12 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use api::failure::Failure;
+use api::head_line::VALID;
 use event_log::copies::{Copies, Message};
 use host::state_file::probe::Fault;
 use host::state_file::worker;
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use super::ActiveServer;
 use crate::proof::Sender;
@@ -67,6 +69,29 @@ impl ActiveServer {
             ))
         }));
         found
+    }
+
+    /// Waits briefly until each standby that reports has checked a new device. Until then a takeover might lack data that has
+    /// moved there.
+    pub fn wait_until_standbys_use(&self, device: Uuid) -> Result<(), Failure> {
+        if !self.is_shared() {
+            return Ok(());
+        }
+        self.write_notice()?;
+        let lacks_it = |heard: &Heard| {
+            let is_still = heard
+                .says
+                .proof
+                .as_ref()
+                .is_some_and(|it| it.still.contains(&device));
+            heard.at.elapsed() < VALID && (is_still || !heard.says.devices.contains(&device))
+        };
+        // `health` names a standby that takes longer.
+        let deadline = Instant::now() + VALID;
+        while self.reports.heard.lock().values().any(lacks_it) && Instant::now() < deadline {
+            std::thread::sleep(super::LOOK_AGAIN);
+        }
+        Ok(())
     }
 
     /// When this standby has reported last.

@@ -1,17 +1,23 @@
 //! A planned switch to another server.
 
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use api::events::{Event, HeadEvent, Operator};
-use api::failure::Failure;
+use api::failure::{Code, Failure};
 use api::model::{Head, HeadState};
-use volume_manager::pool::servers;
+use volume_manager::pool::{opening, servers};
 
 use super::LOOK_AGAIN;
 use super::list::unknown;
 use crate::active::ActiveServer;
+use crate::call::Call;
 use crate::proof::Checked;
 
+/// How long the preparation of a switch may take. With the wait for a proof, it is less than a standby waits for the answer.
+const PREPARE_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a server that has closed the pool tries to tell the others. The successor needs its disks, and so its restart.
+const TELL_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a switch waits for a new proof.
 const PROOF_PATIENCE: Duration = Duration::from_secs(10);
 /// How long a standby whose proofs fail may take to send a good one: it may have started a moment ago.
@@ -36,7 +42,10 @@ impl ActiveServer {
             );
         }
         let proven = match server.state {
-            HeadState::Standby => self.await_proof(to)?,
+            HeadState::Standby => {
+                self.prepare_to_leave()?;
+                self.await_proof(to)?
+            }
             state => Err(format!("it is {state}")),
         };
         let heir = proven.map_err(|why| {
@@ -53,6 +62,50 @@ impl ActiveServer {
         }));
         self.hand_over(to, heir);
         Ok(servers)
+    }
+
+    /// Flushes the volumes and leaves hung disks out while the guests are still served, so that they do not wait for it.
+    ///
+    /// # Errors
+    /// That takes too long.
+    pub fn prepare_to_leave(&self) -> Result<(), Failure> {
+        let (pool, (report, done)) = (Arc::clone(&self.parts.pool), mpsc::channel());
+        // It continues after the wait, because an abandoned write would take a slow device out of use.
+        drop(self.parts.background.spawn(move || async move {
+            opening::ended(&pool).await;
+            Box::pin(pool.prepare_to_close()).await;
+            let _ = report.send(());
+        }));
+        done.recv_timeout(PREPARE_PATIENCE).map_err(|_| {
+            Failure::refused(format!(
+                "the disks have not finished their work in {} s, and the guests would wait for them during a switch",
+                PREPARE_PATIENCE.as_secs()
+            ))
+            .with_code(Code::TryAgain)
+            .advise("try again; 'ringfence health' names a disk that is slow or hangs")
+        })
+    }
+
+    /// Tells the standbys of a pool of local disks that the pool is closed, so that they do not wait for their next look.
+    pub fn tell_standbys_to_look(&self) {
+        let (report, done) = mpsc::channel::<()>();
+        let roster = self.parts.links.roster().into_iter();
+        let others = roster.flat_map(|it| it.machines);
+        for peer in others.filter(|it| !it.is_witness && it.name != self.name()) {
+            let (links, report) = (Arc::clone(&self.parts.links), report.clone());
+            let tell = move || {
+                if let Err(failure) = links.ask::<()>(&peer, &Call::Closed, TELL_PATIENCE) {
+                    tracing::debug!(%failure, "the standby sees at its next look that the pool is closed");
+                }
+                drop(report);
+            };
+            // Without the thread, the same holds.
+            let _ = std::thread::Builder::new()
+                .name("tell-standby".to_owned())
+                .spawn(tell);
+        }
+        drop(report);
+        let _ = done.recv_timeout(TELL_PATIENCE);
     }
 
     /// Leaves the pool to the server with this name and key, and stands by.
@@ -87,7 +140,12 @@ impl ActiveServer {
             serving.paused = self.accepted_for(self.name());
             let judge = |checked| self.verdict(&heard.says, Duration::ZERO, &serving, checked);
             let verdict = judge(Checked::Now)?;
-            if verdict.automatic && heard.counter >= next_counter {
+            // A takeover waits for a late device until the standby has given it up.
+            let proof = heard.says.proof.as_ref();
+            let is_late = |device| proof.is_some_and(|it| !it.answering.contains(device));
+            if heard.says.devices.iter().any(is_late) {
+                why = "a device answers it late".to_owned();
+            } else if verdict.automatic && heard.counter >= next_counter {
                 return Ok(Ok(heard.says.key));
             }
             if !verdict.automatic {

@@ -190,7 +190,7 @@ impl Standby {
             self.devices.remember_counters()?;
             match signals.next_within(LOOK_EVERY.saturating_sub(began.elapsed())) {
                 // A standby has no files to read again.
-                None | Some(Order::Reload) => {}
+                None | Some(Order::Reload | Order::Look) => {}
                 Some(order) => return Ok(Turn::Ends(order)),
             }
         }

@@ -254,6 +254,10 @@ impl DeviceOps {
                     by: operator.clone(),
                 });
                 self.tidy_up();
+                let device = lookup::device_info(&self.pool, &self.threads, name)?.uuid;
+                if let Err(failure) = self.servers.wait_until_standbys_use(device) {
+                    tracing::warn!(%failure, "the standbys learn of the new device later");
+                }
                 self.device_show(name)
             }
             Err(failure) => {

@@ -319,7 +319,8 @@ impl Session {
     /// Gives a new connection once the old one, on `link`, is in doubt, or should move to another link.
     async fn redial(&self, link: SocketAddr) -> Result<Handshaken, End> {
         loop {
-            reactor::sleep(TICK).await;
+            // The lender may be restarting after a switch, and the guests wait for that.
+            reactor::sleep(if self.is_broken.get() { TICK / 5 } else { TICK }).await;
             let is_moving = self.remote.wants_other_link.swap(false, SeqCst);
             if !self.is_in_doubt() && !is_moving {
                 continue;

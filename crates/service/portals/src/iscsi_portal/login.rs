@@ -69,6 +69,12 @@ pub(super) async fn admit<D: BlockDevice>(
     }
     let initiator = request.initiator_name.clone();
     let discovery = request.session_type == SessionType::Discovery;
+    if !discovery && !(service.has_pool)() {
+        return Err(Refused::new(
+            LoginStatus::SERVICE_UNAVAILABLE,
+            crate::WITHOUT_POOL,
+        ));
+    }
     let owners = logins.owners(request);
     let tenant = owners.first().cloned().flatten();
     let node = service.target.node(tenant.as_deref());

@@ -201,6 +201,9 @@ impl<D: BlockDevice> Connection<D> {
         if self.service.is_stopping() {
             return Err(Refusal::passing("the daemon is stopping"));
         }
+        if !is_discovery && !(self.service.has_pool)() {
+            return Err(Refusal::passing(crate::WITHOUT_POOL));
+        }
         let tenant = iscsi_name::tenant::of_target(&subsystem.nqn, &connect.subsystem);
         if let Some(tenant) = tenant {
             let admitted = tenants.admit_host(tenant, &connect.host, self.stream.peer_addr().ip());

@@ -1,7 +1,7 @@
 //! A logical unit whose volume is [not open yet](volume_manager::volume::opening).
 //!
-//! It is listed, and has its grants and its policy. Its keys count as unreadable, so the gate admits nothing that depends on them.
-//! Commands wait before the gate until the keys are read and the fences are applied to them.
+//! It is listed, and has its grants and its policy. Its keys count as unreadable, so the gate admits nothing that depends on
+//! them. Commands wait before the gate until the keys are read and the fences are applied to them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};

@@ -2,8 +2,8 @@
 //!
 //! **Handover.** A clean export marks the pool (`PoolRecord::handover`) after it has stopped serving. The import of a marked
 //! pool is no power cycle, so registrations made without APTPL stay, although a reboot would drop them. The import first
-//! durably stamps each private region that a reboot would change with the boot id of the new server. It then removes the mark, and then serves the
-//! volumes.
+//! durably stamps each private region that a reboot would change with the boot id of the new server. It then removes the mark,
+//! and then serves the volumes.
 //!
 //! | crash | what is found |
 //! | --- | --- |

@@ -463,6 +463,11 @@ impl<D: BlockDevice> Pool<D> {
         }
     }
 
+    /// Whether it has a device. It does not wait for a commit.
+    pub fn exists(&self) -> bool {
+        self.inner.published().pool.is_some()
+    }
+
     /// Identity of the pool, when it has a device.
     pub async fn uuid(&self) -> Option<Uuid> {
         let inner = self.inner.lock_first().await;

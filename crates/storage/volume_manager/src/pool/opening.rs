@@ -4,9 +4,9 @@
 //! for](volume::opening). A volume is served when it is read, its missing copies are detached, and all that it needs is open: its
 //! stores, its slabs, and the volume that it is cloned from.
 //!
-//! **Until all volumes are open, only guests, grants and fences are served.** The keeper does what guests wait for, on the volumes
-//! that are open. Other work judges the pool as a whole, and would take an unopened volume for a failed one. So it waits for
-//! [`ended`], and so do returning devices and most commands.
+//! **Until all volumes are open, only guests, grants and fences are served.** The keeper does what guests wait for, on the
+//! volumes that are open. Other work judges the pool as a whole, and would take an unopened volume for a failed one. So it waits
+//! for [`ended`], and so do returning devices and most commands.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

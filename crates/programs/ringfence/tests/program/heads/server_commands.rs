@@ -137,7 +137,12 @@ fn the_advice_on_copies_and_after_a_switch_works() {
     wait_until("the switch", || {
         b.run(&["server", "switch", "b"]).status.success()
     });
-    printed(&b, &["server", "list"]);
+    // The command has returned only when `b` serves, so the next one works on both servers.
+    printed(&a, &["snapshot", "create", "v@first"]);
+    wait_until("the switch back", || {
+        b.run(&["server", "switch", "a"]).status.success()
+    });
+    printed(&b, &["snapshot", "create", "v@second"]);
 }
 
 #[test]

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 
 use api::failure::{Code, Failure};
 use api::protocol::{Frame, Handler};
+use daemon_process::signals::Order;
 use disks::new_file::Space;
 use links::{Caller, Channel, Links, Peer, Service};
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ impl Serving {
 pub struct Requests {
     links: Weak<Links>,
     probes: Weak<Probes>,
+    /// Wakes the standby.
+    orders: mpsc::Sender<Order>,
     serving: OnceLock<Serving>,
     /// The files that other servers have had created. No other file is ever deleted for them.
     created: Mutex<BTreeSet<PathBuf>>,
@@ -41,10 +44,15 @@ pub struct Requests {
 
 impl Requests {
     /// Answers at `links` from now on.
-    pub fn install(links: &Arc<Links>, probes: &Arc<Probes>) -> Arc<Self> {
+    pub fn install(
+        links: &Arc<Links>,
+        probes: &Arc<Probes>,
+        orders: mpsc::Sender<Order>,
+    ) -> Arc<Self> {
         let requests = Arc::new(Self {
             links: Arc::downgrade(links),
             probes: Arc::downgrade(probes),
+            orders,
             serving: OnceLock::new(),
             created: Mutex::default(),
         });
@@ -168,6 +176,10 @@ impl Service for Requests {
                 let links = self.links.upgrade()?;
                 host::state_file::worker::condition(links.state()).fault(links.state())
             })),
+            // The daemon may be ending.
+            Call::Closed => {
+                channel.send(&caller.head().map(|_| drop(self.orders.send(Order::Look))))
+            }
             Call::AvailableDisks => channel.send(
                 &self
                     .about_disks(caller)

@@ -10,6 +10,7 @@ use block::join::{boxed, join_all};
 use event_listener::Event;
 use futures_lite::future::{or, zip};
 use pool_config::{Change, Plex};
+use pool_device::device::Device;
 use uuid::Uuid;
 use volume::Volume;
 
@@ -20,6 +21,8 @@ use crate::pool::{Pool, PoolError, integrity, servers};
 /// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
 const PATIENCE: Duration = Duration::from_secs(10);
 const TOGETHER: usize = 64;
+/// How often the preparation checks whether all devices have answered.
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// How long the last requests may take to end before detaches are undone.
 const LAST_REQUESTS: Duration = Duration::from_secs(1);
 /// How often the waiting operations of a deleted volume are refused.
@@ -40,16 +43,46 @@ impl<D: BlockDevice> Pool<D> {
             .state
             .for_each_volume(|known| known.copying.stop_pass());
         self.engine.set_closed(true);
-        let (is_closed, closed) = (Cell::new(false), Event::new());
-        let closing = async {
-            self.close_volumes().await;
-            is_closed.set(true);
-            closed.notify(1);
+        self.without_hung_disks(self.close_volumes()).await;
+        integrity::report_settled(self);
+        servers::finish_counters(self).await;
+        Ok(())
+    }
+
+    /// Does the slow part of [`Pool::close`] while guests are still served. Afterwards each device has either just answered, or
+    /// is known to hang and has no copy that another one can replace. It waits for as long as a needed disk does.
+    pub async fn prepare_to_close(&self) {
+        let (since, lease) = (self.clock.now(), servers::lease(self));
+        let is_decided = |device: &Arc<Device<D>>| {
+            let is_out = !device.is_online() || device.diagnosis().hangs;
+            is_out || lease.is_signed_since(device.uuid(), since)
         };
-        // The keeper detaches nothing any more, and a disk may hang at any moment.
+        let preparing = async {
+            let mut written = self.volumes_and_stores();
+            written.retain(|it| it.fault().is_none() && !it.mirror().dirty().is_empty());
+            for batch in written.chunks(TOGETHER) {
+                // A copy that fails is reported to the keeper, and the close sweeps again.
+                join_all(batch.iter().map(|it| boxed(it.mirror().sweep()))).await;
+            }
+            while !self.inner.published().devices.values().all(is_decided) {
+                self.clock.sleep(LOOK_AGAIN).await;
+            }
+        };
+        self.without_hung_disks(preparing).await;
+        leave_hung_disks_out(self).await;
+    }
+
+    /// Does `work`, and meanwhile detaches the copies on disks that hang.
+    async fn without_hung_disks(&self, work: impl Future<Output = ()>) {
+        let (is_done, done) = (Cell::new(false), Event::new());
+        let working = async {
+            work.await;
+            is_done.set(true);
+            done.notify(1);
+        };
         let detaching = async {
-            while !is_closed.get() {
-                let listener = closed.listen();
+            while !is_done.get() {
+                let listener = done.listen();
                 // Without a majority, a detach never ends.
                 self.clock
                     .at_most(PATIENCE, leave_hung_disks_out(self))
@@ -57,10 +90,7 @@ impl<D: BlockDevice> Pool<D> {
                 or(listener, self.clock.sleep(TICK)).await;
             }
         };
-        zip(boxed(detaching), boxed(closing)).await;
-        integrity::report_settled(self);
-        servers::finish_counters(self).await;
-        Ok(())
+        zip(boxed(detaching), boxed(working)).await;
     }
 
     async fn close_volumes(&self) {

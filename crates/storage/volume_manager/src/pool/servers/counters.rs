@@ -1,6 +1,5 @@
 //! Advancing the [counters](pool_device::counter) of a pool's devices.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
@@ -9,6 +8,7 @@ use pool_device::counter::Counters;
 use pool_device::device::Device;
 use uuid::Uuid;
 
+use super::majority::on_majority;
 use crate::pool::{Feature, Pool};
 
 /// How long a clean stop waits for each of its two rounds.
@@ -73,14 +73,21 @@ async fn write_counter<D: BlockDevice>(pool: &Pool<D>, device: &Device<D>, last:
 
 /// At a clean stop, advances each device's counter past all its data, and then records the values of all others on it.
 pub(in crate::pool) async fn finish_counters<D: BlockDevice>(pool: &Pool<D>) {
-    let answers = |device: &&Arc<Device<D>>| !pool.keeper.hangs(device.uuid());
     if !pool.life.has_started() {
         return;
     }
-    let handles = pool.device_view().await.devices;
+    let mut devices = Vec::from_iter(pool.device_view().await.devices.into_values());
+    devices.retain(|it| it.is_online() && !pool.keeper.hangs(it.uuid()));
+    let last_round = async |device: &Device<D>| count(pool, device, true).await;
     for _ in 0..2 {
-        let rounds = handles.values().filter(answers);
-        let rounds = rounds.map(|device| boxed(device.unless_hung(count(pool, device, true))));
-        pool.clock.at_most(PATIENCE, join_all(rounds)).await;
+        // No guest waits for a single server to stop.
+        if pool.life.is_head() {
+            devices = on_majority(&pool.clock, &devices, PATIENCE, last_round).await;
+        } else {
+            let rounds = devices
+                .iter()
+                .map(|it| boxed(it.unless_hung(last_round(it))));
+            pool.clock.at_most(PATIENCE, join_all(rounds)).await;
+        }
     }
 }

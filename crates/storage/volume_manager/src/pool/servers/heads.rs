@@ -141,8 +141,20 @@ impl Life {
         key: u64,
     ) -> Result<BTreeSet<Uuid>, PoolError> {
         let found = join_all(devices.iter().map(|device| boxed(mark_of(device)))).await;
-        let is_alive =
-            |mark: &Mark| mark.serving && !me.succeeds(&mark.server) && !self.still.contains(mark);
+        // A server ends its marks after its last answer to a guest. A slow device may still show an earlier heartbeat.
+        let has_left = |mark: &Mark| {
+            let mut ended = found.iter().flatten().filter(|it| !it.serving);
+            ended.any(|it| {
+                (it.opening, &it.server) == (mark.opening, &mark.server)
+                    && it.counter > mark.counter
+            })
+        };
+        let is_alive = |mark: &Mark| {
+            mark.serving
+                && !me.succeeds(&mark.server)
+                && !self.still.contains(mark)
+                && !has_left(mark)
+        };
         let marks = || {
             let marks = devices.iter().zip(&found);
             marks.filter_map(|(device, mark)| Some((device, mark.as_ref()?)))

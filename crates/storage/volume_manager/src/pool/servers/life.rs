@@ -30,6 +30,7 @@ use pool_device::notice::{NOTICE_OFFSET_BYTES, Notice};
 use uuid::Uuid;
 
 use super::heads::{Head, Unreserved};
+use super::majority::on_majority;
 use super::{counters, machines};
 use crate::pool::{Pool, PoolError};
 use crate::standby;
@@ -410,11 +411,15 @@ impl Life {
                 self.write(pool, device, false).await;
             }
         };
-        let ending = devices
-            .iter()
-            .filter(|it| it.is_online() && it.abandoned() == 0)
-            .map(|it| it.unless_hung(end(it)));
-        join_all(ending.map(|it| boxed(self.clock.at_most(PATIENCE, it)))).await;
+        let mut devices = devices.to_vec();
+        devices.retain(|it| it.is_online() && it.abandoned() == 0);
+        if self.is_head() {
+            on_majority(&self.clock, &devices, PATIENCE, end).await;
+        } else {
+            // A mark that still says *serving* would hold up the next start.
+            let ending = devices.iter().map(|it| boxed(it.unless_hung(end(it))));
+            self.clock.at_most(PATIENCE, join_all(ending)).await;
+        }
     }
 
     /// Renews the marks of devices. It never returns.

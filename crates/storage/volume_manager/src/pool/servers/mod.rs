@@ -6,6 +6,7 @@ mod heads;
 mod life;
 mod lost_copies;
 mod machines;
+mod majority;
 mod report;
 mod returning;
 pub(super) mod votes;
