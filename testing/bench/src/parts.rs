@@ -17,7 +17,7 @@ pub enum Part {
     Fence,
     /// Two servers and a witness, compared with a single server. Requires root
     Servers,
-    /// The pause when a server dies, with 1,000 volumes or with many saved chunks
+    /// The pause when a server dies in a large pool, and in a planned switch. Requires root
     Failover,
     /// iSCSI with direct I/O on a disk, compared with SPDK (--spdk) or another build (--baseline)
     Direct,

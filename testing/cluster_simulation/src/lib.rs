@@ -26,6 +26,7 @@ use std::time::Duration;
 pub use bad_sectors::BAD_SECTOR_CASES;
 pub use cases::{CASES, Case};
 use futures_lite::future::or;
+pub use guests::pauses::CASES as PAUSES;
 pub use planted_bugs::{all_cases, case_that_finds};
 pub use sick::cases::CASES as SICK_PARTS;
 pub use simulated_kernel::Outcome;

@@ -146,6 +146,7 @@ pub fn all_cases() -> impl Iterator<Item = &'static Case> {
         .chain(AIMED)
         .chain(crate::table::EVENTS)
         .chain(crate::SICK_PARTS)
+        .chain(crate::PAUSES)
 }
 
 /// The case that fails when the daemon breaks a rule.

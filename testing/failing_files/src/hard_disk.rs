@@ -10,6 +10,8 @@ pub(crate) struct HardDisk {
     bytes_per_second: u64,
     /// Shorter requests take no time, and pass the queue.
     queued_from_bytes: u64,
+    /// What each request takes beyond its transfer.
+    pub(crate) seek_time: Duration,
     busy_until: Instant,
     queue: Sender<Request>,
     /// Nothing is sent. Its drop wakes the thread.
@@ -29,6 +31,7 @@ impl HardDisk {
         Self {
             bytes_per_second,
             queued_from_bytes,
+            seek_time: Duration::ZERO,
             busy_until: Instant::now(),
             queue,
             _present: present,
@@ -42,7 +45,7 @@ impl HardDisk {
     /// Calls `finish` when the earlier requests and these bytes have been transferred.
     pub(crate) fn transfer(&mut self, bytes: u64, finish: impl FnOnce() + Send + 'static) {
         let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        self.busy_until = self.busy_until.max(Instant::now()) + takes;
+        self.busy_until = self.busy_until.max(Instant::now()) + self.seek_time + takes;
         // The thread receives until the sender is dropped.
         let _ = self.queue.send((self.busy_until, Box::new(finish)));
     }

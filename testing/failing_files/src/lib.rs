@@ -159,6 +159,15 @@ impl FailingFiles {
         self.set_queue(name, bytes_per_second, 64 << 10);
     }
 
+    /// Makes a file a hard disk of 200 MB/s on which each request takes `seek_time` more.
+    pub fn set_seek_time(&self, name: &str, seek_time: Duration) {
+        for file in lock(&self.files).iter_mut().filter(|f| f.name == name) {
+            file.hard_disk
+                .insert(HardDisk::new(200_000_000, 0))
+                .seek_time = seek_time;
+        }
+    }
+
     fn set_queue(&self, name: &str, bytes_per_second: u64, queued_from_bytes: u64) {
         for file in lock(&self.files).iter_mut().filter(|f| f.name == name) {
             file.hard_disk = Some(HardDisk::new(bytes_per_second, queued_from_bytes));

@@ -91,6 +91,8 @@ pub struct Inode {
     hardware: Hardware,
     /// When the disk has done the requests that it has got so far.
     busy_until: Duration,
+    /// How many requests the disk has got.
+    requests: u64,
     /// The end of what `fallocate` has reserved.
     pub reserved: u64,
     /// The locks of `flock`. The value says whether a lock is exclusive.
@@ -278,6 +280,7 @@ impl File {
     /// Takes the time of one operation.
     pub(crate) async fn wait_for_disk(&self, operation: Operation) -> Result<(), i32> {
         let condition = || self.inode.borrow().condition;
+        self.inode.borrow_mut().requests += 1;
         sleep(random_micros(10..200)).await;
         let hardware = self.inode.borrow().hardware;
         self.occupy_disk(hardware.time_of(operation, condition()))
@@ -308,6 +311,11 @@ impl File {
         // A later flush may have ended first.
         inode.flushed_size = size.max(inode.flushed_size.min(inode.size));
         Ok(())
+    }
+
+    /// How many reads, writes and flushes its disk has got.
+    pub fn requests(&self) -> u64 {
+        self.inode.borrow().requests
     }
 
     /// Its length in bytes.

@@ -44,6 +44,7 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     if plan.wants("first write") {
         rows.extend(first_write([start("saved")?, start("none")?], plan)?);
     }
+    rows.extend(super::pauses::measure(folder, binary, plan)?);
     Ok(rows)
 }
 
@@ -226,7 +227,7 @@ pub(super) fn connect(pool: &Pool, lun: Lun, guest: u8) -> Result<Session> {
 }
 
 /// Writes 4 KiB at the start of a chunk.
-fn write_chunk(session: &mut Session, lun: Lun, chunk: u64) -> Result<()> {
+pub(super) fn write_chunk(session: &mut Session, lun: Lun, chunk: u64) -> Result<()> {
     Ok(session.write(
         lun,
         chunk * CHUNK_BLOCKS,

@@ -7,6 +7,7 @@ pub mod failover;
 pub mod floor;
 pub mod in_memory;
 mod lease;
+mod pauses;
 mod pool;
 pub mod recovery;
 pub mod scattered;

@@ -165,6 +165,18 @@ impl Pool {
         self.machines[1 - self.active].kill()
     }
 
+    /// Runs `server switch`. The other server counts as active afterwards.
+    pub(super) fn switch(&mut self) -> Result<()> {
+        self.head()
+            .cli_ok(&["server", "switch", NAMES[1 - self.active]])?;
+        self.active = 1 - self.active;
+        Ok(())
+    }
+
+    pub(super) fn witness(&self) -> &Ringfence {
+        &self.machines[2]
+    }
+
     pub(super) fn start_standby(&mut self) -> Result<()> {
         self.machines[1 - self.active].start()
     }

@@ -14,6 +14,7 @@ mod initiator;
 mod io;
 mod late_write;
 mod ledger;
+pub mod pauses;
 mod scripted;
 pub mod stock_agents;
 mod strict;

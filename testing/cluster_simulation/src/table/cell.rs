@@ -113,9 +113,7 @@ impl Cell {
                 step.line
             );
         }
-        let is_second_fault =
-            self.row.promise == Promise::Nothing && matches!(self.column, Column::Loss(..));
-        let strict = (!is_second_fault).then(|| guests::be_strict(&world));
+        let strict = (!self.is_second_fault()).then(|| guests::be_strict(&world));
         Box::pin(self.work(rack)).await?;
         for line in self.row.afterwards {
             eventually(line, async || rack.run(line).await).await?;
@@ -132,6 +130,11 @@ impl Cell {
             step.check(rack).await.context("after the failover")?;
         }
         Ok(())
+    }
+
+    /// Whether its fault takes away what its commands have left.
+    fn is_second_fault(self) -> bool {
+        matches!((self.row.promise, self.column), (Promise::GuestsUnless(faults), Column::Loss((name, _), _)) if faults.contains(name))
     }
 
     async fn prepare(self, rack: &Rack) -> Result<()> {
@@ -205,7 +208,7 @@ impl Cell {
             .await?;
             match self.column {
                 Column::Loss((_, loss), _) => {
-                    let may_detach = self.row.promise == Promise::Nothing;
+                    let may_detach = matches!(self.row.promise, Promise::GuestsUnless(_));
                     loss.during(rack, may_detach, self.outlast_fault(rack))
                         .await
                 }
@@ -222,7 +225,7 @@ impl Cell {
             self.column,
             Column::Loss((_, Loss::Computer("a") | Loss::Cable("a")), _)
         ) && is_vote_moving(rack);
-        if self.row.promise != Promise::Nothing && !has_lost_votes {
+        if !self.is_second_fault() && !has_lost_votes {
             return rack.let_guests_work().await;
         }
         sleep(Duration::from_secs(10)).await;

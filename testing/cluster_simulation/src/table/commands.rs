@@ -7,8 +7,9 @@ pub enum Promise {
     Forecast,
     /// They keep running. Another volume has only one copy, so the pool forecasts a loss.
     Guests,
-    /// The commands take a disk or a computer away, so the fault is a second one. Data and fences must hold.
-    Nothing,
+    /// The commands take a disk or a computer away. The guests keep running, unless one of these faults takes the last copy or
+    /// the last voting server. Data and fences hold in any case.
+    GuestsUnless(&'static [&'static str]),
 }
 
 pub struct Row {
@@ -300,7 +301,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "fail-disk",
         covers: "device-fail device-online device-clear-errors",
-        promise: Promise::Nothing,
+        promise: Promise::GuestsUnless(&["active", "active-cable", "disk-a2"]),
         steps: &[step("device fail b2", "device show b2", "'failed'")],
         afterwards: &["device online b2", "device clear-errors b2"],
         ..ROW
@@ -375,7 +376,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "switch",
         covers: "head-switch",
-        promise: Promise::Nothing,
+        promise: Promise::GuestsUnless(&[]),
         steps: &[step("server switch b", "b: events --kind head-serves", "'head':'b'")],
         afterwards: &["server list"],
         ..ROW
@@ -383,7 +384,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "maintenance",
         covers: "maintenance-begin maintenance-cancel",
-        promise: Promise::Nothing,
+        promise: Promise::GuestsUnless(&[]),
         steps: &[step("server maintenance a", "server list", "'maintenance':'ready'")],
         afterwards: &["server maintenance a --cancel"],
         ..ROW
@@ -391,7 +392,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "witness",
         covers: "head-remove pool-leave head-invite pool-accept",
-        promise: Promise::Nothing,
+        promise: Promise::GuestsUnless(&["active", "active-cable", "active-lossy"]),
         steps: &[step("server remove c", "server list", "!'c'")],
         afterwards: &["c: server leave", "server invite --witness", "c: server join --invitation INVITATION"],
         ..ROW
@@ -434,6 +435,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "drill",
         covers: "replica-test replica-test-end",
+        promise: Promise::Guests,
         has_second_site: true,
         before: &[PAIR, RECEIVE],
         steps: &[step("replica test far", "volume list", "test")],

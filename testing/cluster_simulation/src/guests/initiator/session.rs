@@ -131,7 +131,7 @@ impl Session {
     }
 
     /// Pings the target, and returns when the session has ended.
-    pub(super) async fn watch(&self) {
+    pub async fn watch(&self) {
         let pings = async {
             sleep(PING_INTERVAL).await;
             while self.answers_ping().await {
