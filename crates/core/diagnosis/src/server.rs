@@ -6,7 +6,8 @@ use std::time::Duration;
 const HAND_OVER_AFTER: Duration = Duration::from_secs(4);
 /// How long an offer stands. The last heartbeat may arrive 2 s late, and the standby needs 3 s to see that no other follows.
 pub const OFFER_FOR: Duration = Duration::from_secs(7);
-/// After an offer or a takeover there is no offer for this long. A bad switch would otherwise move the pool back and forth.
+/// After an offer or a takeover there is no offer for this long. A bad network switch would otherwise move the pool back and
+/// forth.
 const OFFER_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// Why the active server may be at fault.
@@ -20,7 +21,7 @@ pub enum Symptom {
         troubled: usize,
         /// It has another link to one of them that is well, and the connections will move there.
         has_spare_link: bool,
-        /// How long ago it last offered the pool, or has got it from another server.
+        /// How long ago it last offered the pool, or has taken it from a server that had not closed it.
         last_offer: Option<Duration>,
     },
     /// The interface at which guests reach it has had no carrier for this long.

@@ -21,7 +21,7 @@ pub(crate) const ALONE: &str = "no other server shares the pool; to add one, run
 pub(crate) const BY_LOCAL_DISKS: &str = "machines";
 
 /// How long `server switch` waits for the new server, and how often it asks.
-const SWITCH_PATIENCE: Duration = Duration::from_secs(60);
+const SWITCH_PATIENCE: Duration = Duration::from_secs(90);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 /// The commands of the hidden group `head`.
@@ -207,12 +207,14 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
 
 /// Waits until the server `name` serves the pool. The server that has accepted the switch restarts, so it cannot report that.
 fn wait_until_serving(context: &Context, name: &str) -> Result<(), Failure> {
-    let (begun, mut other_since) = (Instant::now(), None);
+    let (begun, mut has_left, mut other_since) = (Instant::now(), false, None);
     let found = loop {
         let listed = context.ask(commands::HeadList {});
         let serving = listed.map(|all| all.into_iter().find(|it| it.serving));
-        other_since =
-            matches!(serving, Ok(Some(_))).then(|| other_since.unwrap_or_else(Instant::now));
+        // The former server is listed until it has closed the pool.
+        has_left |= matches!(serving, Ok(None));
+        let is_served = has_left && matches!(serving, Ok(Some(_)));
+        other_since = is_served.then(|| other_since.unwrap_or_else(Instant::now));
         let found = match serving {
             Ok(Some(server)) if server.head == name => return Ok(()),
             Ok(Some(server)) => format!("{} serves it", server.head),

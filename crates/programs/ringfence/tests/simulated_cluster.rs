@@ -89,6 +89,7 @@ fn guests_outlast_a_sample_of_commands_and_faults() {
         "migrate/active@4",
         "replace/standby@3",
         "volumes/witness@2",
+        "switch/standby-lossy@4",
     ] {
         passes(1, Script::Cell(cell.parse().unwrap()));
     }

@@ -107,7 +107,10 @@ impl<'a> Running<'a> {
         });
         restart::end_wait();
         // Guests are served meanwhile. Signals are not handled, because a pool must not be closed while it opens volumes.
-        operations.wait_until_open()?;
+        notify::notify("READY=1");
+        while !operations.opens_within(Duration::from_secs(10))? {
+            notify::extend_timeout();
+        }
         operations.start_chores().map_err(|error| {
             Failure::failed(format!(
                 "cannot start a thread for background tasks: {error}"
@@ -124,7 +127,6 @@ impl<'a> Running<'a> {
         if !is_announced {
             running.announce()?;
         }
-        notify::notify("READY=1");
         Ok(running)
     }
 
@@ -188,10 +190,11 @@ impl<'a> Running<'a> {
                         signals,
                         self.this_server.log,
                     );
-                    if self.operations.servers.is_shared()
-                        && let Err(failure) = self.operations.servers.prepare_to_leave()
-                    {
-                        tracing::warn!(reason = failure.message, "stopping all the same");
+                    if self.operations.servers.is_shared() {
+                        if let Err(failure) = self.operations.servers.prepare_to_leave() {
+                            tracing::warn!(reason = failure.message, "stopping all the same");
+                        }
+                        notify::extend_timeout();
                     }
                     break (signal.to_owned(), false, self.operations.servers.heir());
                 }

@@ -24,6 +24,11 @@ pub fn notify(state: &str) {
     }
 }
 
+/// Gives a stop that is under way the unit's whole `TimeoutStopSec` again.
+pub fn extend_timeout() {
+    notify("EXTEND_TIMEOUT_USEC=90000000");
+}
+
 /// Says that files are being read again; `READY=1` ends it.
 pub fn reloading() {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);

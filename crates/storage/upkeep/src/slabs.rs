@@ -166,12 +166,16 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
         }
         thin::report_repairs(pool);
         self.supply(now);
-        if opening::is_under_way(pool) {
-            return;
-        }
+        // Writes in a full pool wait for these two.
         for branch in map.families_with_work() {
             let collect = async move || thin::map(pool).collect(branch).await;
             self.start(Task::Collect(branch), thin::in_steps(pool, collect));
+        }
+        for slab in map.slabs_with_work() {
+            self.start(Task::Tidy(slab), tidy(pool, slab));
+        }
+        if opening::is_under_way(pool) {
+            return;
         }
         let (with_orphans, lacking_copies, to_merge) = {
             let found = thin::found(pool);
@@ -183,7 +187,7 @@ impl<'a, D: BlockDevice> Scan<'a, '_, D> {
                 to_merge,
             )
         };
-        for slab in map.slabs_with_work().into_iter().chain(with_orphans) {
+        for slab in with_orphans {
             self.start(Task::Tidy(slab), tidy(pool, slab));
         }
         for slab in lacking_copies {

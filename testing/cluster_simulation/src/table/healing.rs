@@ -103,7 +103,7 @@ pub async fn witness_dies_after_device_fail(world: Rc<World>) -> Result<()> {
         rack.run(&format!("device fail {disk}")).await?;
         let goes_on = async {
             rack.let_guests_work().await?;
-            rack.run(&format!("volume create after-{disk} --size 1M --copies 1"))
+            rack.run(&format!("volume set db --label failed={disk}"))
                 .await
                 .map(drop)
         };

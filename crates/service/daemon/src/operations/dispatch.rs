@@ -17,7 +17,7 @@ impl Handler for Operations {
         sink: &mut dyn Sink,
     ) -> Result<Answer, Failure> {
         self.check_anonymous(operator)?;
-        self.wait_for_volumes(&request)?;
+        self.wait_for_volumes(&request, operator)?;
         let needs_lease = request.needs_lease();
         let answer = self
             .take_topic(&request, None)

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::failure::Failure;
+use api::events::Operator;
+use api::failure::{Code, Failure};
 use api::health::{Health, Level, Problem};
 use api::protocol::Request;
 use api::protocol::commands::{DomainRace, DomainShow, Fence, MemberList, Unfence};
@@ -17,6 +18,8 @@ use super::Operations;
 
 /// How long `health` waits for the opening before it reports it.
 const HEALTH_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a command from the network waits. Programs that poll would otherwise use up the connections that a fence needs.
+const NETWORK_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Operations {
     /// Waits until all volumes are open or have a fault, and their logical units know it.
@@ -32,8 +35,26 @@ impl Operations {
         Ok(())
     }
 
+    /// The same for at most `patience`. Returns whether they are open.
+    pub(crate) fn opens_within(&self, patience: Duration) -> Result<bool, Failure> {
+        let pool = Arc::clone(&self.pool);
+        let ended = move || async move {
+            reactor::timeout(patience, opening::ended(&pool))
+                .await
+                .is_ok()
+        };
+        match self.threads.on_control(ended)? {
+            true => self.wait_until_open().map(|()| true),
+            false => Ok(false),
+        }
+    }
+
     /// Waits until the volumes that `request` needs are open.
-    pub(super) fn wait_for_volumes(&self, request: &Request) -> Result<(), Failure> {
+    pub(super) fn wait_for_volumes(
+        &self,
+        request: &Request,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
         if self.is_open.get().is_some() {
             return Ok(());
         }
@@ -51,7 +72,7 @@ impl Operations {
                     }
                 })
             }
-            Request::Warnings(it) => self.wait_for_volumes(&it.request),
+            Request::Warnings(it) => self.wait_for_volumes(&it.request, operator),
             Request::Grant(_)
             | Request::GrantRemove(_)
             | Request::SessionList(_)
@@ -60,23 +81,23 @@ impl Operations {
             | Request::HeadList(_)
             | Request::Events(_)
             | Request::Health(_) => Ok(()),
+            _ if matches!(operator, Operator::Token { .. } | Operator::Remote { .. }) => {
+                match self.opens_within(NETWORK_PATIENCE)? {
+                    true => Ok(()),
+                    false => Err(Failure::refused("this server is still opening the volumes")
+                        .with_code(Code::TryAgain)
+                        .advise("try again; 'ringfence health' shows how far it is")),
+                }
+            }
             _ => self.wait_until_open(),
         }
     }
 
     /// The health of a pool whose volumes take long to open. `None` once they are open.
     pub(super) fn health_while_opening(&self) -> Result<Option<Health>, Failure> {
-        if self.is_open.get().is_some() {
+        let since = Timestamp::now();
+        if self.is_open.get().is_some() || self.opens_within(HEALTH_PATIENCE)? {
             return Ok(None);
-        }
-        let (pool, since) = (Arc::clone(&self.pool), Timestamp::now());
-        let ended = move || async move {
-            reactor::timeout(HEALTH_PATIENCE, opening::ended(&pool))
-                .await
-                .is_ok()
-        };
-        if self.threads.on_control(ended)? {
-            return self.wait_until_open().map(|()| None);
         }
         let volumes = self.pool.volumes();
         let open = volumes.iter().filter(|it| !it.is_unopened()).count();

@@ -330,7 +330,12 @@ impl<D: BlockDevice> Task<D> {
 
     /// Waits outside the gate until the logical unit is open, and makes the checks that the task has skipped at its arrival.
     async fn wait_until_open(&self) -> Result<(), Failure> {
-        self.hold_until(self.attached().unit.opening_ended()).await;
+        let opened = self.attached().unit.opening_ended();
+        match self.is_fence_or_inquiry() {
+            // A later session's change of the keys may overtake a task that is held, and must not overtake this one.
+            true => futures_lite::future::or(opened, self.until_aborted()).await,
+            false => self.hold_until(opened).await,
+        }
         self.allowed()?;
         match self.row.writes_medium() {
             true => self.check_never_fenced(self.attached()),

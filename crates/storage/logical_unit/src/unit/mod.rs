@@ -127,7 +127,9 @@ impl<D: BlockDevice> LogicalUnit<D> {
             counters: UnitCounters::default(),
             block_shift: block_bytes.trailing_zeros(),
             capacity_blocks: AtomicU64::new(volume.capacity_bytes() / block_bytes),
-            deallocates: AtomicBool::new(volume.deallocates().unwrap_or(false)),
+            deallocates: AtomicBool::new(
+                volume.deallocates().unwrap_or(rules.record.thin.is_some()),
+            ),
             chunk_bytes: AtomicU32::new(provisioning::chunk_bytes_of(&rules.record)),
             access: Mutex::new(Access::new(rules, shared.marks.clone())),
             change: async_lock::Mutex::new(()),

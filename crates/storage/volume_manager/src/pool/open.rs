@@ -284,7 +284,7 @@ impl<D: BlockDevice> Pool<D> {
         // No commit may remove the mark of an export before all keys have this boot's id.
         let volumes = match when == Volumes::Later && !config.config().pool.handover {
             true => {
-                self.opening.begin(self.life.follows_clean_stop());
+                self.opening.begin();
                 let records = config.config().volumes.values();
                 Vec::from_iter(records.map(|it| Arc::new(unopened(self, it.clone()))))
             }

@@ -38,15 +38,12 @@ const STALLED: Duration = Duration::from_millis(500);
 pub(super) struct Opening {
     pub(super) wanted: Arc<Wanted>,
     is_under_way: AtomicBool,
-    /// The server before this one has stopped cleanly.
-    follows_clean_stop: AtomicBool,
     ended: Event,
 }
 
 impl Opening {
     /// Notes that the pool lists unopened volumes.
-    pub(super) fn begin(&self, follows_clean_stop: bool) {
-        self.follows_clean_stop.store(follows_clean_stop, SeqCst);
+    pub(super) fn begin(&self) {
         self.is_under_way.store(true, SeqCst);
     }
 }
@@ -99,13 +96,7 @@ impl<D: BlockDevice> Opener<'_, D> {
         read_volume(pool, &self.view.devices, &volume, pool.restart()).await;
         self.reading.set(self.reading.get() - 1);
         self.was_read.notify(1);
-        keeper::detach_missing_of(
-            pool,
-            &volume,
-            &self.view,
-            pool.opening.follows_clean_stop.load(SeqCst),
-        )
-        .await;
+        keeper::detach_missing_of(pool, &volume, &self.view, pool.life.was_left()).await;
         for needed in needs {
             needed.opening_ended().await;
         }

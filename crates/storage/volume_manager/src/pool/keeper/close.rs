@@ -21,6 +21,8 @@ use crate::pool::{Pool, PoolError, integrity, servers};
 /// A volume that has not stopped after this time is left as it is. The next start resynchronizes its dirty regions.
 const PATIENCE: Duration = Duration::from_secs(10);
 const TOGETHER: usize = 64;
+/// A device that hangs is known after this time. One that still has no heartbeat refuses it, and holds nobody up.
+const DECIDED_AFTER: Duration = Duration::from_secs(5);
 /// How often the preparation checks whether all devices have answered.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// How long the last requests may take to end before detaches are undone.
@@ -64,7 +66,10 @@ impl<D: BlockDevice> Pool<D> {
                 // A copy that fails is reported to the keeper, and the close sweeps again.
                 join_all(batch.iter().map(|it| boxed(it.mirror().sweep()))).await;
             }
-            while !self.inner.published().devices.values().all(is_decided) {
+            let until = self.clock.now() + DECIDED_AFTER;
+            while !self.inner.published().devices.values().all(is_decided)
+                && self.clock.now() < until
+            {
                 self.clock.sleep(LOOK_AGAIN).await;
             }
         };
@@ -83,10 +88,12 @@ impl<D: BlockDevice> Pool<D> {
         let detaching = async {
             while !is_done.get() {
                 let listener = done.listen();
-                // Without a majority, a detach never ends.
-                self.clock
-                    .at_most(PATIENCE, leave_hung_disks_out(self))
-                    .await;
+                let detaching = leave_hung_disks_out(self);
+                match self.keeper.is_closing() {
+                    // Without a majority, a detach never ends.
+                    true => drop(self.clock.at_most(PATIENCE, detaching).await),
+                    false => detaching.await,
+                }
                 or(listener, self.clock.sleep(TICK)).await;
             }
         };

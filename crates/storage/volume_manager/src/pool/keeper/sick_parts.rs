@@ -199,7 +199,9 @@ impl SickParts {
 impl<D: BlockDevice> Pool<D> {
     /// Says where the facts about connections come from, and whether another server had the pool until now.
     pub fn watch_connections(&self, connections: impl Connections + 'static, has_taken_over: bool) {
-        *self.keeper.sick.last_offer.lock() = has_taken_over.then(|| self.clock.now());
+        // A server that has closed the pool has not offered it, so it can take it back.
+        let may_follow_offer = has_taken_over && !self.life.was_left();
+        *self.keeper.sick.last_offer.lock() = may_follow_offer.then(|| self.clock.now());
         self.keeper
             .sick
             .connections

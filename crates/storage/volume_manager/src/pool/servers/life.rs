@@ -82,7 +82,7 @@ pub(in crate::pool) struct Life {
     pub(super) lease: Arc<Lease>,
     pub(super) opening: AtomicU64,
     pub(super) counter: AtomicU64,
-    /// See [`Life::follows_clean_stop`].
+    /// See [`Life::was_left`].
     pub(super) was_left: AtomicBool,
     /// This process has stopped serving.
     ended: AtomicBool,
@@ -148,9 +148,14 @@ impl Life {
         !self.ended.load(Ordering::SeqCst) && self.overtaken.lock().is_none()
     }
 
-    /// Whether the pool is being taken over from a server that has stopped cleanly.
+    /// Whether the server before this one has stopped cleanly.
+    pub(in crate::pool) fn was_left(&self) -> bool {
+        self.was_left.load(Ordering::SeqCst)
+    }
+
+    /// Whether the pool is being taken over from such a server.
     pub(in crate::pool) fn follows_clean_stop(&self) -> bool {
-        self.was_left.load(Ordering::SeqCst) && !self.has_started()
+        self.was_left() && !self.has_started()
     }
 
     /// Whether [`run_heartbeat`] has begun.

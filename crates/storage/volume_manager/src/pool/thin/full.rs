@@ -227,6 +227,10 @@ pub async fn relieve<D: BlockDevice>(pool: &Pool<D>, group: Uuid) -> Result<(), 
     if now < waiting.last_loss.unwrap_or(waiting.since) + patience || super::is_reclaim_held(pool) {
         return Ok(());
     }
+    // The snapshot that matters least may belong to a volume that is not open yet.
+    if crate::pool::opening::is_under_way(pool) {
+        return Ok(());
+    }
     let whose = pool
         .settled()
         .await?
