@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::credentials::Credentials;
 use api::commands;
@@ -32,6 +33,9 @@ use super::operations::stream_events;
 use super::witness_handler::{leave_local_disks, metrics_without_pool, status_without_pool};
 use crate::credentials::handles_credentials;
 use crate::locked_disks::LockedDisks;
+
+/// How long after a switch this server may need to see the heartbeat of the new one.
+const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Answers for a standby.
 pub struct StandbyHandler {
@@ -252,6 +256,20 @@ impl StandbyHandler {
         Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
 
+    /// Waits briefly if the pool has only just been closed. The next server may serve already, unseen by this one.
+    fn wait_for_successor(&self) {
+        let is_awaited = || {
+            let view = self.view.lock();
+            !view.is_served
+                && view
+                    .unserved_since
+                    .is_some_and(|(at, _)| at.elapsed() < SUCCESSOR_PATIENCE)
+        };
+        while self.links.is_in_pool() && is_awaited() {
+            std::thread::sleep(SUCCESSOR_PATIENCE / 100);
+        }
+    }
+
     /// In a pool of local disks, the active server carries out what a standby cannot.
     fn pass_on(
         &self,
@@ -324,7 +342,7 @@ impl StandbyHandler {
         let answer: Result<Maintenance, Failure> = route.ask(
             cluster::request::Topic::Maintenance,
             &request,
-            std::time::Duration::from_secs(30),
+            Duration::from_secs(30),
         )?;
         let mut answer = answer?;
         // The list of servers here is up to a second older, and must not contradict this answer afterwards.
@@ -391,7 +409,10 @@ impl Handler for StandbyHandler {
         let answer = request
             .clone()
             .dispatch_on_standby(self, Call { operator, sink });
-        answer.unwrap_or_else(|| self.pass_on(request, operator, sink))
+        answer.unwrap_or_else(|| {
+            self.wait_for_successor();
+            self.pass_on(request, operator, sink)
+        })
     }
 }
 

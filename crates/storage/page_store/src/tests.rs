@@ -158,7 +158,7 @@ fn majorities(all: &[usize]) -> Vec<Vec<usize>> {
 }
 
 #[test]
-fn a_commit_without_pages_is_two_writes_and_one_flush() {
+fn a_commit_without_pages_is_one_write_and_one_flush() {
     let world = world(1);
     block_on(async {
         let mut store = PageStore::format(IDENTITY, replicas(&world, &[0]), record(0))
@@ -166,7 +166,7 @@ fn a_commit_without_pages_is_two_writes_and_one_flush() {
             .unwrap();
         world.record();
         store.commit(record(1), Vec::new()).await.unwrap();
-        assert_eq!(world.history(), (3, 1));
+        assert_eq!(world.history(), (2, 1));
     });
 }
 

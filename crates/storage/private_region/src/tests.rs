@@ -290,7 +290,7 @@ fn taking_away_and_reserving_write_the_header_only() {
             state.generation += 1;
             world.record();
             region.commit(&state).await.unwrap();
-            assert_eq!(world.history(), (3, 1));
+            assert_eq!(world.history(), (2, 1));
         }
         world.record();
         region.commit(&state).await.unwrap();

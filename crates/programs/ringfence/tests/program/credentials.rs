@@ -117,7 +117,10 @@ fn they_move_with_an_exported_pool_and_programs_do_not() {
     add_chap(&first, "vm1");
     first.json(&["pool", "export"]);
 
+    // A session outlasts the pool that it has logged in to.
+    second.add_device("own", "64M");
     let _early = log_in(&second.portals[0], None).unwrap();
+    second.json(&["device", "remove", "own"]);
     second.json(&import);
     wait_until("the end of the session without CHAP", || {
         second.json(&["session", "list"]) == Value::Array(Vec::new())

@@ -106,6 +106,7 @@ fn sessions_leave_file_descriptors_for_operators_and_devices() {
         &["-c", r#"ulimit -n 200 && exec "$@""#, "sh"],
         &daemon.serve(&HTTP),
     ));
+    daemon.add_device("d1", "64M");
     let login = |n: u8| {
         let target_name = TARGET_NAME.to_owned();
         let kind = iscsi::initiator::Session::Normal { target_name };
@@ -126,7 +127,7 @@ fn sessions_leave_file_descriptors_for_operators_and_devices() {
     let _silent: Vec<TcpStream> = (0..100)
         .map(|_| TcpStream::connect(&daemon.portals[0]).unwrap())
         .collect();
-    daemon.add_device("d1", "64M");
+    daemon.add_device("d2", "64M");
     assert!(has_metrics(&daemon));
     sessions.pop();
     wait_for("room for a session", || login(255));

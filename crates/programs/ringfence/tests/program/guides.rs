@@ -88,7 +88,9 @@ fn the_advised_timers_outlast_the_longest_pause() {
 #[test]
 fn esxi_connects_over_nvme_with_the_option_of_its_guide_and_not_without() {
     let guide = page("esxi.md");
-    let mut daemon = Daemon::without_process();
+    let mut daemon = Daemon::start();
+    daemon.add_device("d1", "64M");
+    daemon.terminate();
     let mut connect = |options: &[&str]| {
         let mut serve = daemon.serve(&[&OPTIONS[..], options].concat());
         serve.env_remove("RINGFENCE_NVME_KEEP_ALIVE_MAX");

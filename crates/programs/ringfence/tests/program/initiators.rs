@@ -239,6 +239,7 @@ fn chap_lets_in_who_knows_the_secret() {
     let path = text(&file).to_owned();
     let options: Vec<&str> = options.iter().chain([&path]).map(String::as_str).collect();
     daemon.restart(&options);
+    daemon.add_device("d1", "64M");
     let portal = daemon.portals[0].parse().unwrap();
     let attempt = |vm: &str, chap: Option<Chap>| {
         let mut config = config(vm);

@@ -86,6 +86,7 @@ fn names_that_would_forge_the_log_stay_outside() {
 fn target_names_compare_without_case_and_a_wrong_one_is_logged() {
     let mut daemon = Daemon::without_process();
     daemon.restart(&["--portal", "127.0.0.1:0"]);
+    daemon.add_device("d1", "64M");
     let portal = daemon.portals[0].parse().unwrap();
     let attempt = |target: &str| Session::connect(portal, config("iqn.x:A", target));
     attempt("IQN.2026-11.dev.Ringfence:TEST").unwrap();
@@ -146,6 +147,7 @@ fn hup_reads_the_chap_file_again_and_ends_nothing() {
     };
     write("vm1 secret-of-vm1-0\n");
     daemon.restart(&["--portal", "127.0.0.1:0", "--chap-file", text(&file)]);
+    daemon.add_device("d1", "64M");
     let portal = daemon.portals[0].parse().unwrap();
     let attempt = |secret: &str| {
         let mut config = config("iqn.x:a", TARGET_NAME);
@@ -247,6 +249,7 @@ fn the_pool_remembers_the_name_of_its_target() {
 fn connections_without_a_login_keep_nobody_out() {
     let _turn = many_connections();
     let daemon = Daemon::start();
+    daemon.add_device("d1", "64M");
     let idle: Vec<TcpStream> = (0..400)
         .map(|_| TcpStream::connect(&daemon.portals[0]).unwrap())
         .collect();

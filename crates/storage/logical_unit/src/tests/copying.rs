@@ -118,7 +118,7 @@ fn a_fence_at_the_source_or_the_destination_stops_a_copy() {
             let world = World::new().await;
             let lun = world.add_volume("v1", BlockSize::B512).await;
             let (a, b) = (world.initiator("a").await, world.initiator("b").await);
-            let list = list(&world, &[0, lun], &[(0, 0, 1, 0, 16)]);
+            let list = list(&world, &[0, lun], &[(0, 0, 1, 0, 40)]);
             // Exclusive access of b to the source, or to the destination.
             if fenced == 0 {
                 register(&b, KEY_A).await;
@@ -145,7 +145,7 @@ fn a_fence_at_the_source_or_the_destination_stops_a_copy() {
                 .device
                 .log()
                 .iter()
-                .any(|write| write.length == 16 * 512);
+                .any(|write| write.length == 40 * 512);
             assert!(!copied);
         });
     }

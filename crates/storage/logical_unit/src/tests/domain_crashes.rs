@@ -143,7 +143,7 @@ fn a_restart_finds_all_volumes_fenced_or_none() {
     let (mut points, mut halfway) = (0, 0);
     world.crashes(1, 5, |crash| {
         points += 1;
-        if !crash.is_in_sample(3) {
+        if !crash.is_in_sample(2) {
             return;
         }
         let mark = crash.mark.unwrap_or(0);
