@@ -219,6 +219,15 @@ fn wait_until_serving(context: &Context, name: &str) -> Result<(), Failure> {
             Ok(Some(server)) if server.head == name => return Ok(()),
             Ok(Some(server)) => format!("{} serves it", server.head),
             Ok(None) => "no server is active".to_owned(),
+            Err(failure) if begun.elapsed() >= host::restart_mark::PATIENCE => {
+                let unknown = format!(
+                    "the switch has begun, but its result is unknown: {}",
+                    failure.message
+                );
+                return Err(Failure::new(FailureKind::Unreachable, unknown).advise(format!(
+                    "run 'ringfence server list' on {name}; a daemon cannot restart while one of its disks hangs"
+                )));
+            }
             Err(failure) => failure.message,
         };
         // A standby lists the former server for as long as its last answer is valid.

@@ -61,7 +61,7 @@ pub(super) fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<R
             })?;
         }
     }
-    if plan.wants("a switch") {
+    if plan.wants("a switch with few volumes") {
         let mut pool = fast("switch")?;
         let lun = create(&pool, 3)?[0];
         add("a switch, ms".into(), 300.0, &mut || {
@@ -78,8 +78,8 @@ pub(super) fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<R
                 pool.witness().pause(false).and(pause)
             },
         )?;
-        drop(pool);
-
+    }
+    if plan.wants("a switch away from a hung disk") {
         let files = FailingFiles::mount(&folder.join("hung-disk"))?;
         let mut pool = Pool::start_on_failing_disk(&folder.join("hung"), binary, &files)?;
         let lun = create(&pool, 3)?[0];

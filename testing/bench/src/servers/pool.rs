@@ -167,7 +167,8 @@ impl Pool {
 
     /// Runs `server switch`. The other server counts as active afterwards.
     pub(super) fn switch(&mut self) -> Result<()> {
-        self.head()
+        // A server with a hung disk cannot restart, and so cannot report the result.
+        self.standby()
             .cli_ok(&["server", "switch", NAMES[1 - self.active]])?;
         self.active = 1 - self.active;
         Ok(())

@@ -421,5 +421,16 @@ async fn switch_beside_a_hung_disk(world: Rc<World>) -> Result<()> {
             file.set_condition(Condition::Sound);
         }
     }
+    // A real kernel would keep the former server from restarting, and so from lending the only copy of this volume.
+    wait_until_sound(&world).await?;
+    site.command("volume create alone --size 4M --copies 1 --on b2")
+        .await?;
+    file_of(&world, "b1").set_condition(Condition::Hung);
+    let refusal = site
+        .command("server switch a")
+        .await
+        .err()
+        .context("the switch was accepted")?;
+    ensure!(refusal.to_string().contains("while b1 hangs"), "{refusal}");
     Ok(())
 }

@@ -85,7 +85,7 @@ impl ActiveServer {
     }
 
     /// The same if this computer failed. Its own disks would fail with it, while they remain in a switch.
-    fn verdict_after_failure(
+    pub(super) fn verdict_after_failure(
         &self,
         says: &Sender,
         age: Duration,

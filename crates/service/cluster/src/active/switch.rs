@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::events::{Event, HeadEvent, Operator};
 use api::failure::{Code, Failure};
 use api::model::{Head, HeadState};
-use volume_manager::pool::{opening, servers};
+use volume_manager::pool::{devices, opening, servers};
 
 use super::LOOK_AGAIN;
 use super::list::unknown;
@@ -138,6 +138,16 @@ impl ActiveServer {
             judged = Some(heard.at);
             let mut serving = self.serving_facts()?;
             serving.paused = self.accepted_for(self.name());
+            // The kernel does not let this daemon restart while one of its disks hangs, so all of them would go missing.
+            if let Some(disk) = devices::hung_local_disk(&self.parts.pool) {
+                let verdict = self.verdict_after_failure(&heard.says, Duration::ZERO, &serving)?;
+                if !verdict.automatic {
+                    let (me, problems) = (self.name(), verdict.problems.join("; "));
+                    return Ok(Err(format!(
+                        "{me} could lend no disk while {disk} hangs, and {problems}"
+                    )));
+                }
+            }
             let judge = |checked| self.verdict(&heard.says, Duration::ZERO, &serving, checked);
             let verdict = judge(Checked::Now)?;
             // A takeover waits for a late device until the standby has given it up.

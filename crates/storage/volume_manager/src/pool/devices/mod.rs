@@ -62,7 +62,7 @@ pub use places::{conditions, secure_places};
 pub use rename::{rename, set_path};
 pub(super) use rollback::{distrust_at_open, not_served, review_rollback};
 pub use signature::{Ends, PROBE_BYTES, recognise};
-pub use states::{DeviceState, DeviceUsage, states, unreadable, usage};
+pub use states::{DeviceState, DeviceUsage, hung_local_disk, states, unreadable, usage};
 pub use witness::{WITNESS_BYTES, witness_add, witness_needed, witnesses_to_remove};
 
 /// How long a removal waits for space on the device to be freed.

@@ -29,6 +29,18 @@ pub async fn unreadable<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
     unreadable.map(|it| it.name()).collect()
 }
 
+/// The name of a local disk of this server that has requests which do not end.
+pub fn hung_local_disk<D: BlockDevice>(pool: &Pool<D>) -> Option<String> {
+    let published = pool.inner.published();
+    let mut local = published
+        .devices
+        .values()
+        .filter(|it| it.machine().is_some_and(|it| it.is_local));
+    local
+        .find(|it| it.diagnosis().hangs || it.abandoned() > 0)
+        .map(|it| it.name())
+}
+
 /// The states of all devices, sorted by name.
 pub async fn states<D: BlockDevice>(pool: &Pool<D>) -> Vec<DeviceState> {
     let published = pool.inner.published();
