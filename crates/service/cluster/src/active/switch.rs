@@ -41,12 +41,14 @@ impl ActiveServer {
                 )),
             );
         }
-        let proven = match server.state {
-            HeadState::Standby => {
-                self.prepare_to_leave()?;
-                self.await_proof(to)?
-            }
-            state => Err(format!("it is {state}")),
+        // Just after a switch, the former server has not reported yet.
+        let proven = if server.state == HeadState::Standby
+            || self.reports_since().elapsed() < FAULT_PATIENCE
+        {
+            self.prepare_to_leave()?;
+            self.await_proof(to)?
+        } else {
+            Err(format!("it is {}", server.state))
         };
         let heir = proven.map_err(|why| {
             Failure::refused(format!("{to} cannot serve the pool: {why}"))

@@ -2,7 +2,7 @@
 
 use block::BlockDevice;
 use figures::Figures;
-use pool_device::device::{DeviceHealth, FailureCause};
+use pool_device::device::{Device, DeviceHealth, FailureCause};
 use uuid::Uuid;
 
 use crate::pool::Pool;
@@ -31,13 +31,16 @@ pub async fn unreadable<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
 
 /// The name of a local disk of this server that has requests which do not end.
 pub fn hung_local_disk<D: BlockDevice>(pool: &Pool<D>) -> Option<String> {
-    let published = pool.inner.published();
+    let (published, lease) = (pool.inner.published(), crate::pool::servers::lease(pool));
+    // A frozen file system still answers reads.
+    let holds_heartbeat =
+        |it: &Device<D>| it.in_flight() > 0 && !lease.is_signed(it.uuid(), pool.clock.now());
     let mut local = published
         .devices
         .values()
         .filter(|it| it.machine().is_some_and(|it| it.is_local));
     local
-        .find(|it| it.diagnosis().hangs || it.abandoned() > 0)
+        .find(|it| it.diagnosis().hangs || it.abandoned() > 0 || holds_heartbeat(it))
         .map(|it| it.name())
 }
 
