@@ -90,6 +90,8 @@ struct OpenDevice {
     disk: Arc<Disk>,
     /// The latest reading succeeded.
     is_answering: bool,
+    /// Its readings have been late since a time when its connection worked.
+    hangs: bool,
     /// Its target says that this computer may only read it.
     is_write_protected: bool,
     /// Why this computer cannot take it with a reservation, if it cannot.
@@ -108,6 +110,8 @@ impl OpenDevice {
     fn note(&mut self, reading: &Reading) {
         let now = Instant::now();
         self.is_answering = matches!(reading, Reading::Mark(_));
+        self.hangs =
+            matches!(reading, Reading::Late) && (self.hangs || !self.disk.is_reconnecting());
         match reading {
             Reading::Mark(mark) => {
                 if self.read.as_ref().is_some_and(|before| before != mark) {
@@ -195,6 +199,7 @@ impl PoolOpener {
                 entry: entry.clone(),
                 disk,
                 is_answering: false,
+                hangs: false,
                 is_write_protected: false,
                 without_reservations,
                 read: None,

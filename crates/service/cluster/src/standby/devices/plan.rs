@@ -17,9 +17,10 @@ use crate::Notice;
 use crate::proof::{Proof, unseen};
 
 impl OpenDevice {
-    /// Whether it owes an answer. A device that is reconnecting does not count: the server that has just left may be restarting.
+    /// Whether it owes an answer. A device that is reconnecting counts only if it has hung before, because the server that
+    /// has just left may be restarting.
     fn is_late(&self) -> bool {
-        self.disk.abandoned() > 0 && !self.disk.is_reconnecting()
+        self.disk.abandoned() > 0 && (self.hangs || !self.disk.is_reconnecting())
     }
 }
 
