@@ -44,10 +44,11 @@ pub(super) fn run(context: &Context) -> Result<()> {
     home.daemon.terminate()?;
 
     let mut away = Lab::bare(context, &folder.join("away"))?;
-    // It is there before its volumes are, and is cut off with them.
-    let mut early = away.login("b", 0)?;
+    ensure!(
+        away.login("b", 0).is_err(),
+        "b has a session before the daemon knows its fence"
+    );
     import(&away, &devices)?;
-    ensure!(early.ping().is_err(), "a session of b goes on");
     as_before(&away, &before, &luns, "at another daemon")?;
     away.daemon.cli_ok(&["pool", "export"])?;
     import(&away, &devices)?;
