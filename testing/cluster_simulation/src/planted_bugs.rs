@@ -72,6 +72,11 @@ const AIMED: &[Case] = &[
         script: |world| Box::pin(extents::lone_write(world)),
     },
     Case {
+        name: "lone-wide-write",
+        plan: || extents::with_large_disks(Plan::new(&[Topology::LocalDisks])),
+        script: |world| Box::pin(extents::lone_wide_write(world)),
+    },
+    Case {
         name: "slow-sweep",
         plan: || plan(2),
         script: |world| Box::pin(extents::slow_sweep(world)),
@@ -185,6 +190,7 @@ pub fn case_that_finds(rule: Rule) -> &'static Case {
         StoredQuorum => "quorum-race",
         MissedBeforeClean | WrittenAfterCrash => "missed-write",
         OwnExtentsAtReturn => "lone-write",
+        AnnouncedFirst => "lone-wide-write",
         FlushBeforeClean => "slow-sweep",
     };
     all_cases()

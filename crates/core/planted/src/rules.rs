@@ -77,6 +77,8 @@ rules! {
     FlushBeforeClean,
     /// A returning copy is sent the extents that its own log lists.
     OwnExtentsAtReturn,
+    /// A write to a volume with wide regions begins locally only when the standby knows of it.
+    AnnouncedFirst,
 
     // Checksums
 

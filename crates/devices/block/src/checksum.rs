@@ -9,3 +9,9 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 pub fn checksum(block: &[u8]) -> u32 {
     (XxHash3_64::oneshot(block) as u32).max(3)
 }
+
+/// A hash of each block of `data`, to compare two copies. It has 64 bits, because a resync may compare billions of blocks that
+/// differ.
+pub fn digests(data: &[u8]) -> impl Iterator<Item = u64> {
+    data.chunks(BLOCK_BYTES as usize).map(XxHash3_64::oneshot)
+}

@@ -23,8 +23,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::announced::{Announcement, Announcing, ListName};
 use crate::machine::Machine;
-use crate::write_memory::{Moment, Recalled};
+use crate::ranges::Ranges;
+use crate::write_memory::{Moment, Recalled, Statement};
 use crate::{Batched, ContentCheck};
 
 /// The unit in which a device may tear a write, in bytes.
@@ -55,6 +57,28 @@ impl Written {
     /// Whether it needs no flush.
     pub fn is_durable(self) -> bool {
         self == Written::Durable
+    }
+}
+
+/// How the data of a volume is written to a disk of another server.
+#[derive(Clone, Copy)]
+pub struct DataWrite<'a> {
+    /// Whether the device is asked to make it durable.
+    pub wanted: Written,
+    /// The volume has checksums, so the other server [remembers](crate::WriteMemory) those of this write.
+    pub has_checksums: bool,
+    /// The other server gets this before the data.
+    pub announcing: Option<&'a Announcing>,
+}
+
+impl DataWrite<'_> {
+    /// A write of which no other server notes anything.
+    pub fn plain(wanted: Written) -> Self {
+        DataWrite {
+            wanted,
+            has_checksums: false,
+            announcing: None,
+        }
     }
 }
 
@@ -223,21 +247,54 @@ pub trait BlockDevice: Send + Sync + 'static {
         length_bytes: u64,
     ) -> impl Future<Output = io::Result<Allocation>>;
 
-    /// Tells the other server that lends this disk which ranges had their checksums stored at a moment, and returns the present
-    /// moment. There are at most [`VOUCHED_RANGES_MAX`](crate::VOUCHED_RANGES_MAX) ranges. See [`crate::WriteMemory`].
+    /// Tells the other server that lends this disk which checksums are stored, and returns the present moment. See
+    /// [`crate::WriteMemory`].
     ///
     /// # Errors
     /// `Unsupported`: no other server remembers the writes to this disk.
-    fn vouch(
-        &self,
-        _since: Moment,
-        _ranges: &[Range<u64>],
-    ) -> impl Future<Output = io::Result<Moment>> {
+    fn vouch(&self, _statement: Statement<'_>) -> impl Future<Output = io::Result<Moment>> {
         std::future::ready(Err(io::ErrorKind::Unsupported.into()))
     }
 
-    /// If this server lends the disk, it fills in what it remembers of the blocks of 4 KiB from `offset_bytes` on.
-    fn recall(&self, _offset_bytes: u64, _blocks: &mut [Recalled]) {}
+    /// If this server lends the disk, it returns what it remembers of the blocks in a range. See [`crate::WriteMemory::recall`].
+    fn recall(&self, _bytes: &Range<u64>) -> Vec<(Range<u64>, Recalled)> {
+        Vec::new()
+    }
+
+    /// Writes a volume's data to a disk of another server.
+    ///
+    /// # Errors
+    /// `Unsupported`: no other server lends this disk.
+    fn write_remote(
+        &self,
+        _offset_bytes: u64,
+        _data: Bytes,
+        _how: DataWrite<'_>,
+    ) -> impl Future<Output = io::Result<Written>> {
+        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
+    }
+
+    /// Announces a write to the other server that lends this disk. A server of an older version keeps no list, and the result
+    /// is [`ListName::NONE`] then. See [`crate::Announced`].
+    ///
+    /// # Errors
+    /// `Unsupported`: no other server lends this disk.
+    fn announce(&self, _write: &Announcement) -> impl Future<Output = io::Result<ListName>> {
+        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
+    }
+
+    /// If this server lends the disk, it returns where the copies of a volume may differ. See [`crate::Announced::take`].
+    fn take_announced(&self, _volume: u128) -> Option<Ranges> {
+        None
+    }
+
+    /// Has the other server that lends this disk read a range, and returns the [digests](crate::digests) of its blocks.
+    ///
+    /// # Errors
+    /// Those of a read. `Unsupported`: no other server lends this disk, or it runs an older version.
+    fn digests(&self, _bytes: Range<u64>) -> impl Future<Output = io::Result<Vec<u64>>> {
+        std::future::ready(Err(io::ErrorKind::Unsupported.into()))
+    }
 
     /// Operations that were given to the device and have not ended, those whose futures were dropped included: as long
     /// as there are any, what they were to write may still land. Never too small.

@@ -6,6 +6,7 @@
 //! Who waits for them has a [`Clock`].
 #![forbid(unsafe_code)]
 
+mod announced;
 pub mod answer;
 mod batch;
 mod bytes;
@@ -22,18 +23,21 @@ pub mod simulation;
 mod taken;
 mod write_memory;
 
+pub use announced::{Announced, Announcement, Announcing, KnownList, ListName};
 pub use batch::{BATCH_MAX, Batched, Data};
 pub use buffers::zeroed as aligned_buffer;
 pub use bytes::{first_difference, is_zero};
-pub use checksum::checksum;
+pub use checksum::{checksum, digests};
 pub use clock::{Clock, TimeSource, Wait};
 pub use device::{
-    Allocation, Below, BlockDevice, Condition, IO_ALIGNMENT_BYTES, Place, Room, SECTOR_BYTES,
-    Written,
+    Allocation, Below, BlockDevice, Condition, DataWrite, IO_ALIGNMENT_BYTES, Place, Room,
+    SECTOR_BYTES, Written,
 };
 pub use group_flush::{GroupFlush, Turn};
 pub use identity::{Changed, ContentCheck};
 pub use machine::{Disconnected, Machine};
 pub use ranges::Ranges;
 pub use taken::Taken;
-pub use write_memory::{Changing, Left, Moment, Recalled, VOUCHED_RANGES_MAX, WriteMemory};
+pub use write_memory::{
+    Changing, Left, Moment, Recalled, Statement, VOUCHED_RANGES_MAX, WriteMemory,
+};

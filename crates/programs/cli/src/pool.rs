@@ -303,8 +303,9 @@ fn checksum_rows(checksums: &PoolChecksums) -> [(&'static str, String); 2] {
     ]
 }
 
-fn dirty_limit_row(bytes: u64) -> (&'static str, String) {
-    ("Dirty limit", HumanSize(bytes).to_string())
+fn dirty_limit_row(pool: &Pool) -> Option<(&'static str, String)> {
+    let text = api::model::dirty_limit_text(pool.dirty_limit_bytes?, pool.dirty_unlimited);
+    Some(("Dirty limit", text))
 }
 
 fn encryption_row(pool: &Pool) -> (&'static str, String) {
@@ -367,7 +368,7 @@ fn describe(pool: &Pool, verified: Option<&PoolVerification>) -> String {
     rows.extend(pool.repair.iter().flat_map(repair::rows));
     rows.extend(pool.checksums.iter().flat_map(checksum_rows));
     rows.extend(verified.into_iter().flat_map(verify::rows));
-    rows.extend(pool.dirty_limit_bytes.map(dirty_limit_row));
+    rows.extend(dirty_limit_row(pool));
     rows.extend(pool.require_encryption.then(|| encryption_row(pool)));
     fields(&rows)
 }
@@ -400,6 +401,7 @@ mod tests {
             },
             config_space: None,
             dirty_limit_bytes: None,
+            dirty_unlimited: false,
             repair: None,
             require_encryption: false,
             checksums: None,

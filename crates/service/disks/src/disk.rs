@@ -13,7 +13,8 @@ use std::{fmt, io};
 
 use api::failure::Failure;
 use block::{
-    Allocation, BlockDevice, Condition, ContentCheck, Machine, Moment, Recalled, Taken, Written,
+    Allocation, Announcement, BlockDevice, Condition, ContentCheck, DataWrite, ListName, Machine,
+    Moment, Ranges, Recalled, Statement, Taken, Written,
 };
 use bytes::{Bytes, BytesMut};
 use iscsi_disk::IscsiDisk;
@@ -146,12 +147,33 @@ impl BlockDevice for Disk {
         each!(self, disk => disk.machine())
     }
 
-    async fn vouch(&self, since: Moment, ranges: &[Range<u64>]) -> io::Result<Moment> {
-        each!(self, disk => disk.vouch(since, ranges).await)
+    async fn vouch(&self, statement: Statement<'_>) -> io::Result<Moment> {
+        each!(self, disk => disk.vouch(statement).await)
     }
 
-    fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
-        each!(self, disk => disk.recall(offset_bytes, blocks));
+    fn recall(&self, bytes: &Range<u64>) -> Vec<(Range<u64>, Recalled)> {
+        each!(self, disk => disk.recall(bytes))
+    }
+
+    async fn write_remote(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        how: DataWrite<'_>,
+    ) -> io::Result<Written> {
+        self.told(each!(self, disk => disk.write_remote(offset_bytes, data, how).await))
+    }
+
+    async fn announce(&self, write: &Announcement) -> io::Result<ListName> {
+        self.told(each!(self, disk => disk.announce(write).await))
+    }
+
+    fn take_announced(&self, volume: u128) -> Option<Ranges> {
+        each!(self, disk => disk.take_announced(volume))
+    }
+
+    async fn digests(&self, bytes: Range<u64>) -> io::Result<Vec<u64>> {
+        each!(self, disk => disk.digests(bytes).await)
     }
 
     async fn read(&self, offset_bytes: u64, buf: BytesMut) -> (io::Result<()>, BytesMut) {

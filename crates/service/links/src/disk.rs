@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use block::{Allocation, BlockDevice, Condition, Disconnected, Machine, Moment, Recalled, Written};
+use block::{
+    Allocation, Announcement, BlockDevice, Condition, DataWrite, Disconnected, ListName, Machine,
+    Moment, Ranges, Recalled, Statement, Written,
+};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
@@ -15,7 +18,7 @@ use crate::fence::Ballot;
 use crate::lender::{Admitted, Disk, Lender, Writer};
 use crate::remote::{Remote, next_id};
 use crate::unflushed::Unflushed;
-use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind};
+use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WITHOUT_CHECKSUMS};
 
 /// How the disk is reached.
 pub(crate) enum Way {
@@ -113,6 +116,21 @@ impl LentDisk {
             .ok_or_else(|| io::Error::other("this server does not serve"))
     }
 
+    fn remote(&self) -> io::Result<&Remote> {
+        match &self.way {
+            Way::Remote(remote) => Ok(remote),
+            Way::Local(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    /// Sends a request that a lender of version 0.2.0 may answer by closing the connection.
+    async fn ask_if_recent(&self, request: Frame) -> io::Result<Frame> {
+        match self.remote()? {
+            remote if remote.has_given_token() => remote.ask(request).await,
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
     async fn read_as(
         &self,
         kind: Kind,
@@ -150,7 +168,10 @@ impl LentDisk {
         let _change = self.unflushed.begin_change();
         let local = match &self.way {
             Way::Local(local) => local,
-            Way::Remote(remote) => return send(remote, kind, offset_bytes, data).await.map(drop),
+            Way::Remote(remote) => {
+                let how = DataWrite::plain(Written::Cached);
+                return send(remote, kind, offset_bytes, data, how).await.map(drop);
+            }
         };
         let _admitted = local.admit(&self.lender, offset_bytes, data.len() as u64)?;
         local.disk.noted(match kind {
@@ -203,17 +224,38 @@ async fn send(
     kind: Kind,
     mut offset_bytes: u64,
     mut data: Bytes,
+    mut how: DataWrite<'_>,
 ) -> io::Result<Written> {
     let mut is_durable = true;
+    let flags = if how.has_checksums {
+        0
+    } else {
+        WITHOUT_CHECKSUMS
+    };
     while !data.is_empty() {
         let part = data.split_to(data.len().min(DATA_MAX_BYTES));
-        let answer = remote
-            .ask(Frame::new(kind, offset_bytes, 0).with(part))
-            .await?;
+        let write = Frame::new(kind, offset_bytes, flags).with(part);
+        let answer = match how.announcing.take().filter(|_| remote.has_given_token()) {
+            None => remote.ask(write).await?,
+            Some(announcing) => {
+                let announcement = wire::encode_announcement(&announcing.announcement);
+                let [announced, written] = remote.enqueue([announcement, write]);
+                announcing.answer.set(Some(list_of(announced.await)));
+                written.await?
+            }
+        };
         is_durable &= answer.a == 1;
         offset_bytes = offset_bytes.saturating_add(DATA_MAX_BYTES as u64);
     }
     Ok(Written::durable_if(is_durable))
+}
+
+/// The list that the answer to an announcement names. A lender of an older version has none.
+fn list_of(answer: io::Result<Frame>) -> io::Result<ListName> {
+    match answer {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(ListName::NONE),
+        answer => Ok(ListName(answer?.a)),
+    }
 }
 
 impl std::fmt::Debug for LentDisk {
@@ -269,7 +311,10 @@ impl BlockDevice for LentDisk {
                 let disk = &local.disk;
                 disk.noted(disk.file.write_durably(offset_bytes, data).await)?
             }
-            Way::Remote(remote) => send(remote, Kind::WriteDurably, offset_bytes, data).await?,
+            Way::Remote(remote) => {
+                let how = DataWrite::plain(Written::Durable);
+                send(remote, Kind::WriteDurably, offset_bytes, data, how).await?
+            }
         };
         change.is_durable = written.is_durable();
         Ok(written)
@@ -396,22 +441,53 @@ impl BlockDevice for LentDisk {
         }
     }
 
-    async fn vouch(&self, since: Moment, ranges: &[Range<u64>]) -> io::Result<Moment> {
+    async fn vouch(&self, statement: Statement<'_>) -> io::Result<Moment> {
+        let request = Frame::new(Kind::Vouch, statement.since.0, statement.memory_bytes);
+        let request = request.with(wire::encode_ranges(statement.ranges));
+        Ok(Moment(self.ask_if_recent(request).await?.a))
+    }
+
+    fn recall(&self, bytes: &Range<u64>) -> Vec<(Range<u64>, Recalled)> {
         match &self.way {
-            Way::Remote(remote) if remote.has_given_token() => {
-                let frame = Frame::new(Kind::Vouch, since.0, 0).with(wire::encode_ranges(ranges));
-                Ok(Moment(remote.ask(frame).await?.a))
-            }
-            _ => Err(io::ErrorKind::Unsupported.into()),
+            Way::Local(local) => local
+                .open()
+                .map_or(Vec::new(), |it| it.memory.recall(bytes)),
+            Way::Remote(_) => Vec::new(),
         }
     }
 
-    fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
-        if let Way::Local(local) = &self.way
-            && let Ok(disk) = local.open()
-        {
-            disk.memory.recall(offset_bytes, blocks);
-        }
+    async fn write_remote(
+        &self,
+        offset_bytes: u64,
+        data: Bytes,
+        how: DataWrite<'_>,
+    ) -> io::Result<Written> {
+        let mut change = self.unflushed.begin_change();
+        let kind = match how.wanted {
+            Written::Cached => Kind::Write,
+            Written::Durable => Kind::WriteDurably,
+        };
+        let written = send(self.remote()?, kind, offset_bytes, data, how).await?;
+        change.is_durable = written.is_durable();
+        Ok(written)
+    }
+
+    async fn announce(&self, write: &Announcement) -> io::Result<ListName> {
+        self.remote()?.check()?;
+        list_of(self.ask_if_recent(wire::encode_announcement(write)).await)
+    }
+
+    fn take_announced(&self, volume: u128) -> Option<Ranges> {
+        self.machine
+            .is_local
+            .then(|| self.lender.announced.take(volume))?
+    }
+
+    async fn digests(&self, bytes: Range<u64>) -> io::Result<Vec<u64>> {
+        let request = Frame::new(Kind::Digests, bytes.start, bytes.end - bytes.start);
+        let answer = self.ask_if_recent(request).await?;
+        let digests = answer.data.as_chunks().0.iter();
+        Ok(digests.map(|it| u64::from_le_bytes(*it)).collect())
     }
 
     fn in_flight(&self) -> u64 {

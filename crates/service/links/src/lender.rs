@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
-use block::{BlockDevice, Changing, Left, Moment, Taken, WriteMemory};
+use block::{Announced, BlockDevice, Changing, Left, Moment, Taken, WriteMemory};
 use parking_lot::Mutex;
 use reactor::FileDevice;
 use uuid::Uuid;
@@ -117,6 +117,8 @@ pub(crate) struct Lender {
     open_file: OpenFile,
     /// Called when another head has fenced the head of this machine.
     on_fenced: Box<dyn Fn() + Send + Sync>,
+    /// The writes that the active server has announced, through any of the disks.
+    pub(crate) announced: Announced,
 }
 
 struct State {
@@ -180,6 +182,7 @@ impl Lender {
             opening: Mutex::default(),
             open_file,
             on_fenced,
+            announced: Announced::new(Uuid::new_v4().as_u64_pair().1),
         }
     }
 
@@ -226,6 +229,7 @@ impl Lender {
         let file = self.file.lock();
         if ballot > self.fence() {
             self.store(&file, ballot)?;
+            self.announced.clear();
             if self.term().is_some() {
                 (self.on_fenced)();
             }

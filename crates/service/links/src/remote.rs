@@ -104,29 +104,36 @@ impl Remote {
     }
 
     pub(crate) async fn ask(&self, frame: Frame) -> io::Result<Frame> {
-        self.enqueue(frame).await
+        let [answer] = self.enqueue([frame]);
+        answer.await
     }
 
-    fn enqueue(&self, frame: Frame) -> Answer<io::Result<Frame>> {
-        let (asked, answer) = answer::operation(&self.counts);
+    /// Sends requests on one connection, so that the lender begins them in this order. That also holds if they are repeated.
+    pub(crate) fn enqueue<const N: usize>(
+        &self,
+        frames: [Frame; N],
+    ) -> [Answer<io::Result<Frame>>; N] {
         let mut slot = self
             .own_slot()
-            .filter(|_| frame.kind != Kind::Take)
+            .filter(|_| frames.iter().all(|it| it.kind != Kind::Take))
             .map(Mutex::lock);
         let lane = slot.as_mut().and_then(|slot| {
             slot.count_request();
             slot.queue()
         });
         let mut queue = lane.unwrap_or(&self.main).lock();
-        // Under the lock, because the queues are emptied after the end is set.
-        match self.end.get() {
-            Some(end) => asked.put(Err(end.error())),
-            None => queue.push(Request {
-                frame,
-                asked: Some(asked),
-            }),
-        }
-        answer
+        frames.map(|frame| {
+            let (asked, answer) = answer::operation(&self.counts);
+            // Under the lock, because the queues are emptied after the end is set.
+            match self.end.get() {
+                Some(end) => asked.put(Err(end.error())),
+                None => queue.push(Request {
+                    frame,
+                    asked: Some(asked),
+                }),
+            }
+            answer
+        })
     }
 
     fn own_slot(&self) -> Option<&Mutex<Slot>> {

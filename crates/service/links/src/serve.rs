@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use block::{BlockDevice, Left, Moment};
+use block::{BlockDevice, Left, Moment, Statement};
 use event_listener::Event;
 use futures_lite::future::or;
 
@@ -20,7 +20,9 @@ use crate::fence::Ballot;
 use crate::lender::{Admitted, Disk, Lender, Writer};
 use crate::remote::SILENCE;
 use crate::stream::{Handshaken, Stream};
-use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WINDOW_BYTES, WINDOW_REQUESTS};
+use crate::wire::{
+    self, DATA_MAX_BYTES, Frame, Kind, WINDOW_BYTES, WINDOW_REQUESTS, WITHOUT_CHECKSUMS,
+};
 
 /// A client that sends nothing for this long has gone. Clients ping four times a second.
 const IDLE: Duration = Duration::from_secs(20);
@@ -181,6 +183,8 @@ impl Connection {
         self.open.set((requests + 1, bytes + weight));
         let (this, id) = (Rc::clone(self), request.id);
         match request.kind {
+            // It is noted before the next request begins, which is its write.
+            Kind::Announce => self.answer(id, weight, self.announce(&request)),
             // A task is as large as the largest operation that it may run, and is copied when it starts.
             Kind::WriteDurably => reactor::begin_detached(async move {
                 this.answer(id, weight, this.write_durably(request).await);
@@ -212,6 +216,13 @@ impl Connection {
                 };
                 disk.noted(read).map(|()| done(0, 0).with(buf.freeze()))
             }
+            Kind::Digests => {
+                let buf = buffers::to_fill(*b as usize); // at most DATA_MAX_BYTES
+                let (read, buf) = file.read(*a, buf).await;
+                disk.noted(read)?;
+                let digests = block::digests(&buf).flat_map(u64::to_le_bytes);
+                Ok(done(0, 0).with(digests.collect()))
+            }
             Kind::Flush => disk.noted(file.flush().await).map(|()| done(0, 0)),
             Kind::WriteBack => disk
                 .noted(file.write_back(*a).await)
@@ -228,8 +239,12 @@ impl Connection {
             }
             Kind::Vouch => {
                 let _admitted = self.admit(&request)?;
-                let ranges = wire::decode_ranges(&request.data)?;
-                Ok(done(disk.memory.vouch(Moment(*a), &ranges).0, 0))
+                let statement = Statement {
+                    since: Moment(*a),
+                    ranges: &wire::decode_ranges(&request.data)?,
+                    memory_bytes: *b,
+                };
+                Ok(done(disk.memory.vouch(statement).0, 0))
             }
             Kind::Unknown => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
@@ -243,12 +258,19 @@ impl Connection {
     fn admit(&self, request: &Frame) -> io::Result<Admitted<'_>> {
         let admitted = self.lender.admit(&self.disk, self.writer.get())?;
         Ok(match request.kind {
-            Kind::Allocate | Kind::Vouch => admitted,
+            Kind::Allocate | Kind::Vouch | Kind::Announce => admitted,
             Kind::Zero | Kind::Deallocate | Kind::Discard => {
                 admitted.changing(request.a, request.b)
             }
             _ => admitted.changing(request.a, request.data.len() as u64),
         })
+    }
+
+    fn announce(&self, request: &Frame) -> io::Result<Frame> {
+        let _admitted = self.admit(request)?;
+        let write = wire::decode_announcement(request)?;
+        let name = self.lender.announced.announce(&write);
+        Ok(Frame::new(Kind::Done, name.0, 0))
     }
 
     async fn write_durably(&self, request: Frame) -> io::Result<Frame> {
@@ -258,7 +280,9 @@ impl Connection {
                 .write_durably(request.a, request.data.clone())
                 .await,
         )?;
-        admitted.remember(Left::Data(&request.data));
+        if request.b != WITHOUT_CHECKSUMS {
+            admitted.remember(Left::Data(&request.data));
+        }
         Ok(Frame::new(Kind::Done, written.is_durable().into(), 0))
     }
 
@@ -280,7 +304,7 @@ impl Connection {
         };
         self.disk.noted(changed)?;
         match kind {
-            Kind::Write | Kind::WriteThrough => admitted.remember(Left::Data(&data)),
+            Kind::Write if b != WITHOUT_CHECKSUMS => admitted.remember(Left::Data(&data)),
             Kind::Zero | Kind::Deallocate => admitted.remember(Left::Zeroes),
             _ => {}
         }

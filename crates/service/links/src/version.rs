@@ -13,7 +13,7 @@ pub enum Version {
     Four,
     /// The machine knows the commands and arguments of version 0.4.0.
     Five,
-    /// The machine knows those that were added after version 0.4.0.
+    /// The machine knows those that were added after version 0.4.0, and the frames for announcements and digests.
     Six,
 }
 

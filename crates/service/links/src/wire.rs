@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use block::{Below, Condition, Place, Room, Taken};
+use block::{Announcement, Below, Condition, ListName, Place, Room, Taken};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,9 @@ pub const DATA_MAX_BYTES: usize = 4 << 20;
 pub const WINDOW_REQUESTS: usize = 512;
 /// The most bytes that these requests may read and write together.
 pub const WINDOW_BYTES: u64 = 64 << 20;
+
+/// See [`Kind::Write`].
+pub(crate) const WITHOUT_CHECKSUMS: u64 = 1;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
@@ -47,7 +50,7 @@ kinds! {
     Read = 3,
     /// The same, past the page cache.
     ReadPastCache = 4,
-    /// Writes the data at `a`.
+    /// Writes the data at `a`. `b` is [`WITHOUT_CHECKSUMS`] if the lender need not remember it, and otherwise 0.
     Write = 5,
     /// The same, and makes it durable. Unless the answer's `a` is 1, a flush must follow: the lender's own has failed, or it
     /// runs version 0.2.0 and the data is longer than 256 KiB.
@@ -70,9 +73,15 @@ kinds! {
     Allocation = 14,
     /// Asks for the disk's condition. The answer's data is JSON.
     Condition = 15,
-    /// [Vouches](block::BlockDevice::vouch) for ranges as of the moment `a`. The data has the start and the end of each. The
-    /// answer's `a` is the present moment. Only a lender that answers a take with a token knows it.
+    /// [Vouches](block::BlockDevice::vouch) for ranges as of the moment `a`. The data has the start and the end of each. `b` is
+    /// the memory that checksums may need. The answer's `a` is the present moment. Only a lender that answers a take with a
+    /// token knows it.
     Vouch = 16,
+    /// [Announces](block::Announced) a write to the bytes of a volume from `a` to `b`. The data has the other fields. The
+    /// answer's `a` is the name of the list.
+    Announce = 17,
+    /// Reads `b` bytes at `a`. The answer's data has the [digest](block::digests) of each block.
+    Digests = 18,
     /// In a [tunnel](crate::tunnel): bytes of the guest's connection.
     Data = 32,
     /// In a tunnel: the other end may send `a` more bytes.
@@ -125,7 +134,7 @@ impl Frame {
     /// What a request counts against [`WINDOW_BYTES`].
     pub fn weight(&self) -> u64 {
         match self.kind {
-            Kind::Read | Kind::ReadPastCache => self.b,
+            Kind::Read | Kind::ReadPastCache | Kind::Digests => self.b,
             _ => self.data.len() as u64,
         }
     }
@@ -319,6 +328,33 @@ pub(crate) fn decode_ranges(data: &[u8]) -> io::Result<Vec<Range<u64>>> {
     Ok(ranges
         .map(|mut it| it.get_u64_le()..it.get_u64_le())
         .collect())
+}
+
+/// The length of the data of a [`Kind::Announce`].
+const ANNOUNCEMENT_BYTES: usize = 48;
+
+pub(crate) fn encode_announcement(write: &Announcement) -> Frame {
+    let mut data = Vec::with_capacity(ANNOUNCEMENT_BYTES);
+    data.put_u128_le(write.volume);
+    for number in [write.run, write.number, write.oldest, write.complete.0] {
+        data.put_u64_le(number);
+    }
+    Frame::new(Kind::Announce, write.range.start, write.range.end).with(data.into())
+}
+
+pub(crate) fn decode_announcement(frame: &Frame) -> io::Result<Announcement> {
+    let mut data = &frame.data[..];
+    if data.len() != ANNOUNCEMENT_BYTES {
+        return Err(invalid("an announcement has an invalid length"));
+    }
+    Ok(Announcement {
+        range: frame.a..frame.b,
+        volume: data.get_u128_le(),
+        run: data.get_u64_le(),
+        number: data.get_u64_le(),
+        oldest: data.get_u64_le(),
+        complete: ListName(data.get_u64_le()),
+    })
 }
 
 /// [`Condition`] as JSON.

@@ -48,7 +48,8 @@ pub fn fill_with_marks(blocks: &mut [u8]) {
 
 /// The checksum of the content of a marked block.
 pub(crate) fn checksum_of_mark() -> u32 {
-    block::checksum(&MARK.repeat(BLOCK_BYTES as usize / MARK.len()))
+    static SUM: std::sync::OnceLock<u32> = std::sync::OnceLock::new();
+    *SUM.get_or_init(|| block::checksum(&MARK.repeat(BLOCK_BYTES as usize / MARK.len())))
 }
 
 /// Whether a block has the content of a marked block.

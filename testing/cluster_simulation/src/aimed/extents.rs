@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use simulated_kernel::{Condition, sleep, timeout};
+use simulated_kernel::{Condition, Link, set_link, sleep, timeout};
 
 use super::{
     CHUNK, MIRROR, REST, VOLUME, block, client, create, sector_with, settle, start, verify,
@@ -63,6 +63,39 @@ pub async fn lone_write(world: Rc<World>) -> Result<()> {
     second.cut_power();
     timeout(Duration::from_millis(200), guest.fill(block(1 << 20), DATA)).await;
     first.kill();
+    start(&world, second).await?;
+    first.start();
+    site.wait_for_standby().await?;
+    settle(&world).await?;
+    let holders = site.disks.iter().filter(|it| sector_with(it, DATA).is_ok());
+    ensure!(holders.count() != 1, "only one copy has a block");
+    Ok(())
+}
+
+/// The same in a wide region. The other server has a list of the last writes, and copies nothing else.
+pub async fn lone_wide_write(world: Rc<World>) -> Result<()> {
+    let site = world.site();
+    let (first, second) = (&site.servers[0], &site.servers[1]);
+    site.request(json!({"op": "pool-set", "dirty_limit_bytes": 16 << 20, "dirty_unlimited": true}))
+        .await?;
+    site.command(&format!("volume create {VOLUME} --size 64G"))
+        .await?;
+    settle(&world).await?;
+    site.wait_for_standby().await?;
+    let guest = client(&world).await?;
+    for number in (0..8).cycle().take(80) {
+        guest.fill(block(number << 16), 1).await?;
+        sleep(Duration::from_millis(100)).await;
+    }
+    let (own, other) = (first.host.addresses()[0], second.host.addresses()[0]);
+    set_link(own, other, Link::Cut);
+    timeout(
+        Duration::from_millis(200),
+        guest.fill(block((7 << 16) + 1000), DATA),
+    )
+    .await;
+    first.cut_power();
+    set_link(own, other, Link::Sound);
     start(&world, second).await?;
     first.start();
     site.wait_for_standby().await?;

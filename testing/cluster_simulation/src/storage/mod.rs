@@ -52,7 +52,7 @@ impl Storage {
         }
         let repair_after = random.one_of(&["2s", "10m"]);
         pool.ask(
-            json!({"op": "pool-set", "overcommit": "unlimited", "repair_after": repair_after, "dirty_limit_bytes": 16 << 20}),
+            json!({"op": "pool-set", "overcommit": "unlimited", "repair_after": repair_after, "dirty_limit_bytes": 16 << 20, "dirty_unlimited": true}),
         )
         .await?;
         pool.ask(json!({"op": "job-limit-set", "limit": random.one_of(&[1, 4, 4])}))

@@ -239,10 +239,13 @@ pub enum ServiceEvent {
         by: Operator,
     },
     /// An operator chose how much data may have to be compared after a crash.
-    #[display("the dirty limit set to {} by {by}", crate::size::HumanSize(*limit_bytes))]
+    #[display("the dirty limit set to {} by {by}", crate::model::dirty_limit_text(*limit_bytes, *unlimited))]
     DirtyLimitSet {
         /// The limit.
         limit_bytes: u64,
+        /// It is lifted for volumes on two servers.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        unlimited: bool,
         /// Who requested it.
         by: Operator,
     },

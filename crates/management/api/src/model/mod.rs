@@ -66,7 +66,8 @@ pub use machine::{
 };
 pub use overview::{Fencing, FencingInitiator, Impact, Overview, Summary, VolumeSummary};
 pub use pool::{
-    MissingDevice, Pool, PoolRecovery, PoolState, PoolVerification, Restore, VerificationRun,
+    DIRTY_LIMIT_BYTES, MissingDevice, Pool, PoolRecovery, PoolState, PoolVerification, Restore,
+    VerificationRun, dirty_limit_text,
 };
 pub use pool_model::check;
 pub use reach::{PortalChoice, Reach, is_loopback_portal};

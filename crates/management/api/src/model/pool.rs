@@ -49,12 +49,27 @@ pub struct Pool {
     /// Its settings for checksums and verification. Omitted if the pool has no device, for a tenant, and by older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<super::PoolChecksums>,
-    /// The most data that has to be compared after a crash. Omitted like `checksums`.
+    /// The most data that has to be compared after a crash, unless `dirty_unlimited` lifts that. Omitted like `checksums`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dirty_limit_bytes: Option<u64>,
+    /// Whether that limit is lifted for volumes that have checksums and current copies on two servers. Omitted if it is not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dirty_unlimited: bool,
     /// What is used, shared, promised and free. Omitted if the pool has no device, and by older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space: Option<PoolSpace>,
+}
+
+/// The dirty limit of a new pool in bytes, for the volumes that have one.
+pub const DIRTY_LIMIT_BYTES: u64 = 8 << 30;
+
+/// [`Pool::dirty_limit_bytes`] and [`Pool::dirty_unlimited`] in words.
+pub fn dirty_limit_text(bytes: u64, is_unlimited: bool) -> String {
+    let size = crate::size::HumanSize(bytes);
+    match is_unlimited {
+        true => format!("unlimited for volumes with checksums on two servers, otherwise {size}"),
+        false => size.to_string(),
+    }
 }
 
 /// When the data of the pool was verified. It covers the volumes that have several copies or checksums.

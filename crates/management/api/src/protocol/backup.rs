@@ -19,7 +19,7 @@ pub const BACKUP_FORMAT: &str = "ringfence-pool-backup";
 
 /// The last version of [`Backup`] that this program reads. A backup is written with the lowest version that can hold it: see
 /// [`Backup::lowest_version`].
-pub const BACKUP_VERSION: u32 = 5;
+pub const BACKUP_VERSION: u32 = 6;
 
 /// The fields of version 1: of a backup, of a device, and of a volume. A program of that version refuses any other, so every
 /// newer field is left out while it has its default value.
@@ -87,9 +87,12 @@ pub struct Backup {
     /// The value of `pool set --verify-every`. It is written together with `checksums`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_every: Option<String>,
-    /// The value of `pool set --dirty-limit`, unless it is the default.
+    /// The value of `pool set --dirty-limit`, unless it is 8 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dirty_limit_bytes: Option<u64>,
+    /// Whether a pool of local disks has `pool set --dirty-limit unlimited`. In other pools that setting has no effect.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dirty_unlimited: bool,
     /// The tenants, by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<BackupTenant>,
@@ -168,7 +171,9 @@ impl Backup {
             || self.checksum_cache_bytes.is_some()
             || self.verify_every.is_some()
             || self.all_volumes().any(|volume| volume.checksums.is_some());
-        if self.https.is_some() || self.schedules.iter().any(|it| it.matching.is_some()) {
+        if self.dirty_unlimited {
+            6
+        } else if self.https.is_some() || self.schedules.iter().any(|it| it.matching.is_some()) {
             5
         } else if self.give_up_snapshots.is_some()
             || self.dirty_limit_bytes.is_some()
@@ -308,7 +313,7 @@ mod tests {
         for (changed, why) in [
             (text.replace('}', ""), "not JSON"),
             ("{\"storage_objects\": []}".to_owned(), "not a pool backup"),
-            (text.replace("\"version\": 1", "\"version\": 6"), "newer"),
+            (text.replace("\"version\": 1", "\"version\": 7"), "newer"),
             (
                 text.replace("[]", "[{\"a\": 1, \"a\": 2}]"),
                 "\"a\" appears twice",

@@ -62,6 +62,7 @@ fn requests_survive_the_wire() {
             checksums: Some(crate::model::ChecksumsDefault::Mirrored),
             checksum_cache_bytes: Some(1 << 20),
             dirty_limit_bytes: Some(1 << 30),
+            dirty_unlimited: true,
             verify_every: Some(name()),
         }),
         Request::PoolDiscardRecord(commands::PoolDiscardRecord { record: name() }),

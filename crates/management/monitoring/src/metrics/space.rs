@@ -51,7 +51,7 @@ impl Metrics {
         families.gauge(
             bytes(
                 "pool_dirty",
-                "Data that was written lately, and counts against the dirty limit.",
+                "Data that was written lately, and would be compared after a crash of all servers.",
             ),
             self.facts.dirty_bytes.map(|it| (NO_LABELS, it)),
         )?;
@@ -59,9 +59,17 @@ impl Metrics {
         families.gauge(
             bytes(
                 "pool_dirty_limit",
-                "The most data that has to be compared after a crash.",
+                "The most data that has to be compared after a crash, in the volumes that have a dirty limit.",
             ),
             limit.map(|it| (NO_LABELS, it)),
+        )?;
+        let pool = self.facts.pool.as_ref().filter(|_| limit.is_some());
+        families.gauge(
+            name(
+                "pool_dirty_unlimited",
+                "1 if volumes with checksums on two servers have no dirty limit.",
+            ),
+            pool.map(|it| (NO_LABELS, u64::from(it.dirty_unlimited))),
         )?;
         let log_waits = |it: &Volume| Some(f64::from(it.log_wait_percent?) / 100.0);
         families.gauge(

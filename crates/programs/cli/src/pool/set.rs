@@ -50,9 +50,22 @@ pub struct SetArgs {
     /// How often the volumes without a schedule of their own are verified and repaired. A new pool has 30d
     #[arg(long, value_name = "TIME|never", group = "settings", value_parser = crate::new_volume::period)]
     pub verify_every: Option<String>,
-    /// The most data that has to be compared after a crash: 16M to 64T. A new pool has 8G
-    #[arg(long, value_name = "SIZE", group = "settings", value_parser = api::size::parse_size)]
-    pub dirty_limit: Option<u64>,
+    /// The most data that has to be compared after a crash of all servers: 16M to 64T. A new pool has 'unlimited', which makes
+    /// scattered writes fastest. That applies to volumes with checksums on two servers, and the others get 8G
+    #[arg(long, value_name = "SIZE|unlimited", group = "settings", value_parser = dirty_limit)]
+    pub dirty_limit: Option<DirtyLimit>,
+}
+
+/// The value of `--dirty-limit` in bytes. `None` is unlimited.
+#[derive(Clone, Copy, Debug)]
+pub struct DirtyLimit(Option<u64>);
+
+fn dirty_limit(text: &str) -> Result<DirtyLimit, String> {
+    if text.trim().eq_ignore_ascii_case("unlimited") {
+        return Ok(DirtyLimit(None));
+    }
+    let bytes = api::size::parse_size(text).map_err(|why| format!("{why}; or say 'unlimited'"))?;
+    Ok(DirtyLimit(Some(bytes)))
 }
 
 fn checked<T>(text: &str, read: fn(&str) -> Result<T, String>) -> Result<String, String> {
@@ -70,7 +83,8 @@ pub fn run(context: &Context, args: SetArgs) -> Result<(), Failure> {
         checksums: args.checksums,
         checksum_cache_bytes: args.checksum_cache,
         verify_every: args.verify_every,
-        dirty_limit_bytes: args.dirty_limit,
+        dirty_limit_bytes: args.dirty_limit.and_then(|it| it.0),
+        dirty_unlimited: args.dirty_limit.is_some_and(|it| it.0.is_none()),
         repair_after: args.repair_after,
         overcommit: args.overcommit,
         warn_at: args.warn_at,
@@ -99,11 +113,7 @@ pub fn run(context: &Context, args: SetArgs) -> Result<(), Failure> {
                     .filter(|_| is_of_checksums)
                     .flat_map(super::checksum_rows),
             )
-            .chain(
-                args.dirty_limit
-                    .and(pool.dirty_limit_bytes)
-                    .map(super::dirty_limit_row),
-            )
+            .chain(args.dirty_limit.and(super::dirty_limit_row(pool)))
             .chain(args.require_encryption.map(|_| super::encryption_row(pool)));
         fields(&rows.collect::<Vec<_>>())
     })

@@ -136,10 +136,10 @@ pub(super) fn describe(volume: &Volume) -> String {
         rows.push(("Only on", volume.on.join(", ")));
     }
     rows.extend(volume.log_wait_percent.map(|percent| {
-        let advice = if percent >= 25 {
-            "; if that lasts, a higher dirty limit of the pool makes them faster"
-        } else {
-            ""
+        let advice = match percent >= 25 {
+            true => "; if that lasts, a higher dirty limit makes them faster: with checksums on two servers, run \
+                     'ringfence pool set --dirty-limit unlimited'",
+            false => "",
         };
         (
             "Log waits",

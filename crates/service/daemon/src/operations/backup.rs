@@ -5,6 +5,7 @@ mod restore;
 use std::sync::{Arc, Mutex};
 
 use api::failure::Failure;
+use api::model::DIRTY_LIMIT_BYTES;
 use api::names::Grantee;
 use api::protocol::{
     BACKUP_FORMAT, BACKUP_VERSION, Backup, BackupDevice, DomainCreate, LayoutName, NewMember,
@@ -177,6 +178,7 @@ impl BackupOps {
         });
         let domains = domains.collect();
         let (overcommit, warn_at) = self.space.to_back_up()?;
+        let dirty_limit = self.whole_pool.dirty_limit_to_back_up()?;
         let mut backup = Backup {
             format: BACKUP_FORMAT.to_owned(),
             version: BACKUP_VERSION,
@@ -191,7 +193,8 @@ impl BackupOps {
             require_encryption: self.encryption.is_required()?,
             checksums: None,
             checksum_cache_bytes: None,
-            dirty_limit_bytes: self.whole_pool.dirty_limit_to_back_up(),
+            dirty_limit_bytes: Some(dirty_limit.bytes).filter(|it| *it != DIRTY_LIMIT_BYTES),
+            dirty_unlimited: dirty_limit.is_unlimited,
             verify_every: None,
             devices: self.backup_devices(infos)?,
             volumes,

@@ -139,6 +139,7 @@ impl PoolOps {
                 config: Quorum::default(),
                 config_space: None,
                 dirty_limit_bytes: None,
+                dirty_unlimited: false,
                 repair: None,
                 require_encryption: false,
                 checksums: None,
@@ -188,6 +189,7 @@ impl PoolOps {
             require_encryption: self.encryption.is_required()?,
             checksums: Some(self.checksums.describe()?),
             dirty_limit_bytes: Some(region_logs::limit_bytes(&self.pool)),
+            dirty_unlimited: region_logs::is_unlimited(&self.pool),
             space: self.space.look()?,
         })
     }

@@ -400,6 +400,7 @@ impl View<'_> {
             config: Quorum::default(),
             config_space: None,
             dirty_limit_bytes: None,
+            dirty_unlimited: false,
             repair: None,
             require_encryption: false,
             checksums: None,

@@ -93,7 +93,12 @@ impl<D: BlockDevice> Mirror<D> {
                     .await?;
                 continue;
             }
-            let _load = tracker.load();
+            let (_load, intending) = (tracker.load(), tracker.begin_intent(&range));
+            if let Some(write) = intending.announcement(&range) {
+                let mut fan_out = self.fan_out(&layout, &tracker, OperationKind::Intent, 0..0);
+                fan_out.valid = layout.all();
+                boxed(self.announce(&layout, fan_out, layout.all(), write)).await?;
+            }
             let intent = Intent {
                 offset_bytes,
                 data: data.clone(),

@@ -11,7 +11,8 @@ use crate::layer::Read;
 use crate::translate::{Area, DeviceRange};
 use block::join::{boxed, join_all};
 use block::{
-    Allocation, BATCH_MAX, Batched, BlockDevice, IO_ALIGNMENT_BYTES, Written, aligned_buffer,
+    Allocation, BATCH_MAX, Batched, BlockDevice, DataWrite, IO_ALIGNMENT_BYTES, Written,
+    aligned_buffer,
 };
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
@@ -157,11 +158,13 @@ impl<D: BlockDevice> Layout<D> {
     ) -> Result<Written, VolumeError> {
         let ranges = self.map.translate(area, offset_bytes, data.len() as u64)?;
         if let [range] = ranges.as_slice() {
-            return self.write_range(range, data, wanted).await;
+            return self
+                .write_range(range, data, DataWrite::plain(wanted))
+                .await;
         }
         let parts = ranges.iter().map(|range| {
             let part = data.split_to(range.length_bytes as usize);
-            boxed(self.write_range(range, part, wanted))
+            boxed(self.write_range(range, part, DataWrite::plain(wanted)))
         });
         let mut results = join_all(parts).await.into_iter();
         results.try_fold(wanted, |least, written| Ok(least.min(written?)))
@@ -195,13 +198,23 @@ impl<D: BlockDevice> Layout<D> {
         }
     }
 
+    /// How the volume's data is written to the plex at this position of [`Layout::plexes`].
+    #[inline]
+    pub(super) fn data_write(&self, plex: usize, wanted: Written) -> DataWrite<'static> {
+        DataWrite {
+            has_checksums: self.checksums.is_some() && self.remote.has(plex),
+            ..DataWrite::plain(wanted)
+        }
+    }
+
     /// Writes `data` to a range of a device.
     pub(super) async fn write_range(
         &self,
         range: &DeviceRange,
         mut data: Bytes,
-        wanted: Written,
+        how: DataWrite<'_>,
     ) -> Result<Written, VolumeError> {
+        let wanted = how.wanted;
         let (device, mut offset_bytes) = (self.device_for(range)?, range.device_offset_bytes);
         if !planted::keeps_this_time(planted::Rule::EveryWrite) {
             return Ok(wanted);
@@ -214,6 +227,12 @@ impl<D: BlockDevice> Layout<D> {
             (offset_bytes, data) = boxed(aligned(device, offset_bytes, data)).await?;
         }
         match wanted {
+            _ if how.has_checksums || how.announcing.is_some() => {
+                let incarnation = self.incarnation(range)?;
+                device
+                    .write_remote(incarnation, offset_bytes, data, how)
+                    .await
+            }
             Written::Cached => device.write(offset_bytes, data).await.map(|()| wanted),
             Written::Durable => {
                 let incarnation = self.incarnation(range)?;

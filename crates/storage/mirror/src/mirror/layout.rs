@@ -327,14 +327,15 @@ impl<D: BlockDevice> Layout<D> {
         self.flush_device(index).await
     }
 
+    /// The devices of the plex at a position of the map, without the missing ones.
+    pub(super) fn devices_of(&self, position: usize) -> impl Iterator<Item = &Device<D>> {
+        let indexes = self.map.plex_devices(position).iter();
+        indexes.filter_map(|index| Some(&*self.devices.get(*index)?.as_ref()?.device))
+    }
+
     /// The number of abandoned operations on the devices of a plex. They may still land.
     pub(super) fn abandoned(&self, position: usize) -> u64 {
-        self.map
-            .plex_devices(position)
-            .iter()
-            .filter_map(|index| self.devices.get(*index)?.as_ref())
-            .map(|member| member.device.abandoned())
-            .sum()
+        self.devices_of(position).map(Device::abandoned).sum()
     }
 
     /// Call this after an operation on these devices was abandoned. It counts a hang for each device on which it is still

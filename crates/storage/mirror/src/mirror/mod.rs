@@ -6,6 +6,7 @@
 //! cached 4 KiB writes, and a tenth of its direct ones.
 
 mod absence;
+mod announce;
 mod atomic_io;
 pub mod atomic_write;
 mod awaited;
@@ -27,6 +28,7 @@ mod read;
 mod refusal;
 pub mod regions;
 pub mod reports;
+mod takeover;
 mod write;
 mod write_cache;
 mod write_table;

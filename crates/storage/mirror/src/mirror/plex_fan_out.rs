@@ -227,10 +227,17 @@ impl<'a, D: BlockDevice> PlexFanOut<'a, D> {
         progress
     }
 
-    /// The write is durable if every part has confirmed that.
+    /// A write that has succeeded is durable if every part that is still needed has confirmed that.
     pub(super) fn written(&self) -> Written {
-        let is_durable = |part: &Part<'_>| matches!(part.state, State::Done(Written::Durable));
+        let is_durable =
+            |part: &Part<'_>| matches!(part.state, State::Done(Written::Durable) | State::Gone);
         Written::durable_if(self.parts.iter().all(is_durable))
+    }
+
+    /// Those of its plexes that have completed it.
+    pub(super) fn completed(&self) -> Plexes {
+        let is_done = |plex: &usize| self.progress(*plex) == PlexProgress::Done;
+        self.plexes().filter(is_done).collect()
     }
 
     fn all_done(&self) -> bool {

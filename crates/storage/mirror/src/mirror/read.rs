@@ -190,7 +190,7 @@ impl<D: BlockDevice> Mirror<D> {
                 |region| layout.checksums.is_none() || layout.readable(region).len() > 1;
             if tracker.unsettled.any(regions.clone())
                 && regions.into_iter().any(may_differ)
-                && !tracker.is_settled(&range)
+                && !tracker.is_equal(&range)
             {
                 drop(locked);
                 if let Err(error) = self.settle(&layout, tracker, range.clone()).await {

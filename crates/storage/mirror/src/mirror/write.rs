@@ -22,7 +22,7 @@ use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::layer::{Admission, bounds};
 use crate::translate::{Area, DeviceRange};
 use block::join::boxed;
-use block::{BlockDevice, Written};
+use block::{Announcement, BlockDevice, DataWrite, Written};
 use pool_device::device::Device;
 use pool_device::error::VolumeError;
 
@@ -39,10 +39,10 @@ pub(super) struct Run {
 }
 
 /// Where a run lies on a plex that has it in one piece.
-struct Place<'a, D> {
+pub(super) struct Place<'a, D> {
     /// Position in [`Layout::plexes`].
-    plex: usize,
-    range: DeviceRange,
+    pub(super) plex: usize,
+    pub(super) range: DeviceRange,
     device: &'a Device<D>,
 }
 
@@ -50,6 +50,15 @@ impl<D: BlockDevice> Place<'_, D> {
     /// Writes if the device accepts all of it without waiting. After `false`, the content of the range is undefined.
     fn write_now(&self, layout: &Layout<D>, data: &Bytes) -> bool {
         !layout.read_modify_write && self.device.write_now(self.range.device_offset_bytes, data)
+    }
+
+    pub(super) fn write(
+        &self,
+        layout: &Layout<D>,
+        data: &Bytes,
+        how: DataWrite<'_>,
+    ) -> impl Future<Output = Result<Written, VolumeError>> {
+        layout.write_range(&self.range, data.clone(), how)
     }
 }
 
@@ -258,7 +267,7 @@ impl<D: BlockDevice> Mirror<D> {
         range: Range<u64>,
         change: Change,
     ) -> Result<Written, VolumeError> {
-        let writing = tracker.begin_write(&range);
+        let mut writing = tracker.begin_write(&range);
         if let Some(sequence) = writing.needed() {
             self.make_dirty(
                 layout,
@@ -280,7 +289,10 @@ impl<D: BlockDevice> Mirror<D> {
                 run.range.end - run.range.start,
             );
             let summed = table.map(|table| (table, run.range.clone(), part.sums()));
-            let mut written = self.write_run(layout, tracker, run, part).await;
+            let announcement = writing.announcement(&run.range);
+            let mut written = self
+                .write_run(layout, tracker, run, part, announcement)
+                .await;
             if pinned.is_some() && written.is_ok() {
                 // A pinned checksum must not become durable before its data.
                 written = boxed(
@@ -299,6 +311,7 @@ impl<D: BlockDevice> Mirror<D> {
             }
             least = least.min(written?);
         }
+        writing.is_durable = least.is_durable();
         Ok(least)
     }
 
@@ -369,6 +382,21 @@ impl<D: BlockDevice> Mirror<D> {
         }
     }
 
+    /// An empty fan-out for the write of a run.
+    #[inline]
+    pub(super) fn fan_out_of<'a>(
+        &'a self,
+        layout: &'a Layout<D>,
+        tracker: &'a RegionTracker<D>,
+        run: &Run,
+    ) -> PlexFanOut<'a, D> {
+        let regions = tracker.regions_of(&run.range);
+        PlexFanOut {
+            valid: run.valid,
+            ..self.fan_out(layout, tracker, OperationKind::Write, regions)
+        }
+    }
+
     /// Writes a run to its plexes.
     async fn write_run(
         &self,
@@ -376,17 +404,24 @@ impl<D: BlockDevice> Mirror<D> {
         tracker: &RegionTracker<D>,
         run: Run,
         change: Change,
+        announcement: Option<Announcement>,
     ) -> Result<Written, VolumeError> {
         if run.valid.is_empty() {
             return Err(self.no_copy_of(&run.range));
         }
         let regions = tracker.regions_of(&run.range);
-        let fan_out = || PlexFanOut {
-            valid: run.valid,
-            ..self.fan_out(layout, tracker, OperationKind::Write, regions.clone())
-        };
-        let result = match (layout.two_places(&run), &change) {
-            (Some([one, other]), Change::Data(data) | Change::Durable(data)) => {
+        let fan_out = || self.fan_out_of(layout, tracker, &run);
+        let is_shared = run.plexes.len() > 1 && run.plexes.overlaps(layout.remote);
+        let announcement = announcement.filter(|_| is_shared);
+        let result = match (layout.two_places(&run), &change, announcement) {
+            (Some(places), Change::Data(data) | Change::Durable(data), Some(announcement))
+                if !layout.remote.has(places[1].plex) =>
+            {
+                let data = (data, change.wanted());
+                self.write_announced(layout, tracker, &run, places, data, announcement)
+                    .await
+            }
+            (Some([one, other]), Change::Data(data) | Change::Durable(data), None) => {
                 let wanted = change.wanted();
                 if !wanted.is_durable()
                     && one.write_now(layout, data)
@@ -396,17 +431,21 @@ impl<D: BlockDevice> Mirror<D> {
                     return Ok(Written::Cached);
                 }
                 // The common asynchronous case, which needs no allocation.
-                let first = pin!(layout.write_range(&one.range, data.clone(), wanted));
-                let second = pin!(layout.write_range(&other.range, data.clone(), wanted));
+                let first = pin!(one.write(layout, data, layout.data_write(one.plex, wanted)));
+                let second = pin!(other.write(layout, data, layout.data_write(other.plex, wanted)));
                 let mut fan_out = fan_out();
                 fan_out.lend(one.plex, one.range.device, first);
                 fan_out.lend(other.plex, other.range.device, second);
                 fan_out.starts_untimed = true;
                 fan_out.for_client().await.map(|()| fan_out.written())
             }
-            _ => {
+            (.., announcement) => {
+                let mut plexes = run.plexes;
+                if let Some(announcement) = announcement {
+                    plexes = boxed(self.announce(layout, fan_out(), plexes, announcement)).await?;
+                }
                 let mut fan_out = fan_out();
-                push_writes(&mut fan_out, layout, run.plexes, &run.range, &change)?;
+                push_writes(&mut fan_out, layout, plexes, &run.range, &change)?;
                 fan_out.for_client().await.map(|()| fan_out.written())
             }
         };
@@ -554,7 +593,8 @@ pub(super) fn push_copies<'a, D: BlockDevice>(
                 let wanted = part.wanted();
                 match part {
                     Change::Data(data) | Change::Durable(data) => {
-                        layout.write_range(&place, data, wanted).await
+                        let how = layout.data_write(index, wanted);
+                        layout.write_range(&place, data, how).await
                     }
                     Change::Zeroes {
                         length_bytes,

@@ -46,6 +46,9 @@ pub struct PoolRecord {
     /// How much data may be dirty, if an operator has set that. An older version ignores it, and may drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dirty_limit_bytes: Option<u64>,
+    /// That limit is lifted for the volumes that a standby could take over exactly. An older version ignores it, and may drop it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dirty_unlimited: bool,
     /// The running or the last verification of the whole pool. An older version ignores it, and may drop it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verification: Option<Box<PoolVerificationRecord>>,
@@ -89,6 +92,7 @@ impl PoolRecord {
             give_up_snapshots: Some(GiveUpSnapshots::NEW_POOL),
             checksums: ChecksumSettings::default(),
             dirty_limit_bytes: None,
+            dirty_unlimited: true,
             verification: None,
         }
     }

@@ -1,11 +1,11 @@
 //! Durable writes. Unlike a flush, they cover no earlier write.
 
 use block::join::{boxed, join_all};
-use block::{BlockDevice, Written};
+use block::{BlockDevice, DataWrite, Written};
 use bytes::Bytes;
 use figures::Kind;
 
-use super::Device;
+use super::{Device, Opened};
 use crate::error::VolumeError;
 
 impl<D: BlockDevice> Device<D> {
@@ -31,10 +31,48 @@ impl<D: BlockDevice> Device<D> {
         let writing = opened.inner.write_durably(offset_bytes, data);
         let result = self.timed(Kind::Write, length_bytes, writing).await;
         opened.activity.note_durable_write();
+        let bytes = offset_bytes..offset_bytes + length_bytes as u64;
+        self.confirmed(&opened, incarnation, bytes, result)
+    }
+
+    /// See [`BlockDevice::write_remote`] and [`Device::try_write_durably`].
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn write_remote(
+        &self,
+        incarnation: u64,
+        offset_bytes: u64,
+        data: Bytes,
+        mut how: DataWrite<'_>,
+    ) -> Result<Written, VolumeError> {
+        let (opened, wanted, length_bytes) = (self.opened("write")?, how.wanted, data.len());
+        if !planted::keeps(planted::Rule::RealFlush) {
+            how.wanted = Written::Cached;
+        }
+        let writing = opened.inner.write_remote(offset_bytes, data, how);
+        let mut result = self.timed(Kind::Write, length_bytes, writing).await;
+        if how.wanted.is_durable() {
+            opened.activity.note_durable_write();
+        } else {
+            result = result.map(|_| wanted);
+        }
+        let bytes = offset_bytes..offset_bytes + length_bytes as u64;
+        self.confirmed(&opened, incarnation, bytes, result)
+    }
+
+    /// Notes the end of a write, and returns how far it has come.
+    fn confirmed(
+        &self,
+        opened: &Opened<D>,
+        incarnation: u64,
+        bytes: std::ops::Range<u64>,
+        result: std::io::Result<Written>,
+    ) -> Result<Written, VolumeError> {
         opened
             .failed_reads
-            .note_write(offset_bytes, length_bytes as u64);
-        let written = self.written(&opened, result)?;
+            .note_write(bytes.start, bytes.end - bytes.start);
+        let written = self.written(opened, result)?;
         let is_trusted = opened.incarnation == incarnation && opened.failed.get().is_none();
         Ok(written.min(Written::durable_if(is_trusted)))
     }

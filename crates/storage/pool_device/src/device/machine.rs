@@ -4,9 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use block::{BlockDevice, Machine, Moment, Recalled};
+use block::{Announcement, BlockDevice, ListName, Machine, Moment, Ranges, Recalled, Statement};
+
+use uuid::Uuid;
 
 use super::{Device, FailureCause, Opened};
+use crate::error::VolumeError;
 use crate::lease::Lease;
 
 impl<D: BlockDevice> Device<D> {
@@ -24,13 +27,36 @@ impl<D: BlockDevice> Device<D> {
     ///
     /// # Errors
     /// Those of [`BlockDevice::vouch`].
-    pub async fn vouch(&self, since: Moment, ranges: &[Range<u64>]) -> std::io::Result<Moment> {
-        self.opened.load_full().inner.vouch(since, ranges).await
+    pub async fn vouch(&self, statement: Statement<'_>) -> std::io::Result<Moment> {
+        self.opened.load_full().inner.vouch(statement).await
     }
 
     /// See [`BlockDevice::recall`].
-    pub fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
-        self.opened.load().inner.recall(offset_bytes, blocks);
+    pub fn recall(&self, bytes: &Range<u64>) -> Vec<(Range<u64>, Recalled)> {
+        self.opened.load().inner.recall(bytes)
+    }
+
+    /// See [`BlockDevice::announce`]. An error counts as that of a write.
+    ///
+    /// # Errors
+    /// [`VolumeError::Device`].
+    pub async fn announce(&self, write: &Announcement) -> Result<ListName, VolumeError> {
+        let opened = self.opened("write")?;
+        let answer = opened.inner.announce(write).await;
+        answer.or_else(|error| self.written(&opened, Err(error)))
+    }
+
+    /// See [`BlockDevice::take_announced`].
+    pub fn take_announced(&self, volume: Uuid) -> Option<Ranges> {
+        self.opened.load().inner.take_announced(volume.as_u128())
+    }
+
+    /// See [`BlockDevice::digests`]. An error is not counted against the device, because the caller overwrites the range then.
+    ///
+    /// # Errors
+    /// Those of [`BlockDevice::digests`].
+    pub async fn digests(&self, bytes: Range<u64>) -> std::io::Result<Vec<u64>> {
+        self.opened.load_full().inner.digests(bytes).await
     }
 
     /// Whether it is out of use only because its server stopped answering. That is not recorded as a failure.

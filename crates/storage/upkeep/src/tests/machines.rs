@@ -20,6 +20,7 @@ mod stalls;
 mod stores;
 mod thin;
 mod votes;
+mod wide;
 mod witness_down;
 
 use net::{Lent, Net};

@@ -291,7 +291,7 @@ fn dirty_under_load(limit_bytes: Option<u64>, sizes: &[u64], writes: u64) -> [u6
     world.run(async {
         let pool = large_pool(&world).await;
         if let Some(bytes) = limit_bytes {
-            region_logs::set_limit(&pool, bytes).await.unwrap();
+            region_logs::set_limit(&pool, bytes, false).await.unwrap();
         }
         for (number, size_bytes) in sizes.iter().enumerate() {
             pool.volume_create(mirror(&format!("v{number}"), *size_bytes))

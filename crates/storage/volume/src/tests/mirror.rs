@@ -268,8 +268,9 @@ fn a_write_that_fails_everywhere_is_the_clients_error_and_reads_stay_stable() {
             assert!(volume.record().plexes.iter().all(Plex::is_attached));
             assert_eq!(volume.mirror().unsettled().to_vec(), [0]);
             let found = read(&volume, 0, 8192).await;
-            assert!(volume.mirror().unsettled().is_empty());
             assert!(lab.content(0)[..8192] == found && lab.content(1)[..8192] == found);
+            assert_eq!(read(&volume, 0, MIB as usize).await[..8192], found);
+            assert!(volume.mirror().unsettled().is_empty());
         });
     }
 }

@@ -111,6 +111,8 @@ features! {
     MatchingSchedules: "matching-schedules", "schedules for a prefix or a label";
     /// The settings for HTTPS and the agent port, with the certificate of the pool's own CA.
     PoolHttps: "pool-https", "HTTPS with the pool's own CA";
+    /// Standbys keep lists of announced writes, so that a failover is exact however much is dirty. Nothing is stored for it.
+    AnnouncedWrites: "announced-writes", "an unlimited dirty limit";
 }
 
 impl Feature {
@@ -205,6 +207,8 @@ impl<D: BlockDevice> Pool<D> {
             || [Feature::DuplicateMetadata, Feature::ExtentLog].map(|it| self.may_write(it));
         let before = formats();
         *self.features.withheld.lock() = Some(features);
+        let budget = &self.keeper.reports().active_budget;
+        budget.set_servers_keep_lists(self.may_write(Feature::AnnouncedWrites));
         if formats() != before {
             // The keeper converts what has an older format.
             self.volumes_and_stores()

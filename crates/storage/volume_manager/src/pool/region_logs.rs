@@ -54,14 +54,24 @@ pub fn limit_bytes<D: BlockDevice>(pool: &Pool<D>) -> u64 {
     pool.keeper.reports().active_budget.limit_bytes()
 }
 
-/// Sets that limit, durably.
+/// Whether that limit is lifted for the volumes that a standby could take over exactly.
+pub fn is_unlimited<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    pool.keeper.reports().active_budget.is_unlimited()
+}
+
+/// Sets both, durably.
 ///
 /// # Errors
 /// The commit's error.
-pub async fn set_limit<D: BlockDevice>(pool: &Pool<D>, bytes: u64) -> Result<(), PoolError> {
+pub async fn set_limit<D: BlockDevice>(
+    pool: &Pool<D>,
+    bytes: u64,
+    is_unlimited: bool,
+) -> Result<(), PoolError> {
     let mut inner = pool.settled_first().await?;
     let mut pool_record = inner.config()?.pool.clone();
     pool_record.dirty_limit_bytes = (bytes != ACTIVE_BYTES).then_some(bytes);
+    pool_record.dirty_unlimited = is_unlimited;
     inner
         .commit(vec![Change::Pool(pool_record.clone())])
         .await?;
@@ -73,7 +83,9 @@ pub async fn set_limit<D: BlockDevice>(pool: &Pool<D>, bytes: u64) -> Result<(),
 pub(super) fn apply<D: BlockDevice>(pool: &Pool<D>, pool_record: &PoolRecord) {
     let default_bytes = pool.log_sizes.lock().default_limit_bytes;
     let bytes = pool_record.dirty_limit_bytes.unwrap_or(default_bytes);
-    pool.keeper.reports().active_budget.set_limit(bytes);
+    let budget = &pool.keeper.reports().active_budget;
+    budget.set_limit(bytes);
+    budget.set_unlimited(pool_record.dirty_unlimited);
 }
 
 /// Chooses the units of the log of a new volume or store.

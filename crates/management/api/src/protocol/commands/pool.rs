@@ -69,9 +69,16 @@ commands! { $
         /// The most data that has to be compared after a crash, from 16 MiB to 64 TiB.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         dirty_limit_bytes: Option<u64>,
+        /// Lifts that limit for volumes that have checksums and current copies on two servers. Without `dirty_limit_bytes`, the
+        /// other volumes get 8 GiB. `dirty_limit_bytes` alone ends this.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        dirty_unlimited: bool,
     } -> model::Pool,
     route: POST "/pool/set", role: Operate, runs_on: Serving, rules: {
         fn link_version(&self) -> u8 {
+            if self.dirty_unlimited {
+                return 6;
+            }
             if self.give_up_snapshots.is_some() || self.dirty_limit_bytes.is_some() {
                 return 4;
             }

@@ -19,6 +19,7 @@ use disks::disk::{address, lent};
 use super::BackupOps;
 use crate::lookup;
 use crate::operations::checksums::ChecksumChanges;
+use crate::operations::pool::dirty_limit::DirtyLimit;
 use crate::operations::space::SpaceSettings;
 use crate::operations::{Operations, lock};
 use crate::target_name::remember;
@@ -74,7 +75,7 @@ impl BackupOps {
         self.checksums.complete(&mut backup);
         let backup = &backup;
         ChecksumChanges::of(backup)?;
-        crate::operations::pool::dirty_limit::check(backup.dirty_limit_bytes)?;
+        DirtyLimit::read(backup.dirty_limit_bytes, backup.dirty_unlimited)?;
         let target_name = fields::check(backup)?;
         self.check_nothing_is_there()?;
         let (backup, adaptations) = &self.adapt_to_servers(backup)?;
@@ -260,8 +261,8 @@ impl BackupOps {
             }
             let checksums = ChecksumChanges::of(backup)?;
             self.checksums.set_for_pool(checksums, operator)?;
-            self.whole_pool
-                .set_dirty_limit(backup.dirty_limit_bytes, operator)?;
+            let dirty_limit = DirtyLimit::read(backup.dirty_limit_bytes, backup.dirty_unlimited)?;
+            self.whole_pool.restore_dirty_limit(dirty_limit, operator)?;
             if let Some(limit) = backup.job_limit {
                 self.jobs.set_job_limit(limit, operator)?;
             }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use api::events::{Event, Operator, ServiceEvent};
 use api::failure::Failure;
+use api::model::DIRTY_LIMIT_BYTES;
 use api::size::HumanSize;
-use volume_manager::pool::region_logs;
-use volume_manager::volume::regions::ACTIVE_BYTES;
+use volume_manager::pool::{Feature, region_logs};
 
 use super::PoolOps;
 use crate::explain::explain;
@@ -14,40 +14,79 @@ use crate::explain::explain;
 const MIN_BYTES: u64 = 16 << 20;
 const MAX_BYTES: u64 = 64 << 40;
 
-/// Refuses a limit that is out of range.
-pub(in crate::operations) fn check(limit_bytes: Option<u64>) -> Result<(), Failure> {
-    if limit_bytes.is_some_and(|bytes| !(MIN_BYTES..=MAX_BYTES).contains(&bytes)) {
-        let (least, most) = (HumanSize(MIN_BYTES), HumanSize(MAX_BYTES));
-        return Err(Failure::usage(format!(
-            "the dirty limit must be {least} to {most}"
-        )));
+/// The setting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::operations) struct DirtyLimit {
+    pub(in crate::operations) bytes: u64,
+    pub(in crate::operations) is_unlimited: bool,
+}
+
+impl DirtyLimit {
+    /// Refuses a limit that is out of range. A missing one is 8 GiB.
+    pub(in crate::operations) fn read(
+        bytes: Option<u64>,
+        is_unlimited: bool,
+    ) -> Result<Self, Failure> {
+        let bytes = bytes.unwrap_or(DIRTY_LIMIT_BYTES);
+        if !(MIN_BYTES..=MAX_BYTES).contains(&bytes) {
+            let (least, most) = (HumanSize(MIN_BYTES), HumanSize(MAX_BYTES));
+            return Err(Failure::usage(format!(
+                "the dirty limit must be {least} to {most}, or unlimited"
+            )));
+        }
+        Ok(DirtyLimit {
+            bytes,
+            is_unlimited,
+        })
     }
-    Ok(())
 }
 
 impl PoolOps {
-    /// The limit, unless it is the default. Older versions can read a backup without it.
-    pub(in crate::operations) fn dirty_limit_to_back_up(&self) -> Option<u64> {
-        Some(region_logs::limit_bytes(&self.pool)).filter(|bytes| *bytes != ACTIVE_BYTES)
+    /// The setting, as far as it has an effect in this pool. So older versions can read the backup of a single server.
+    pub(in crate::operations) fn dirty_limit_to_back_up(&self) -> Result<DirtyLimit, Failure> {
+        let pool = Arc::clone(&self.pool);
+        self.threads.run(move || async move {
+            DirtyLimit {
+                bytes: region_logs::limit_bytes(&pool),
+                is_unlimited: region_logs::is_unlimited(&pool)
+                    && pool.is_needed(Feature::Machines).await,
+            }
+        })
     }
 
-    /// Sets a limit that has passed [`check`], if one is given.
-    pub(in crate::operations) fn set_dirty_limit(
+    /// Sets the limit of a backup. Without one, a single server keeps the setting of a new pool, which a backup does not tell
+    /// apart from 8 GiB.
+    pub(in crate::operations) fn restore_dirty_limit(
         &self,
-        limit_bytes: Option<u64>,
+        limit: DirtyLimit,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        let Some(limit_bytes) = limit_bytes else {
-            return Ok(());
-        };
+        match limit == self.dirty_limit_to_back_up()? {
+            true => Ok(()),
+            false => self.set_dirty_limit(limit, operator),
+        }
+    }
+
+    pub(in crate::operations) fn set_dirty_limit(
+        &self,
+        DirtyLimit {
+            bytes,
+            is_unlimited,
+        }: DirtyLimit,
+        operator: &Operator,
+    ) -> Result<(), Failure> {
         let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);
         self.threads
-            .run(move || async move { region_logs::set_limit(&pool, limit_bytes).await })?
+            .run(move || async move { region_logs::set_limit(&pool, bytes, is_unlimited).await })?
             .map_err(|error| explain(&error))?;
-        let by = operator.clone();
-        let event = ServiceEvent::DirtyLimitSet { limit_bytes, by };
-        self.audit.log().record(Event::Service(event));
+        self.audit
+            .log()
+            .record(Event::Service(ServiceEvent::DirtyLimitSet {
+                limit_bytes: bytes,
+                unlimited: is_unlimited,
+                by: operator.clone(),
+            }));
         Ok(())
     }
 }

@@ -13,6 +13,7 @@ use volume_manager::pool::repair::{self, RepairAfter};
 use volume_manager::pool::thin;
 
 use super::PoolOps;
+use super::dirty_limit::DirtyLimit;
 use crate::explain::explain;
 use crate::operations::Operations;
 use crate::operations::checksums::ChecksumChanges;
@@ -26,11 +27,12 @@ fn text_of(after: RepairAfter) -> String {
 
 api::handles! { Operations (self, operator, sink):
     PoolReclaim {} => self.whole_pool.reclaim(operator),
-    PoolSet { repair_after, overcommit, warn_at, give_up_snapshots, require_encryption, checksums, checksum_cache_bytes, verify_every, dirty_limit_bytes } => {
-        super::dirty_limit::check(dirty_limit_bytes)?;
+    PoolSet { repair_after, overcommit, warn_at, give_up_snapshots, require_encryption, checksums, checksum_cache_bytes, verify_every, dirty_limit_bytes, dirty_unlimited } => {
+        let is_given = dirty_limit_bytes.is_some() || dirty_unlimited;
+        let dirty_limit = is_given.then_some(DirtyLimit::read(dirty_limit_bytes, dirty_unlimited)?);
         let space = SpaceSettings::read(overcommit.as_deref(), warn_at.as_deref(), give_up_snapshots)?;
         let checksums = ChecksumChanges::read(checksums, checksum_cache_bytes, verify_every.as_deref())?;
-        let pool = self.whole_pool.set(repair_after.as_deref(), space, require_encryption, checksums, dirty_limit_bytes, operator);
+        let pool = self.whole_pool.set(repair_after.as_deref(), space, require_encryption, checksums, dirty_limit, operator);
         self.verification.plan_again();
         pool
     },
@@ -67,7 +69,7 @@ impl PoolOps {
         space: SpaceSettings,
         require_encryption: Option<bool>,
         checksums: ChecksumChanges,
-        dirty_limit_bytes: Option<u64>,
+        dirty_limit: Option<DirtyLimit>,
         operator: &Operator,
     ) -> Result<Pool, Failure> {
         // First, because it is the most likely to be refused.
@@ -79,7 +81,7 @@ impl PoolOps {
             None if space.is_empty()
                 && require_encryption.is_none()
                 && checksums.is_empty()
-                && dirty_limit_bytes.is_none() =>
+                && dirty_limit.is_none() =>
             {
                 return Err(
                     Failure::usage("no setting is given").advise("see 'ringfence pool set --help'")
@@ -89,7 +91,9 @@ impl PoolOps {
         }
         self.space.set(space, operator)?;
         self.checksums.set_for_pool(checksums, operator)?;
-        self.set_dirty_limit(dirty_limit_bytes, operator)?;
+        if let Some(limit) = dirty_limit {
+            self.set_dirty_limit(limit, operator)?;
+        }
         self.pool_show()
     }
 

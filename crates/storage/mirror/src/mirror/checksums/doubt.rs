@@ -48,7 +48,7 @@ struct State {
 }
 
 impl Doubt {
-    pub(super) fn begin(&self, in_doubt: Vec<Range<u64>>, valid: &[(Uuid, Ranges)]) {
+    pub(in crate::mirror) fn begin(&self, in_doubt: Vec<Range<u64>>, valid: &[(Uuid, Ranges)]) {
         let all = Ranges::from_iter(in_doubt);
         self.is_open.store(!all.is_empty(), SeqCst);
         *self.state.lock() = State {
@@ -75,9 +75,9 @@ impl Doubt {
         }
     }
 
-    /// Notes that the table has got the checksums of a write.
+    /// Notes that the table has got certain checksums: those of a write, or of blocks that a read has found equal.
     #[inline]
-    pub(super) fn note_write(&self, bytes: &Range<u64>) {
+    pub(in crate::mirror) fn note_write(&self, bytes: &Range<u64>) {
         if let Some(state) = self.open().as_deref_mut() {
             state.rewritten.extend(state.all.within(bytes));
             state.unseen.remove(bytes);

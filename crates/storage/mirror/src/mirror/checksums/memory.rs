@@ -16,7 +16,7 @@ use super::format::{Link, PAGE_BYTES, Page};
 const DEFAULT_CACHE_BYTES: std::ops::RangeInclusive<u64> = 256 << 20..=8 << 30;
 /// The smallest cache in bytes.
 pub const MIN_CACHE_BYTES: u64 = 256 << 10;
-/// The default limit for changed checksums in bytes.
+/// The limit for changed checksums in bytes, without wide regions.
 pub const DEFAULT_CHANGED_BYTES: usize = 128 << 20;
 /// A volume whose changes take less than this is never delayed for the others.
 const OWN_BYTES: usize = 8 << 10;
@@ -52,6 +52,8 @@ pub struct ChecksumMemory {
     pub(super) pages: Cache<Key, Arc<Page>, UnitWeighter, BuildHasherDefault<DefaultHasher>>,
     pub(super) changed_bytes: AtomicUsize,
     changed_limit_bytes: AtomicUsize,
+    /// What that limit has grown by for wide regions.
+    wide_limit_bytes: AtomicUsize,
     server_bytes: AtomicU64,
     writing_leaves: AtomicUsize,
     pub(super) pages_read: AtomicU64,
@@ -106,6 +108,7 @@ impl Default for ChecksumMemory {
             ),
             changed_bytes: AtomicUsize::new(0),
             changed_limit_bytes: AtomicUsize::new(DEFAULT_CHANGED_BYTES),
+            wide_limit_bytes: AtomicUsize::new(0),
             server_bytes: AtomicU64::new(0),
             writing_leaves: AtomicUsize::new(0),
             pages_read: AtomicU64::new(0),
@@ -138,6 +141,17 @@ impl ChecksumMemory {
     /// Sets the limit for the checksums that are not stored yet.
     pub fn set_changed_bytes(&self, bytes: usize) {
         self.changed_limit_bytes.store(bytes, Relaxed);
+    }
+
+    /// Raises that limit by 256 MiB for each TiB of wide regions, and by at most twice the size of the cache. Changes are stored
+    /// from a quarter of the limit on, so that each page then takes about 30 scattered writes along.
+    pub(super) fn follow_wide_regions(&self, wide_bytes: u64) {
+        let bytes = (wide_bytes >> 12).min(2 * self.pages.capacity() * PAGE_BYTES as u64);
+        self.wide_limit_bytes.store(bytes as usize, Relaxed);
+    }
+
+    pub(super) fn changed_limit_bytes(&self) -> usize {
+        self.changed_limit_bytes.load(Relaxed) + self.wide_limit_bytes.load(Relaxed)
     }
 
     /// Empties the cache, so that the next reads find what the devices have.
@@ -174,7 +188,7 @@ impl ChecksumMemory {
 
     /// The pressure on a volume. `own_bytes` is asked for its changes only if the pool has many.
     pub(super) fn pressure(&self, is_failing: bool, own_bytes: impl FnOnce() -> usize) -> Pressure {
-        let limit = self.changed_limit_bytes.load(Relaxed);
+        let limit = self.changed_limit_bytes();
         match self.changed_bytes.load(Relaxed) {
             all if all < limit / 4 || own_bytes() < OWN_BYTES.min(limit / 4) => Pressure::Low,
             all if is_failing && all >= limit / 2 => Pressure::Refuse,

@@ -55,7 +55,7 @@ impl Leaf {
 pub(super) struct State {
     /// By leaf.
     pub(super) changes: BTreeMap<u64, Changes>,
-    changed_bytes: usize,
+    pub(super) changed_bytes: usize,
     /// The leaves that the next write-back stores. All of them have changes, which may be empty.
     pub(super) due: BTreeSet<u64>,
     /// The leaves that are being written, or whose write has failed.
@@ -82,6 +82,10 @@ pub(super) struct State {
     /// The other servers were told of all checksums that are stored.
     pub(super) is_vouched: bool,
     pub(super) vouch_due: Duration,
+    /// They were told of the whole volume since the layout was published.
+    pub(super) is_introduced: bool,
+    /// They were not told of the changed leaves from this one on, and may know too little about them. So these are stored soon.
+    pub(super) untold_from: Option<u64>,
 }
 
 /// The checksums of a volume. All its layouts share them, until they are turned off.
@@ -240,7 +244,7 @@ impl Table {
         self.put(&mut self.lock(), start, sums, Store::Soon);
     }
 
-    fn put(&self, state: &mut State, start: u64, sums: &[Sum], store: Store) {
+    pub(super) fn put(&self, state: &mut State, start: u64, sums: &[Sum], store: Store) {
         for (leaf, entries, places) in format::parts(start, sums.len()) {
             let sums = sums[places].iter().copied();
             self.change(state, leaf, store, |changes| changes.set(entries, sums));
@@ -260,7 +264,7 @@ impl Table {
         self.put_all(&mut self.lock(), bytes, Sum::MISSING, Store::WithRegion);
     }
 
-    fn put_all(&self, state: &mut State, bytes: &Range<u64>, sum: Sum, store: Store) {
+    pub(super) fn put_all(&self, state: &mut State, bytes: &Range<u64>, sum: Sum, store: Store) {
         let blocks = ((bytes.end - bytes.start) / BLOCK_BYTES) as usize;
         for (leaf, entries, _) in format::parts(bytes.start, blocks) {
             self.change(state, leaf, store, |changes| changes.fill(entries, sum));
@@ -338,6 +342,16 @@ impl Table {
         for (leaf, _) in next.take(leaves) {
             state.due.insert(*leaf);
             state.cursor = leaf + 1;
+        }
+    }
+
+    /// Has the next write-back store some more of the leaves from [`State::untold_from`] on.
+    pub(super) fn make_untold_due(&self, leaves: usize) {
+        let state = &mut *self.lock();
+        if let Some(first) = state.untold_from {
+            let mut untold = state.changes.range(first..).map(|(leaf, _)| *leaf);
+            state.due.extend(untold.by_ref().take(leaves));
+            state.untold_from = untold.next();
         }
     }
 

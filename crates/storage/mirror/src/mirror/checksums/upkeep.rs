@@ -165,7 +165,7 @@ impl<D: BlockDevice> Mirror<D> {
         {
             let mut state = table.lock();
             state.shapes += u64::from(layout.is_reshaped);
-            state.is_vouched = false;
+            (state.is_vouched, state.is_introduced) = (false, false);
         }
     }
 
@@ -215,6 +215,7 @@ impl<D: BlockDevice> Mirror<D> {
         for bytes in idle.iter().filter(|_| keeps(Rule::StoredBeforeClean)) {
             table.make_due(bytes);
         }
+        table.make_untold_due(4 * BUSY_LEAVES);
         let (now, leaves) = (self.clock.now(), table.lock().changes.len());
         let busy_due = table.lock().busy_due.take().filter(|_| leaves > 0);
         match busy_due {
@@ -390,16 +391,25 @@ impl<D: BlockDevice> Mirror<D> {
         self.survey(&table).await?;
         // Their lenders have seen the filling as writes.
         table.lock().is_vouched = false;
+        let size_bytes = self.size_bytes();
+        // The checksums of a write that they have got may have been stored while they were away.
+        let of_region = |it: &u32| format::leaves_in(&tracker.bytes_of(*it, size_bytes));
+        let mut unchecked = block::Ranges::from_iter(regions.iter().map(of_region));
         for filled in regions
             .iter()
-            .flat_map(|region| tracker.to_fill(*region, self.size_bytes()))
+            .flat_map(|it| tracker.to_fill(*it, size_bytes))
         {
             for leaf in format::leaves_in(&filled) {
                 let directory = self.directory(&table, directory_of(leaf)).await?;
                 if directory.link(leaf).all().is_none() {
                     table.rewrite(&mut table.lock(), leaf);
                 }
+                unchecked.remove(&(leaf..leaf + 1));
             }
+        }
+        for leaves in unchecked.iter() {
+            let bytes = leaves.start * LEAF_COVERS_BYTES..leaves.end * LEAF_COVERS_BYTES;
+            self.check_pages(&table, &bytes).await?;
         }
         self.write_back(&table).await
     }

@@ -3,21 +3,23 @@
 //! A block is vouched for as of a moment only if each write before that moment has its checksum stored on the block's plex.
 //! Storing a checksum flushes the plex, so the data is durable too. Any later checksum of the block is for the same data, unless
 //! that plex is written or becomes stale.
+//!
+//! While few checksums are unstored, the sweep vouches for the whole volume without them. Otherwise each batch of leaves is
+//! vouched for when it is stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use block::{BlockDevice, Moment, Recalled, VOUCHED_RANGES_MAX};
+use block::{BlockDevice, Moment, Recalled, Statement, VOUCHED_RANGES_MAX};
+use pool_device::device::Device;
 
 use super::format::{self, BLOCK_BYTES, DIRECTORY_COVERS_BYTES, Sum};
-use super::table::{State, Table};
+use super::table::{State, Store, Table};
 use crate::chunks::without;
 use crate::damage::checksum_of_mark;
-use crate::mirror::examine::offsets;
 use crate::mirror::io::whole_blocks;
 use crate::mirror::judge::Evidence;
-use crate::mirror::layout::PlexView;
 use crate::mirror::regions::copy::CHUNK_BYTES;
 use crate::mirror::regions::{Ranges, RegionTracker};
 use crate::mirror::{Layout, Mirror, Plexes};
@@ -29,6 +31,11 @@ const EXACT_BLOCKS: usize = 8192;
 const REST: Duration = Duration::from_secs(1);
 
 impl State {
+    /// Whether more checksums are unstored than a statement about the whole volume lists exactly.
+    pub(super) fn has_many_changes(&self) -> bool {
+        self.changed_bytes > 8 * EXACT_BLOCKS
+    }
+
     /// The bytes whose checksums some plex may lack.
     fn unstored(&self) -> Vec<Range<u64>> {
         let of_leaf = |leaf: &u64| format::bytes_of(*leaf, u64::MAX);
@@ -75,16 +82,21 @@ impl<D: BlockDevice> Layout<D> {
             }
             let local = self.readable(tracker.regions_of(&part).start) - self.remote;
             for run in table.doubt.without_rewritten(&part) {
-                let recalled =
-                    Vec::from_iter(local.iter().map(|plex| (plex, self.recall(plex, &run))));
-                for (index, at) in offsets(&run).enumerate() {
+                for at in run.clone().step_by(BLOCK_BYTES as usize) {
                     let it = &mut evidence[number(at)];
-                    // A resync copies a damaged block as it is, so its lender remembers the damage as a write.
                     if !table.pins.prove(at, it.stored) {
-                        let known = recalled.iter().filter_map(|(plex, all)| {
-                            Some((binding_sum(all[index], it.stored)?, Plexes::only(*plex)))
-                        });
-                        it.binding = known.collect();
+                        it.binding.clear();
+                    }
+                }
+                for (plex, recalled) in local.iter().map(|plex| (plex, self.recall(plex, &run))) {
+                    for (bytes, recalled) in recalled {
+                        for at in bytes.step_by(BLOCK_BYTES as usize) {
+                            let it = &mut evidence[number(at)];
+                            // A resync copies a damaged block as it is, so its lender remembers the damage as a write.
+                            let sum = binding_sum(recalled, it.stored)
+                                .filter(|_| !table.pins.prove(at, it.stored));
+                            it.binding.extend(sum.map(|sum| (sum, Plexes::only(plex))));
+                        }
                     }
                 }
             }
@@ -92,26 +104,26 @@ impl<D: BlockDevice> Layout<D> {
         evidence
     }
 
-    /// What this server remembers of the blocks of a plex, from its time as a standby.
-    fn recall(&self, plex: usize, range: &Range<u64>) -> Vec<Recalled> {
-        let length_bytes = range.end - range.start;
-        let mut all = vec![Recalled::Nothing; (length_bytes / BLOCK_BYTES) as usize];
-        let area = Area::Public {
-            plex: self.plexes[plex].position,
-        };
-        for place in self
-            .map
-            .translate(area, range.start, length_bytes)
-            .unwrap_or_default()
-        {
+    /// What this server remembers of the blocks of a plex, from its time as a standby. The ranges are in order.
+    pub(in crate::mirror) fn recall(
+        &self,
+        plex: usize,
+        range: &Range<u64>,
+    ) -> Vec<(Range<u64>, Recalled)> {
+        let (plex, mut all) = (self.plexes[plex].position, Vec::new());
+        let places =
+            self.map
+                .translate(Area::Public { plex }, range.start, range.end - range.start);
+        for place in places.unwrap_or_default() {
+            let (from, to) = (place.device_offset_bytes, place.area_offset_bytes);
             if let Ok(device) = self.device(&place)
-                && (place.area_offset_bytes | place.device_offset_bytes).is_multiple_of(BLOCK_BYTES)
+                && (from | to).is_multiple_of(BLOCK_BYTES)
             {
-                let blocks =
-                    &mut all[((place.area_offset_bytes - range.start) / BLOCK_BYTES) as usize..];
-                device.recall(
-                    place.device_offset_bytes,
-                    &mut blocks[..(place.length_bytes / BLOCK_BYTES) as usize],
+                let recalled = device
+                    .recall(&(from..from + place.length_bytes))
+                    .into_iter();
+                all.extend(
+                    recalled.map(|(it, what)| (it.start - from + to..it.end - from + to, what)),
                 );
             }
         }
@@ -119,10 +131,33 @@ impl<D: BlockDevice> Layout<D> {
     }
 }
 
+impl Table {
+    /// Whether what a lender remembers of some blocks decides their checksums, whatever the stored ones are.
+    pub(in crate::mirror) fn can_adopt(&self, bytes: &Range<u64>, recalled: Recalled) -> bool {
+        !self.pins.touch(bytes) && recalled != Recalled::Written(checksum_of_mark())
+    }
+
+    /// Takes the checksums that a lender remembers, as far as they lie in `within`. It reads no leaf.
+    pub(in crate::mirror) fn adopt(&self, within: &Range<u64>, all: &[(Range<u64>, Recalled)]) {
+        let state = &mut *self.lock();
+        for (bytes, recalled) in all {
+            match recalled {
+                Recalled::Unchanged => {}
+                Recalled::Written(sum) => {
+                    self.put(state, bytes.start, &[Sum(*sum)], Store::WithRegion)
+                }
+                Recalled::Zeroed => {
+                    let bytes = bytes.start.max(within.start)..bytes.end.min(within.end);
+                    self.put_all(state, &bytes, Sum::ZEROES, Store::WithRegion);
+                }
+            }
+        }
+    }
+}
+
 /// The checksum that a block must have, by what its lender remembers.
 fn binding_sum(recalled: Recalled, stored: Sum) -> Option<Sum> {
     match recalled {
-        Recalled::Nothing => None,
         Recalled::Unchanged => Some(stored).filter(|it| *it != Sum::MISSING),
         Recalled::Zeroed => Some(Sum::ZEROES),
         Recalled::Written(sum) if stored == Sum::DAMAGED && sum == checksum_of_mark() => {
@@ -132,13 +167,29 @@ fn binding_sum(recalled: Recalled, stored: Sum) -> Option<Sum> {
     }
 }
 
+/// The beginning of a statement to the other servers.
+pub(super) struct Vouching {
+    /// The moment of each of their disks that has answered.
+    moments: BTreeMap<uuid::Uuid, Moment>,
+    /// The ranges with writes from before those moments whose checksums the table does not have yet.
+    open: Vec<Range<u64>>,
+    is_busy: bool,
+}
+
 impl<D: BlockDevice> Mirror<D> {
-    /// Vouches for the stored checksums of all plexes on other servers, if there is news. A server that is not reached only knows
-    /// less. Its plex gets a new layout when it returns, and that is news.
+    /// Lets the limit for unstored checksums follow the wide regions of the pool.
+    pub(in crate::mirror) fn follow_wide_regions(&self) {
+        let wide_bytes = self.reports.active_budget.wide_bytes();
+        self.reports.checksum_memory.follow_wide_regions(wide_bytes);
+    }
+
+    /// Vouches for the stored checksums of the whole volume, if there is news. A server that is not reached only knows less. Its
+    /// plex gets a new layout when it returns, and that is news.
     pub(super) async fn vouch(&self, table: &Table) {
         {
             let (now, mut state) = (self.clock.now(), table.lock());
-            if state.is_vouched || now < state.vouch_due {
+            let is_told_by_batches = state.is_introduced && state.has_many_changes();
+            if state.is_vouched || now < state.vouch_due || is_told_by_batches {
                 return;
             }
             (state.is_vouched, state.vouch_due) = (true, now + REST);
@@ -146,70 +197,146 @@ impl<D: BlockDevice> Mirror<D> {
         let Ok(Some(layout)) = self.layout_of(table) else {
             return;
         };
-        for (index, plex) in layout.plexes.iter().enumerate() {
-            if let Some(tracker) = layout.tracker.as_ref().filter(|_| layout.remote.has(index)) {
-                let vouching = self.vouch_for(&layout, tracker, table, plex);
-                if let Some(Err(error)) = self.ask_plex(&layout, plex.position, vouching).await {
-                    tracing::debug!(volume = self.record().name, %error, "a server was not told which checksums are stored");
-                }
+        let Some(vouching) = self.begin_vouching(&layout, table).await else {
+            return;
+        };
+        let (whole, was_introduced, unstored) = {
+            let mut state = table.lock();
+            state.is_vouched &= !vouching.is_busy;
+            let was_introduced = std::mem::replace(&mut state.is_introduced, true);
+            if !was_introduced && state.has_many_changes() {
+                state.untold_from = Some(0);
             }
+            (0..layout.map.size_bytes(), was_introduced, state.unstored())
+        };
+        let unstored = Ranges::from_iter(unstored);
+        let stored = without(whole.clone(), unstored.within(&whole).collect());
+        if !self.end_vouching(&layout, table, vouching, stored).await {
+            let mut state = table.lock();
+            state.is_vouched = false;
+            state.is_introduced &= was_introduced;
         }
     }
 
-    async fn vouch_for(
+    /// Asks the other servers for their moments, before the caller looks at the table. `None` if no plex is on another server.
+    pub(super) async fn begin_vouching(
         &self,
         layout: &Layout<D>,
-        tracker: &RegionTracker<D>,
         table: &Table,
-        plex: &PlexView,
-    ) -> std::io::Result<()> {
-        let whole = 0..layout.map.size_bytes();
-        let mut devices = BTreeMap::new();
-        for place in layout.map.places(plex.position, &whole) {
-            if let Ok(device) = layout.device(&place) {
-                devices.insert(place.device, (device, Moment::default(), Vec::new()));
+    ) -> Option<Vouching> {
+        let tracker = layout
+            .tracker
+            .as_ref()
+            .filter(|_| !layout.remote.is_empty())?;
+        let (whole, mut moments) = (0..layout.map.size_bytes(), BTreeMap::new());
+        for plex in layout
+            .remote
+            .iter()
+            .map(|index| layout.plexes[index].position)
+        {
+            for device in layout.devices_of(plex) {
+                let asking = self.tell(layout, table, (plex, device), Moment::default(), &[]);
+                moments.extend(asking.await.map(|it| (device.uuid(), it)));
             }
-        }
-        for (device, moment, _) in devices.values_mut() {
-            *moment = device.vouch(*moment, &[]).await?;
         }
         // A write before those moments is in the write table, or has left its checksum or an unsettled range. Settling leaves
         // checksums too. So none is missed in this order.
         let mut open = self.table.writes();
         let is_busy = !open.is_empty();
         open.extend(tracker.unsettled_in(&whole));
-        let is_current = {
-            let mut state = table.lock();
-            open.extend(state.unstored());
-            let is_current =
-                state.surveyed == Some(state.shapes) && layout.abandoned(plex.position) == 0;
-            state.is_vouched &= is_current && !is_busy;
-            is_current
+        Some(Vouching {
+            moments,
+            open,
+            is_busy,
+        })
+    }
+
+    /// Vouches for a batch of leaves that was stored after [`Mirror::begin_vouching`].
+    pub(super) async fn vouch_for_leaves(
+        &self,
+        layout: &Layout<D>,
+        table: &Table,
+        vouching: Vouching,
+        leaves: &BTreeSet<u64>,
+    ) {
+        let bytes = leaves
+            .iter()
+            .map(|it| format::bytes_of(*it, layout.map.size_bytes()));
+        let stored = Ranges::from_iter(bytes).iter().collect();
+        self.end_vouching(layout, table, vouching, stored).await;
+    }
+
+    /// Vouches for ranges whose checksums were stored at some time since [`Mirror::begin_vouching`]. Returns false if a plex may
+    /// lack some of the stored pages, so that its server was not told.
+    async fn end_vouching(
+        &self,
+        layout: &Layout<D>,
+        table: &Table,
+        vouching: Vouching,
+        stored: Vec<Range<u64>>,
+    ) -> bool {
+        let is_surveyed = {
+            let state = table.lock();
+            state.surveyed == Some(state.shapes)
         };
-        // A plex misses write-backs from the moment when it is leaving. It stops leaving only after a new layout is published.
-        let stays = plex.slot.as_ref().is_some_and(|slot| !slot.is_leaving())
-            && self.layout().is_ok_and(|now| {
-                now.plex(plex.uuid)
-                    .is_some_and(|it| it.attachment == plex.attachment)
-            });
-        if !is_current || !stays || tracker.is_retired() || !table.is_active() {
-            return Ok(());
-        }
-        let open = Ranges::from_iter(open);
-        for stored in without(whole.clone(), open.within(&whole).collect()) {
-            for place in layout.map.places(plex.position, &stored) {
-                if let Some((.., ranges)) = devices.get_mut(&place.device) {
-                    ranges.push(
-                        place.device_offset_bytes..place.device_offset_bytes + place.length_bytes,
-                    );
+        let is_in_use = table.is_active() && layout.tracker.iter().all(|it| !it.is_retired());
+        let (open, mut is_told) = (Ranges::from_iter(vouching.open), is_surveyed);
+        let stored = stored.into_iter();
+        let stored =
+            Vec::from_iter(stored.flat_map(|it| without(it.clone(), open.within(&it).collect())));
+        for plex in layout.remote.iter().map(|index| &layout.plexes[index]) {
+            // A plex misses write-backs from the moment when it is leaving. Only a new layout ends that.
+            let stays = plex.slot.as_ref().is_some_and(|slot| !slot.is_leaving())
+                && self.layout().is_ok_and(|now| {
+                    now.plex(plex.uuid)
+                        .is_some_and(|it| it.attachment == plex.attachment)
+                });
+            let is_current = is_surveyed && layout.abandoned(plex.position) == 0;
+            is_told &= is_current;
+            if !(is_current && stays && is_in_use) {
+                continue;
+            }
+            let places = Vec::from_iter(
+                stored
+                    .iter()
+                    .flat_map(|it| layout.map.places(plex.position, it)),
+            );
+            for device in layout.devices_of(plex.position) {
+                let Some(&since) = vouching.moments.get(&device.uuid()) else {
+                    continue;
+                };
+                let own = places.iter().filter(|it| it.device == device.uuid());
+                let ranges =
+                    Vec::from_iter(own.map(|it| {
+                        it.device_offset_bytes..it.device_offset_bytes + it.length_bytes
+                    }));
+                for ranges in ranges.chunks(VOUCHED_RANGES_MAX) {
+                    self.tell(layout, table, (plex.position, device), since, ranges)
+                        .await;
                 }
             }
         }
-        for (device, moment, ranges) in devices.into_values() {
-            for ranges in ranges.chunks(VOUCHED_RANGES_MAX) {
-                device.vouch(moment, ranges).await?;
-            }
-        }
-        Ok(())
+        is_told
+    }
+
+    /// Sends a statement about a disk of the plex at a position of the map. Returns the present moment.
+    async fn tell(
+        &self,
+        layout: &Layout<D>,
+        table: &Table,
+        (plex, device): (usize, &Device<D>),
+        since: Moment,
+        ranges: &[Range<u64>],
+    ) -> Option<Moment> {
+        let statement = Statement {
+            since,
+            ranges,
+            // It also keeps the checksums that are being stored.
+            memory_bytes: 2 * table.memory.changed_limit_bytes() as u64,
+        };
+        let answer = self.ask_plex(layout, plex, device.vouch(statement)).await?;
+        answer
+            .inspect_err(|error| tracing::debug!(volume = self.record().name, %error, "a server was not told which checksums are stored"))
+            .ok()
     }
 }

@@ -8,8 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use block::join::boxed;
 use block::{BlockDevice, aligned_buffer};
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, stream};
 use pool_device::queue::{Place, Work, take_place};
 
@@ -154,9 +156,17 @@ impl<D: BlockDevice> Mirror<D> {
             table.lock().unwritten.split_off(&directories);
             self.write_directories(&layout, table, shapes).await?;
             if !leaves.is_empty() {
+                let vouching = match table.lock().has_many_changes() {
+                    true => Some(boxed(self.begin_vouching(&layout, table))),
+                    false => None,
+                };
+                let vouching = OptionFuture::from(vouching).await.flatten();
                 self.stage(&layout, table, &leaves).await?;
                 self.write_leaves(&layout, table).await?;
                 self.write_directories(&layout, table, shapes).await?;
+                if let Some(vouching) = vouching {
+                    boxed(self.vouch_for_leaves(&layout, table, vouching, &leaves)).await;
+                }
             }
             let mut state = table.lock();
             state.is_vouched = false;

@@ -1,22 +1,26 @@
 //! The limit for the active extents of all volumes of a pool, which bounds the work after a crash.
 //!
-//! A volume leaves a quarter of what it holds unused, up to 2 GiB. So a volume whose disk hangs cannot take the room of the
-//! others. The sweep makes room before a volume has to wait.
+//! The first 8 GiB of the limit are for ordinary extents, and the rest is for [wide regions](super::image). Of the former, a
+//! volume leaves a quarter of what it holds unused. So a volume whose disk hangs cannot take the room of the others. The sweep
+//! makes room before a volume has to wait.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use block::BlockDevice;
 use block::join::boxed;
 use futures_lite::future::or;
+use parking_lot::Mutex;
 use pool_config::VolumeRecord;
 use pool_device::error::VolumeError;
+use uuid::Uuid;
 
 use super::RegionTracker;
-use super::lists::{ACTIVE_SECTORS, SECTOR_EXTENTS};
+use super::lists::SECTOR_EXTENTS;
 use crate::layer::Admission;
 use crate::mirror::{HANG_LIMIT, Mirror};
 
@@ -27,20 +31,47 @@ pub const ACTIVE_BYTES: u64 = 8 << 30;
 const WITHDRAWAL_CHECK: Duration = Duration::from_millis(5);
 /// How long a write waits if a fence cannot withdraw it.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
+/// After [`ActiveBudget::narrow`], no region becomes wide for this long. The pool is closed by then, or stays open after all.
+const STAYS_NARROW: Duration = Duration::from_secs(60);
 
 /// The bytes that the volumes of a pool may keep active.
 pub struct ActiveBudget {
     limit_bytes: AtomicU64,
-    used_bytes: AtomicU64,
+    /// The part of the limit that is for ordinary extents, at most.
+    ordinary_limit_bytes: AtomicU64,
+    ordinary_bytes: AtomicU64,
+    wide_bytes: AtomicU64,
+    is_unlimited: AtomicBool,
+    servers_keep_lists: AtomicBool,
+    times: Mutex<Times>,
+    /// The volumes that announce their writes, each with its latest [run](block::Announcement::run). The other servers rely on
+    /// that until the term ends, even if the volume is opened again.
+    announcing: Mutex<BTreeMap<Uuid, u64>>,
     sector_extents: AtomicUsize,
     listed_runs: AtomicUsize,
+}
+
+struct Times {
+    /// How long a wide region stays in the log without a write.
+    wide_age: Duration,
+    /// No region stays wide before this time.
+    narrow_until: Duration,
 }
 
 impl Default for ActiveBudget {
     fn default() -> Self {
         ActiveBudget {
             limit_bytes: AtomicU64::new(ACTIVE_BYTES),
-            used_bytes: AtomicU64::new(0),
+            ordinary_limit_bytes: AtomicU64::new(ACTIVE_BYTES),
+            ordinary_bytes: AtomicU64::new(0),
+            wide_bytes: AtomicU64::new(0),
+            is_unlimited: AtomicBool::new(false),
+            servers_keep_lists: AtomicBool::new(false),
+            times: Mutex::new(Times {
+                wide_age: Duration::from_secs(600),
+                narrow_until: Duration::ZERO,
+            }),
+            announcing: Mutex::default(),
             sector_extents: AtomicUsize::new(SECTOR_EXTENTS),
             listed_runs: AtomicUsize::new(usize::MAX),
         }
@@ -58,9 +89,46 @@ impl ActiveBudget {
         self.limit_bytes.load(Relaxed)
     }
 
-    /// The bytes of all active extents.
+    /// Sets whether the limit is lifted for the volumes that a standby could take over exactly.
+    pub fn set_unlimited(&self, is_unlimited: bool) {
+        self.is_unlimited.store(is_unlimited, Relaxed);
+    }
+
+    /// See [`ActiveBudget::set_unlimited`].
+    pub fn is_unlimited(&self) -> bool {
+        self.is_unlimited.load(Relaxed)
+    }
+
+    /// Notes whether all servers of the pool keep [lists of announced writes](block::Announced).
+    pub fn set_servers_keep_lists(&self, all_do: bool) {
+        self.servers_keep_lists.store(all_do, Relaxed);
+    }
+
+    /// Has the sweeps take all wide regions out of the logs, because the pool is about to be closed.
+    pub fn narrow(&self, now: Duration) {
+        self.times.lock().narrow_until = now + STAYS_NARROW;
+    }
+
+    /// The bytes of all active extents, including the wide regions.
     pub fn used_bytes(&self) -> u64 {
-        self.used_bytes.load(Relaxed)
+        self.ordinary_bytes.load(Relaxed) + self.wide_bytes()
+    }
+
+    /// The bytes of all wide regions.
+    pub fn wide_bytes(&self) -> u64 {
+        self.wide_bytes.load(Relaxed)
+    }
+
+    fn ordinary_limit_bytes(&self) -> u64 {
+        let most_bytes = self.ordinary_limit_bytes.load(Relaxed);
+        self.limit_bytes().min(most_bytes)
+    }
+
+    /// Lets the regions of a small simulated volume become wide, and leave the log sooner.
+    pub fn set_small(&self, ordinary_limit_bytes: u64, wide_age: Duration) {
+        self.ordinary_limit_bytes
+            .store(ordinary_limit_bytes, Relaxed);
+        self.times.lock().wide_age = wide_age;
     }
 
     /// Shortens the sectors of the active list, so that those of a small simulated volume overflow.
@@ -109,52 +177,97 @@ impl LogWaits {
 #[derive(Default)]
 pub(super) struct Share {
     budget: Arc<ActiveBudget>,
-    bytes: u64,
+    ordinary_bytes: u64,
+    wide_bytes: u64,
 }
 
 impl Share {
-    pub(super) fn take(&mut self, bytes: u64) {
-        self.bytes += bytes;
-        self.budget.used_bytes.fetch_add(bytes, Relaxed);
+    /// Its own count of wide regions or of ordinary extents, and that of the pool.
+    fn counts(&mut self, is_wide: bool) -> (&mut u64, &AtomicU64) {
+        match is_wide {
+            true => (&mut self.wide_bytes, &self.budget.wide_bytes),
+            false => (&mut self.ordinary_bytes, &self.budget.ordinary_bytes),
+        }
     }
 
-    pub(super) fn give_back(&mut self, bytes: u64) {
-        self.bytes -= bytes;
-        self.budget.used_bytes.fetch_sub(bytes, Relaxed);
+    pub(super) fn take(&mut self, bytes: u64, is_wide: bool) {
+        let (own, all) = self.counts(is_wide);
+        *own += bytes;
+        all.fetch_add(bytes, Relaxed);
+    }
+
+    pub(super) fn give_back(&mut self, bytes: u64, is_wide: bool) {
+        let (own, all) = self.counts(is_wide);
+        *own -= bytes;
+        all.fetch_sub(bytes, Relaxed);
     }
 
     pub(super) fn move_to(&mut self, budget: &Arc<ActiveBudget>) {
         if !Arc::ptr_eq(&self.budget, budget) {
-            let bytes = self.bytes;
-            self.give_back(bytes);
-            self.budget = budget.clone();
-            self.take(bytes);
+            let mut moved = Share::default();
+            moved.budget = budget.clone();
+            moved.take(self.ordinary_bytes, false);
+            moved.take(self.wide_bytes, true);
+            *self = moved;
         }
+    }
+
+    /// The ordinary extents of the pool, and their limit.
+    fn ordinary(&self) -> (u64, u64) {
+        let used_bytes = self.budget.ordinary_bytes.load(Relaxed);
+        (used_bytes, self.budget.ordinary_limit_bytes())
     }
 
     /// Whether the volume may take this much more. One that holds nothing may, because it has nothing to wait for.
     pub(super) fn allows(&self, bytes: u64) -> bool {
-        self.bytes == 0
-            || self.budget.used_bytes() + bytes + self.bytes.min(ACTIVE_BYTES) / 4
-                <= self.budget.limit_bytes()
+        let (used, limit) = self.ordinary();
+        self.ordinary_bytes == 0 || used + bytes + self.ordinary_bytes / 4 <= limit
     }
 
     /// Whether the volume should make room, if it is to take this much more.
     pub(super) fn is_tight(&self, bytes: u64) -> bool {
-        self.bytes > 0 && !self.is_ample(bytes)
+        let (used, limit) = self.ordinary();
+        self.ordinary_bytes > 0 && used + bytes + self.ordinary_bytes / 2 + limit / 8 > limit
     }
 
-    /// Whether this much more leaves the margin that the sweep needs. The margin does not grow beyond that of the default limit.
-    pub(super) fn is_ample(&self, bytes: u64) -> bool {
-        let limit = self.budget.limit_bytes();
-        let margin = self.bytes.min(ACTIVE_BYTES) / 2 + limit.min(ACTIVE_BYTES) / 8;
-        self.budget.used_bytes() + bytes + margin <= limit
+    /// Whether the ordinary extents of the pool take so much that a sweep would soon have to make room.
+    pub(super) fn is_crowded(&self) -> bool {
+        let (used, limit) = self.ordinary();
+        used >= limit / 2
     }
 
-    /// Whether the limit is clearly more than an active list holds. The default limit is not.
-    pub(super) fn exceeds_list(&self, extent_bytes: u64) -> bool {
-        let extents = (ACTIVE_SECTORS * self.sector_extents()).next_power_of_two();
-        self.budget.limit_bytes() > extents as u64 * extent_bytes
+    pub(super) fn has_wide(&self) -> bool {
+        self.wide_bytes > 0
+    }
+
+    /// The most that the wide regions of the pool may take while this volume keeps its own or adds one.
+    pub(super) fn wide_limit_bytes(&self, is_protected: bool) -> u64 {
+        match is_protected && self.budget.is_unlimited() {
+            true => u64::MAX,
+            false => (self.budget.limit_bytes()).saturating_sub(self.budget.ordinary_limit_bytes()),
+        }
+    }
+
+    pub(super) fn wide_bytes_of_pool(&self) -> u64 {
+        self.budget.wide_bytes()
+    }
+
+    /// How long a wide region stays in the log without a write. `None` while the logs are to be narrow.
+    pub(super) fn wide_age(&self, now: Duration) -> Option<Duration> {
+        let times = self.budget.times.lock();
+        (now >= times.narrow_until).then_some(times.wide_age)
+    }
+
+    pub(super) fn servers_keep_lists(&self) -> bool {
+        self.budget.servers_keep_lists.load(Relaxed)
+    }
+
+    /// Begins a new run of announcements, if the volume `begins` to announce or has done so before.
+    pub(super) fn next_run(&self, volume: Uuid, begins: bool) -> Option<u64> {
+        let mut runs = self.budget.announcing.lock();
+        let run = runs.get(&volume).map(|it| it + 1).or(begins.then_some(0))?;
+        runs.insert(volume, run);
+        Some(run)
     }
 
     pub(super) fn listed_runs(&self) -> usize {
@@ -168,7 +281,8 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.give_back(self.bytes);
+        self.give_back(self.ordinary_bytes, false);
+        self.give_back(self.wide_bytes, true);
     }
 }
 

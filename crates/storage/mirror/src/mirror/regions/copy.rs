@@ -6,7 +6,8 @@
 //! [`Mirror::finish`] flushes the plexes and clears the bits. If a client's write fails on a plex that is being filled, the
 //! copying mark is cleared and the region stays stale.
 //!
-//! Only the ranges that a plex may have missed are copied. A long hole is copied in one step.
+//! Only the ranges that a plex may have missed are copied. A long hole is copied in one step, and a long range is
+//! [compared](super::digests) first.
 //!
 //! With checksums, each block comes from a copy that passes. If none does, the block is copied as it is, and keeps failing.
 //!
@@ -19,6 +20,7 @@ use std::convert::identity;
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures_lite::future::zip;
 use futures_util::{StreamExt, stream};
 use job_engine::{InFlight, run_pieces};
 use thiserror::Error;
@@ -320,7 +322,8 @@ impl<D: BlockDevice> Mirror<D> {
         } else if length_bytes > CHUNK_BYTES {
             return Ok(false);
         } else {
-            let mut found = self.read_any(layout, sources, chunk).await;
+            let comparing = boxed(self.digests_of_target(layout, tracker, targets, chunk));
+            let (mut found, digests) = zip(self.read_any(layout, sources, chunk), comparing).await;
             if let Some(table) = table.filter(|_| keeps(Rule::VerifiedSource)) {
                 self.correct_found(layout, tracker, table, &mut found)
                     .await?;
@@ -332,7 +335,10 @@ impl<D: BlockDevice> Mirror<D> {
                 None => found.unreadable.clone(),
             };
             filling.synced.borrow_mut().unreadable.extend(unreadable);
-            found.changes()
+            match digests.filter(|_| found.unreadable.is_empty()) {
+                Some(digests) => found.changes_from(&digests, tracker),
+                None => found.changes(),
+            }
         };
         // A plex that is replaced shares places with the one that is filled. Guests write there, whichever plex was read.
         let having = layout.valid(region) - targets;

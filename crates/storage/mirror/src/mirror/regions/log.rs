@@ -11,9 +11,9 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::RegionTracker;
-use super::image::{Begun, Turn, Write};
+use super::image::{Begun, Ticket, Turn, Write};
 use crate::mirror::HANG_LIMIT;
-use block::BlockDevice;
+use block::{Announcement, BlockDevice};
 use pool_device::error::VolumeError;
 
 /// How often a device is polled for the end of its abandoned operations.
@@ -130,7 +130,37 @@ impl<D> RegionTracker<D> {
         Writing {
             tracker: self,
             begun: self.image.lock().begin_write(range),
+            is_durable: false,
         }
+    }
+
+    /// Notes an atomic write from before its intent is written. The replay of an intent that only one plex has would change
+    /// that plex alone.
+    pub(crate) fn begin_intent(&self, range: &Range<u64>) -> Intending<'_, D> {
+        Intending(self, self.image.lock().take_ticket(range))
+    }
+
+    /// The announcement of some bytes of a write, if the volume announces its writes.
+    fn announcement(&self, ticket: &Ticket, range: &Range<u64>) -> Option<Announcement> {
+        Some(Announcement {
+            volume: self.volume.as_u128(),
+            ..ticket.announcement(range)?
+        })
+    }
+}
+
+/// An atomic write under way.
+pub(crate) struct Intending<'a, D>(&'a RegionTracker<D>, Ticket);
+
+impl<D> Intending<'_, D> {
+    pub(crate) fn announcement(&self, range: &Range<u64>) -> Option<Announcement> {
+        self.0.announcement(&self.1, range)
+    }
+}
+
+impl<D> Drop for Intending<'_, D> {
+    fn drop(&mut self) {
+        self.0.image.lock().return_ticket(&self.1);
     }
 }
 
@@ -138,9 +168,16 @@ impl<D> RegionTracker<D> {
 pub(crate) struct Writing<'a, D> {
     tracker: &'a RegionTracker<D>,
     begun: Begun,
+    /// Every plex that has got the write has confirmed that it is durable.
+    pub(crate) is_durable: bool,
 }
 
 impl<D> Writing<'_, D> {
+    /// What the other servers must know before a part of the write begins here, if the volume announces its writes.
+    pub(crate) fn announcement(&self, range: &Range<u64>) -> Option<Announcement> {
+        self.tracker.announcement(&self.begun.ticket, range)
+    }
+
     /// The change that must be durable, and then [shown](Self::show), before any data is written.
     pub(crate) fn needed(&self) -> Option<u64> {
         self.begun.needed
@@ -159,6 +196,9 @@ impl<D> Writing<'_, D> {
 
 impl<D> Drop for Writing<'_, D> {
     fn drop(&mut self) {
-        self.tracker.image.lock().end_write(&self.begun);
+        self.tracker
+            .image
+            .lock()
+            .end_write(&self.begun, self.is_durable);
     }
 }

@@ -27,12 +27,35 @@ pub(super) struct LogPages {
 }
 
 impl LogPages {
-    /// Lets the other copy of each damaged sector count. The caller knows all that a newer copy could have said.
-    pub(super) fn ignore_damage(&mut self) {
+    /// The highest sequence number in the log.
+    pub(super) fn highest(&self) -> u64 {
+        let sequences = self
+            .sectors
+            .iter()
+            .flatten()
+            .flatten()
+            .map(|found| match found {
+                Found::Sector(sector) => sector.sequence,
+                _ => 0,
+            });
+        sequences.fold(self.highest_in_lists, u64::max)
+    }
+
+    /// Empties the dirty regions and the lists, and lets the other copy of each damaged sector count. The caller knows all that
+    /// they could have said.
+    pub(super) fn drop_writes(&mut self) {
         for found in self.sectors.iter_mut().flatten().flatten() {
-            if *found == Found::Damaged {
-                *found = Found::Blank;
+            match found {
+                Found::Damaged => *found = Found::Blank,
+                Found::Sector(sector) if sector.kind == Kind::Dirty => {
+                    sector.regions = Regions::new(sector.regions.count(), false);
+                }
+                _ => {}
             }
+        }
+        if let Some(lists) = &mut self.lists {
+            lists.extents.clear();
+            lists.missed = Some(Default::default());
         }
     }
 }
@@ -120,12 +143,11 @@ pub(super) fn merge(logs: &[&LogPages], record: &VolumeRecord, geometry: Geometr
     let mut candidates: BTreeMap<Kind, BTreeMap<Geometry, Candidate<'_>>> = BTreeMap::new();
     let mut highest = 0;
     for log in logs {
-        highest = log.highest_in_lists.max(highest);
+        highest = log.highest().max(highest);
         for found in log.sectors.iter().flatten().flatten() {
             let Found::Sector(sector) = found else {
                 continue;
             };
-            highest = highest.max(sector.sequence);
             let best = candidates
                 .entry(sector.kind)
                 .or_default()

@@ -27,6 +27,7 @@ pub mod compare;
 mod compare_chunk;
 pub mod complete;
 pub mod copy;
+mod digests;
 pub(in crate::mirror) mod found;
 mod holes;
 mod image;
@@ -59,6 +60,7 @@ pub(crate) use log::Writing;
 pub use log_page::Geometry;
 pub use log_page::MAX_REGIONS;
 pub use open::Devices;
+pub(in crate::mirror) use unsettled::whole_chunks;
 
 use image::Image;
 
@@ -81,6 +83,8 @@ pub struct Slot {
     pub(super) reads: AtomicU32,
     /// Where the last read ended.
     pub(super) next_read: AtomicU64,
+    /// The list of announced writes that its server keeps.
+    pub(super) list: Mutex<block::KnownList>,
 }
 
 impl Slot {
@@ -94,6 +98,7 @@ impl Slot {
             refusals: AtomicU64::new(0),
             reads: AtomicU32::new(0),
             next_read: AtomicU64::new(0),
+            list: Mutex::default(),
         }
     }
 
@@ -134,6 +139,8 @@ pub struct RegionTracker<D> {
     wants_room: AtomicBool,
     /// How many sweeps could not make the room that was needed.
     futile_sweeps: AtomicU64,
+    /// So many more chunks are copied without comparing them first.
+    uncompared_chunks: AtomicU64,
     pub(super) unsettled: AtomicRegions,
     pub(super) in_doubt: AtomicRegions,
     /// The exact bytes of those two sets.
@@ -161,6 +168,7 @@ impl<D> RegionTracker<D> {
             geometry,
             wants_room: AtomicBool::new(false),
             futile_sweeps: AtomicU64::new(0),
+            uncompared_chunks: AtomicU64::new(0),
             unsettled: AtomicRegions::new(&none),
             in_doubt: AtomicRegions::new(&none),
             to_settle: Mutex::default(),
@@ -281,6 +289,18 @@ impl<D> RegionTracker<D> {
 
     pub(crate) fn sequence(&self) -> u64 {
         self.image().sequence()
+    }
+
+    pub(crate) fn next_number(&self) -> u64 {
+        self.image().next_number()
+    }
+
+    pub(crate) fn is_any_stale(&self, region: u32) -> bool {
+        self.image().is_any_stale(region)
+    }
+
+    pub(crate) fn adopt_announced(&self, announced: &Ranges) {
+        self.change(|it| it.adopt_announced(announced));
     }
 
     pub(crate) fn is_member(&self, plex: Uuid) -> bool {

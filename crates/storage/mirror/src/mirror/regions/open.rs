@@ -222,7 +222,7 @@ impl<D: BlockDevice> RegionTracker<D> {
             if self.slot(plex.uuid).is_some() {
                 // Where it had writes in flight when it left, it may have data that the others lack.
                 let mut own = read_log(&device, offset_bytes, (next, plex), || true).await?;
-                self.image().drop_known_lists(plex.uuid, &mut own);
+                self.image().drop_known_writes(plex.uuid, &mut own);
                 let (regions, ranges) = own_losses(&own, plex.uuid, next, self.geometry);
                 set.union(&regions);
                 missed.extend(ranges.iter());

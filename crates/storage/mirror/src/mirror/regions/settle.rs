@@ -4,6 +4,8 @@
 //! client. So any data that is returned is on every plex that could serve it later. An unsettled chunk stays in the log, and
 //! settling starts over after a crash. A write needs no settled chunk, because it makes the plexes equal in its range.
 //!
+//! A guest's read first compares only its own blocks. It needs the rest of the chunk only if they differ.
+//!
 //! The [judge](crate::mirror::judge) chooses each block, and the chunk gets the checksums of what all plexes have then. Blocks
 //! that differed, or were accepted against their checksums, are reported. A single plex is not read if all its checksums are
 //! known. A disk that has lost many writes does not win by its old checksums: see `checksums/lost_writes.rs`.
@@ -27,7 +29,8 @@ use super::copy::{BLOCK_BYTES, CHUNK_BYTES, Pace, SyncError, Synced};
 use crate::chunks::push_range;
 use crate::mirror::checksums::{Damage, Sum, Sums, Table};
 use crate::mirror::examine::{Examined, offsets};
-use crate::mirror::judge::{Evidence, Proof};
+use crate::mirror::io::whole_blocks;
+use crate::mirror::judge::{Evidence, Proof, Verdict};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::write::push_copies;
 use crate::mirror::write_table::Use;
@@ -49,6 +52,8 @@ enum Reads {
     AsNeeded,
     /// As needed, but a chunk with disputed blocks is only counted, and stays unsettled.
     UnlessDisputed,
+    /// From several plexes, for a part of a chunk. Its blocks only become [equal](RegionTracker::is_equal), if they are.
+    IfEqual,
     /// Only from a single plex, and only if some checksum of the chunk is known.
     IfRemembered,
     /// A chunk that needs a read stays unsettled.
@@ -57,7 +62,10 @@ enum Reads {
 
 impl Reads {
     fn are_unlimited(self) -> bool {
-        matches!(self, Reads::AsNeeded | Reads::UnlessDisputed)
+        matches!(
+            self,
+            Reads::AsNeeded | Reads::UnlessDisputed | Reads::IfEqual
+        )
     }
 }
 
@@ -98,10 +106,15 @@ impl<D: BlockDevice> Mirror<D> {
         let mut at = range.start / CHUNK_BYTES * CHUNK_BYTES;
         while at < range.end {
             let end = (at + CHUNK_BYTES).min(layout.map.size_bytes());
-            let is_unanswered = self
-                .settle_chunk(layout, tracker, at..end, Reads::AsNeeded)
-                .await?;
             let part = at.max(range.start)..end.min(range.end);
+            let blocks = whole_blocks(part.start, part.end - part.start);
+            if blocks != (at..end) && blocks.end <= end && tracker.is_settling_in(&part) {
+                boxed(self.settle_chunk(layout, tracker, blocks, Reads::IfEqual)).await?;
+            }
+            let is_unanswered = !tracker.is_equal(&part)
+                && self
+                    .settle_chunk(layout, tracker, at..end, Reads::AsNeeded)
+                    .await?;
             if let Some(blocks) = tracker.unread_in(&part).pop()
                 && !tracker.is_retired()
             {
@@ -252,6 +265,7 @@ impl<D: BlockDevice> Mirror<D> {
         if tracker.is_retired()
             || tracker.is_settled(&chunk)
             || is_mirrored && !reads.are_unlimited()
+            || reads == Reads::IfEqual && (!is_mirrored || tracker.is_equal(&chunk))
         {
             return Ok(false);
         }
@@ -282,6 +296,10 @@ impl<D: BlockDevice> Mirror<D> {
             }
             None => {
                 let mut examined = self.examine(layout, plexes, &chunk, &evidence).await;
+                let is_equal = |it: &Verdict| it.agree == plexes && !it.is_damaged;
+                if reads == Reads::IfEqual && !examined.verdicts.iter().all(is_equal) {
+                    return Ok(false);
+                }
                 if let Some(table) = table
                     && self.count_disputed(layout, table, &examined, &evidence)
                 {
@@ -352,7 +370,12 @@ impl<D: BlockDevice> Mirror<D> {
         }
         self.reports
             .add_unverified(self.uuid, &accepted, &differing, saved);
-        tracker.note_settled(&chunk, unread);
+        if reads == Reads::IfEqual {
+            table.inspect(|it| it.doubt.note_write(&chunk));
+            tracker.note_equal(chunk);
+        } else {
+            tracker.note_settled(&chunk, unread);
+        }
         Ok(examined.is_some_and(|it| it.is_unanswered()))
     }
 

@@ -59,9 +59,20 @@ impl<D: BlockDevice> Mirror<D> {
     /// # Errors
     /// [`SyncError::Failed`]: plexes could not be flushed; they are reported.
     pub async fn sweep(&self) -> Result<(), SyncError> {
-        let Ok(tracker) = self.tracked().map(|tracked| tracked.tracker().clone()) else {
+        let Ok(tracked) = self.tracked() else {
             return Ok(());
         };
+        let (tracker, layout) = (tracked.tracker().clone(), tracked.layout());
+        let has_standby = layout.active_checksums().is_some()
+            && !layout.remote.is_empty()
+            && layout.remote != layout.all();
+        drop(tracked);
+        let now = self.clock.now();
+        tracker
+            .image
+            .lock()
+            .review_widening(self.uuid, now, has_standby);
+        self.follow_wide_regions();
         tracker.wants_room.store(false, Ordering::SeqCst);
         // The volume may only seem idle, and the disks have no time to spare.
         let has_queued_writes = self.queues().is_some_and(|it| it.has_waiting_writes());
@@ -69,13 +80,16 @@ impl<D: BlockDevice> Mirror<D> {
             tracker
                 .image
                 .lock()
-                .choose_idle(self.clock.now(), has_queued_writes, |bytes| {
+                .choose_idle(now, has_queued_writes, |bytes| {
                     tracker.is_extent_settled(bytes)
                 });
         let result = self.clean(&tracker, &chosen).await;
         if is_awaited && (chosen.is_empty() || result.is_err()) {
             tracker.futile_sweeps.fetch_add(1, Ordering::SeqCst);
             tracker.notify();
+        }
+        if result.is_ok() && !self.stays_dirty() && tracker.image().has_more_to_narrow() {
+            tracker.wants_room.store(true, Ordering::SeqCst);
         }
         result
     }
@@ -88,14 +102,16 @@ impl<D: BlockDevice> Mirror<D> {
         let idle = Vec::from_iter(chosen.iter().map(|(_, extent)| extent.bytes()));
         // No layout is held meanwhile, because a change of the layout may wait for its end.
         self.sweep_checksums(&idle).await?;
+        // Where writes are durable, the flush costs little, and keeps short what a plex would miss.
+        let needs_flush = !idle.is_empty() || self.is_lent() && tracker.image().has_marks();
         let Some(tracked) = self
             .tracked()
             .ok()
-            .filter(|_| !idle.is_empty() && !tracker.is_retired() && !self.stays_dirty())
+            .filter(|_| needs_flush && !tracker.is_retired() && !self.stays_dirty())
         else {
             return Ok(());
         };
-        let layout = tracked.layout();
+        let (layout, number) = (tracked.layout(), tracker.next_number());
         let mut flushes = self.flushes(layout, tracker, layout.all(), 0..0);
         flushes.is_patient = true;
         if keeps(Rule::FlushBeforeClean) {
@@ -108,6 +124,7 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(());
         }
         let is_settled = |bytes| tracker.is_extent_settled(bytes);
+        tracker.image.lock().confirm(number, is_settled);
         if let Some(sequence) = tracker.change(|it| it.remove_unused(chosen, is_settled)) {
             self.logs(layout, tracker, 0..0, sequence)
                 .for_keeper()
@@ -123,9 +140,14 @@ impl<D: BlockDevice> Mirror<D> {
     /// # Errors
     /// [`SyncError::Failed`]: plexes could not be flushed, or their logs could not be written.
     pub async fn close_clean(&self) -> Result<(), SyncError> {
+        self.reports.active_budget.narrow(self.clock.now());
         let settled = boxed(self.settle_from_memory()).await;
         // The first sweep notes the last writes, and the second finds the volume idle.
         self.sweep().await?;
-        self.sweep().await.and(settled)
+        self.sweep().await?;
+        while self.wants_room() {
+            self.sweep().await?;
+        }
+        settled
     }
 }

@@ -9,13 +9,18 @@ use super::copy::CHUNK_BYTES;
 use super::{Ranges, RegionTracker};
 use crate::mirror::Mirror;
 
-/// The unsettled bytes of a volume. All sets but `unread` have whole chunks.
+/// The most runs of [`Unsettled::equal`], which take about 10 MiB. Beyond that, reads compare their blocks again.
+const EQUAL_RUNS: usize = 1 << 18;
+
+/// The unsettled bytes of a volume. All sets but `equal` and `unread` have whole chunks.
 #[derive(Default)]
 pub(super) struct Unsettled {
     /// The plexes may differ here.
     all: Ranges,
     /// The checksums may be older or newer than the data.
     in_doubt: Ranges,
+    /// The blocks of `all` that a guest's read has found equal on all plexes.
+    equal: Ranges,
     /// The blocks of otherwise settled chunks that no plex could read.
     unread: Ranges,
     /// Plexes that read alike here may still differ after a power cut.
@@ -24,7 +29,7 @@ pub(super) struct Unsettled {
     flushed: Vec<Uuid>,
 }
 
-fn whole_chunks(range: &Range<u64>) -> Range<u64> {
+pub(in crate::mirror) fn whole_chunks(range: &Range<u64>) -> Range<u64> {
     match range.is_empty() {
         true => 0..0,
         false => range.start / CHUNK_BYTES * CHUNK_BYTES..range.end.next_multiple_of(CHUNK_BYTES),
@@ -48,6 +53,7 @@ impl<D> RegionTracker<D> {
         if is_in_doubt {
             state.in_doubt.insert(chunks.clone());
         }
+        state.equal.remove(&chunks);
         state.all.insert(chunks);
     }
 
@@ -94,6 +100,21 @@ impl<D> RegionTracker<D> {
         !touches(&state.all, range) && !touches(&state.unread, range)
     }
 
+    /// Whether a range can be read from any plex. Its chunks may still need settling.
+    pub(crate) fn is_equal(&self, range: &Range<u64>) -> bool {
+        let state = self.to_settle.lock();
+        state.all.within(range).all(|it| state.equal.covers(&it)) && !touches(&state.unread, range)
+    }
+
+    /// Notes that some blocks of an unsettled chunk are durably equal on all plexes. The caller has locked them.
+    pub(super) fn note_equal(&self, blocks: Range<u64>) {
+        let equal = &mut self.to_settle.lock().equal;
+        if equal.len() >= EQUAL_RUNS {
+            *equal = Ranges::default();
+        }
+        equal.insert(blocks);
+    }
+
     /// The parts of a range that lie in chunks with an unsettled block.
     pub(crate) fn unsettled_in(&self, range: &Range<u64>) -> Vec<Range<u64>> {
         let state = self.to_settle.lock();
@@ -120,11 +141,12 @@ impl<D> RegionTracker<D> {
         flushed.extend(plexes);
     }
 
-    /// Notes that a chunk is settled, except for its `unread` ranges. The caller has locked it.
-    pub(super) fn note_settled(&self, chunk: &Range<u64>, unread: Vec<Range<u64>>) {
+    /// Notes that some chunks are settled, except for their `unread` ranges. The caller has locked them.
+    pub(crate) fn note_settled(&self, chunk: &Range<u64>, unread: Vec<Range<u64>>) {
         let (chunk, state) = (whole_chunks(chunk), &mut *self.to_settle.lock());
         for set in [
             &mut state.all,
+            &mut state.equal,
             &mut state.in_doubt,
             &mut state.unread,
             &mut state.unflushed,
@@ -132,13 +154,14 @@ impl<D> RegionTracker<D> {
             set.remove(&chunk);
         }
         state.unread.extend(unread);
-        let region = self.regions_of(&chunk).start;
-        let bytes = self.bytes_of(region, u64::MAX);
-        if !touches(&state.in_doubt, &bytes) {
-            self.in_doubt.clear(region);
-        }
-        if !touches(&state.all, &bytes) && !touches(&state.unread, &bytes) {
-            self.unsettled.clear(region);
+        for region in self.regions_of(&chunk) {
+            let bytes = self.bytes_of(region, u64::MAX);
+            if !touches(&state.in_doubt, &bytes) {
+                self.in_doubt.clear(region);
+            }
+            if !touches(&state.all, &bytes) && !touches(&state.unread, &bytes) {
+                self.unsettled.clear(region);
+            }
         }
     }
 }

@@ -137,11 +137,11 @@ fn a_clean_stop_just_after_a_failover_accepts_no_rot() {
         let (site, head) = with_stored_block(&world).await;
         rot_beside_a_write(&site, &head, 2).await;
         site.net.power_off('a');
-        // The keeper must not settle the volume first.
+        // The keeper must not store the checksums first.
         site.on_opening(|head| head.pool.hold_keeper());
         let head = site.head().await;
         site.on_opening(|_| {});
-        assert!(head.pool.volume("v").unwrap().mirror().is_settling());
+        assert!(!head.pool.volume("v").unwrap().mirror().dirty().is_empty());
         head.pool.close().await.unwrap();
         site.net.kill('b');
 
@@ -327,6 +327,8 @@ fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
                 .once(),
         );
         write(&head, 0, 2).await;
+        // Otherwise the takeover settles this chunk from memory at once.
+        site.net.forget(on_b(&site, &head, 8192));
         site.net.power_off('a');
         site.on_opening(|head| head.pool.hold_keeper());
         let volume = site.head().await.pool.volume("v").unwrap();

@@ -57,6 +57,8 @@ struct Counts {
     /// Answers that came from a thin volume.
     thin_answers: u64,
     takeovers: u64,
+    /// Volumes that a takeover has opened with a complete list of announced writes.
+    exact_takeovers: u64,
     late_writes: u64,
     answers: u64,
     errors: u64,
@@ -317,6 +319,7 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
         let mut counts = counts.borrow_mut();
         counts.histories += 1;
         counts.takeovers += site.takeovers.get() - 1;
+        counts.exact_takeovers += site.net.exact_takeovers.load(Ordering::SeqCst);
         counts.late_writes += site.net.late_writes.load(Ordering::SeqCst);
     });
 }

@@ -9,7 +9,7 @@
 use std::sync::atomic::AtomicU64;
 
 use block::simulation::Stop;
-use block::{Machine, Moment, Recalled, WriteMemory};
+use block::{Announced, Machine, Moment, Recalled, WriteMemory};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::*;
@@ -45,6 +45,8 @@ struct Host {
     delay: Duration,
     fence: Ballot,
     term: Option<Ballot>,
+    /// `None` until the daemon gets its first announcement.
+    announced: Option<Announced>,
 }
 
 struct Disk {
@@ -99,6 +101,7 @@ impl State {
         let host = self.host(machine);
         if host.power == Power::Runs {
             (host.run, host.since, host.term) = (host.run + 1, now, None);
+            host.announced = None;
         }
         if host.power != Power::Off {
             host.power = power;
@@ -122,6 +125,8 @@ pub(super) struct Net {
     state: Arc<Mutex<State>>,
     /// Writes that landed after their head had given them up.
     pub(super) late_writes: Arc<AtomicU64>,
+    /// Volumes that were opened with a complete list of announced writes.
+    pub(super) exact_takeovers: Arc<AtomicU64>,
 }
 
 impl Net {
@@ -130,6 +135,7 @@ impl Net {
             world: world.clone(),
             state: Arc::default(),
             late_writes: Arc::default(),
+            exact_takeovers: Arc::default(),
         }
     }
 
@@ -185,12 +191,12 @@ impl Net {
         &self,
         machine: char,
         disk: usize,
-        offset_bytes: u64,
-        blocks: &mut [Recalled],
-    ) {
+        bytes: &std::ops::Range<u64>,
+    ) -> Vec<(std::ops::Range<u64>, Recalled)> {
         let disk = &self.lock().disks[disk];
-        if machine_of(&disk.name) == machine {
-            disk.memory.recall(offset_bytes, blocks);
+        match machine_of(&disk.name) == machine {
+            true => disk.memory.recall(bytes),
+            false => Vec::new(),
         }
     }
 
@@ -248,6 +254,12 @@ impl Net {
 
     pub(super) fn slow_down(&self, machine: char, round_trip: Duration) {
         self.lock().host(machine).delay = round_trip / 2;
+    }
+
+    /// Lets the lender of a disk forget what some bytes have, as after a write that has failed.
+    pub(super) fn forget(&self, (disk, bytes): (usize, std::ops::Range<u64>)) {
+        let memory = self.lock().disks[disk].memory.clone();
+        drop(memory.begin_change(bytes.start, bytes.end - bytes.start));
     }
 
     /// `from` no longer reaches the disks of `to`.

@@ -63,7 +63,7 @@ async fn keys_generation(head: &Head) -> u32 {
 }
 
 /// How many bytes the head has read from a device, and written to it.
-async fn traffic(head: &Head, name: &str) -> (u64, u64) {
+pub(super) async fn traffic(head: &Head, name: &str) -> (u64, u64) {
     let inner = head.pool.lock().await;
     let device = inner
         .devices()

@@ -245,6 +245,7 @@ async fn first_device<D: BlockDevice>(
     }
     prepare(&joining, claim, None).await?;
     let pool_record = PoolRecord::new(fresh_uuid());
+    super::region_logs::apply(pool, &pool_record);
     let label = joining.label(pool_record.uuid);
     let repair = RepairRecord {
         after: RepairAfter::NEW_POOL,

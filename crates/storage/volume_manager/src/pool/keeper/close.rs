@@ -60,11 +60,19 @@ impl<D: BlockDevice> Pool<D> {
             is_out || lease.is_signed_since(device.uuid(), since)
         };
         let preparing = async {
-            let mut written = self.volumes_and_stores();
-            written.retain(|it| it.fault().is_none() && !it.mirror().dirty().is_empty());
-            for batch in written.chunks(TOGETHER) {
-                // A copy that fails is reported to the keeper, and the close sweeps again.
-                join_all(batch.iter().map(|it| boxed(it.mirror().sweep()))).await;
+            let budget = &self.keeper.reports().active_budget;
+            // A region that was written since the previous sweep stays. So a round counts only after the first one.
+            for round in 0.. {
+                let (wide_bytes, mut written) = (budget.wide_bytes(), self.volumes_and_stores());
+                written.retain(|it| it.fault().is_none() && !it.mirror().dirty().is_empty());
+                for batch in written.chunks(TOGETHER) {
+                    budget.narrow(self.clock.now());
+                    // A copy that fails is reported to the keeper, and the close sweeps again.
+                    join_all(batch.iter().map(|it| boxed(it.mirror().sweep()))).await;
+                }
+                if budget.wide_bytes() == 0 || round > 0 && budget.wide_bytes() >= wide_bytes {
+                    break;
+                }
             }
             let until = self.clock.now() + DECIDED_AFTER;
             while !self.inner.published().devices.values().all(is_decided)

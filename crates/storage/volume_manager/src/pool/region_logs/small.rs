@@ -1,5 +1,7 @@
 //! Logs for simulations, in which volumes of a few MiB meet all that a volume of terabytes does.
 
+use std::time::Duration;
+
 use block::BlockDevice;
 
 use super::LogSizes;
@@ -12,6 +14,8 @@ const MIB: u64 = 1 << 20;
 pub struct SmallLogs {
     region_bytes: u64,
     limit_bytes: u64,
+    /// The part of the limit for ordinary extents. The rest is for wide regions.
+    ordinary_bytes: u64,
     /// The list of active extents has so little room that it overflows.
     overflows: bool,
     /// The missed list has room for one run.
@@ -29,6 +33,7 @@ impl SmallLogs {
         (!bits[0].is_multiple_of(3)).then(|| SmallLogs {
             region_bytes: [2, 4, 4, 8][choice(1)] * MIB,
             limit_bytes: [3, 5, 8, 64][choice(2)] * MIB,
+            ordinary_bytes: [2, 4, 4, 64][choice(6)] * MIB,
             overflows: choice(3) == 0,
             begins_without_lists: choice(4) == 0,
             lists_one_run: choice(5) < 2,
@@ -49,6 +54,7 @@ impl SmallLogs {
         };
         let budget = &pool.keeper.reports().active_budget;
         budget.set_limit(self.limit_bytes);
+        budget.set_small(self.ordinary_bytes, Duration::from_secs(10));
         if self.lists_one_run {
             budget.set_listed_runs(1);
         }

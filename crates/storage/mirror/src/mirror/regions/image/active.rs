@@ -1,8 +1,8 @@
 //! The active extents: the parts of a volume in which the log allows writes.
 //!
 //! An extent is stored in the [active list](crate::regions::lists), or it is a whole region and is stored in the page of dirty
-//! regions. The page is used if regions are small, if the log has no lists, if the budget is larger than the list, and if the
-//! list overflows. The rules are the same for both.
+//! regions. The page is used if regions are small, if the log has no lists, if the list overflows, and for
+//! [wide](super::wide) regions. The rules are the same for both.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
+use super::unconfirmed::{Marks, Ticket};
+use super::wide::Widening;
 use super::{Image, Page, State};
 use crate::mirror::checksums::probes::{Rule, keeps};
 use crate::regions::budget::{LogWaits, Share};
@@ -20,7 +22,7 @@ use crate::regions::{Geometry, Ranges, Regions};
 pub const EXTENT_BYTES: u64 = 4 << 20;
 
 /// With this many extents in a sector of the list, the sweep makes room.
-const SECTOR_TIGHT: usize = 88;
+pub(super) const SECTOR_TIGHT: usize = 88;
 /// With this many, writes wait. The rest of the sector is for writes that cannot, and for merging logs.
 const SECTOR_FULL: usize = 104;
 /// How long a busy volume keeps an extent that is not written.
@@ -35,14 +37,14 @@ pub(in crate::mirror::regions) struct Extent {
 }
 
 impl Extent {
-    fn around(offset_bytes: u64, shift: u8) -> Extent {
+    pub(super) fn around(offset_bytes: u64, shift: u8) -> Extent {
         Extent {
             start: offset_bytes >> shift << shift,
             shift,
         }
     }
 
-    fn length_bytes(self) -> u64 {
+    pub(super) fn length_bytes(self) -> u64 {
         1 << self.shift
     }
 
@@ -51,12 +53,12 @@ impl Extent {
     }
 
     /// The keys of the extents that begin in a range.
-    fn all_in(bytes: &Range<u64>) -> Range<Extent> {
+    pub(super) fn all_in(bytes: &Range<u64>) -> Range<Extent> {
         Extent::around(bytes.start, 0)..Extent::around(bytes.end, 0)
     }
 
     /// A bit for each 64th of it that a range touches. The range overlaps it.
-    fn mask_of(self, range: &Range<u64>) -> u64 {
+    pub(super) fn mask_of(self, range: &Range<u64>) -> u64 {
         let part_bytes = self.length_bytes().div_ceil(64);
         let first = range.start.saturating_sub(self.start) / part_bytes;
         let last = ((range.end - 1 - self.start) / part_bytes).min(63);
@@ -83,16 +85,17 @@ pub(super) struct Entry {
     sequence: u64,
     /// That change is durable and its stale bits are visible, so a write need not wait.
     pub(super) is_shown: bool,
-    /// The 64ths that were written. All of them, if it was found in the log.
+    /// The 64ths that were written. They show a sequential writer.
     pub(super) written: u64,
+    pub(super) marks: Marks,
     /// Writes in flight.
     pub(super) writers: u32,
     /// [`Active::uses`] when a write last began or ended in it. Zero if none has since it was found in the log.
     pub(super) used: u64,
     /// When a sweep last saw that it was used.
     pub(super) idle_since: Duration,
-    /// What it holds of the budget. A large region for which the budget had no room holds nothing.
-    pub(super) held_bytes: u64,
+    /// It is a region that does not count among the ordinary extents of the budget.
+    pub(super) is_wide: bool,
 }
 
 /// The active extents of a volume.
@@ -114,6 +117,7 @@ pub(super) struct Active {
     /// The most bytes that a write has lacked since then.
     pub(super) wanted_bytes: u64,
     pub(super) share: Share,
+    pub(super) widening: Widening,
     pub(super) log_waits: LogWaits,
 }
 
@@ -139,6 +143,7 @@ impl Active {
             swept_uses: 0,
             wanted_bytes: 0,
             share: Share::default(),
+            widening: Widening::default(),
             log_waits: LogWaits::default(),
         }
     }
@@ -154,13 +159,13 @@ impl Active {
     }
 
     /// How many extents the sector has that would list it.
-    fn neighbours(&self, extent: Extent) -> usize {
+    pub(super) fn neighbours(&self, extent: Extent) -> usize {
         self.number_of(extent)
             .map_or(0, |number| self.listed[sector_of(number)].len())
     }
 
     /// The smallest extent that a byte can be in.
-    fn smallest_at(&self, offset_bytes: u64) -> Extent {
+    pub(super) fn smallest_at(&self, offset_bytes: u64) -> Extent {
         let listed = self
             .extent_shift
             .map(|shift| Extent::around(offset_bytes, shift));
@@ -169,81 +174,56 @@ impl Active {
             .unwrap_or(Extent::around(offset_bytes, self.geometry.region_shift))
     }
 
-    fn is_budget_large(&self) -> bool {
-        self.share
-            .exceeds_list(self.extent_shift.map_or(EXTENT_BYTES, |it| 1 << it))
+    pub(super) fn region_at(&self, offset_bytes: u64) -> Extent {
+        Extent::around(offset_bytes, self.geometry.region_shift)
     }
 
-    /// Whether the budget is larger than the list, and has room for another whole region.
-    fn has_room_for_region(&self) -> bool {
-        self.is_budget_large() && self.share.is_ample(self.geometry.region_bytes())
+    /// Whether it is too large for an ordinary extent.
+    pub(super) fn is_large(&self, extent: Extent) -> bool {
+        extent.length_bytes() > EXTENT_BYTES && Some(extent.shift) > self.extent_shift
     }
 
-    /// Charges a large budget for the regions that were adopted before it was known, after a crash or a grow.
-    pub(super) fn charge_regions(&mut self) {
-        if self.is_budget_large() {
-            for (extent, entry) in self.entries.iter_mut().filter(|it| it.1.held_bytes == 0) {
-                entry.held_bytes = extent.length_bytes();
-                self.share.take(entry.held_bytes);
-            }
+    /// The extent that a write of this byte should use, and whether it is to be wide if it is new.
+    fn wanted_at(&self, offset_bytes: u64) -> (Extent, bool) {
+        let (extent, region) = (self.smallest_at(offset_bytes), self.region_at(offset_bytes));
+        if extent != region && self.stays_wide(region) {
+            return (region, true);
+        }
+        match self.should_widen(extent) {
+            true => (region, true),
+            false => (extent, self.is_large(extent)),
         }
     }
 
-    /// The extent that a write of this byte should use.
-    fn wanted_at(&self, offset_bytes: u64) -> Extent {
-        let (extent, region) = (
-            self.smallest_at(offset_bytes),
-            Extent::around(offset_bytes, self.geometry.region_shift),
-        );
-        let takes_region = || {
-            self.entries
-                .get(&region)
-                .is_some_and(|it| it.held_bytes > 0)
-                || self.neighbours(extent) >= SECTOR_TIGHT && self.has_room_for_region()
-        };
-        match extent != region && !self.entries.contains_key(&extent) && takes_region() {
-            true => region,
-            false => extent,
-        }
-    }
-
-    /// The extent that a write of this byte uses now.
-    pub(super) fn extent_at(&self, offset_bytes: u64) -> Extent {
-        let extent = self.wanted_at(offset_bytes);
-        match self.entries.contains_key(&extent)
+    /// The extent itself, or its region if the list has no room for it.
+    pub(super) fn fitted(&self, extent: Extent) -> Extent {
+        let fits = self.number_of(extent).is_none()
             || self.neighbours(extent) < self.share.sector_extents()
-        {
-            true => extent,
-            false => Extent::around(offset_bytes, self.geometry.region_shift),
-        }
-    }
-
-    fn cost_of(&self, extent: Extent) -> u64 {
-        match extent.length_bytes() <= EXTENT_BYTES
-            || Some(extent.shift) <= self.extent_shift
-            || self.has_room_for_region()
-        {
-            true => extent.length_bytes(),
-            false => 0,
+            || self.entries.contains_key(&extent);
+        if fits {
+            extent
+        } else {
+            self.region_at(extent.start)
         }
     }
 
     /// Whether the list and the budget have room for an extent that no write needs yet.
     pub(super) fn has_room_ahead(&self, extent: Extent) -> bool {
-        let bytes = self.cost_of(extent);
         extent.start < self.geometry.end_bytes()
-            && bytes > 0
+            && !self.is_large(extent)
+            && !self.stays_wide(self.region_at(extent.start))
+            && self.fitted(extent) == extent
             && self.neighbours(extent) < SECTOR_FULL
-            && self.share.allows(bytes)
+            && self.share.allows(extent.length_bytes())
     }
 
     /// Whether a write needs extents for which there is no room. If so, it notes that for the sweep.
     pub(super) fn lacks_room(&mut self, range: &Range<u64>) -> bool {
         let (mut at, mut bytes, mut is_full) = (range.start, 0, false);
         while at < range.end {
-            let extent = self.wanted_at(at);
-            if !self.entries.contains_key(&extent) {
-                bytes += self.cost_of(extent);
+            let (extent, is_wide) = self.wanted_at(at);
+            if !is_wide && !self.entries.contains_key(&extent) {
+                bytes += extent.length_bytes();
                 is_full |= self.neighbours(extent) >= SECTOR_FULL;
             }
             at = extent.bytes().end;
@@ -260,17 +240,7 @@ impl Active {
     /// Whether the sweep should make room.
     pub(super) fn is_tight(&self) -> bool {
         self.share.is_tight(self.wanted_bytes)
-            || !self.has_room_for_region()
-                && self
-                    .listed
-                    .iter()
-                    .any(|sector| sector.len() >= SECTOR_TIGHT)
-    }
-
-    /// What was written in the active extents of a region.
-    pub(super) fn written_in(&self, bytes: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        let entries = self.entries.range(Extent::all_in(bytes));
-        entries.flat_map(|(extent, entry)| extent.ranges_of(entry.written))
+            || self.listed.iter().any(|it| it.len() >= SECTOR_TIGHT)
     }
 }
 
@@ -287,8 +257,8 @@ impl<D> Image<D> {
         }
         self.dirty.set.set(region);
         self.dirty.sequence = entry.sequence;
-        entry.held_bytes = active.cost_of(extent);
-        active.share.take(entry.held_bytes);
+        entry.is_wide |= active.is_large(extent);
+        active.share.take(extent.length_bytes(), entry.is_wide);
         active.entries.insert(extent, entry);
     }
 
@@ -300,7 +270,7 @@ impl<D> Image<D> {
             let Some(entry) = active.entries.remove(extent) else {
                 continue;
             };
-            active.share.give_back(entry.held_bytes);
+            active.share.give_back(extent.length_bytes(), entry.is_wide);
             if let Some(number) = active.number_of(*extent) {
                 active.listed[sector_of(number)].retain(|it| *it != number);
                 active.listed_sequences[page_of(number)] = sequence;
@@ -313,8 +283,13 @@ impl<D> Image<D> {
                 self.dirty.set.clear(region);
             }
             if self.is_any_stale(region) {
-                missed.extend(extent.ranges_of(entry.written));
+                missed.extend(self.unconfirmed.differing.within(&extent.bytes()));
+                missed.extend(extent.ranges_of(entry.marks.parts));
             }
+        }
+        // Only now, because a region and one of its listed extents may leave at different times.
+        for bytes in extents.iter().map(|it| it.bytes()) {
+            self.forget_differing(bytes);
         }
         if self.active.entries.is_empty() {
             self.active.log_waits = LogWaits::default();
@@ -331,24 +306,24 @@ impl<D> Image<D> {
     pub(super) fn adopt(&mut self, bytes: Range<u64>, is_listed: bool) -> bool {
         let (geometry, mut at, mut is_same) = (self.active.geometry, bytes.start, false);
         while at < bytes.end.min(geometry.end_bytes()) {
-            let extent =
-                Some(self.active.extent_at(at)).filter(|it| is_listed && it.bytes() == bytes);
-            let extent = extent.unwrap_or(Extent::around(at, geometry.region_shift));
+            let extent = Some(self.active.fitted(self.active.smallest_at(at)));
+            let extent = extent.filter(|it| is_listed && it.bytes() == bytes);
+            let extent = extent.unwrap_or(self.active.region_at(at));
             if let Some(entry) = self.active.entries.get_mut(&extent) {
-                entry.written = u64::MAX;
+                entry.marks = Marks::ALL;
             } else {
                 let entry = Entry {
                     sequence: self.dirty.sequence,
                     is_shown: true,
-                    written: if keeps(Rule::WrittenAfterCrash) {
-                        u64::MAX
-                    } else {
-                        0
+                    marks: match keeps(Rule::WrittenAfterCrash) {
+                        true => Marks::ALL,
+                        false => Marks::default(),
                     },
                     ..Entry::default()
                 };
                 self.add_extent(extent, entry);
             }
+            self.unconfirmed.oldest_marked = 0;
             is_same =
                 extent.bytes() == bytes && self.active.number_of(extent).is_some() == is_listed;
             at = extent.bytes().end;
@@ -358,26 +333,33 @@ impl<D> Image<D> {
 
     /// Takes over the extents that the volume had at another size. No write is in flight.
     pub(super) fn adopt_all(&mut self, old: &Active) {
+        (self.active.uses, self.active.widening) = (old.uses, old.widening);
+        self.active.swept_uses = old.swept_uses;
         let has_same_regions = old.geometry.region_shift == self.active.geometry.region_shift;
         for (extent, entry) in &old.entries {
             if self.adopt(extent.bytes(), old.number_of(*extent).is_some())
                 && has_same_regions
                 && let Some(new) = self.active.entries.get_mut(extent)
             {
-                new.written = entry.written;
+                (new.written, new.marks) = (entry.written, entry.marks);
+                if entry.is_wide {
+                    (new.used, new.idle_since) = (entry.used, entry.idle_since);
+                    self.active.make_wide(*extent);
+                }
             }
         }
     }
 
     /// Makes an extent active, and its region stale in the plexes that miss writes. Returns the change that must be durable
     /// before it is written.
-    pub(super) fn activate(&mut self, extent: Extent) -> u64 {
+    pub(super) fn activate(&mut self, extent: Extent, is_wide: bool) -> u64 {
         let (region, next) = (self.active.region_of(extent), self.sequence + 1);
         let known = self.active.entries.get(&extent).map(|entry| entry.sequence);
         if known.is_none() {
             let entry = Entry {
                 sequence: next,
                 used: self.active.uses,
+                is_wide,
                 ..Entry::default()
             };
             self.add_extent(extent, entry);
@@ -399,6 +381,7 @@ impl<D> Image<D> {
 /// The extents of a write under way.
 pub(in crate::mirror::regions) struct Begun {
     extents: SmallVec<[Extent; 2]>,
+    pub(in crate::mirror::regions) ticket: Ticket,
     /// The change that must be durable before any data is written.
     pub(in crate::mirror::regions) needed: Option<u64>,
     /// The sweep should make room for later writes.
@@ -413,21 +396,25 @@ impl<D> Image<D> {
     pub(in crate::mirror::regions) fn begin_write(&mut self, range: &Range<u64>) -> Begun {
         let mut begun = Begun {
             extents: SmallVec::new(),
+            ticket: self.take_ticket(range),
             needed: None,
             wants_room: false,
         };
-        self.active.uses += 1;
         let (uses, mut at, mut last_new) = (self.active.uses, range.start, None);
         while at < range.end {
-            let extent = self.active.extent_at(at);
-            let is_shown = self.active.entries.get(&extent).map(|entry| entry.is_shown);
-            if is_shown != Some(true) {
-                begun.needed = begun.needed.max(Some(self.activate(extent)));
+            let (wanted, is_wide) = self.active.wanted_at(at);
+            let extent = self.active.fitted(wanted);
+            let mut entry = self.active.entries.get_mut(&extent);
+            if !entry.as_ref().is_some_and(|it| it.is_shown) {
+                let is_new = entry.is_none();
+                begun.needed = begun.needed.max(Some(self.activate(extent, is_wide)));
+                if is_new && is_wide {
+                    self.widen_run(extent);
+                }
+                last_new = last_new.filter(|_| !is_new).or(is_new.then_some(extent));
+                entry = self.active.entries.get_mut(&extent);
             }
-            if is_shown.is_none() {
-                last_new = Some(extent);
-            }
-            if let Some(entry) = self.active.entries.get_mut(&extent) {
+            if let Some(entry) = entry {
                 entry.written |= extent.mask_of(range);
                 entry.writers += 1;
                 entry.used = uses;
@@ -435,7 +422,10 @@ impl<D> Image<D> {
             begun.extents.push(extent);
             at = extent.bytes().end;
         }
-        self.active.log_waits.note(begun.needed.is_some());
+        // A log has the change already if the extent was logged ahead of the write.
+        let mut logs = self.members.iter().flat_map(|it| &it.log);
+        let waits = (begun.needed).is_some_and(|needed| logs.all(|it| it.durable < needed));
+        self.active.log_waits.note(waits);
         if let Some(extent) = last_new {
             self.mark_ahead(extent);
             begun.wants_room = self.active.is_tight();
@@ -458,13 +448,24 @@ impl<D> Image<D> {
         }
     }
 
-    pub(in crate::mirror::regions) fn end_write(&mut self, begun: &Begun) {
-        let active = &mut self.active;
-        active.uses += 1;
+    /// Ends a write. `is_durable` says that every plex which has got it has confirmed that.
+    pub(in crate::mirror::regions) fn end_write(&mut self, begun: &Begun, is_durable: bool) {
+        let range = self.return_ticket(&begun.ticket);
+        let uses = self.active.uses;
         for extent in &begun.extents {
-            if let Some(entry) = active.entries.get_mut(extent) {
-                entry.writers -= 1;
-                entry.used = active.uses;
+            let Some(entry) = self.active.entries.get_mut(extent) else {
+                continue;
+            };
+            entry.writers -= 1;
+            entry.used = uses;
+            if !is_durable {
+                let number = begun.ticket.number;
+                entry.marks.add(extent.mask_of(&range), number, uses);
+                self.unconfirmed.oldest_marked = self.unconfirmed.oldest_marked.min(number);
+            } else if self.is_any_stale(self.active.region_of(*extent)) {
+                self.note_differing(
+                    range.start.max(extent.start)..range.end.min(extent.bytes().end),
+                );
             }
         }
     }
@@ -489,9 +490,9 @@ impl<D> Image<D> {
         self.active.share.move_to(&Default::default());
     }
 
-    /// Chooses all extents of an idle volume, and the old ones of a busy volume. If room is needed, it chooses at least the
-    /// quarter that was used least recently. Also returns whether waiting writes depend on this choice, and not on the end of
-    /// other writes.
+    /// Chooses all ordinary extents of an idle volume, and the old ones of a busy volume. If room is needed, it chooses at least
+    /// the quarter that was used least recently. Also returns whether waiting writes depend on this choice, and not on the end
+    /// of other writes. It adds [some wide regions](Active::choose_wide).
     pub(in crate::mirror::regions) fn choose_idle(
         &mut self,
         now: Duration,
@@ -509,14 +510,14 @@ impl<D> Image<D> {
         {
             entry.idle_since = now;
         }
-        let (mut chosen, mut kept) = (Chosen::new(), Chosen::new());
-        for (extent, entry) in &active.entries {
+        let (mut chosen, mut kept, mut count) = (Chosen::new(), Chosen::new(), 0usize);
+        for (extent, entry) in active.entries.iter().filter(|it| !it.1.is_wide) {
+            count += 1;
             if entry.writers > 0 || !is_settled(extent.bytes()) {
                 continue;
             }
             let may_stay = (has_queued_writes || active.uses > swept_uses)
                 && entry.used > 0
-                && entry.held_bytes > 0
                 && now < entry.idle_since + GREATEST_AGE;
             match entry.used > swept_uses || may_stay {
                 true => kept.push((entry.used, *extent)),
@@ -525,15 +526,10 @@ impl<D> Image<D> {
         }
         if is_tight {
             kept.sort_unstable();
-            kept.truncate(
-                active
-                    .entries
-                    .len()
-                    .div_ceil(4)
-                    .saturating_sub(chosen.len()),
-            );
+            kept.truncate(count.div_ceil(4).saturating_sub(chosen.len()));
             chosen.append(&mut kept);
         }
+        chosen.extend(active.choose_wide(now, swept_uses, is_settled));
         let awaits_writes = chosen.is_empty() && active.entries.values().any(|it| it.writers > 0);
         (chosen, is_tight && !awaits_writes)
     }

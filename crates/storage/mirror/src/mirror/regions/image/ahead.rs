@@ -31,11 +31,10 @@ impl<D> Image<D> {
         }
         for _ in 0..run.min(MOST_AHEAD_BYTES >> extent.shift) {
             extent.start = extent.bytes().end;
-            if !self.active.has_room_ahead(extent) || self.active.extent_at(extent.start) != extent
-            {
+            if !self.active.has_room_ahead(extent) {
                 return;
             }
-            self.activate(extent);
+            self.activate(extent, false);
         }
     }
 }

@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use super::active::{Entry, Extent};
 use super::{Image, Member, Page, State};
-use crate::regions::Regions;
 use crate::regions::lists::SECTOR_EXTENTS;
 use crate::regions::log_page::PAGES;
+use crate::regions::{Ranges, Regions};
 
 /// What the rules need to know of the image before a change.
 struct Before {
@@ -18,6 +18,7 @@ struct Before {
     /// The stale regions of each plex whose log is written.
     stale: Vec<(uuid::Uuid, Page)>,
     entries: Vec<(Extent, Entry)>,
+    differing: Ranges,
 }
 
 /// `Err` has the rule that is broken.
@@ -50,6 +51,7 @@ impl<D> Image<D> {
         let entries = self.active.entries.iter();
         Before {
             sequence: self.sequence,
+            differing: self.unconfirmed.differing.clone(),
             missed_sequence: self.missed.sequence,
             stale: logged.map(|it| (it.slot.uuid, it.stale.clone())).collect(),
             entries: entries
@@ -167,7 +169,9 @@ impl<D> Image<D> {
             let is_missed = |it: Range<u64>| missed.exact.covers(&it) && missed.stored.covers(&it);
             rule(
                 !self.is_any_stale(self.active.region_of(*extent))
-                    || extent.ranges_of(entry.written).all(is_missed),
+                    || (before.differing.within(&extent.bytes()))
+                        .chain(extent.ranges_of(entry.marks.parts))
+                        .all(is_missed),
                 "what was written in a stale region is missed when its extent leaves",
             )?;
         }
@@ -234,7 +238,7 @@ mod tests {
             ));
             let begun = image.begin_write(&(0..4096));
             image.checked(|it| it.show(&begun));
-            image.checked(|it| it.end_write(&begun));
+            image.checked(|it| it.end_write(&begun, true));
             let before = image.before();
             change(&mut image);
             let broken = image.check(&before).unwrap_err();

@@ -195,7 +195,7 @@ impl<D: BlockDevice> Image<D> {
             // This adds the regions that became dirty since `before_publish`.
             member.slot.stale.union(&member.stale.set);
             if let Some(log) = member.log.take() {
-                member.left_at = log.newest.active;
+                member.known_from = log.newest.written.or(member.known_from);
             }
             member.trouble = None;
             let count = self.geometry.count;
@@ -329,6 +329,12 @@ impl<D: BlockDevice> Image<D> {
                 member.slot.stale.clear(*region);
                 member.slot.copying.clear(*region);
                 member.slot.maybe_valid.clear(*region);
+            }
+        }
+        for (_, region) in cleared {
+            if !self.is_any_stale(*region) {
+                let bytes = self.geometry.bytes_of(*region);
+                self.unconfirmed.differing.remove(&bytes);
             }
         }
         self.forget_missed(cleared.iter().map(|(_, region)| *region));

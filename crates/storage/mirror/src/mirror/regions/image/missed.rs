@@ -1,8 +1,9 @@
 //! What stale plexes have missed.
 //!
 //! The stale bits decide which plex is valid. This set only decides how much of a stale region is copied. **In a stale region, a
-//! plex differs from the valid ones only in the missed ranges, and in what was written to the active extents.** So a write needs
-//! no entry here until its extent leaves the log. Whatever else makes a region stale adds all of that region.
+//! plex differs from the valid ones only in the missed ranges, and in the [unconfirmed](super::unconfirmed) writes to the active
+//! extents.** So a write needs no entry here until its extent leaves the log. Whatever else makes a region stale adds
+//! all of that region.
 //!
 //! All plexes share the set. It forgets a region when no plex is stale there.
 
@@ -15,7 +16,7 @@ use crate::regions::merge::{LogPages, Merged};
 use crate::regions::{Geometry, Ranges, Regions};
 
 /// The most runs in memory, which take about 20 MiB.
-const MOST_RUNS: usize = 1 << 19;
+pub(super) const MOST_RUNS: usize = 1 << 19;
 /// The list has room for these runs and one more for each active extent, which a clean stop adds at once.
 const MANY_RUNS: usize = 1024;
 
@@ -71,7 +72,7 @@ impl<D> Image<D> {
     }
 
     /// Whether any plex is stale in the region, or is not durably valid yet.
-    pub(super) fn is_any_stale(&self, region: u32) -> bool {
+    pub(in crate::mirror::regions) fn is_any_stale(&self, region: u32) -> bool {
         self.members
             .iter()
             .any(|it| it.stale.set.get(region) || it.slot.stale.get(region))
@@ -132,8 +133,15 @@ impl<D> Image<D> {
     pub(in crate::mirror::regions) fn missed_in(&self, region: u32) -> Vec<Range<u64>> {
         let bytes = self.geometry.bytes_of(region);
         let mut missed = Ranges::from_iter(self.missed.exact.within(&bytes));
-        missed.extend(self.active.written_in(&bytes));
-        missed.iter().collect()
+        missed.extend(self.unconfirmed_in(&bytes));
+        let mut runs = Vec::from_iter(missed.iter());
+        // A short gap costs a disk less than another request.
+        runs.dedup_by(|next, run| {
+            let is_near = next.start - run.end < MISSED_UNIT_BYTES;
+            run.end = if is_near { next.end } else { run.end };
+            is_near
+        });
+        runs
     }
 
     /// Whether the missed ranges have outgrown the missed list, or may do so with the next sweep.

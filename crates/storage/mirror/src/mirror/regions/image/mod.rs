@@ -15,6 +15,8 @@ mod opening;
 mod read_lists;
 mod resize;
 mod steps;
+mod unconfirmed;
+mod wide;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,12 +32,14 @@ use super::overflow::Overflow;
 use super::{ActiveBudget, Geometry, Regions, Slot};
 use active::{Active, shift_of};
 use missed::Missed;
+use unconfirmed::Unconfirmed;
 
 pub use active::EXTENT_BYTES;
 pub(super) use active::{Begun, Chosen};
 pub use members::DetachError;
 pub(super) use read_lists::own_losses;
 pub(super) use steps::{Turn, Write};
+pub(super) use unconfirmed::Ticket;
 
 /// The device of a log extent, and its first byte there.
 pub(super) type LogPlace<D> = (Arc<Device<D>>, u64);
@@ -95,8 +99,8 @@ struct Newest {
     has_pages: bool,
     /// That of the missed list. `None` if the log has no lists yet.
     missed: Option<u8>,
-    /// The sequence number of the active list, if it was written since the volume was opened.
-    active: Option<u64>,
+    /// The highest sequence number in the log, if it was written since the volume was opened.
+    written: Option<u64>,
 }
 
 impl<D: BlockDevice> PlexLog<D> {
@@ -125,8 +129,8 @@ struct Member<D> {
     stale: Page,
     /// `None` for one that takes no part.
     log: Option<PlexLog<D>>,
-    /// [`Newest::active`] when it was detached. Lists that are at least as new say nothing that memory does not know better.
-    left_at: Option<u64>,
+    /// If its log has reached this sequence number, it says nothing about the plex's writes that memory does not know better.
+    known_from: Option<u64>,
     /// Why it must be detached before the volume is served.
     trouble: Option<String>,
 }
@@ -159,7 +163,7 @@ fn new_member<D>(
             sequence,
         },
         log: None,
-        left_at: None,
+        known_from: None,
         trouble: None,
     }
 }
@@ -172,6 +176,7 @@ pub(in crate::mirror) struct Image<D> {
     /// The regions that have an active extent.
     dirty: Page,
     active: Active,
+    unconfirmed: Unconfirmed,
     missed: Missed,
     members: Vec<Member<D>>,
 }
@@ -185,6 +190,7 @@ impl<D> Image<D> {
             sequence,
             dirty: active.whole.clone(),
             active,
+            unconfirmed: Unconfirmed::default(),
             missed: Missed::default(),
             members: Vec::new(),
         }
@@ -234,7 +240,10 @@ impl<D> Image<D> {
     /// write.
     pub(super) fn follow(&mut self, record: &VolumeRecord, budget: &Arc<ActiveBudget>) {
         self.active.share.move_to(budget);
-        self.active.charge_regions();
+        self.active.widen_adopted();
+        if self.unconfirmed.run.is_none() {
+            self.unconfirmed.run = self.active.share.next_run(record.uuid, false);
+        }
         if self.follow_overflow(record) {
             self.store_missed();
         }

@@ -84,7 +84,7 @@ impl<D: BlockDevice> Image<D> {
                     pages: pages.newest,
                     has_pages: true,
                     missed: pages.lists.as_ref().map(|lists| lists.newest_missed),
-                    active: None,
+                    written: None,
                 };
                 // If all logs are equal, nothing needs to be written before the next change.
                 log.durable = if uniform { highest } else { 0 };

@@ -92,20 +92,13 @@ pub(in crate::mirror::regions) fn own_losses(
 }
 
 impl<D> Image<D> {
-    /// Empties the lists of a returning plex if this tracker wrote them. It has then seen every write to that plex, and knows
-    /// them more exactly than the lists or a damaged page do.
-    pub(in crate::mirror::regions) fn drop_known_lists(&self, plex: Uuid, log: &mut LogPages) {
-        let left_at = self
-            .members
-            .iter()
-            .find(|it| it.slot.uuid == plex)
-            .and_then(|it| it.left_at);
-        if let Some(lists) = &mut log.lists
-            && left_at.is_some_and(|at| lists.highest >= at)
-        {
-            lists.extents.clear();
-            lists.missed = Some(Default::default());
-            log.ignore_damage();
+    /// Drops the active extents and the missed list from the log of a returning plex, if memory knows every write to that plex.
+    /// It knows them more exactly than the log or a damaged page does.
+    pub(in crate::mirror::regions) fn drop_known_writes(&self, plex: Uuid, log: &mut LogPages) {
+        let member = self.members.iter().find(|it| it.slot.uuid == plex);
+        let known_from = member.and_then(|it| it.known_from);
+        if known_from.is_some_and(|sequence| log.highest() >= sequence) {
+            log.drop_writes();
         }
     }
 

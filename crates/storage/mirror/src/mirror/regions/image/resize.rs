@@ -49,6 +49,7 @@ impl<D: BlockDevice> Image<D> {
             .collect();
         let mut new_image = Image {
             members,
+            unconfirmed: self.unconfirmed.clone(),
             missed: self.missed.clone(),
             ..Image::new(geometry, self.active.extent_shift, self.sequence + 1)
         };

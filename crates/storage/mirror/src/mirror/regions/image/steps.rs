@@ -206,7 +206,7 @@ impl<D: BlockDevice> Image<D> {
                 extent_shift,
                 &active.listed,
             );
-            newest.active = Some(self.sequence);
+            newest.written = Some(self.sequence);
             let changed = first * PAGE_BYTES..(last + 1) * PAGE_BYTES;
             let write_of = |copy| {
                 (
@@ -242,6 +242,7 @@ impl<D: BlockDevice> Image<D> {
                 &page.set,
                 has_lists,
             );
+            newest.written = newest.written.max(Some(page.sequence));
             let copy = &mut newest.pages[number];
             // The first write of a log may change its geometry, and must leave one copy with the old one.
             // A new log gets both copies, so that one bad block cannot take a whole page.

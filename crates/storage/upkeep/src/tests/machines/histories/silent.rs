@@ -85,12 +85,9 @@ impl Scene for Stage {
     }
 
     fn is_remembered(&self, disk: usize, offset_bytes: u64) -> bool {
-        let mut block = [block::Recalled::Nothing];
-        if let Some(head) = &*self.head.borrow() {
-            self.net
-                .recall(head.machine, disk, offset_bytes, &mut block);
-        }
-        block != [block::Recalled::Nothing]
+        let (head, block) = (self.head.borrow(), offset_bytes..offset_bytes + 4096);
+        head.iter()
+            .any(|it| !self.net.recall(it.machine, disk, &block).is_empty())
     }
 
     /// While another server opens the pool, the records of this one are outdated.

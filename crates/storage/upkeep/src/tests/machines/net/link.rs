@@ -3,7 +3,10 @@
 use std::io;
 
 use block::answer::{self, Counts};
-use block::{Allocation, Disconnected, Left, Taken, Written};
+use block::{
+    Allocation, Announcement, DataWrite, Disconnected, Left, ListName, Ranges, Statement, Taken,
+    Written,
+};
 use bytes::{Bytes, BytesMut};
 
 use super::*;
@@ -54,13 +57,17 @@ struct Session {
 #[derive(Clone)]
 enum Request {
     Read(u64, usize),
-    Write(u64, Bytes),
-    WriteDurably(u64, Bytes),
+    /// Also says whether the data has checksums.
+    Write(u64, Bytes, Written, bool),
+    /// The lender notes the announcement, and answers it through the second field. The write behind it goes on.
+    Announced(Announcement, Option<(Receipt, Box<Request>)>),
     Zero(u64, u64),
     Flush,
     Take(Ballot),
-    Vouch(Moment, Vec<std::ops::Range<u64>>),
+    Vouch(Moment, Vec<std::ops::Range<u64>>, u64),
 }
+
+type Receipt = Arc<Mutex<Option<answer::Asked<ListName>>>>;
 
 struct Link {
     net: Net,
@@ -139,7 +146,7 @@ impl Link {
     fn linger(self: &Arc<Self>, request: Request) {
         let is_write = matches!(
             request,
-            Request::Write(..) | Request::WriteDurably(..) | Request::Zero(..)
+            Request::Write(..) | Request::Announced(..) | Request::Zero(..)
         );
         if !is_write || self.from == self.to || self.net.world.chance(0..2) == 0 {
             return;
@@ -160,47 +167,62 @@ impl Link {
     }
 
     /// What the lender does.
-    async fn serve(&self, request: Request) -> io::Result<BytesMut> {
+    async fn serve(self: &Arc<Self>, request: Request) -> io::Result<BytesMut> {
         let file = self.net.lock().disks[self.disk].file.clone();
         match request {
             Request::Read(offset_bytes, length) => {
                 let (read, buf) = file.read(offset_bytes, aligned_buffer(length)).await;
                 return read.map(|()| buf);
             }
-            Request::Write(at, data) => {
-                self.change(
-                    at,
-                    data.len() as u64,
-                    Left::Data(&data.clone()),
-                    file.write(at, data),
-                )
-                .await?
-            }
-            Request::WriteDurably(at, data) => {
-                let written = self
-                    .change(
-                        at,
-                        data.len() as u64,
-                        Left::Data(&data.clone()),
-                        file.write_durably(at, data),
-                    )
-                    .await?;
+            Request::Write(at, data, wanted, has_checksums) => {
+                let writing = async {
+                    match wanted {
+                        Written::Cached => file.write(at, data.clone()).await.map(|()| wanted),
+                        Written::Durable => file.write_durably(at, data.clone()).await,
+                    }
+                };
+                let left = has_checksums.then_some(Left::Data(&data));
+                let written = self.change(at, data.len() as u64, left, writing).await?;
                 return Ok([u8::from(written.is_durable())][..].into());
+            }
+            Request::Announced(announcement, write) => {
+                self.admit()?;
+                let name = {
+                    let mut state = self.net.lock();
+                    let host = state.host(self.to);
+                    let lists = host.announced.get_or_insert(Announced::new(host.run << 32));
+                    lists.announce(&announcement)
+                };
+                let Some((receipt, write)) = write else {
+                    return Ok(name.0.to_le_bytes()[..].into());
+                };
+                let link = self.clone();
+                spawn(async move {
+                    if link.cross().await.is_ok()
+                        && let Some(asked) = receipt.lock().take()
+                    {
+                        asked.put(name);
+                    }
+                });
+                return Box::pin(self.serve(*write)).await;
             }
             Request::Zero(at, length) => {
                 self.change(
                     at,
                     length,
-                    Left::Zeroes,
+                    Some(Left::Zeroes),
                     file.write_zeroes(at, length, true),
                 )
                 .await?
             }
-            Request::Vouch(since, ranges) => {
+            Request::Vouch(since, ranges, memory_bytes) => {
                 self.admit()?;
-                let now = self.net.lock().disks[self.disk]
-                    .memory
-                    .vouch(since, &ranges);
+                let statement = Statement {
+                    since,
+                    ranges: &ranges,
+                    memory_bytes,
+                };
+                let now = self.net.lock().disks[self.disk].memory.vouch(statement);
                 return Ok(now.0.to_le_bytes()[..].into());
             }
             Request::Flush => file.flush().await?,
@@ -223,7 +245,7 @@ impl Link {
         &self,
         at: u64,
         length: u64,
-        left: Left<'_>,
+        left: Option<Left<'_>>,
         change: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         self.admit()?;
@@ -231,7 +253,7 @@ impl Link {
         let memory = self.net.lock().disks[self.disk].memory.clone();
         let changing = memory.begin_change(at, length);
         let changed = change.await;
-        if changed.is_ok() && self.from != self.to {
+        if let Some(left) = left.filter(|_| changed.is_ok() && self.from != self.to) {
             changing.remember(left);
         }
         self.net.lock().disks[self.disk].writing -= 1;
@@ -244,6 +266,11 @@ impl Link {
             let run = state.host(self.to).run;
             if ballot > state.host(self.to).fence {
                 state.raise(self.to, ballot);
+                state
+                    .host(self.to)
+                    .announced
+                    .iter()
+                    .for_each(Announced::clear);
                 if state.host(self.to).term.is_some() {
                     state.stop(self.to, Power::Stopped, self.net.world.time());
                 }
@@ -311,12 +338,55 @@ impl BlockDevice for Lent {
     }
 
     async fn write(&self, offset_bytes: u64, data: Bytes) -> io::Result<()> {
-        self.ask(Request::Write(offset_bytes, data)).await.map(drop)
+        let how = DataWrite::plain(Written::Cached);
+        self.write_remote(offset_bytes, data, how).await.map(drop)
     }
 
     async fn write_durably(&self, offset_bytes: u64, data: Bytes) -> io::Result<Written> {
-        let answer = self.ask(Request::WriteDurably(offset_bytes, data)).await?;
-        Ok(Written::durable_if(answer[0] == 1))
+        let how = DataWrite::plain(Written::Durable);
+        self.write_remote(offset_bytes, data, how).await
+    }
+
+    async fn write_remote(&self, at: u64, data: Bytes, how: DataWrite<'_>) -> io::Result<Written> {
+        let write = Request::Write(at, data, how.wanted, how.has_checksums);
+        let answer = match how.announcing {
+            None => self.ask(write).await,
+            Some(announcing) => {
+                let (asked, answer) = answer::operation(&Arc::default());
+                let receipt = Arc::new(Mutex::new(Some(asked)));
+                let write = Some((receipt, Box::new(write)));
+                let answered = async {
+                    announcing.answer.set(Some(Ok(answer.await)));
+                    std::future::pending().await
+                };
+                let request = Request::Announced(announcing.announcement.clone(), write);
+                or(answered, self.ask(request)).await
+            }
+        };
+        Ok(Written::durable_if(answer?[0] == 1))
+    }
+
+    async fn announce(&self, write: &Announcement) -> io::Result<ListName> {
+        let answer = self.ask(Request::Announced(write.clone(), None)).await?;
+        Ok(ListName(u64::from_le_bytes(answer[..].try_into().unwrap())))
+    }
+
+    fn take_announced(&self, volume: u128) -> Option<Ranges> {
+        let Link {
+            net, from, to, run, ..
+        } = &*self.0;
+        if from != to || net.run(*from) != Some(*run) {
+            return None;
+        }
+        let listed = net.lock().host(*to).announced.as_ref()?.take(volume)?;
+        net.exact_takeovers.fetch_add(1, Ordering::SeqCst);
+        Some(listed)
+    }
+
+    async fn digests(&self, bytes: std::ops::Range<u64>) -> io::Result<Vec<u64>> {
+        let length = (bytes.end - bytes.start) as usize;
+        let data = self.ask(Request::Read(bytes.start, length)).await?;
+        Ok(block::digests(&data).collect())
     }
 
     async fn flush(&self) -> io::Result<()> {
@@ -338,12 +408,13 @@ impl BlockDevice for Lent {
         file.allocation(offset_bytes, length_bytes).await
     }
 
-    async fn vouch(&self, since: Moment, ranges: &[std::ops::Range<u64>]) -> io::Result<Moment> {
-        let answer = self.ask(Request::Vouch(since, ranges.to_vec())).await?;
+    async fn vouch(&self, it: Statement<'_>) -> io::Result<Moment> {
+        let request = Request::Vouch(it.since, it.ranges.to_vec(), it.memory_bytes);
+        let answer = self.ask(request).await?;
         Ok(Moment(u64::from_le_bytes(answer[..].try_into().unwrap())))
     }
 
-    fn recall(&self, offset_bytes: u64, blocks: &mut [Recalled]) {
+    fn recall(&self, bytes: &std::ops::Range<u64>) -> Vec<(std::ops::Range<u64>, Recalled)> {
         let Link {
             net,
             from,
@@ -351,8 +422,9 @@ impl BlockDevice for Lent {
             disk,
             ..
         } = &*self.0;
-        if net.run(*from) == Some(*run) {
-            net.recall(*from, *disk, offset_bytes, blocks);
+        match net.run(*from) == Some(*run) {
+            true => net.recall(*from, *disk, bytes),
+            false => Vec::new(),
         }
     }
 

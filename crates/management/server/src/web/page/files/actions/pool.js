@@ -65,15 +65,20 @@ export const setChecksums = (now) => ({
   })),
 });
 
-/** @type {(bytes: number) => Action} */
-export const setDirtyLimit = (bytes) => ({
-  title: "Dirty limit",
-  says: ["A lower limit shortens the resync after a crash. Writes that are scattered over more data than this are slower."],
-  fields: text("limit", "Dirty limit", { kind: "size", value: exactSize(bytes), help: "From 16M to 64T." }),
-  submit: "Save",
-  commands: (form) => [["pool", "set", "--dirty-limit", form.sizeWord("limit")]],
-  run: (form) => done(call("POST /pool/set", { dirty_limit_bytes: form.size("limit") })),
-});
+/** @type {(bytes: number, isUnlimited: boolean) => Action} */
+export const setDirtyLimit = (bytes, isUnlimited) => {
+  /** @type {(form: Form) => boolean} */
+  const saysUnlimited = (form) => form.text("limit").toLowerCase() === "unlimited";
+  return {
+    title: "Dirty limit",
+    says: ["A lower limit shortens the work after a crash of all servers. Writes that are scattered over more data than this are slower."],
+    fields: text("limit", "Dirty limit", { value: isUnlimited ? "unlimited" : exactSize(bytes),
+      help: "From 16M to 64T, or unlimited. That applies to volumes with checksums on two servers, and the others get 8G." }),
+    submit: "Save",
+    commands: (form) => [["pool", "set", "--dirty-limit", saysUnlimited(form) ? "unlimited" : form.sizeWord("limit")]],
+    run: (form) => done(call("POST /pool/set", saysUnlimited(form) ? { dirty_unlimited: true } : { dirty_limit_bytes: form.size("limit") })),
+  };
+};
 
 /** @type {(required: boolean) => Action} */
 export const requireEncryption = (required) => ({

@@ -149,7 +149,7 @@ export const verificationCard = () =>
   card("Verification", button("Verify the pool", actions.verifyAll), loaded(use("GET /pool/verification", {}), verification));
 
 /** @param {Api["Summary"]} summary */
-export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, require_encryption } }) {
+export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, dirty_unlimited = false, require_encryption } }) {
   const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
   return [
     heading("Pool", "The devices of this storage, as a whole.", button("Support file", actions.collectSupportFile)),
@@ -174,8 +174,11 @@ export function poolView({ pool: { uuid, state, config, config_space, repair, ch
       "Volumes are verified": checksums.verify_every_s ? `Every ${duration(checksums.verify_every_s)}` : "Only by schedules of their own",
       "Memory for cached checksums": size(checksums.cache_bytes),
     })),
-    typeof dirty_limit_bytes === "number" && card("After a crash", button("Set the dirty limit", () => actions.setDirtyLimit(dirty_limit_bytes)),
-      h("p", {}, `Up to ${size(dirty_limit_bytes)} of recently written data is compared.`)),
+    typeof dirty_limit_bytes === "number" && card("After a crash",
+      button("Set the dirty limit", () => actions.setDirtyLimit(dirty_limit_bytes, dirty_unlimited)),
+      h("p", {}, dirty_unlimited
+        ? `If all servers crash, all recently written data of volumes with checksums on two servers is compared, and up to ${size(dirty_limit_bytes)} of the others.`
+        : `Up to ${size(dirty_limit_bytes)} of recently written data is compared.`)),
     uuid && card("Encryption",
       button(require_encryption ? "Allow plain devices" : "Require encryption", () => actions.requireEncryption(!require_encryption)),
       h("p", {}, require_encryption ? "Only devices that dm-crypt encrypts can be added." : "Devices can be added with or without encryption.")),

@@ -1,0 +1,395 @@
+//! A database's load on a new pool of two servers: its regions become wide, and recovery stays exact.
+
+use block::join::{boxed, join_all};
+use volume::checksums::probes::{Rule, break_rule};
+use volume_manager::pool::{Feature, jobs, region_logs};
+
+use super::super::thin::thin;
+use super::votes::traffic;
+use super::*;
+
+const GIB: u64 = 1 << 30;
+const BLOCK: u64 = 4096;
+const DEPTH: usize = 8;
+/// The guest writes one block in each of so many extents. That is more than the list of a log holds.
+const PLACES: u64 = 2400;
+const STRIDE_BYTES: u64 = 4 * MIB;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    /// Its log has a list of extents.
+    Large,
+    /// Its regions are small, and become wide in runs.
+    Small,
+    /// So do those of its slabs.
+    Thin,
+}
+
+struct Database {
+    site: Rc<Site>,
+    kind: Kind,
+    /// The last number that was acknowledged for each block. A write that got no answer has no entry.
+    acknowledged: RefCell<BTreeMap<u64, u64>>,
+    last_number: Cell<u64>,
+}
+
+impl Database {
+    /// `a` is active, `b` stands by, and the guest has written each place.
+    async fn new(world: &SimWorld, kind: Kind) -> (Database, Head) {
+        let site = Site::new(world, "a1 b1 w1", 1 << 18, "a1").await;
+        let head = site.head().await;
+        head.add("b1").await.unwrap();
+        head.add("w1").await.unwrap();
+        jobs::add_mirror(&head.pool, "v", &[], None).await.unwrap();
+        let wanted = match kind {
+            Kind::Large => request("db", 200 << 10, 2, &[]),
+            Kind::Small => request("db", 12 << 10, 2, &[]),
+            Kind::Thin => thin("db", 12 << 10, 2, &[]),
+        };
+        let wanted = CreateVolume {
+            checksums: Some(true),
+            writes: Writes::Durable,
+            ..wanted
+        };
+        let volume = head.pool.volume_create(wanted).await.unwrap();
+        // The chunks of these places take little room in the slabs, and few extents of small regions fill no 8 GiB.
+        let limit_bytes = if kind == Kind::Large {
+            8 * GIB
+        } else {
+            16 * MIB
+        };
+        region_logs::set_limit(&head.pool, limit_bytes, true)
+            .await
+            .unwrap();
+        site.start('b');
+        site.until("it is zeroed", async |_| volume.record().origin.is_none())
+            .await;
+        site.until("the pool is protected", is_protected).await;
+        site.net.sleep(ms(5000)).await;
+        let database = Database {
+            site,
+            kind,
+            acknowledged: RefCell::default(),
+            last_number: Cell::new(0),
+        };
+        database.write(&head, 0..PLACES).await;
+        // The announcements begin with a sweep, and their list is complete after a flush of the next one.
+        for _ in 0..3 {
+            database.site.net.sleep(ms(2100)).await;
+            database.write(&head, PLACES - 50..PLACES).await;
+        }
+        (database, head)
+    }
+
+    /// Writes to some places, until a write gets no answer.
+    async fn write(&self, head: &Head, places: impl Iterator<Item = u64>) {
+        let (volume, places) = (head.pool.volume("db").unwrap(), RefCell::new(places));
+        let next = || places.borrow_mut().next().map(|it| it * STRIDE_BYTES);
+        let writer = async || {
+            while let Some(at) = next() {
+                let number = self.last_number.get() + 1;
+                self.last_number.set(number);
+                self.acknowledged.borrow_mut().remove(&at);
+                let Some(Ok(())) = head
+                    .answer(volume.write(at, filled(number).repeat(8).into()))
+                    .await
+                else {
+                    return;
+                };
+                self.acknowledged.borrow_mut().insert(at, number);
+            }
+        };
+        join_all((0..DEPTH).map(|_| boxed(writer()))).await;
+    }
+
+    /// Does something while the guest writes to the last places, and waits for the end of those writes.
+    async fn under_load(&self, head: &Head, fault: impl AsyncFnOnce()) {
+        let goes_on = Cell::new(true);
+        let places = (PLACES - 200..PLACES).cycle().take_while(|_| goes_on.get());
+        let failing = async {
+            self.site.net.sleep(ms(20)).await;
+            fault().await;
+            goes_on.set(false);
+        };
+        futures_lite::future::zip(self.write(head, places), failing).await;
+    }
+
+    /// What a resync copies for a write. The places of a thin volume are neighbours in its slabs, and short gaps are copied too.
+    fn unit_bytes(&self) -> u64 {
+        if self.kind == Kind::Thin {
+            64 << 10
+        } else {
+            BLOCK
+        }
+    }
+
+    /// The disk and the offset of a place in a copy of a thick volume.
+    fn place(&self, head: &Head, plex: usize, place: u64) -> (usize, u64) {
+        let record = head.pool.volume("db").unwrap().record();
+        let extent = record.plexes[plex].columns[0].extents[0];
+        let path = head.pool.handle_of(extent.device).unwrap().path();
+        (
+            self.site.net.disk(&path),
+            extent.offset_bytes + place * STRIDE_BYTES,
+        )
+    }
+
+    /// Whether both disks have the same data in all places. A thin volume has its places in slabs, which are verified instead.
+    fn has_equal_copies(&self, head: &Head) -> bool {
+        let block = |plex, place| {
+            let ((disk, at), mut block) = (self.place(head, plex, place), [0; 4096]);
+            self.site.net.world.peek(disk, at, &mut block);
+            block
+        };
+        self.kind == Kind::Thin || (0..PLACES).all(|place| block(0, place) == block(1, place))
+    }
+
+    /// Ends all daemons, and checks that `machine` has every acknowledged write and its checksum on its own.
+    async fn assert_complete_on(&self, machine: char) {
+        let head = self.site.until("the resync has ended", is_protected).await;
+        assert!(self.has_equal_copies(&head), "{:?}", self.kind);
+        head.pool.close().await.unwrap();
+        self.site
+            .net
+            .power_off(if machine == 'a' { 'b' } else { 'a' });
+        self.site.net.kill(machine);
+        let head = self.site.head().await;
+        let volume = head.pool.volume("db").unwrap();
+        let acknowledged = self.acknowledged.borrow().clone();
+        for (at, number) in acknowledged {
+            assert_eq!(
+                number_at(&volume, at).await,
+                Ok(number),
+                "{:?} at {at}",
+                self.kind
+            );
+        }
+        self.site.net.sleep(ms(3000)).await;
+        for part in head.pool.volumes_and_stores() {
+            let status = part.mirror().checksum_status();
+            assert!(
+                status.is_none_or(|it| it.missing_bytes == Some(0)),
+                "{:?}",
+                self.kind
+            );
+        }
+    }
+}
+
+fn for_each(kinds: &[Kind], test: impl AsyncFn(Database, Head)) {
+    for kind in kinds {
+        let world = SimWorld::seeded(1);
+        world.run(async {
+            let (database, head) = Database::new(&world, *kind).await;
+            test(database, head).await;
+        });
+    }
+}
+
+const ALL: &[Kind] = &[Kind::Large, Kind::Small, Kind::Thin];
+
+/// The bytes that are in doubt, or that a resync would copy, in all parts of the pool.
+fn work_bytes(head: &Head) -> (u64, u64) {
+    let parts = head.pool.volumes_and_stores();
+    let mirrors = || parts.iter().map(|it| it.mirror());
+    let missed = mirrors().map(|it| it.missed_bytes(&it.dirty())).sum();
+    (mirrors().map(|it| it.unsettled_bytes()).sum(), missed)
+}
+
+fn wide_bytes(head: &Head) -> u64 {
+    head.pool.keeper().reports().active_budget.wide_bytes()
+}
+
+#[test]
+fn a_scattered_write_takes_one_disk_write_on_the_standby_also_after_minutes_without_any() {
+    for_each(ALL, async |database, head| {
+        database.write(&head, 0..PLACES).await;
+        database.site.net.sleep(ms(70_000)).await;
+        database.write(&head, 0..PLACES).await;
+        database.site.net.sleep(ms(70_000)).await;
+        let before = traffic(&head, "b1").await.1;
+        // Some pages of checksums are stored every 30 s, however many writes there are.
+        database
+            .write(&head, (0..PLACES).cycle().take(3 * PLACES as usize))
+            .await;
+        let blocks = (traffic(&head, "b1").await.1 - before) / BLOCK;
+        assert!(
+            blocks < 3 * PLACES * 13 / 10,
+            "{:?}: {blocks}",
+            database.kind
+        );
+        database.site.net.sleep(ms(700_000)).await;
+        assert_eq!(
+            region_logs::dirty_bytes(&head.pool),
+            0,
+            "{:?}",
+            database.kind
+        );
+    });
+}
+
+#[test]
+fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
+    for_each(ALL, async |database, head| {
+        let site = &database.site;
+        assert!(wide_bytes(&head) >= 100 * MIB, "{:?}", database.kind);
+        site.on_opening(|head| head.pool.hold_keeper());
+        database
+            .under_load(&head, async || site.net.power_off('a'))
+            .await;
+        let head = site.head().await;
+        site.on_opening(|_| {});
+        let (in_doubt, missed) = work_bytes(&head);
+        // The standby lists all writes since the oldest one in flight.
+        let most = 16 * DEPTH as u64;
+        assert!(
+            in_doubt <= most * MIB && missed <= most * database.unit_bytes(),
+            "{:?}: {in_doubt}, {missed}",
+            database.kind
+        );
+        head.pool.resume();
+
+        database.write(&head, 0..100).await;
+        site.net.power_on('a');
+        site.until("the resync has ended", is_protected).await;
+        // A page of checksums follows each place.
+        let blocks = traffic(&head, "a1").await.1 / BLOCK;
+        assert!(blocks < 2 * PLACES + 2000, "{:?}: {blocks}", database.kind);
+        database.assert_complete_on('a').await;
+    });
+}
+
+#[test]
+fn after_a_failover_no_block_is_served_that_has_rotted_on_the_standby() {
+    for_each(&[Kind::Large], async |database, head| {
+        let (site, rotten) = (&database.site, (0..PLACES - 200).step_by(55));
+        let plex = usize::from(database.place(&head, 1, 0).0 == site.net.disk("b1"));
+        for place in rotten.clone() {
+            let (disk, at) = database.place(&head, plex, place);
+            site.net.world.rot(disk, at + 100, 0);
+        }
+        database
+            .under_load(&head, async || site.net.power_off('a'))
+            .await;
+        let volume = site.head().await.pool.volume("db").unwrap();
+        for place in rotten.clone() {
+            assert!(number_at(&volume, place * STRIDE_BYTES).await.is_err());
+        }
+        site.net.power_on('a');
+        site.until("the resync has ended", is_protected).await;
+        for place in rotten {
+            assert!(number_at(&volume, place * STRIDE_BYTES).await.is_ok());
+        }
+    });
+}
+
+#[test]
+fn a_standby_that_loses_power_gets_only_what_it_has_missed_and_all_checksums() {
+    for_each(ALL, async |database, head| {
+        let site = &database.site;
+        database
+            .under_load(&head, async || site.net.power_off('b'))
+            .await;
+        database.write(&head, 0..100).await;
+        let missed = work_bytes(&head).1;
+        assert!(
+            missed <= (100 + 200) * database.unit_bytes(),
+            "{:?}: {missed}",
+            database.kind
+        );
+        // A lone copy keeps the limit.
+        site.until("the logs are narrow", async |_| wide_bytes(&head) == 0)
+            .await;
+        let before = traffic(&head, "b1").await.1;
+        site.net.power_on('b');
+        site.until("the resync has ended", is_protected).await;
+        let blocks = (traffic(&head, "b1").await.1 - before) / BLOCK;
+        assert!(blocks < PLACES + 2000, "{:?}: {blocks}", database.kind);
+        database.assert_complete_on('b').await;
+    });
+}
+
+#[test]
+fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_what_differs() {
+    for is_late in [false, true] {
+        for_each(&[Kind::Small], async |database, head| {
+            let site = &database.site;
+            // All of these places are data, so that they are not copied as holes.
+            let volume = head.pool.volume("db").unwrap();
+            for place in 0..20 {
+                let data = vec![7; (MIB - BLOCK) as usize].into();
+                volume
+                    .write(place * STRIDE_BYTES + BLOCK, data)
+                    .await
+                    .unwrap();
+            }
+            site.on_opening(|head| head.pool.hold_keeper());
+            let cut = async || ['a', 'b'].into_iter().for_each(|it| site.net.power_off(it));
+            database.under_load(&head, cut).await;
+            site.net.power_on('b');
+            if !is_late {
+                site.net.power_on('a');
+            }
+            let head = site.head().await;
+            site.on_opening(|_| {});
+            let before = traffic(&head, "b1").await.0;
+            number_at(&head.pool.volume("db").unwrap(), STRIDE_BYTES)
+                .await
+                .unwrap();
+            assert!(traffic(&head, "b1").await.0 - before <= 8 * BLOCK);
+            head.pool.resume();
+            site.net.power_on('a');
+            site.until("the resync has ended", is_protected).await;
+            let blocks = traffic(&head, "a1").await.1 / BLOCK;
+            // Single blocks between holes are not compared, and a page of checksums follows each.
+            assert!(blocks < 2 * PLACES + 1000, "{is_late}: {blocks}");
+            database.assert_complete_on('a').await;
+        });
+    }
+}
+
+#[test]
+fn the_logs_become_narrow_before_a_switch_with_a_limit_and_beside_an_older_server() {
+    for reason in ["switch", "limit", "older server"] {
+        for_each(&[Kind::Large], async |database, head| {
+            let pool = &head.pool;
+            assert!(wide_bytes(&head) > 4 * GIB);
+            match reason {
+                "switch" => pool.prepare_to_close().await,
+                "limit" => region_logs::set_limit(pool, 8 * GIB, false).await.unwrap(),
+                _ => pool.withhold([Feature::AnnouncedWrites].into()),
+            }
+            if reason != "switch" {
+                database.site.net.sleep(ms(5000)).await;
+            }
+            assert_eq!(wide_bytes(&head), 0, "{reason}");
+            database.write(&head, 0..PLACES).await;
+            assert!(
+                region_logs::dirty_bytes(pool) <= 8 * GIB && wide_bytes(&head) == 0,
+                "{reason}"
+            );
+        });
+    }
+}
+
+#[test]
+fn a_write_that_the_standby_does_not_know_of_reaches_no_copy() {
+    for broken in [None, Some(Rule::AnnouncedFirst)] {
+        break_rule(broken);
+        for_each(&[Kind::Small], async |database, head| {
+            let site = &database.site;
+            let dying = async {
+                site.net.sleep(ms(500)).await;
+                site.net.power_off('a');
+            };
+            site.net.cut_one_way('a', 'b');
+            futures_lite::future::zip(database.write(&head, 1000..1100), dying).await;
+            let head = site.head().await;
+            site.net.mend('a', 'b');
+            site.net.power_on('a');
+            site.until("the resync has ended", is_protected).await;
+            assert_eq!(database.has_equal_copies(&head), broken.is_none());
+        });
+        break_rule(None);
+    }
+}
