@@ -116,6 +116,14 @@ pub fn fill_as(subject: &Subject, pattern: Pattern) -> Result<()> {
         random: false,
         ..pattern
     };
+    write_as(subject, pattern)
+}
+
+/// Runs `pattern` for as many commands as its span has room for.
+///
+/// # Errors
+/// As for [`run`].
+pub fn write_as(subject: &Subject, pattern: Pattern) -> Result<()> {
     let mut session = Session::login(subject.portal, &subject.name, subject.lun, 1, pattern)?;
     session.start()?;
     while session.completed() < pattern.span_bytes / u64::from(pattern.length_bytes) {

@@ -168,7 +168,7 @@ pub const HEADLINES: [Headline; 6] = [
     },
     Headline {
         part: Part::Database,
-        row: "4 KiB writes, dirty limit 8G, depth 32, IOPS",
+        row: "200 GiB, 4 KiB writes, depth 32, IOPS",
         name: "default volume on a disk, 4 KiB writes over 200 GiB, depth 32, IOPS",
     },
     Headline {

@@ -82,6 +82,18 @@ pub fn status_kib(pid: u32, field: &str) -> Result<u64> {
         .with_context(|| format!("no {field} in {path}"))
 }
 
+/// The bytes that a process has written to disks since it began.
+///
+/// # Errors
+/// When the process is gone.
+pub fn written_bytes(pid: u32) -> Result<u64> {
+    let path = format!("/proc/{pid}/io");
+    std::fs::read_to_string(&path)?
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok())
+        .with_context(|| format!("no write_bytes in {path}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -202,7 +202,7 @@ fn rates(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     workloads.into_iter().map(row).collect()
 }
 
-/// Nearly every write is the first to its region, because the volume is large and the writes are slow.
+/// The writes are scattered, and the guest has written all over the volume before.
 fn round_trips(folder: &Path, binary: &Path, plan: &Plan) -> Result<Row> {
     let delay = delay::Delay::default();
     let pool = Pool::start(folder, binary, Link::Delayed(&delay), LARGE_MIB + SPARE_MIB)?;
@@ -211,16 +211,17 @@ fn round_trips(folder: &Path, binary: &Path, plan: &Plan) -> Result<Row> {
         span_bytes: LARGE_MIB << 20,
         ..WRITES
     };
-    // Each run writes to other regions than the one before, so that it finds none dirty.
-    let runs = std::cell::Cell::new(0);
+    load::run(
+        &subject,
+        Pattern {
+            depth: 32,
+            ..pattern
+        },
+        1,
+        Duration::from_secs(5),
+    )?;
     let write_us = |round_trip| -> Result<f64> {
         delay.set(round_trip);
-        runs.update(|count| count + 1);
-        let pattern = Pattern {
-            start_bytes: runs.get() % 4 * (pattern.span_bytes / 4),
-            span_bytes: pattern.span_bytes / 4,
-            ..pattern
-        };
         Ok(1e6 / load::run(&subject, pattern, 1, plan.run)?.per_second)
     };
     let echo = delay.echo()?;
@@ -236,7 +237,7 @@ fn round_trips(folder: &Path, binary: &Path, plan: &Plan) -> Result<Row> {
         "round trips that a random write on 100 GiB waits for",
         &counts,
     )
-    .with_bar(Bar::AtMost(1.2)))
+    .with_bar(Bar::AtMost(1.15)))
 }
 
 /// Calls `step` with a pause in between until `is_over` is set, and at least once. Returns its results.

@@ -90,7 +90,7 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
 }
 
 /// Gives every chunk a slot and an entry. Zeroes that are written to a deallocated slot take no room on the disk.
-fn fill(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
+pub(super) fn fill(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
     let (mut session, begun, size_blocks) =
         (connect(pool, lun, 1)?, Instant::now(), size_mib << 11);
     for block in (0..size_blocks).step_by(WRITE_SAME_BLOCKS as usize) {
