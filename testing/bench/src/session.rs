@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -119,8 +121,11 @@ impl Session {
         let digests = if pattern.digests { "CRC32C" } else { "None" };
         let request = wire::login_request_with(&identity(index), target, digests);
         let login = wire::Session::login_by(portal, &request)?;
-        let mut random = Random::new(u64::from(index));
-        let payload = random.bytes(pattern.length_bytes.max(64 << 10) as usize);
+        let random = Random::new(u64::from(index));
+        // A resync skips the blocks that a copy has already, so no two sessions write the same data.
+        static SESSIONS: AtomicU64 = AtomicU64::new(0);
+        let payload = Random::new(SESSIONS.fetch_add(1, Relaxed))
+            .bytes(pattern.length_bytes.max(64 << 10) as usize);
         let mut session = Self {
             stream: login.stream,
             pattern,

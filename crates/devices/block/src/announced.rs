@@ -135,9 +135,18 @@ impl Announced {
         }))
     }
 
-    /// Adds a write of the server that may write to the disks now. Returns the name of the volume's list.
-    pub fn announce(&self, write: &Announcement) -> ListName {
-        self.0.lock().announce(write)
+    /// Adds a write, and returns the name of the volume's list.
+    ///
+    /// # Errors
+    /// Those of `admit`, which checks that the server may still write. No [`Announced::clear`] can come between it and the
+    /// addition.
+    pub fn announce(
+        &self,
+        write: &Announcement,
+        admit: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<ListName> {
+        let mut lists = self.0.lock();
+        admit().map(|()| lists.announce(write))
     }
 
     /// Drops all lists, because another term begins. The server of that term may write without announcements.

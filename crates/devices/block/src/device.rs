@@ -283,7 +283,8 @@ pub trait BlockDevice: Send + Sync + 'static {
         std::future::ready(Err(io::ErrorKind::Unsupported.into()))
     }
 
-    /// If this server lends the disk, it returns where the copies of a volume may differ. See [`crate::Announced::take`].
+    /// Where the copies of a volume may differ, as far as this server has learned that as a standby.
+    /// See [`crate::Announced::take`].
     fn take_announced(&self, _volume: u128) -> Option<Ranges> {
         None
     }

@@ -161,16 +161,24 @@ impl WriteMemory {
         }
         for blocks in quiet.iter().map(|it| whole(&it)) {
             let (mut at, end) = (blocks.start * BLOCK_BYTES, blocks.end * BLOCK_BYTES);
-            for (number, sum) in state.written.within(blocks) {
-                let start = number * BLOCK_BYTES;
-                state.recall_unwritten(at..start, &mut all);
+            let mut runs = state.recall_runs(at..end).into_iter().peekable();
+            let written = state.written.within(blocks);
+            let written = written.map(|(number, sum)| (number * BLOCK_BYTES, Some(sum)));
+            for (start, sum) in written.chain([(end, None)]) {
+                // The runs count only between the written blocks.
+                while let Some((run, recalled)) = runs.peek() {
+                    let part = run.start.max(at)..run.end.min(start);
+                    all.extend((!part.is_empty()).then_some((part, *recalled)));
+                    if runs.next_if(|(run, _)| run.end <= start).is_none() {
+                        break;
+                    }
+                }
                 at = start + BLOCK_BYTES;
-                all.push(match sum {
+                all.extend(sum.map(|sum| match sum {
                     ZEROED => (start..at, Recalled::Zeroed),
                     sum => (start..at, Recalled::Written(sum)),
-                });
+                }));
             }
-            state.recall_unwritten(at..end, &mut all);
         }
         all
     }
@@ -183,9 +191,9 @@ fn whole(bytes: &Range<u64>) -> Range<u64> {
 }
 
 impl State {
-    /// Adds what is known of a range that has nothing in `written`.
-    fn recall_unwritten(&self, bytes: Range<u64>, all: &mut Vec<(Range<u64>, Recalled)>) {
-        let first = all.len();
+    /// The vouched and the zeroed parts of a range, in order.
+    fn recall_runs(&self, bytes: Range<u64>) -> Vec<(Range<u64>, Recalled)> {
+        let mut all = Vec::new();
         // The two sets do not overlap.
         for (ranges, recalled) in [
             (&self.vouched, Recalled::Unchanged),
@@ -195,7 +203,8 @@ impl State {
             let blocks = blocks.filter(|it| !it.is_empty());
             all.extend(blocks.map(|it| (it.start * BLOCK_BYTES..it.end * BLOCK_BYTES, recalled)));
         }
-        all[first..].sort_unstable_by_key(|(range, _)| range.start);
+        all.sort_unstable_by_key(|(range, _)| range.start);
+        all
     }
 
     /// Forgets all blocks that a range touches.

@@ -478,9 +478,7 @@ impl BlockDevice for LentDisk {
     }
 
     fn take_announced(&self, volume: u128) -> Option<Ranges> {
-        self.machine
-            .is_local
-            .then(|| self.lender.announced.take(volume))?
+        self.lender.announced.take(volume)
     }
 
     async fn digests(&self, bytes: Range<u64>) -> io::Result<Vec<u64>> {

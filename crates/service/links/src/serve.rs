@@ -267,9 +267,9 @@ impl Connection {
     }
 
     fn announce(&self, request: &Frame) -> io::Result<Frame> {
-        let _admitted = self.admit(request)?;
         let write = wire::decode_announcement(request)?;
-        let name = self.lender.announced.announce(&write);
+        let admit = || self.admit(request).map(drop);
+        let name = self.lender.announced.announce(&write, admit)?;
         Ok(Frame::new(Kind::Done, name.0, 0))
     }
 

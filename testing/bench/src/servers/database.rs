@@ -27,7 +27,7 @@ use crate::volumes::create_volume;
 
 const PLACES: u64 = 51_200;
 /// The size of the volume that is resynchronized.
-const RESYNC_MIB: u64 = 2048;
+const RESYNC_MIB: u64 = 4096;
 const MIX: &str = "70% reads of 8 KiB during a resync, depth 32, IOPS";
 const FAULTS: [&str; 2] = ["a failover", "a restart of the standby"];
 /// How long the load lasts in which a server is killed. It is long enough for the announcements to be complete.

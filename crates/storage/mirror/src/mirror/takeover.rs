@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use block::{BlockDevice, Ranges};
+use futures_lite::future::yield_now;
 
 use super::checksums::Table;
 use super::regions::{RegionTracker, whole_chunks};
@@ -13,26 +14,24 @@ use super::{Layout, Mirror};
 use crate::chunks::without;
 
 /// The most bytes whose checksums are copied from the lender at a time.
-const PIECE_BYTES: u64 = 1 << 30;
+const PIECE_BYTES: u64 = 4 << 30;
 
 impl<D: BlockDevice> Mirror<D> {
     /// Uses the knowledge of this server's lender. It is called once, just after the opening, while no request runs.
-    pub fn settle_from_standby(&self) {
+    pub async fn settle_from_standby(&self) {
         let Ok(tracked) = self.tracked() else {
             return;
         };
         let (layout, tracker) = (tracked.layout(), tracked.tracker());
-        let local = (layout.all() - layout.remote).iter();
-        let mut places = local.filter_map(|it| layout.log_place(layout.plexes[it].position));
-        let announced = places.find_map(|(device, _)| device.take_announced(self.uuid));
+        // The list is taken in any case, because this server's own writes will outdate it.
+        let mut devices = (layout.plexes.iter()).flat_map(|it| layout.devices_of(it.position));
+        let announced = devices.find_map(|device| device.take_announced(self.uuid));
         let Some(table) = layout.active_checksums().filter(|_| layout.is_lent()) else {
             return;
         };
         // Until the checksums are in use, the other server's log can have dirty regions that this one lacks.
-        let announced = announced.filter(|_| !self.record().is_computing_checksums());
-        if let Some(announced) = &announced {
-            tracker.adopt_announced(announced);
-        }
+        let is_trusted = layout.remote != layout.all() && !self.record().is_computing_checksums();
+        let announced = announced.filter(|_| is_trusted);
         // The one local plex that can be read in a region, and the ranges in which another readable plex may differ.
         let source = |region: u32| {
             let (readable, mut differing) = (layout.readable(region), None);
@@ -63,8 +62,14 @@ impl<D: BlockDevice> Mirror<D> {
                 for at in (start..end).step_by(PIECE_BYTES as usize) {
                     let piece = at..end.min(at + PIECE_BYTES);
                     layout.settle_remembered(tracker, table, plex, piece, differing);
+                    yield_now().await;
                 }
             }
+        }
+        if let Some(mut differing) = announced {
+            // Settling may accept rot there, and only a resync then makes the other copies equal.
+            differing.extend(tracker.ranges_in_doubt());
+            tracker.adopt_announced(&differing);
         }
         table
             .doubt
@@ -84,7 +89,7 @@ impl<D: BlockDevice> Layout<D> {
         differing: Option<&Ranges>,
     ) {
         let mut recalled = self.recall(plex, &piece);
-        recalled.retain(|(bytes, it)| table.can_adopt(bytes, *it));
+        table.keep_adoptable(&piece, &mut recalled);
         let unknown = without(
             piece.clone(),
             recalled.iter().map(|it| it.0.clone()).collect(),

@@ -557,7 +557,7 @@ async fn try_to_read<D: BlockDevice>(
         opened => opened,
     };
     volume.open(layout, keys.map_err(|error| error.to_string())?);
-    volume.mirror().settle_from_standby();
+    volume.mirror().settle_from_standby().await;
     let replayed = volume.replay_intents().await.map_err(|error| match error {
         // Its devices are there, so only its region log is missing.
         VolumeError::NoCopy { .. } if record.plexes.len() == 1 && !volume.is_store() => format!(

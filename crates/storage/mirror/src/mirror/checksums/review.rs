@@ -146,7 +146,12 @@ impl<D: BlockDevice> Mirror<D> {
             return Ok(found);
         };
         let plexes = returned | Plexes::only(survivor);
-        if self.is_hole(layout, plexes, &chunk).await {
+        if self.is_hole(layout, plexes, &chunk).await
+            || returned.len() == 1
+                && self
+                    .has_equal_digests(layout, [survivor, first], &chunk)
+                    .await
+        {
             return Ok(found);
         }
         let sums = self.sums(table, &chunk).await?;

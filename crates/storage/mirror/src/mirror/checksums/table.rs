@@ -244,7 +244,7 @@ impl Table {
         self.put(&mut self.lock(), start, sums, Store::Soon);
     }
 
-    pub(super) fn put(&self, state: &mut State, start: u64, sums: &[Sum], store: Store) {
+    fn put(&self, state: &mut State, start: u64, sums: &[Sum], store: Store) {
         for (leaf, entries, places) in format::parts(start, sums.len()) {
             let sums = sums[places].iter().copied();
             self.change(state, leaf, store, |changes| changes.set(entries, sums));
@@ -287,7 +287,7 @@ impl Table {
         self.change(state, leaf, Store::Soon, |_| {});
     }
 
-    fn change(
+    pub(super) fn change(
         &self,
         state: &mut State,
         leaf: u64,

@@ -132,25 +132,40 @@ impl<D: BlockDevice> Layout<D> {
 }
 
 impl Table {
-    /// Whether what a lender remembers of some blocks decides their checksums, whatever the stored ones are.
-    pub(in crate::mirror) fn can_adopt(&self, bytes: &Range<u64>, recalled: Recalled) -> bool {
-        !self.pins.touch(bytes) && recalled != Recalled::Written(checksum_of_mark())
+    /// Keeps those of a lender's memories of a range that decide the checksums, whatever the stored ones are.
+    pub(in crate::mirror) fn keep_adoptable(
+        &self,
+        range: &Range<u64>,
+        all: &mut Vec<(Range<u64>, Recalled)>,
+    ) {
+        let (has_pins, mark) = (
+            self.pins.touch(range),
+            Recalled::Written(checksum_of_mark()),
+        );
+        all.retain(|(bytes, it)| *it != mark && !(has_pins && self.pins.touch(bytes)));
     }
 
     /// Takes the checksums that a lender remembers, as far as they lie in `within`. It reads no leaf.
     pub(in crate::mirror) fn adopt(&self, within: &Range<u64>, all: &[(Range<u64>, Recalled)]) {
-        let state = &mut *self.lock();
+        let (state, mut written) = (&mut *self.lock(), Vec::new());
         for (bytes, recalled) in all {
             match recalled {
                 Recalled::Unchanged => {}
                 Recalled::Written(sum) => {
-                    self.put(state, bytes.start, &[Sum(*sum)], Store::WithRegion)
+                    written.extend(format::parts(bytes.start, 1).map(|it| (it.0, it.1, Sum(*sum))))
                 }
                 Recalled::Zeroed => {
                     let bytes = bytes.start.max(within.start)..bytes.end.min(within.end);
                     self.put_all(state, &bytes, Sum::ZEROES, Store::WithRegion);
                 }
             }
+        }
+        for of_leaf in written.chunk_by(|one, next| one.0 == next.0) {
+            self.change(state, of_leaf[0].0, Store::WithRegion, |changes| {
+                for (_, entry, sum) in of_leaf {
+                    changes.fill(entry.clone(), *sum);
+                }
+            });
         }
     }
 }

@@ -32,7 +32,8 @@ impl<D: BlockDevice> Mirror<D> {
         targets: Plexes,
         chunk: &Range<u64>,
     ) -> Option<Vec<u64>> {
-        let plex = &layout.plexes[(targets & layout.remote).first()?];
+        let index = (targets & layout.remote).first()?;
+        let plex = &layout.plexes[index];
         let is_fresh = self
             .record()
             .job
@@ -49,26 +50,59 @@ impl<D: BlockDevice> Mirror<D> {
         {
             return None;
         }
-        let area = Area::Public {
-            plex: plex.position,
-        };
-        let [place] = layout
-            .map
-            .translate(area, chunk.start, chunk.end - chunk.start)
-            .ok()?[..]
-        else {
-            return None;
-        };
-        let bytes = place.device_offset_bytes..place.device_offset_bytes + place.length_bytes;
-        let asking = layout.device(&place).ok()?.digests(bytes);
-        let answer = self.ask_plex(layout, plex.position, asking).await;
-        let digests = answer.and_then(Result::ok);
-        let digests = digests.filter(|it| it.len() == offsets(chunk).count());
+        let digests = self.digests_of(layout, index, chunk).await;
         if digests.is_none() {
             // The disk may have bad sectors, which only a write heals. Or its server runs an older version.
             rest.store(u64::MAX, Relaxed);
         }
         digests
+    }
+
+    /// Whether a locked chunk is known to be equal on a plex of another server and on `source`. Only digests cross the link.
+    pub(in crate::mirror) async fn has_equal_digests(
+        &self,
+        layout: &Layout<D>,
+        [source, remote]: [usize; 2],
+        chunk: &Range<u64>,
+    ) -> bool {
+        let Some(digests) = self.digests_of(layout, remote, chunk).await else {
+            return false;
+        };
+        let plex = layout.plexes[source].position;
+        let read = self.read_area(
+            layout,
+            (source, Area::Public { plex }),
+            chunk.clone(),
+            false,
+        );
+        read.await
+            .is_ok_and(|data| block::digests(&data).eq(digests))
+    }
+
+    async fn digests_of(
+        &self,
+        layout: &Layout<D>,
+        index: usize,
+        chunk: &Range<u64>,
+    ) -> Option<Vec<u64>> {
+        let plex = layout
+            .remote
+            .has(index)
+            .then(|| layout.plexes[index].position)?;
+        let places =
+            layout
+                .map
+                .translate(Area::Public { plex }, chunk.start, chunk.end - chunk.start);
+        let mut digests = Vec::new();
+        for place in places.ok()? {
+            let start = place.device_offset_bytes;
+            let asking = layout
+                .device(&place)
+                .ok()?
+                .digests(start..start + place.length_bytes);
+            digests.extend(self.ask_plex(layout, plex, asking).await?.ok()?);
+        }
+        Some(digests).filter(|it| it.len() == offsets(chunk).count())
     }
 }
 

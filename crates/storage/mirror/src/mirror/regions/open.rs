@@ -233,6 +233,10 @@ impl<D: BlockDevice> RegionTracker<D> {
             format(device.clone(), offset_bytes, true).await?;
             coming.push((plex.uuid, set, missed, (device, offset_bytes)));
         }
+        if !coming.is_empty() {
+            self.uncompared_chunks
+                .store(0, std::sync::atomic::Ordering::Relaxed);
+        }
         self.change(|it| it.join(next, coming))
     }
 

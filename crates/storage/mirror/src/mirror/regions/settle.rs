@@ -41,9 +41,7 @@ const TOGETHER: usize = 4;
 /// The most scattered writes of a chunk at a time. A hard disk must finish them well within the limit for a hang.
 const WRITES_TOGETHER: usize = 8;
 
-/// How many chunks a clean stop settles at the same time. They read only their checksums.
-const TOGETHER_AT_STOP: usize = 64;
-/// How long it then reads the chunks of which it remembers only a part.
+/// How long a clean stop reads the chunks of which this server remembers only a part.
 const READING_AT_STOP: Duration = Duration::from_secs(2);
 
 /// Whether settling may read data.
@@ -221,21 +219,22 @@ impl<D: BlockDevice> Mirror<D> {
         Ok(())
     }
 
-    /// Settles what this server remembers from its time as a standby. The next process would not know it.
+    /// Uses the checksums from this server's time as a standby that the takeover has left. The next process would not know them.
     pub(super) async fn settle_from_memory(&self) -> Result<(), SyncError> {
-        for (reads, together) in [
-            (Reads::None, TOGETHER_AT_STOP),
-            (Reads::IfRemembered, TOGETHER),
-        ] {
-            let until = self.clock.now() + READING_AT_STOP;
-            let starts = chunks_in(self.ranges_in_doubt());
-            let pieces = stream::iter(starts).map(|start| self.settle_at(start, reads));
-            let goes_on = |settled: Result<bool, SyncError>| {
-                settled.map(|_| reads == Reads::None || self.clock.now() < until)
-            };
-            run_pieces(InFlight::AnyOrder(together), pieces, goes_on).await?;
-        }
-        Ok(())
+        let (Ok(tracked), until) = (self.tracked(), self.clock.now() + READING_AT_STOP) else {
+            return Ok(());
+        };
+        let is_alone = |start: &u64| {
+            let region = tracked.tracker().regions_of(&(*start..start + 1)).start;
+            tracked.layout().to_settle(region).len() == 1
+        };
+        let starts = Vec::from_iter(chunks_in(self.ranges_in_doubt()).filter(is_alone));
+        drop(tracked);
+        let pieces = stream::iter(starts).map(|start| self.settle_at(start, Reads::IfRemembered));
+        let goes_on = |settled: Result<bool, SyncError>| settled.map(|_| self.clock.now() < until);
+        run_pieces(InFlight::AnyOrder(TOGETHER), pieces, goes_on)
+            .await
+            .map(drop)
     }
 
     /// Settles the chunk that begins at `start`, in the present layout. Returns whether it is settled.

@@ -64,6 +64,7 @@ impl<D: BlockDevice> Mirror<D> {
         };
         let (tracker, layout) = (tracked.tracker().clone(), tracked.layout());
         let has_standby = layout.active_checksums().is_some()
+            && !self.record().is_computing_checksums()
             && !layout.remote.is_empty()
             && layout.remote != layout.all();
         drop(tracked);

@@ -393,3 +393,24 @@ fn a_write_that_the_standby_does_not_know_of_reaches_no_copy() {
         break_rule(None);
     }
 }
+
+#[test]
+fn the_copies_become_equal_where_the_standby_has_forgotten_a_block_that_rots() {
+    for_each(&[Kind::Small], async |database, head| {
+        let site = &database.site;
+        let plex = usize::from(database.place(&head, 1, 0).0 == site.net.disk("b1"));
+        let (disk, at) = database.place(&head, plex, 1000);
+        site.net.forget((disk, at..at + BLOCK));
+        site.net.world.rot(disk, at + 100, 0);
+        site.net.power_off('a');
+        let head = site.head().await;
+        assert_eq!(site.net.exact_takeovers.load(Ordering::SeqCst), 1);
+        // A block that a guest has seen must stay as it is.
+        let volume = head.pool.volume("db").unwrap();
+        let (read, _) = volume.read(1000 * STRIDE_BYTES, aligned_buffer(4096)).await;
+        read.unwrap();
+        site.net.power_on('a');
+        site.until("the resync has ended", is_protected).await;
+        assert!(database.has_equal_copies(&head));
+    });
+}

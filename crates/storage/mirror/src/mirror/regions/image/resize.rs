@@ -35,6 +35,7 @@ impl<D: BlockDevice> Image<D> {
                     std::sync::atomic::Ordering::SeqCst,
                 );
                 copy.trouble.clone_from(&member.trouble);
+                copy.known_from = member.known_from;
                 copy.log = member.log.as_ref().map(|log| {
                     let mut new =
                         PlexLog::new(self.sequence + 1, log.device.clone(), log.offset_bytes);

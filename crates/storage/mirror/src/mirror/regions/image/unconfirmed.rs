@@ -9,9 +9,9 @@ use std::ops::Range;
 use block::Announcement;
 use slab::Slab;
 
-use super::Image;
 use super::active::Extent;
 use super::missed::MOST_RUNS;
+use super::{Image, State};
 use crate::chunks::without;
 use crate::mirror::io::whole_blocks;
 use crate::regions::Ranges;
@@ -204,7 +204,12 @@ impl<D> Image<D> {
                     .for_each(|it| self.note_differing(it));
             }
         }
-        for member in &mut self.members {
+        // The list says nothing about a plex that was already away.
+        for member in self
+            .members
+            .iter_mut()
+            .filter(|it| it.state != State::Detached)
+        {
             member.known_from = Some(0);
         }
     }

@@ -191,7 +191,7 @@ impl Link {
                     let mut state = self.net.lock();
                     let host = state.host(self.to);
                     let lists = host.announced.get_or_insert(Announced::new(host.run << 32));
-                    lists.announce(&announcement)
+                    lists.announce(&announcement, || Ok(()))?
                 };
                 let Some((receipt, write)) = write else {
                     return Ok(name.0.to_le_bytes()[..].into());
@@ -372,13 +372,11 @@ impl BlockDevice for Lent {
     }
 
     fn take_announced(&self, volume: u128) -> Option<Ranges> {
-        let Link {
-            net, from, to, run, ..
-        } = &*self.0;
-        if from != to || net.run(*from) != Some(*run) {
+        let Link { net, from, run, .. } = &*self.0;
+        if net.run(*from) != Some(*run) {
             return None;
         }
-        let listed = net.lock().host(*to).announced.as_ref()?.take(volume)?;
+        let listed = net.lock().host(*from).announced.as_ref()?.take(volume)?;
         net.exact_takeovers.fetch_add(1, Ordering::SeqCst);
         Some(listed)
     }
