@@ -20,6 +20,7 @@ mod machine;
 mod ranges;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
+mod sorted;
 mod taken;
 mod write_memory;
 
@@ -37,6 +38,7 @@ pub use group_flush::{GroupFlush, Turn};
 pub use identity::{Changed, ContentCheck};
 pub use machine::{Disconnected, Machine};
 pub use ranges::Ranges;
+pub use sorted::sorted_places;
 pub use taken::Taken;
 pub use write_memory::{
     Changing, Left, Moment, Recalled, Statement, VOUCHED_RANGES_MAX, WriteMemory,

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::Moment;
+use crate::sorted_places;
 
 const BLOCK_BITS: u32 = 10;
 /// The blocks of a group.
@@ -45,8 +46,15 @@ pub(super) struct Sums {
 
 /// Where the entries of some blocks are in the group `number`.
 fn places(group: &Group, number: u64, blocks: &Range<u64>) -> Range<usize> {
-    let before = |end: u64| group.partition_point(|it| number * GROUP_BLOCKS + it.block() < end);
-    before(blocks.start)..before(blocks.end)
+    let within = |block: u64| {
+        block
+            .saturating_sub(number * GROUP_BLOCKS)
+            .min(GROUP_BLOCKS) as usize
+    };
+    let keys = within(blocks.start)..within(blocks.end);
+    sorted_places(group, GROUP_BLOCKS as usize, &keys, |it| {
+        it.block() as usize
+    })
 }
 
 impl Sums {

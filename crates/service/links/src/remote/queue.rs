@@ -1,6 +1,6 @@
 //! The requests of one connection, from when they are made until they are answered.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::task::{Context, Poll, Waker};
@@ -33,8 +33,8 @@ impl Request {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Request>,
-    /// Requests that have no answer yet, by number, and their weight.
-    sent: BTreeMap<u64, Request>,
+    /// Requests that have no answer yet, in the order of their numbers, and their weight.
+    sent: VecDeque<Request>,
     sent_bytes: u64,
     /// A take has no answer yet. Nothing follows it until it has.
     is_taking: bool,
@@ -72,13 +72,14 @@ impl Queue {
     /// Removes the requests that were sent, and returns those that somebody has asked for. Their connection is of no more use.
     pub(super) fn take_sent(&mut self) -> Vec<Request> {
         (self.sent_bytes, self.is_taking) = (0, false);
-        let sent = std::mem::take(&mut self.sent).into_values();
+        let sent = std::mem::take(&mut self.sent).into_iter();
         sent.filter(|it| it.asked.is_some()).collect()
     }
 
     /// Removes the request that `answer` belongs to. `None` for a notice of a later version.
     pub(super) fn take_answered(&mut self, answer: &Frame) -> io::Result<Option<Request>> {
-        let Some(request) = self.sent.remove(&answer.id) else {
+        let place = self.sent.binary_search_by_key(&answer.id, |it| it.frame.id);
+        let Some(request) = place.ok().and_then(|it| self.sent.remove(it)) else {
             return match answer.kind {
                 Kind::Unknown => Ok(None),
                 _ => Err(io::Error::other("an answer belongs to no request")),
@@ -106,7 +107,7 @@ impl Queue {
             self.is_taking = request.frame.kind == Kind::Take;
             self.sent_bytes += request.frame.weight();
             frames.push(request.frame.clone());
-            self.sent.insert(request.frame.id, request);
+            self.sent.push_back(request);
         }
         if !frames.is_empty() {
             return Poll::Ready(());

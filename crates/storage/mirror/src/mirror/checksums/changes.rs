@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use block::sorted_places;
+
 use super::format::{ENTRIES, Sum};
 
 /// What the bookkeeping of one leaf takes, in bytes.
@@ -17,8 +19,7 @@ pub(super) struct Changes {
 
 impl Changes {
     fn places(&self, entries: &Range<usize>) -> Range<usize> {
-        let before = |end: usize| self.some.partition_point(|(at, _)| usize::from(*at) < end);
-        before(entries.start)..before(entries.end)
+        sorted_places(&self.some, ENTRIES, entries, |(at, _)| usize::from(*at))
     }
 
     /// Gives the entries the values of `sums`, which has one for each.
