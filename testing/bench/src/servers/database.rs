@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use e2e::targets::Target;
 use e2e::targets::ringfence::Ringfence;
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use super::failover::write_until_served;
 use super::floor::Bench;
@@ -21,11 +21,13 @@ use crate::fence::lun;
 use crate::load::{self, Subject};
 use crate::plan::Plan;
 use crate::process_cost::written_bytes;
-use crate::session::{Pattern, Session};
+use crate::session::Pattern;
 use crate::table::{Bar, DETAIL, Row, milliseconds};
 use crate::volumes::create_volume;
 
 const PLACES: u64 = 51_200;
+/// See [`Database::fill`].
+const FIRST_WRITES: u64 = 1024;
 /// The size of the volume that is resynchronized.
 const RESYNC_MIB: u64 = 4096;
 const MIX: &str = "70% reads of 8 KiB during a resync, depth 32, IOPS";
@@ -119,12 +121,31 @@ impl Database {
             places,
             stride_bytes: stride_mib << 20,
         };
-        match is_thin {
-            true => tables::fill(&database.pool, lun(database.volume.lun.into())?, size_mib)?,
-            false => database.allocate_copies()?,
+        if is_thin {
+            tables::fill(&database.pool, lun(database.volume.lun.into())?, size_mib)?;
         }
-        load::fill_as(&database.volume, database.scattered(8192))?;
-        Ok(database)
+        database.fill(device_mib << 20).map(|()| database)
+    }
+
+    /// Writes each place for the first time. For a write to a hole, ext4 sets several MiB aside, and would run out of space.
+    /// Punching a hole ends that. The second half of each device is unused.
+    fn fill(&self, device_bytes: u64) -> Result<()> {
+        for first in (0..self.places).step_by(FIRST_WRITES as usize) {
+            let pattern = Pattern {
+                start_bytes: first * self.stride_bytes,
+                span_bytes: FIRST_WRITES.min(self.places - first) * 8192,
+                ..self.scattered(8192)
+            };
+            load::fill_as(&self.volume, pattern)?;
+            for path in &self.pool.voters()[..2] {
+                let (file, flags) = (
+                    File::options().write(true).open(path)?,
+                    FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                );
+                fallocate(&file, flags, device_bytes / 8 * 7, 4096)?;
+            }
+        }
+        Ok(())
     }
 
     /// Fills the log, as a database does that has run for a while. A pass over all places is needed only if they stay there.
@@ -301,43 +322,13 @@ impl Database {
         }
     }
 
-    /// Allocates the places from `start` on. For a write to a hole, ext4 sets several MiB aside, and can then run out of space.
-    fn allocate(&self, file: &File, start: u64) -> Result<()> {
-        let mut offsets = (0..self.places).map(|it| start + it * self.stride_bytes);
-        Ok(offsets.try_for_each(|at| fallocate(file, FallocateFlags::empty(), at, 8192))?)
-    }
-
-    /// The same in the files of both servers. A marked first block shows where each has the volume.
-    fn allocate_copies(&self) -> Result<()> {
-        const MARK: [u8; 4096] = [0xd6; 4096];
-        const WRITE_10: [u8; 10] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 8, 0];
-        let volume = &self.volume;
-        let mut session = Session::login(volume.portal, &volume.name, volume.lun, 1, WRITES_32)?;
-        session.take_attentions()?;
-        ensure!(
-            session.command(&WRITE_10, &MARK)? == 0,
-            "the first write has failed"
-        );
-        for path in &self.pool.voters()[..2] {
-            let file = File::options().read(true).write(true).open(path)?;
-            let (mut at, mut block) = (0, [0; 4096]);
-            while block != MARK {
-                at = seek(&file, SeekFrom::Data(at + 4096))
-                    .context("finding the volume in its file")?;
-                file.read_exact_at(&mut block, at)?;
-            }
-            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-            self.allocate(&file, at)?;
-        }
-        Ok(())
-    }
-
     /// A sparse file for the floor, in which all places are written.
     fn written_file(&self, path: PathBuf) -> Result<PathBuf> {
         let file = File::create_new(&path)?;
-        self.allocate(&file, 0)?;
-        (0..self.places)
-            .try_for_each(|it| file.write_all_at(&[1; 8192], it * self.stride_bytes))?;
+        for at in (0..self.places).map(|it| it * self.stride_bytes) {
+            fallocate(&file, FallocateFlags::empty(), at, 8192)?;
+            file.write_all_at(&[1; 8192], at)?;
+        }
         file.sync_all()?;
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
         Ok(path)
