@@ -241,14 +241,21 @@ impl Database {
                 write_until_served(&self.pool, lun(self.volume.lun.into())?, 0)?;
                 self.volume = Subject::of(self.pool.head(), self.volume.lun)?;
                 self.pool.wait_until_detached()?;
-                let shown = self.pool.head().cli_json(&["volume", "show", "large"])?;
-                let copies = shown["plexes"].as_array().into_iter().flatten();
-                let stale_bytes: f64 = copies.filter_map(|it| it["stale_bytes"].as_f64()).sum();
+                let resyncs = |pool: &Pool| {
+                    pool.head()
+                        .cli_lines(&["events", "--kind", "resync-started"])
+                };
+                let earlier = resyncs(&self.pool)?.len();
                 self.pool.start_standby()?;
                 self.pool.wait_until_well()?;
-                Ok([stale_bytes, written_by(self.pool.standby())?])
+                let sizes = resyncs(&self.pool)?.split_off(earlier);
+                let bytes = sizes
+                    .iter()
+                    .filter_map(|it| it["size_bytes"].as_f64())
+                    .sum();
+                Ok([bytes, written_by(self.pool.standby())?])
             })?;
-            for (figure, what) in ["to copy", "that the returning server writes"]
+            for (figure, what) in ["of data to copy", "that the returning server writes"]
                 .into_iter()
                 .enumerate()
             {

@@ -434,6 +434,7 @@ fn the_setting_for_the_snapshots_of_a_full_pool_is_logged_and_restored() {
 fn the_dirty_limit_is_checked_logged_and_restored() {
     let (old, new) = (pool(&["128M"]), pool(&["128M"]));
     assert_eq!(run(&old, "pool show")["dirty_limit_bytes"], 8_u64 << 30);
+    assert_eq!(run(&old, "pool show")["dirty_unlimited"], true);
     let refusal = old.fails(2, &["pool", "set", "--dirty-limit", "1M"]);
     assert!(refusal.contains("16 MiB"), "{refusal}");
     run(&old, "pool set --dirty-limit 256M");
@@ -446,6 +447,13 @@ fn the_dirty_limit_is_checked_logged_and_restored() {
     assert_eq!(run(&new, "pool show")["dirty_limit_bytes"], 256 << 20);
     run(&new, "pool set --dirty-limit 8G");
     assert!(run(&new, "pool backup -")["dirty_limit_bytes"].is_null());
+    assert!(run(&new, "pool show")["dirty_unlimited"].is_null());
+    assert_eq!(
+        run(&new, "pool set --dirty-limit Unlimited")["dirty_unlimited"],
+        true
+    );
+    // It has no effect on a single server, whose backup an older version can still read.
+    assert!(run(&new, "pool backup -")["dirty_unlimited"].is_null());
 }
 
 #[test]

@@ -272,6 +272,11 @@ fn restore(scene: &mut Scene, restore: &[String]) -> Result<()> {
     let ended = scene.lab.machines[A].cli_finish(&words)?;
     ensure!(ended.code == 0, "{}", ended.text());
     scene.run(A, &line_in(&ended.text(), "pool address add")?)?;
+    let pool = scene.lab.machines[A].cli_json(&["pool", "show"])?;
+    ensure!(
+        pool["dirty_unlimited"] == true,
+        "the restored pool has a dirty limit"
+    );
     scene.write()
 }
 
