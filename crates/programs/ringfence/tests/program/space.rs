@@ -454,6 +454,11 @@ fn the_dirty_limit_is_checked_logged_and_restored() {
     );
     // It has no effect on a single server, whose backup an older version can still read.
     assert!(run(&new, "pool backup -")["dirty_unlimited"].is_null());
+    // A backup without a limit means 8 GiB, although the new pool has begun without one.
+    let third = pool(&["128M"]);
+    std::fs::write(&file, run(&new, "pool backup -").to_string()).unwrap();
+    run(&third, &format!("pool restore {} --yes", text(&file)));
+    assert!(run(&third, "pool show")["dirty_unlimited"].is_null());
 }
 
 #[test]

@@ -262,7 +262,7 @@ impl BackupOps {
             let checksums = ChecksumChanges::of(backup)?;
             self.checksums.set_for_pool(checksums, operator)?;
             let dirty_limit = DirtyLimit::read(backup.dirty_limit_bytes, backup.dirty_unlimited)?;
-            self.whole_pool.restore_dirty_limit(dirty_limit, operator)?;
+            self.whole_pool.set_dirty_limit(dirty_limit, operator)?;
             if let Some(limit) = backup.job_limit {
                 self.jobs.set_job_limit(limit, operator)?;
             }

@@ -15,7 +15,7 @@ const MIN_BYTES: u64 = 16 << 20;
 const MAX_BYTES: u64 = 64 << 40;
 
 /// The setting.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(in crate::operations) struct DirtyLimit {
     pub(in crate::operations) bytes: u64,
     pub(in crate::operations) is_unlimited: bool,
@@ -52,19 +52,6 @@ impl PoolOps {
                     && pool.is_needed(Feature::Machines).await,
             }
         })
-    }
-
-    /// Sets the limit of a backup. Without one, a single server keeps the setting of a new pool, which a backup does not tell
-    /// apart from 8 GiB.
-    pub(in crate::operations) fn restore_dirty_limit(
-        &self,
-        limit: DirtyLimit,
-        operator: &Operator,
-    ) -> Result<(), Failure> {
-        match limit == self.dirty_limit_to_back_up()? {
-            true => Ok(()),
-            false => self.set_dirty_limit(limit, operator),
-        }
     }
 
     pub(in crate::operations) fn set_dirty_limit(
