@@ -137,8 +137,8 @@ pub(super) fn describe(volume: &Volume) -> String {
     }
     rows.extend(volume.log_wait_percent.map(|percent| {
         let advice = match percent >= 25 {
-            true => "; if that lasts, a higher dirty limit makes them faster: with checksums on two servers, run \
-                     'ringfence pool set --dirty-limit unlimited'",
+            true => "; if that lasts, a higher dirty limit makes them faster ('ringfence pool set --dirty-limit unlimited' \
+                     lifts it only while a volume with checksums could fail over to a current copy)",
             false => "",
         };
         (
