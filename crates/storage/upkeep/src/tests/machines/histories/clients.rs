@@ -295,7 +295,10 @@ async fn perform(
             Err(error) if is_explained(&error) => Ok(Vec::new()),
             Err(error) => Err(error.to_string()),
             Ok(()) if audit.excuses(volume, first * BLOCK, &data) => Ok(Vec::new()),
-            Ok(()) => Ok(numbers_of(&data)),
+            Ok(()) => {
+                audit.assert_intact(volume, first * BLOCK, &data);
+                Ok(numbers_of(&data))
+            }
         };
     };
     data.chunks_mut(BLOCK as usize)

@@ -185,6 +185,16 @@ impl Audit {
         is_excused
     }
 
+    /// Fails the history if a guest has read a sector that no guest can have written.
+    pub(super) fn assert_intact(&self, volume: &Volume<Lent>, offset_bytes: u64, data: &[u8]) {
+        let mut sectors = data.chunks(BLOCK as usize);
+        if let Some(number) = sectors.position(|it| it[8..] != it[..it.len() - 8]) {
+            let (at, record) = (offset_bytes + number as u64 * BLOCK, volume.record());
+            let problem = format!("a read returns damage at {at} of {}", record.name);
+            self.stage.violation(&problem);
+        }
+    }
+
     /// Whether a request for these bytes has failed because no copy that answers has them intact.
     pub(super) fn explains(
         &self,
