@@ -111,6 +111,16 @@ pub const CASES: &[Case] = &[
         script: |world| Box::pin(aimed::damage::rot_in_a_failover(world, Damage::Rot)),
     },
     Case {
+        name: "own-rot-in-a-restart",
+        plan: || aimed::extents::with_large_disks(Plan::new(&[Topology::LocalDisks])),
+        script: |world| Box::pin(aimed::extents::rot_in_a_restart(world, 0)),
+    },
+    Case {
+        name: "other-rot-in-a-restart",
+        plan: || aimed::extents::with_large_disks(Plan::new(&[Topology::LocalDisks])),
+        script: |world| Box::pin(aimed::extents::rot_in_a_restart(world, 1)),
+    },
+    Case {
         name: "misplaced-store",
         plan: || {
             let mut plan = Plan::new(&[Topology::LocalDisks]);

@@ -48,6 +48,9 @@ pub struct Notice {
     /// The active server lacks the key of that CA, so a standby that has it sends it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_ca_key: bool,
+    /// See [`relies_on_standby`](volume_manager::pool::region_logs::relies_on_standby). The server reads it after its own crash.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub relies_on_standby: bool,
 }
 
 /// The two ends of a TCP connection.

@@ -3,14 +3,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use block::simulation::Damage;
 use serde_json::json;
 use simulated_kernel::{Condition, Link, set_link, sleep, timeout};
 
 use super::{
     CHUNK, MIRROR, REST, VOLUME, block, client, create, sector_with, settle, start, verify,
 };
-use crate::world::{Plan, World};
+use crate::guests::Client;
+use crate::storage::damage;
+use crate::world::{Disk, Plan, World};
 
 const DATA: u8 = 0xa5;
 
@@ -72,21 +75,28 @@ pub async fn lone_write(world: Rc<World>) -> Result<()> {
     Ok(())
 }
 
-/// The same in a wide region. The other server has a list of the last writes, and copies nothing else.
-pub async fn lone_wide_write(world: Rc<World>) -> Result<()> {
+/// The guest of a volume that has wide regions.
+async fn with_wide_regions(world: &World) -> Result<Client> {
     let site = world.site();
-    let (first, second) = (&site.servers[0], &site.servers[1]);
     site.request(json!({"op": "pool-set", "dirty_limit_bytes": 16 << 20, "dirty_unlimited": true}))
         .await?;
     site.command(&format!("volume create {VOLUME} --size 64G"))
         .await?;
-    settle(&world).await?;
+    settle(world).await?;
     site.wait_for_standby().await?;
-    let guest = client(&world).await?;
+    let guest = client(world).await?;
     for number in (0..8).cycle().take(80) {
         guest.fill(block(number << 16), 1).await?;
         sleep(Duration::from_millis(100)).await;
     }
+    Ok(guest)
+}
+
+/// A write reaches only the active server's disk in a wide region. The standby has a list of the last writes, and copies only those.
+pub async fn lone_wide_write(world: Rc<World>) -> Result<()> {
+    let site = world.site();
+    let (first, second) = (&site.servers[0], &site.servers[1]);
+    let guest = with_wide_regions(&world).await?;
     let (own, other) = (first.host.addresses()[0], second.host.addresses()[0]);
     set_link(own, other, Link::Cut);
     timeout(
@@ -103,6 +113,26 @@ pub async fn lone_wide_write(world: Rc<World>) -> Result<()> {
     let holders = site.disks.iter().filter(|it| sector_with(it, DATA).is_ok());
     ensure!(holders.count() != 1, "only one copy has a block");
     Ok(())
+}
+
+/// A new block in a wide region rots on one server. The active daemon crashes and restarts at once, and no guest reads the rot.
+pub async fn rot_in_a_restart(world: Rc<World>, rotten_server: usize) -> Result<()> {
+    let (site, new) = (world.site(), block((7 << 16) + 1000));
+    let guest = with_wide_regions(&world).await?;
+    guest.fill(new.clone(), DATA).await?;
+    // Its announcement tells the standby that the first write is durable.
+    guest.fill(block(0), 2).await?;
+    let is_there = |disk: &&Disk| Rc::ptr_eq(&disk.server, &site.servers[rotten_server]);
+    let mut disks = site.disks.iter().filter(is_there);
+    let found = disks.find_map(|it| Some((it, sector_with(it, DATA).ok()?)));
+    let (disk, sector) = found.context("the server has no copy")?;
+    damage(disk, sector, Damage::Rot);
+    site.servers[0].kill();
+    start(&world, &site.servers[0]).await?;
+    site.wait_for_standby().await?;
+    settle(&world).await?;
+    let other = Client::start(&world, "other", VOLUME, &site.servers[1]).await?;
+    other.expect(new, DATA).await
 }
 
 /// The power fails while a sweep waits for one disk to flush cached writes.

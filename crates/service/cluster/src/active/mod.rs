@@ -27,7 +27,7 @@ use fencing::Method;
 use host::connection_limit::ConnectionLimit;
 use parking_lot::Mutex;
 use uuid::Uuid;
-use volume_manager::pool::{DeviceState, devices, servers};
+use volume_manager::pool::{DeviceState, devices, region_logs, servers};
 use volume_manager::{DeviceInfo, Pool};
 
 use self::addresses::OwnAddresses;
@@ -222,6 +222,7 @@ impl ActiveServer {
             takes_tunnels: self.takes_tunnels(),
             lacks_ca_key: https.is_some() && self.parts.https.ca().is_none(),
             https,
+            relies_on_standby: region_logs::relies_on_standby(&self.parts.pool),
         };
         let pool = Arc::clone(&self.parts.pool);
         // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.

@@ -6,7 +6,7 @@ use volume_manager::standby::STILL;
 
 /// How long a server that has read no notice yet tries to, before it takes over without one. A torn notice stays unreadable.
 const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
-/// How long a server that would not serve every volume leaves the takeover to one that would.
+/// How long a server leaves the takeover to a standby that would serve more volumes, or knows more checksums.
 const AFTER_BETTER: Duration = Duration::from_secs(5);
 /// How much longer each standby waits than the one before it, if they have to power each other off.
 const AFTER_RIVAL: Duration = Duration::from_secs(60);
@@ -94,6 +94,9 @@ pub struct Due {
     pub lacks_notice: bool,
     /// Another standby was last judged fit to take over, and this one was not. It waits for 5 s.
     pub has_better_standby: bool,
+    /// This daemon was active until it crashed, and a standby remembers the checksums of its last writes. Only a takeover by that
+    /// standby uses them, so this server waits for 5 s.
+    pub standby_knows_more: bool,
     /// How many standbys go before this one. Without reservations, they would otherwise power each other off. It waits for a
     /// minute for each.
     pub rivals: u32,
@@ -164,12 +167,13 @@ impl Role {
     /// Each [`Input::Due`] passes all checks again, because what a standby knows can change while it waits.
     fn prepare(&mut self, mut since: Option<Duration>, due: Due, now: Duration) -> Option<Action> {
         let mut fencing = None;
-        let action = if due.may_be_removed {
+        let mut waited = || now.saturating_sub(*since.get_or_insert(now));
+        let action = if due.may_be_removed || due.standby_knows_more && waited() < AFTER_BETTER {
             None
         } else if due.alone {
             self.open(due, true, now)
         } else {
-            let waited = now.saturating_sub(*since.get_or_insert(now));
+            let waited = waited();
             let must_wait = due.lacks_notice && waited < NOTICE_PATIENCE
                 || due.has_better_standby && waited < AFTER_BETTER
                 || waited < AFTER_RIVAL * due.rivals;

@@ -102,6 +102,15 @@ fn a_standby_lets_others_go_first_for_a_limited_time() {
 }
 
 #[test]
+fn a_crashed_server_continues_only_if_the_standby_that_knows_more_does_not_take_over() {
+    let mut role = Role::new();
+    let input = due(|it| (it.alone, it.standby_knows_more) = (true, true));
+    for (ms, action) in [(1000, None), (5999, None), (6000, OPEN_ALONE)] {
+        assert_eq!(at(&mut role, ms, input), action, "{ms}");
+    }
+}
+
+#[test]
 fn a_server_that_may_be_removed_never_takes_over_even_alone() {
     let mut role = Role::new();
     let input = due(|it| (it.alone, it.may_be_removed) = (true, true));

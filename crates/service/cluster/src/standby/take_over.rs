@@ -84,12 +84,15 @@ impl Standby {
         // The standbys go in the order of their names.
         let is_rival =
             |it: &&KnownServer| Some(it.key) != last.map(|mark| mark.key) && it.name < self.me.name;
+        let has_crashed = |mark: &Mark| mark.serving && self.me.server.succeeds(&mark.server);
         Due {
             may_be_removed: self.links.is_in_pool() && self.links.is_disowned() != Some(false),
             alone,
             lacks_notice: self.devices.notice().is_none()
                 && last.is_some_and(|mark| mark.notice != 0),
             has_better_standby: fit().count() > 0 && fit().all(|it| it.head != self.me.name),
+            standby_knows_more: last.is_some_and(has_crashed)
+                && self.devices.notice().is_some_and(|it| it.relies_on_standby),
             rivals: match reserved {
                 true => 0,
                 false => others.iter().filter(is_rival).count() as u32, // a few servers

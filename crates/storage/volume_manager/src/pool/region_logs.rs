@@ -59,7 +59,12 @@ pub fn is_unlimited<D: BlockDevice>(pool: &Pool<D>) -> bool {
     pool.keeper.reports().active_budget.is_unlimited()
 }
 
-/// Sets both, durably.
+/// Whether the pool has wide regions, which after a crash only a standby's takeover can settle without comparing them.
+pub fn relies_on_standby<D: BlockDevice>(pool: &Pool<D>) -> bool {
+    pool.keeper.reports().active_budget.relies_on_standby()
+}
+
+/// Sets the limit and whether it is lifted, durably.
 ///
 /// # Errors
 /// The commit's error.

@@ -43,6 +43,7 @@ pub struct ActiveBudget {
     wide_bytes: AtomicU64,
     is_unlimited: AtomicBool,
     servers_keep_lists: AtomicBool,
+    has_failover: AtomicBool,
     times: Mutex<Times>,
     /// The volumes that announce their writes, each with its latest [run](block::Announcement::run). The other servers rely on
     /// that until the term ends, even if the volume is opened again.
@@ -67,6 +68,7 @@ impl Default for ActiveBudget {
             wide_bytes: AtomicU64::new(0),
             is_unlimited: AtomicBool::new(false),
             servers_keep_lists: AtomicBool::new(false),
+            has_failover: AtomicBool::new(false),
             times: Mutex::new(Times {
                 wide_age: Duration::from_secs(600),
                 narrow_until: Duration::ZERO,
@@ -102,6 +104,18 @@ impl ActiveBudget {
     /// Notes whether all servers of the pool keep [lists of announced writes](block::Announced).
     pub fn set_servers_keep_lists(&self, all_do: bool) {
         self.servers_keep_lists.store(all_do, Relaxed);
+    }
+
+    /// Notes whether three computers with local disks vote. With fewer, no standby can take over.
+    pub fn set_has_failover(&self, has_failover: bool) {
+        self.has_failover.store(has_failover, Relaxed);
+    }
+
+    /// Whether there are wide regions, and a standby that could take them over exactly.
+    pub fn relies_on_standby(&self) -> bool {
+        self.wide_bytes() > 0
+            && self.has_failover.load(Relaxed)
+            && self.servers_keep_lists.load(Relaxed)
     }
 
     /// Has the sweeps take all wide regions out of the logs, because the pool is about to be closed.
@@ -242,7 +256,7 @@ impl Share {
 
     /// The most that the wide regions of the pool may take while this volume keeps its own or adds one.
     pub(super) fn wide_limit_bytes(&self, is_protected: bool) -> u64 {
-        match is_protected && self.budget.is_unlimited() {
+        match is_protected && self.budget.is_unlimited() && self.budget.has_failover.load(Relaxed) {
             true => u64::MAX,
             false => (self.budget.limit_bytes()).saturating_sub(self.budget.ordinary_limit_bytes()),
         }

@@ -329,6 +329,8 @@ pub(in crate::pool) fn count_voters<D: BlockDevice>(pool: &Pool<D>, inner: &Inne
         .devices
         .values()
         .for_each(|device| device.report_to(&lease));
+    let budget = &pool.keeper.reports().active_budget;
+    budget.set_has_failover(inner.machines().is_spread());
 }
 
 /// Call this when the configuration cannot be reopened. If a server is away, it may be needed by an interrupted change of
