@@ -239,9 +239,11 @@ impl Cell {
         }
         loop {
             sleep(Duration::from_millis(250)).await;
-            rack.forecasts_survival()
-                .await
-                .context("a sound pool forecasts no survival")?;
+            let forecast = rack.forecasts_survival().await;
+            // While a vote moves, the pool does need that server, and must say so.
+            if !is_vote_moving(rack) {
+                forecast.context("a sound pool forecasts no survival")?;
+            }
         }
     }
 }

@@ -478,7 +478,8 @@ pub const ROWS: &[Row] = &[
         name: "quorum-device",
         covers: "domain-quorum",
         before: &[DOMAIN],
-        steps: &[step("domain quorum web --device b1", "domain show web", "'b1'")],
+        // A device of the slow standby is rightly refused, because it could not vote within a race's 3 s.
+        steps: &[step("domain quorum web --device witness", "domain show web", "'witness'")],
         ..ROW
     },
 ];
