@@ -9,9 +9,9 @@ use volume_manager::pool::{devices, thin};
 use super::check;
 use super::faults::{curable_weakness, weakness};
 use super::guests::{Change, Guest};
-use super::life::{Life, must};
+use super::life::{Life, must, source};
 use super::operator::Operator;
-use super::plan::Plant;
+use super::plan::{Hardship, Plant};
 use crate::volumes::violation::violation;
 
 /// No guest, operator or fault is active, but copies of the history still crash.
@@ -22,6 +22,18 @@ pub async fn run(life: &Life) {
             && let Err(error) = life.pool.volume_delete(name).await
         {
             violation(&format!("a full pool does not delete {name}: {error}"));
+        }
+    }
+    if life.plan.hardship == Hardship::FailingWrites {
+        // Several errors in a row rightly fail a disk, and an operator must bring it back.
+        for disk in 0..life.plan.disks {
+            let (name, source) = (format!("d{disk}"), || source(&life.world, disk));
+            let obstacle = async || {
+                devices::get(&life.pool, &name).await.ok()?.failed?;
+                let online = devices::online(&life.pool, &name, source()).await;
+                online.err().map(|error| error.to_string())
+            };
+            life.wait_for("a failed disk returns", obstacle).await;
         }
     }
     life.wait_for("all jobs end", async || weakness(life).await)
