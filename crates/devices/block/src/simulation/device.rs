@@ -17,7 +17,10 @@ use super::image::Change;
 use super::operation::Counts;
 use super::{Request, Silent, SimWorld};
 use crate::device::without_reservations;
-use crate::{Allocation, BlockDevice, Changed, ContentCheck, Machine, Written};
+use crate::{
+    Allocation, Announcement, BlockDevice, Changed, ContentCheck, DataWrite, ListName, Machine,
+    Written,
+};
 
 /// A handle of one disk of a world.
 pub struct SimDevice {
@@ -285,6 +288,21 @@ impl BlockDevice for SimDevice {
             inner.log(Event::Persist { disk, operation });
         }
         Ok(Written::durable_if(is_durable))
+    }
+
+    /// Like the disk of a server that remembers nothing.
+    async fn write_remote(&self, at: u64, data: Bytes, how: DataWrite<'_>) -> io::Result<Written> {
+        if let Some(announcing) = how.announcing {
+            announcing.answer.set(Some(Ok(ListName::NONE)));
+        }
+        match how.wanted {
+            Written::Cached => self.write(at, data).await.map(|()| Written::Cached),
+            Written::Durable => self.write_durably(at, data).await,
+        }
+    }
+
+    async fn announce(&self, _: &Announcement) -> io::Result<ListName> {
+        Ok(ListName::NONE)
     }
 
     fn answers_now(&self) -> bool {
