@@ -178,7 +178,7 @@ fn build_asserting() -> Result<PathBuf> {
         "--profile=simulation",
         "-p=ringfence",
         "-p=planted",
-        "--features=planted/simulation",
+        "--features=simulation",
     ])?;
     Ok(target_folder()?.join("simulation/ringfence"))
 }
