@@ -92,7 +92,7 @@ async fn with_wide_regions(world: &World) -> Result<Client> {
     Ok(guest)
 }
 
-/// A write reaches only the active server's disk in a wide region. The standby has a list of the last writes, and copies only those.
+/// A write in a wide region reaches only the active server's disk. The standby copies only the writes on its list.
 pub async fn lone_wide_write(world: Rc<World>) -> Result<()> {
     let site = world.site();
     let (first, second) = (&site.servers[0], &site.servers[1]);
