@@ -54,7 +54,7 @@ The invitation works once. Keep it secret: a server that joins has full control 
 servers. The servers and the witness reach each other at TCP port 3264, or at the addresses of 'serve --link'.
 
 When the first one joins, all volumes get durable writes, and this daemon restarts. Guests see a short pause. See \
-docs/operators/servers.md.")]
+docs/operators/two-servers.md.")]
 pub struct InviteArgs {
     /// Invite a witness, which only votes: it holds the configuration and keys, no data, and never serves
     #[arg(long)]

@@ -110,7 +110,7 @@ pub struct ImportArgs {
   ringfence server join iscsi://san/iqn.2026-11.com.example:disks/0 \\
       iscsi://san/iqn.2026-11.com.example:disks/1
 
-With an invitation, this computer becomes a server or a witness of a pool of local disks. See docs/operators/servers.md.
+With an invitation, this computer becomes a server or a witness of a pool of local disks. See docs/operators/two-servers.md.
 
 On shared disks, this is the only command that the second server needs. Both servers must reach the devices. This \
 server becomes a standby now and after every restart. See 'ringfence server list' and docs/operators/shared-disks.md.

@@ -159,7 +159,7 @@ impl Links {
         let fence = FenceFile::open(state, is_new).map_err(|error| {
             Failure::failed(format!("{} cannot be used: {error}", state.join(fence::NAME).display())).advise(
                 "it records which server may write to this server's disks, and must not be restored from a backup; move the \
-                 state directory away, and join again as a reinstalled server does (docs/operators/lost-servers.md)",
+                 state directory away, and join again as a reinstalled server does (docs/operators/two-servers.md)",
             )
         })?;
         let lender = Arc::new(Lender::new(

@@ -59,7 +59,7 @@ impl Identity {
         identity.map_err(|error| {
             Failure::failed(format!("{} cannot be used: {error}", path.display())).advise(
                 "it is the key by which the other servers know this one; restore it, or replace this one as \
-                 docs/operators/lost-servers.md describes",
+                 docs/operators/two-servers.md describes",
             )
         })
     }

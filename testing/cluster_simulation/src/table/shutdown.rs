@@ -1,4 +1,4 @@
-//! The whole rack stops and starts. The guests have stopped before, as `docs/operators/servers.md` asks.
+//! The whole rack stops and starts. The guests have stopped before, as `docs/operators/two-servers.md` asks.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::rack::Rack;
 use crate::guests::{Disk, be_strict};
 use crate::world::{World, items};
 
-const MANUAL: &str = include_str!("../../../../docs/operators/servers.md");
+const MANUAL: &str = include_str!("../../../../docs/operators/two-servers.md");
 /// The time between two computers. It is long enough for a detach or a takeover.
 const GAP: Duration = Duration::from_secs(4);
 const ORDERS: [[&str; 3]; 6] = [

@@ -693,7 +693,7 @@ fn missing_advice(device: &Device) -> String {
         _ => "attach it, and it is used again automatically".to_owned(),
     };
     let replace = match is_witness {
-        true => "replace the witness (docs/operators/lost-servers.md)".to_owned(),
+        true => "replace the witness (docs/operators/two-servers.md)".to_owned(),
         false => format!(
             "'{}'",
             advice::command!("device replace {} --path PATH", device.name)

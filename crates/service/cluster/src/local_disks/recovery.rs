@@ -250,7 +250,7 @@ impl Server<'_> {
         let name = &running.name;
         Err(Failure::refused(format!("the server {name} is running, so it is not lost")).advise(format!(
             "if it serves the pool, nothing needs to be recovered, and a reinstalled server joins again with 'ringfence server invite \
-             --replace NAME'; otherwise stop ringfence on {name}, and see docs/operators/lost-servers.md for which server has the newer data"
+             --replace NAME'; otherwise stop ringfence on {name}, and see docs/operators/two-servers.md for which server has the newer data"
         )))
     }
 }
@@ -266,7 +266,7 @@ fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> 
         more => format!(" and {more} more"),
     };
     Err(Failure::refused(format!("this server has missed writes to volume {}{more}; nothing was changed", first.volume)).advise(format!(
-        "if the disks with the newer data still exist, use them: see docs/operators/lost-servers.md; only if they are lost for good: \
+        "if the disks with the newer data still exist, use them: see docs/operators/two-servers.md; only if they are lost for good: \
          '{}'",
         advice::command!("pool recover --lost {} --accept-older-data", plan.lost.join(","))
     )))

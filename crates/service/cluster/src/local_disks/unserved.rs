@@ -82,14 +82,14 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
         .collect();
     let lost = others.join(",");
     let recover = format!(
-        "if the disks of another server still exist, they may have newer data than this one: see docs/operators/lost-servers.md; only if \
+        "if the disks of another server still exist, they may have newer data than this one: see docs/operators/two-servers.md; only if \
          all other servers are lost for good: '{}'",
         advice::command!("pool recover --lost {}", lost)
     );
     if silent.is_empty() {
         return Some(
             "attach the missing disks ('ringfence server list' names them); if a file has moved, run 'ringfence device online \
-             NAME --path PATH' on its server; if the disks are lost for good, see docs/operators/lost-servers.md"
+             NAME --path PATH' on its server; if the disks are lost for good, see docs/operators/two-servers.md"
                 .to_owned(),
         );
     }

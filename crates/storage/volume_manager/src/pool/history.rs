@@ -202,7 +202,7 @@ async fn check_enough_trusted_votes<D: BlockDevice>(
     {
         let problem = format!(
             "a disk of {} went back to an older state, so the pool waits for the server or witness that is missing; if that is gone for good, see \
-             docs/operators/lost-servers.md",
+             docs/operators/two-servers.md",
             machine.name
         );
         return Err(PoolError::Machines { problem });

@@ -1,4 +1,4 @@
-//! Every way back in `docs/operators/lost-servers.md`. Each case breaks a pool of its own, and takes the repair commands from
+//! Every way back in `docs/operators/two-servers.md`. Each case breaks a pool of its own, and takes the repair commands from
 //! what `health` or an error says. It ends with a healthy pool that has the newest surviving data, its old target name and its
 //! old address. `RINGFENCE_FAULTS=reinstalled` runs only the cases whose names contain that text.
 

@@ -146,7 +146,7 @@ fn describe(plan: &ServerRecovery) -> String {
         parts.push(
             "If the pool was served while this server was away, THOSE WRITES, REVOKED GRANTS AND FENCES ARE LOST, and this\n\
              server cannot tell. If the disks of another server still exist, compare their sequence first: see\n\
-             docs/operators/lost-servers.md. The keys are marked as recovered, so guests get errors until they register again."
+             docs/operators/two-servers.md. The keys are marked as recovered, so guests get errors until they register again."
                 .to_owned(),
         );
     }
