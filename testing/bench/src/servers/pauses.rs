@@ -1,6 +1,7 @@
 //! The pause of guests in a failover with many volumes, and in a planned switch.
 //!
-//! The guests use the portal of the server that takes over, as they would use a pool address.
+//! The guests use the portal of the server that takes over, as they would use a pool address. Each is granted only its own
+//! volume, because a login at such a portal waits for all volumes that are granted to the initiator.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -101,14 +102,20 @@ pub(super) fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<R
     Ok(rows)
 }
 
-/// Creates volumes that every initiator may write.
+fn guest_of(lun: Lun) -> String {
+    format!("{GUEST}-{}", lun.number())
+}
+
+/// Creates volumes, each for a guest of its own.
 fn create(pool: &Pool, count: u64) -> Result<Vec<Lun>> {
     let mut control = Control::connect(pool.head())?;
     let luns = control.create_volumes(0..count.try_into()?)?;
-    for number in 0..count {
-        control.ask(&json!({"op": "grant", "volume": format!("v{number}"), "initiator": "*", "access": "rw"}))?;
-    }
-    luns.into_iter().map(|it| lun(it.into())).collect()
+    let grant = |(number, id): (usize, u16)| {
+        let lun = lun(id.into())?;
+        control.ask(&json!({"op": "grant", "volume": format!("v{number}"), "initiator": guest_of(lun), "access": "rw"}))?;
+        Ok(lun)
+    };
+    luns.into_iter().enumerate().map(grant).collect()
 }
 
 /// A guest that logs in again after each failure.
@@ -116,17 +123,15 @@ struct Writer {
     portal: SocketAddr,
     target: String,
     lun: Lun,
-    number: u8,
     session: Option<Session>,
 }
 
 impl Writer {
-    fn start(pool: &Pool, lun: Lun, number: u8) -> Result<Self> {
+    fn start(pool: &Pool, lun: Lun) -> Result<Self> {
         let mut writer = Self {
             portal: pool.standby().portals()[0],
             target: pool.head().name().to_owned(),
             lun,
-            number,
             session: None,
         };
         writer.write().map(|_| writer)
@@ -146,7 +151,7 @@ impl Writer {
         let mut session = match self.session.take() {
             Some(session) => session,
             None => {
-                let mut session = login(self.portal, &self.target, GUEST, self.number)?;
+                let mut session = login(self.portal, &self.target, &guest_of(self.lun), 1)?;
                 session.set_timeout(LIMIT);
                 session.clear_unit_attentions(self.lun)?;
                 session
@@ -165,10 +170,7 @@ fn death_ms(pool: &mut Pool, luns: &[Lun], at_death: &dyn Fn()) -> Result<f64> {
         pool.switch()?;
     }
     pool.wait_until_well()?;
-    let writers = luns
-        .iter()
-        .zip(1..=u8::MAX)
-        .map(|(lun, number)| Writer::start(pool, *lun, number));
+    let writers = luns.iter().map(|lun| Writer::start(pool, *lun));
     let writers = writers.collect::<Result<Vec<_>>>()?;
     at_death();
     let begun = Instant::now();
@@ -187,7 +189,7 @@ fn death_ms(pool: &mut Pool, luns: &[Lun], at_death: &dyn Fn()) -> Result<f64> {
 
 /// The longest write during a switch. The guest has written for `before` by then.
 fn switch_ms(pool: &mut Pool, lun: Lun, before: Duration) -> Result<f64> {
-    let (mut writer, is_over) = (Writer::start(pool, lun, 1)?, &AtomicBool::new(false));
+    let (mut writer, is_over) = (Writer::start(pool, lun)?, &AtomicBool::new(false));
     std::thread::sleep(before);
     let times = std::thread::scope(|scope| {
         let guest = scope.spawn(move || repeat_until(is_over, PACE, || writer.write()));
