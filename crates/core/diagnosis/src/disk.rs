@@ -7,6 +7,8 @@ use crate::packets::Quality;
 
 /// A slow disk is left out only when a guest's write has waited for this long.
 const LONG_WAIT: Duration = Duration::from_secs(3);
+/// The connections try a spare link this much sooner, so that the write can end over it first.
+const LINK_WAIT: Duration = Duration::from_millis(1500);
 /// How long a disk stays out the second time. Each further time doubles that.
 const FIRST_REST: Duration = Duration::from_secs(10);
 const LONGEST_REST: Duration = Duration::from_secs(1800);
@@ -52,6 +54,8 @@ pub struct Facts {
     pub has_time_to_spare: bool,
     /// The connection to its server, if that is another one.
     pub connection: Quality,
+    /// That connection could move to another link that is well.
+    pub has_spare_link: bool,
     /// The other copies of its volumes.
     pub partner: Partner,
     /// For how long the oldest write of a guest to its volumes has waited.
@@ -70,6 +74,8 @@ pub enum Remedy {
     Wait,
     /// Read from other copies. Writes still go to it.
     ReadElsewhere(Fault),
+    /// Move the connections to its server to the spare link, and read from other copies meanwhile.
+    ChangeLink,
     /// Detach its copies where a healthy one remains.
     LeaveOut(Fault),
     /// Attach none of its copies yet.
@@ -107,10 +113,14 @@ pub fn judge(disk: &Facts) -> Remedy {
     let holds_up_writes = disk.write_wait >= LONG_WAIT
         && disk.pace != Pace::Stalled
         && (fault == Fault::Connection || !disk.has_time_to_spare);
+    let loses_packets = disk.connection.has_trouble || disk.connection.is_lossy;
     match (disk.keeps_up(), disk.out) {
         (true, Some(out)) if !out.hangs && out.rest().is_zero() => Remedy::TakeBack,
         (true, None) if disk.pace == Pace::Busy => Remedy::Wait,
         (true, None) => Remedy::Nothing,
+        _ if loses_packets && disk.has_spare_link && disk.write_wait >= LINK_WAIT => {
+            Remedy::ChangeLink
+        }
         // Also if it is out already: volumes may have got copies on it since.
         (false, _) if disk.partner == Partner::Healthy && holds_up_writes => {
             Remedy::LeaveOut(fault)
@@ -166,6 +176,10 @@ mod tests {
             ("a stall beside a slow disk",         Stalled, good, Partner::Slow, 4,    None,                  ReadElsewhere(Disk)),
             ("a bad cable",                        Normal,  bad,  Healthy,       1,    None,                  ReadElsewhere(Connection)),
             ("a bad cable, and writes wait",       Busy,    bad,  Healthy,       3,    None,                  LeaveOut(Connection)),
+            ("a bad cable and a spare link",       Normal,  bad,  Healthy,       1,    None,                  ReadElsewhere(Connection)),
+            ("a spare link, and writes wait",      Normal,  bad,  Healthy,       2,    None,                  ChangeLink),
+            ("a spare link, and a long wait",      Stalled, bad,  Partner::None, 4,    None,                  ChangeLink),
+            ("a spare link, and a slow disk",      Slow,    good, Healthy,       3,    None,                  LeaveOut(Disk)),
             ("a link that has become slow",        Slow,    far,  Healthy,       3,    None,                  LeaveOut(Connection)),
             ("a server that is far away",          Normal,  far,  Partner::None, 0,    out(0, 0, false),      TakeBack),
             ("out, and still slow",                Slow,    good, Partner::None, 0,    out(900, 0, false),    StayOut),
@@ -183,6 +197,7 @@ mod tests {
                 pace,
                 has_time_to_spare: what.contains("mostly idle"),
                 connection,
+                has_spare_link: what.contains("spare link"),
                 partner,
                 write_wait: Duration::from_secs(seconds),
                 out,

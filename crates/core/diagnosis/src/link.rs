@@ -20,11 +20,11 @@ pub struct Facts {
     pub well_for: Duration,
 }
 
-impl Facts {
-    /// Whether it could replace a lossy link now.
-    pub fn is_spare(&self) -> bool {
-        !self.is_in_use && self.well_for >= REPLACE_AFTER
-    }
+/// The links that are well, and that some connection could move to.
+pub fn spares(links: &[Facts]) -> impl Iterator<Item = usize> {
+    let in_use = links.iter().filter(|it| it.is_in_use).count();
+    let is_spare = move |it: &Facts| it.well_for >= REPLACE_AFTER && (!it.is_in_use || in_use > 1);
+    (0..links.len()).filter(move |at| is_spare(&links[*at]))
 }
 
 /// The link that all connections should move to. `links` are in the operator's order.
@@ -67,5 +67,10 @@ mod tests {
         for (what, links, expected) in table {
             assert_eq!(judge(&links), expected, "{what}");
         }
+        let first_spare = |links: [Facts; 2]| spares(&links).next();
+        assert_eq!(first_spare([used(900), spare(5)]), Some(1));
+        assert_eq!(first_spare([used(900), spare(4)]), None);
+        // One connection has left the first link by itself, and another is still on it.
+        assert_eq!(first_spare([used(0), used(900)]), Some(1));
     }
 }

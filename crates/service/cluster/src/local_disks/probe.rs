@@ -39,8 +39,6 @@ pub struct Found {
     well_since: BTreeMap<SocketAddr, Instant>,
     /// The links that have lost packets, and are not known to be well again.
     lossy: BTreeSet<SocketAddr>,
-    /// Another link could replace the one in use.
-    has_spare_link: bool,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
     /// It has said that this computer is no member.
@@ -60,11 +58,6 @@ impl Found {
     /// Whether the computer has answered the latest check.
     pub fn answers(&self) -> bool {
         self.failed.0 == 0
-    }
-
-    /// Whether the connections to the computer can move to another link that is well.
-    pub fn has_spare_link(&self) -> bool {
-        self.has_spare_link
     }
 
     /// Whether a link works; `None` if it is not checked.
@@ -335,26 +328,30 @@ impl Probes {
         });
     }
 
+    /// The facts about each link of a computer, in the operator's order.
+    fn link_facts(&self, peer: &Peer, found: &mut Found) -> Vec<link::Facts> {
+        found.well_since.retain(|link, _| peer.links.contains(link));
+        found.lossy.retain(|link| peer.links.contains(link));
+        let facts_of = |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
+        peer.links.iter().map(facts_of).collect()
+    }
+
+    /// A link that is well, and that the connections to a computer can move to. It does not wait for a check.
+    pub fn spare_link(&self, peer: &Peer) -> Option<SocketAddr> {
+        let mut all = self.found.lock();
+        let found = all.get_mut(&peer.name)?;
+        let facts = self.link_facts(peer, found);
+        // Two links may share a cable, so one that was lossy is no way out.
+        link::spares(&facts)
+            .map(|it| peer.links[it])
+            .find(|link| !found.lossy.contains(link))
+    }
+
     /// Leaves a link that loses packets, and returns to an earlier one that is well again.
     fn choose_link(&self, peer: &Peer) {
-        let facts = self.found.lock().get_mut(&peer.name).map(|found| {
-            found.well_since.retain(|link, _| peer.links.contains(link));
-            found.lossy.retain(|link| peer.links.contains(link));
-            let facts_of =
-                |link: &SocketAddr| found.facts_of(*link, self.links.link_use(peer, link));
-            let facts = Vec::from_iter(peer.links.iter().map(facts_of));
-            // Two links may share a cable, so one that was lossy is no way out.
-            let mut links = peer.links.iter().zip(&facts);
-            found.has_spare_link =
-                links.any(|(link, it)| it.is_spare() && !found.lossy.contains(link));
-            facts
-        });
-        if let Some(link) = facts
-            .and_then(|it| link::judge(&it))
-            .map(|it| peer.links[it])
-        {
-            tracing::info!(server = peer.name, %link, "the connections of its disks move to this link");
-            self.links.use_link(peer, link);
+        let facts = (self.found.lock().get_mut(&peer.name)).map(|it| self.link_facts(peer, it));
+        if let Some(best) = facts.and_then(|it| link::judge(&it)) {
+            self.links.use_link(peer, peer.links[best]);
         }
     }
 

@@ -50,9 +50,16 @@ impl keeper::Connections for Connections {
     }
 
     fn has_spare_link(&self, computer: &str) -> bool {
-        self.probes
-            .of(computer)
-            .is_some_and(|it| it.has_spare_link())
+        let peer = self.links.peer(computer);
+        peer.is_ok_and(|it| self.probes.spare_link(&it).is_some())
+    }
+
+    fn use_spare_link(&self, computer: &str) {
+        if let Ok(peer) = self.links.peer(computer)
+            && let Some(link) = self.probes.spare_link(&peer)
+        {
+            self.links.use_link(&peer, link);
+        }
     }
 
     fn is_hindered(&self, server: &str) -> bool {

@@ -85,6 +85,7 @@ impl Links {
 
     /// Moves the connections of a computer's disks to this link, and tries it first from now on.
     pub fn use_link(&self, peer: &Peer, link: SocketAddr) {
+        tracing::info!(server = peer.name, %link, "the connections of its disks move to this link");
         self.stalled.forget(&peer.fingerprint);
         self.unanswered.forget(&peer.fingerprint);
         for other in peer.links.iter().take_while(|it| **it != link) {

@@ -36,6 +36,8 @@ pub trait Connections: Send + Sync {
     fn qualities(&self) -> BTreeMap<String, Quality>;
     /// Whether the connections to a computer can move to another link that is well.
     fn has_spare_link(&self, computer: &str) -> bool;
+    /// Moves them there.
+    fn use_spare_link(&self, computer: &str);
     /// Whether this server could not have taken over when it last reported.
     fn is_hindered(&self, server: &str) -> bool;
     /// Records that the pool is offered to this server.
@@ -255,7 +257,7 @@ fn judge_disks<D: BlockDevice>(pool: &Pool<D>) {
         .min();
     for device in devices.values() {
         let uuid = device.uuid();
-        let (mut partner, mut write_wait, mut is_idle) = Default::default();
+        let (mut partner, mut write_wait, mut is_idle) = (Partner::None, Duration::ZERO, false);
         if (slow.contains(&uuid) || sick.is_left_out(uuid)) && has_data(&device) {
             let waits = devices.values().flat_map(|it| it.write_waits());
             let waits = waits.filter(|(set, _)| set.len() > 1 && set.contains(&uuid));
@@ -267,11 +269,14 @@ fn judge_disks<D: BlockDevice>(pool: &Pool<D>) {
                 .max();
             (partner, is_idle) = (best.unwrap_or_default(), best.is_none());
         }
+        let link = (sick.connections.get()).zip(device.machine());
+        let link = link.filter(|(all, to)| !write_wait.is_zero() && all.has_spare_link(&to.name));
         let (facts, hangs, trouble) = {
             let mut disks = sick.disks.lock();
             let disk = disks.entry(uuid).or_default();
             (disk.facts.partner, disk.facts.write_wait, disk.is_idle) =
                 (partner, write_wait, is_idle);
+            disk.facts.has_spare_link = link.is_some();
             (
                 disk.facts,
                 disk.meter.hangs(),
@@ -288,6 +293,7 @@ fn judge_disks<D: BlockDevice>(pool: &Pool<D>) {
         });
         match remedy {
             _ if pool.keeper.is_closing() => {}
+            Remedy::ChangeLink => (link.iter()).for_each(|(all, to)| all.use_spare_link(&to.name)),
             Remedy::LeaveOut(fault) => drop(leave_out(pool, device, fault, &slow)),
             Remedy::TakeBack => take_back(pool, device, facts.out.map_or(0, |it| it.earlier + 1)),
             Remedy::Nothing | Remedy::Wait | Remedy::ReadElsewhere(_) | Remedy::StayOut => {}
