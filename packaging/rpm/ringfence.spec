@@ -31,6 +31,8 @@ cp -a %{tree}/. %{buildroot}/
 %config(noreplace) /etc/ringfence/ringfence.env
 /usr/bin/ringfence
 /usr/lib/ringfence
+/usr/lib/systemd/system/ringfence-backup@.service
+/usr/lib/systemd/system/ringfence-backup@.timer
 /usr/lib/systemd/system/ringfence.service
 /usr/share/bash-completion/completions/ringfence
 /usr/share/doc/ringfence
@@ -51,6 +53,7 @@ fi
 
 %preun
 if [ "$1" -eq 0 ]; then
+    systemctl stop 'ringfence-backup@*' >/dev/null 2>&1 || :
     systemctl disable --now ringfence.service >/dev/null 2>&1 || :
 fi
 

@@ -187,6 +187,8 @@ fn for_storage(
     let tree = Tree::new(work, "ringfence")?;
     tree.program("usr/bin/ringfence", program, architecture)?;
     tree.own("etc/ringfence/ringfence.env", "ringfence.env", 0o600)?;
+    tree.unit("ringfence-backup@.service")?;
+    tree.unit("ringfence-backup@.timer")?;
     for helper in ["restart-after-upgrade", "ringfence-mail"] {
         tree.own(&format!("usr/lib/ringfence/{helper}"), helper, 0o755)?;
     }
@@ -328,15 +330,19 @@ impl<'a> Tree<'a> {
         Ok(())
     }
 
+    /// A unit of systemd. The one in the checkout is for a program that is copied by hand to /usr/local.
+    fn unit(&self, name: &str) -> Result<()> {
+        let unit = format!("usr/lib/systemd/system/{name}");
+        self.own(&unit, name, 0o644)?;
+        let unit = self.folder.join(unit);
+        let text = fs::read_to_string(&unit)?.replace("/usr/local/bin/", "/usr/bin/");
+        Ok(fs::write(&unit, text)?)
+    }
+
     /// What every package with a service has: its unit, documentation, the man pages that `is_its` says, and completions.
     fn common(&self, pages: &Path, is_its: impl Fn(&str) -> bool) -> Result<()> {
         let name = self.name;
-        let unit = format!("usr/lib/systemd/system/{name}.service");
-        self.own(&unit, &format!("{name}.service"), 0o644)?;
-        // What is copied by hand goes to /usr/local.
-        let unit = self.folder.join(unit);
-        let text = fs::read_to_string(&unit)?.replace("/usr/local/bin/", "/usr/bin/");
-        fs::write(&unit, text)?;
+        self.unit(&format!("{name}.service"))?;
         self.own(
             &format!("usr/lib/{name}/copied-by-hand"),
             "copied-by-hand",

@@ -58,6 +58,15 @@ impl StoreKind {
         }
     }
 
+    /// Whose data a volume, a store or a slab holds: a volume's name, or "thin volumes".
+    pub fn owner_for_people(name: &str) -> &str {
+        match (Self::in_name(name), Self::slab_in_name(name)) {
+            (Some((owner, _)), _) => owner,
+            (None, Some(_)) => "thin volumes",
+            (None, None) => name,
+        }
+    }
+
     fn suffix(self) -> &'static str {
         match self {
             Self::Snapshots => ":snapshots",

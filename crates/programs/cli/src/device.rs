@@ -417,6 +417,18 @@ fn add(context: &Context, request: commands::DeviceAdd) -> Result<Device, Failur
     Ok(device)
 }
 
+/// The operator's volumes behind these volumes, stores and slabs, each once.
+fn owners(all: &[String]) -> Vec<String> {
+    let mut seen = std::collections::BTreeSet::new();
+    let owners = all
+        .iter()
+        .map(|it| pool_model::StoreKind::owner_for_people(it));
+    owners
+        .filter(|it| seen.insert(*it))
+        .map(str::to_owned)
+        .collect()
+}
+
 /// Declares a device broken. Where volumes go with it, a person at a terminal is asked; a program has `--force`.
 fn fail(context: &Context, name: String, force: bool) -> Result<Device, Failure> {
     let ask = |force| {
@@ -581,8 +593,8 @@ fn describe(device: &Device) -> String {
         ("Free", HumanSize(device.free_bytes).to_string()),
         ("Cache", cache.to_owned()),
         ("Encryption", device.encryption.to_string()),
-        ("Volumes", names(&device.volumes)),
-        ("Keys of", names(&device.keys_of)),
+        ("Volumes", names(&owners(&device.volumes))),
+        ("Keys of", names(&owners(&device.keys_of))),
         (
             "Errors",
             format!(

@@ -2,10 +2,12 @@
 
 pub mod alert;
 pub mod alias;
+pub mod backup;
 mod backup_file;
 pub mod certificate;
 pub mod chap;
 pub mod client_setup;
+pub mod cluster;
 mod confirm;
 pub mod demo;
 pub mod device;
@@ -73,7 +75,9 @@ pub use program::{Program, Recovery};
     version = api::version::own(),
     propagate_version = false,
     max_term_width = 110,
-    after_help = "First steps:
+    after_help = "'ringfence --help' lists all commands and the first steps. 'ringfence COMMAND -h' explains one.
+The manual begins at docs/operators/start.md.",
+    after_long_help = "First steps:
   ringfence demo                          run a 20-second demo
   ringfence serve --http 127.0.0.1 &      start the daemon (or: systemctl start ringfence)
   ringfence token add me --role admin     print a token for the web UI
@@ -206,7 +210,7 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage alerts, which report problems to a webhook or a program
     #[command(subcommand)]
     Alert(alert::AlertCommand),
-    /// Manage the pool (all devices together), its addresses and backups
+    /// Manage the pool (all devices together), its settings and addresses
     #[command(subcommand)]
     Pool(pool::PoolCommand),
     /// Manage the servers and the witness of the pool, and failover
@@ -227,6 +231,11 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Take snapshots, send them to image files, and roll volumes back
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Back up the pool to a directory, and restore it
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Make the shared disks of a cluster of guests, with their fencing
+    Cluster(cluster::ClusterArgs),
     /// Pair this pool with pools at other sites
     #[command(subcommand)]
     Site(site::SiteCommand),
@@ -485,6 +494,8 @@ fn carry_out(context: &Context, command: Command) -> Result<(), Failure> {
         Command::Device(command) => device::run(context, command),
         Command::Volume(command) => volume::run(context, command),
         Command::Snapshot(command) => snapshot::run(context, command),
+        Command::Backup(command) => backup::run(context, command),
+        Command::Cluster(args) => cluster::run(context, args),
         Command::Site(command) => site::run(context, command),
         Command::Replica(command) => replica::run(context, command),
         Command::Job(command) => job::run(context, command),

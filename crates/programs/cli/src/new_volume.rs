@@ -46,7 +46,7 @@ fn columns(text: &str) -> Result<usize, String> {
     }
 }
 
-fn mirrors(text: &str) -> Result<usize, String> {
+pub(crate) fn mirrors(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(mirrors @ 1..=4) => Ok(mirrors),
         _ => Err("a volume has 1 to 4 copies of its data".to_owned()),

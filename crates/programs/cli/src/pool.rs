@@ -1,7 +1,7 @@
 //! `ringfence pool ...`.
 
 mod address;
-mod backup;
+pub(crate) mod backup;
 mod check;
 mod discard_record;
 mod https;
@@ -383,6 +383,7 @@ mod tests {
     fn a_pool_in_words() {
         let pool = Pool {
             uuid: Some("7d2c".to_owned()),
+            backups: Vec::new(),
             state: PoolState::Degraded,
             devices: vec!["d1".to_owned(), "d2".to_owned(), "d3".to_owned()],
             devices_missing: vec!["d2".to_owned()],

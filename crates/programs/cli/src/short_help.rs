@@ -7,6 +7,7 @@ use clap::Command;
 const USUAL_OPTIONS: &[(&str, &str)] = &[
     ("ringfence", "json"),
     ("ringfence alert add", "webhook command from fences"),
+    ("ringfence backup create", "label increments chains warn-after secrets"),
     ("ringfence chap add", "secret-file initiator replace"),
     ("ringfence device add", "size force"),
     ("ringfence domain create", "volumes quorum-device quorum-server"),

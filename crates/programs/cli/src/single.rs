@@ -21,6 +21,8 @@ const COMMANDS: &[(&str, Define)] = &[
     ("device", group::<crate::device::DeviceCommand>),
     ("volume", group::<crate::volume::VolumeCommand>),
     ("snapshot", group::<crate::snapshot::SnapshotCommand>),
+    ("backup", group::<crate::backup::BackupCommand>),
+    ("cluster", crate::cluster::ClusterArgs::augment_args),
     ("site", group::<crate::site::SiteCommand>),
     ("replica", group::<crate::replica::ReplicaCommand>),
     ("job", group::<crate::job::JobCommand>),

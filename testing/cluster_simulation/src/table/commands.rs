@@ -495,6 +495,10 @@ mod tests {
     const WITHOUT_ROW: &[(&str, &str)] = &[
         ("token-list chap-list support alert-test snapshot-read session-drop warnings",
          "They store nothing."),
+        ("cluster-add",
+         "It only sends commands that have rows."),
+        ("backup-note backup-forget",
+         "They store one document, as `alias-set` does. The test of a month of backups has failovers."),
         ("keyed",
          "It only wraps another command."),
         ("keys-recover keys-clear-lost server-recover volume-accept-rollback pool-discard-record pool-reclaim machine-address",

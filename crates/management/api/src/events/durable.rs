@@ -17,8 +17,11 @@ impl Event {
     pub fn revision(&self) -> u32 {
         if matches!(
             self,
-            Self::Service(ServiceEvent::CertificatesRevoked { .. })
-                | Self::Domain(DomainEvent::DomainSet { .. })
+            Self::Service(
+                ServiceEvent::CertificatesRevoked { .. }
+                    | ServiceEvent::BackupEnded { .. }
+                    | ServiceEvent::BackupForgotten { .. }
+            ) | Self::Domain(DomainEvent::DomainSet { .. })
         ) {
             return 3;
         }

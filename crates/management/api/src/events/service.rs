@@ -312,6 +312,26 @@ pub enum ServiceEvent {
         /// Who requested it.
         by: Operator,
     },
+    /// A run of `backup create` has ended.
+    #[display("backup of {volumes} to {directory} by {by} {}", failure.as_ref().map_or_else(|| "is complete".to_owned(), |why| format!("FAILED: {why}")))]
+    BackupEnded {
+        /// The directory.
+        directory: String,
+        /// Which volumes were to be backed up, in words.
+        volumes: String,
+        /// Why it has failed, or null.
+        failure: Option<String>,
+        /// Who made it.
+        by: Operator,
+    },
+    /// The pool no longer warns about the backups to a directory.
+    #[display("backups to {directory} are no longer watched, by {by}")]
+    BackupForgotten {
+        /// The directory.
+        directory: String,
+        /// Who requested it.
+        by: Operator,
+    },
     /// An alert was removed.
     #[display("alert {alert} REMOVED by {by}")]
     AlertRemoved {

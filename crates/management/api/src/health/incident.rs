@@ -1,8 +1,9 @@
 //! Incidents: each cause with all the problems that follow from it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use pool_model::StoreKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -70,6 +71,13 @@ fn objects<'a>(problems: impl IntoIterator<Item = &'a &'a Problem>) -> Vec<&'a s
     ids.collect()
 }
 
+/// The names with those of stores and slabs replaced by whose they are, each once.
+fn owners(names: Vec<&str>) -> Vec<&str> {
+    let mut seen = BTreeSet::new();
+    let owners = names.into_iter().map(StoreKind::owner_for_people);
+    owners.filter(|it| seen.insert(*it)).collect()
+}
+
 /// `cause` with the level of its worst effect, and with the volumes that it affects in its text.
 pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
     let mut all = cause.clone();
@@ -79,13 +87,13 @@ pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
                 .iter()
                 .filter(|it| kind_and_object(&it.id).0 == kind),
         );
-        // Stores and slabs, like `db:snapshots`, are in no list of volumes. They are named only if nothing else is.
+        // Stores and slabs, like `db:snapshots`, are in no list of volumes. Their owners are named only if nothing else is.
         let is_listed = |name: &&str| !name.contains(':');
         if names.iter().any(is_listed) {
             names.retain(is_listed);
-        }
-        if !names.is_empty() {
             all.what += &format!("; {} {words} ({})", volumes(names.len()), some(&names));
+        } else if !names.is_empty() {
+            all.what += &format!("; space {words} (of {})", some(&owners(names)));
         }
     }
     all.level = effects
@@ -99,7 +107,7 @@ pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
 pub fn with_others(worst: &Problem, others: &[&Problem]) -> Problem {
     let mut all = worst.clone();
     if !others.is_empty() {
-        let names = some(&objects(others));
+        let names = some(&owners(objects(others)));
         all.what += &format!("; the same for {} more ({names})", others.len());
     }
     all

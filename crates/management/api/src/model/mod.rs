@@ -3,7 +3,9 @@
 
 mod address;
 mod available;
+mod backup;
 mod checksums;
+mod cluster;
 mod connection;
 mod device;
 mod disk;
@@ -39,9 +41,11 @@ use std::path::PathBuf;
 
 pub use address::{NvmeAddress, PoolAddress};
 pub use available::AvailableDisk;
+pub use backup::BackupState;
 pub use checksums::{
     ChecksumsDefault, PoolChecksums, VERIFY_WITH_POOL, VolumeChecksums, damage_advice,
 };
+pub use cluster::{Cluster, ClusterSoftware};
 pub use connection::{Connection, IscsiConnection, NvmeConnection, ServerPath};
 pub use device::{Device, DeviceCause, DeviceRole, DeviceStatus};
 pub use disk::{DeviceLatency, OperationLatency, PhysicalDisk, Smart, Symptom};

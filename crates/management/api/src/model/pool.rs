@@ -58,6 +58,9 @@ pub struct Pool {
     /// What is used, shared, promised and free. Omitted if the pool has no device, and by older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space: Option<PoolSpace>,
+    /// Where it is backed up, and when that last succeeded. Omitted if it never was, for a tenant, and by older versions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<super::BackupState>,
 }
 
 /// The dirty limit of a new pool in bytes, for the volumes that have one.

@@ -139,6 +139,8 @@ answers! {
     Backup(Backup),
     /// What was made of a backup.
     Restore(Restore),
+    /// The disks of a cluster.
+    Cluster(crate::model::Cluster),
     /// Addresses of the pool.
     Addresses(Vec<PoolAddress>),
     /// The servers that share the pool, by name.

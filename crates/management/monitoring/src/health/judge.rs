@@ -1,6 +1,7 @@
 //! What is wrong, and what to do.
 
 pub(super) mod alerts;
+mod backups;
 mod checksums;
 mod device_warnings;
 mod encryption;
@@ -32,6 +33,7 @@ use jiff::{SignedDuration, Timestamp};
 pub use servers::Sharing;
 pub use snapshots::{misplaced_store, single_map};
 use tls::validity::WARN_DAYS;
+use volume_manager::config::StoreKind;
 use volume_manager::pool::keeper::{KEYS_COPY_BYTES, KeysShortage, LiteralGrant};
 
 use super::Step;
@@ -194,6 +196,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     let space = facts.pool.as_ref().and_then(|pool| pool.space.as_ref());
     found.extend(space.into_iter().flat_map(thin::findings));
     found.extend(repair::repair(facts.pool.as_ref(), now));
+    found.extend((facts.pool.iter()).flat_map(|it| backups::findings(&it.backups, now)));
     found.extend(facts.more_jobs.iter().filter_map(jobs::held_up));
     found.extend(facts.volumes.iter().filter_map(jobs::stalled_move));
     found.extend(facts.domains.iter().flat_map(domain));
@@ -480,8 +483,24 @@ fn keys_lost(volume: &Volume) -> Option<Finding> {
     })
 }
 
-fn volume(volume: &Volume) -> Option<Finding> {
+/// What a problem calls a volume. Operators have not created stores, slabs and mailboxes, and do not know their names.
+fn subject(volume: &Volume) -> String {
     let name = &volume.name;
+    match (StoreKind::in_name(name), &volume.domain) {
+        (Some((owner, kind)), _) => format!("the space for {} of volume {owner}", kind.content()),
+        _ if StoreKind::slab_in_name(name).is_some() => format!(
+            "the space of the thin volumes on {}",
+            volume.devices.join(", ")
+        ),
+        (None, Some(domain)) if volume.mailbox => {
+            format!("the small disk of fence domain {domain}")
+        }
+        _ => format!("volume {name}"),
+    }
+}
+
+fn volume(volume: &Volume) -> Option<Finding> {
+    let (name, subject) = (&volume.name, subject(volume));
     let reason = || match &volume.reason {
         Some(reason) => format!(" ({reason})"),
         None => String::new(),
@@ -489,24 +508,24 @@ fn volume(volume: &Volume) -> Option<Finding> {
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     match volume.health {
         VolumeHealth::NotServed if volume.chunks_lost => Some(
-            one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
+            one("volume-rolled-back", Level::Critical, format!("{subject} is not served{}", reason())).advise(format!(
                 "stop the guests, and continue without the lost data: '{}'; or delete the volume",
                 advice::command!("volume accept-older-data {}", name)
             )),
         ),
         VolumeHealth::NotServed if volume.rolled_back => Some(
-            one("volume-rolled-back", Level::Critical, format!("volume {name} is not served{}", reason())).advise(format!(
+            one("volume-rolled-back", Level::Critical, format!("{subject} is not served{}", reason())).advise(format!(
                 "if a missing device has a current copy, bring it back first; if the volume still waits, stop the guests and run \
                  '{}': it keeps a copy that was not reverted, or else discards later writes",
                 advice::command!("volume accept-older-data {}", name)
             )),
         ),
         VolumeHealth::NotServed if volume.keys_doubtful => Some(
-            one("volume-not-served", Level::Critical, format!("volume {name} is not served{}", reason()))
+            one("volume-not-served", Level::Critical, format!("{subject} is not served{}", reason()))
                 .advise(format!("'{}' shows the copies of its keys", advice::command!("keys recover {}", name))),
         ),
         VolumeHealth::NotServed => Some(
-            one("volume-not-served", Level::Critical, format!("volume {name} is not served{}", reason()))
+            one("volume-not-served", Level::Critical, format!("{subject} is not served{}", reason()))
                 .advise(format!(
                     "'{}' and '{}' show details",
                     advice::command!("volume show {}", name),
@@ -517,19 +536,19 @@ fn volume(volume: &Volume) -> Option<Finding> {
         VolumeHealth::Failed if volume.origin.as_ref().is_some_and(|origin| origin.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.zeroing.as_ref().is_some_and(|zeroing| zeroing.trouble == volume.reason) => None,
         VolumeHealth::Failed if volume.thin => Some(
-            one("volume-failed", Level::Critical, format!("volume {name} cannot read all of its chunks{}", reason()))
+            one("volume-failed", Level::Critical, format!("{subject} cannot read all of its chunks{}", reason()))
                 .advise("check the devices of its slabs ('ringfence device list'); 'ringfence status' has advice for each slab"),
         ),
         VolumeHealth::Failed => Some(
-            one("volume-failed", Level::Critical, format!("volume {name} has no complete copy of its data{}", reason()))
+            one("volume-failed", Level::Critical, format!("{subject} has no complete copy of its data{}", reason()))
                 .advise("bring back the device that has a complete copy ('ringfence device list')"),
         ),
         VolumeHealth::Degraded if volume.missing_copies > 0 => Some(
-            one("volume-degraded", Level::Warning, format!("volume {name} has fewer good copies than it should{}", reason()))
+            one("volume-degraded", Level::Warning, format!("{subject} has fewer good copies than it should{}", reason()))
                 .advise("the copies are added automatically when a device has room for them; 'ringfence job list' shows what they wait for; after 'ringfence server remove', they wait for the next server ('ringfence server invite'), unless this one runs 'ringfence server leave'"),
         ),
         VolumeHealth::Degraded => Some(
-            one("volume-degraded", Level::Warning, format!("volume {name} has fewer good copies than it should{}", reason()))
+            one("volume-degraded", Level::Warning, format!("{subject} has fewer good copies than it should{}", reason()))
                 .advise(format!(
                     "'{}' shows which; a device that comes back is resynchronized automatically",
                     advice::command!("volume show {}", name)
@@ -537,7 +556,7 @@ fn volume(volume: &Volume) -> Option<Finding> {
         ),
         // The same problem as `Degraded`, so that its warning lasts until the copy is complete.
         VolumeHealth::Resync => Some(
-            one("volume-degraded", Level::Warning, format!("volume {name} has a copy that is still being resynchronized"))
+            one("volume-degraded", Level::Warning, format!("{subject} has a copy that is still being resynchronized"))
                 .advise(format!(
                     "wait for the resync; '{}' shows its progress",
                     advice::command!("volume show {}", name)

@@ -241,6 +241,18 @@ impl Metrics {
             ),
             space(free),
         )?;
+        let backups = pool.into_iter().flat_map(|it| &it.backups);
+        families.gauge(
+            name_in(
+                Unit::Seconds,
+                "backup_last_good_timestamp",
+                "When the last backup began that succeeded for all its volumes, or 0 if none has.",
+            ),
+            backups.map(|it| {
+                let labels = [("directory", &*it.directory), ("volumes", &*it.volumes)];
+                (labels, it.last_good.map_or(0, |time| time.as_second()))
+            }),
+        )?;
         let volumes = &self.facts.volumes;
         let jobs: Vec<&Job> = volumes
             .iter()

@@ -65,22 +65,32 @@ pub struct RestoreArgs {
     pub yes: bool,
 }
 
+pub(crate) fn text_of(backup: &Backup) -> Result<String, Failure> {
+    serde_json::to_string_pretty(backup)
+        .map_err(|error| Failure::failed(format!("the backup cannot be written: {error}")))
+}
+
+/// Writes the backup of `pool` to a file. Without `force`, it replaces only an older backup of that pool.
+pub(crate) fn write(
+    backup: &Backup,
+    pool: Option<&str>,
+    file: &Path,
+    force: bool,
+) -> Result<(), Failure> {
+    let text = &(text_of(backup)? + "\n");
+    replace::New { backup, text, pool }.write(file, force)
+}
+
 /// Carries `pool backup` out.
 pub(super) fn backup(context: &Context, args: &BackupArgs) -> Result<(), Failure> {
     let secrets = args.secrets;
     let backup = context.ask(commands::PoolBackup { secrets })?;
-    let text = serde_json::to_string_pretty(&backup)
-        .map_err(|error| Failure::failed(format!("the backup cannot be written: {error}")))?;
     if args.file == Path::new("-") {
+        let text = text_of(&backup)?;
         return context.output.show(&backup, |_| text);
     }
     let pool = context.ask(commands::PoolShow {})?;
-    let new = replace::New {
-        backup: &backup,
-        text: &(text + "\n"),
-        pool: pool.uuid.as_deref(),
-    };
-    new.write(&args.file, args.force)?;
+    write(&backup, pool.uuid.as_deref(), &args.file, args.force)?;
     let file = args.file.display().to_string();
     context.output.show(&json!({ "written": file }), |_| {
         let mut told = format!("{} written to {file}", counted(&backup.volumes, &backup.domains));
@@ -127,7 +137,7 @@ pub(super) fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failu
 }
 
 /// Reads a backup that must fit into one request.
-fn read(path: &Path) -> Result<Backup, Failure> {
+pub(crate) fn read(path: &Path) -> Result<Backup, Failure> {
     let backup = crate::backup_file::read(path)?;
     // The request is one line, with a few bytes around the backup.
     let length = serde_json::to_vec(&backup).map_or(0, |bytes| bytes.len() as u64);

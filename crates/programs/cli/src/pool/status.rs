@@ -104,6 +104,7 @@ fn describe(
     }
     rows.extend(job::first_rows(&summary.combined_jobs));
     rows.extend(verified.into_iter().flat_map(verify::rows));
+    rows.extend(under("Backups", pool.backups.iter().map(backup).collect()));
     rows.extend(under("Replication", replication(groups)));
     let mut parts = vec![fields(&rows)];
     // A tenant sees no devices.
@@ -115,6 +116,13 @@ fn describe(
     }
     parts.push(problems(&summary.health));
     parts.join("\n\n")
+}
+
+fn backup(state: &api::model::BackupState) -> String {
+    let last = state
+        .last_good
+        .map_or_else(|| "never complete".to_owned(), time);
+    format!("{} to {}: {last}", state.volumes, state.directory)
 }
 
 fn redundancy(pool: &Pool, volumes: &[VolumeSummary]) -> Vec<String> {

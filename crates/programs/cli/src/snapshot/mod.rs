@@ -1,10 +1,10 @@
 //! `ringfence snapshot ...`.
 
-mod backup;
+pub(crate) mod backup;
 mod delete;
 pub(crate) mod name;
 mod receive;
-mod schedule;
+pub(crate) mod schedule;
 pub(crate) mod send;
 pub(crate) mod text;
 

@@ -64,7 +64,7 @@ pub(super) fn group(text: &str) -> Result<Group, String> {
     })
 }
 
-pub(super) fn subject(text: &str) -> Result<Subject, String> {
+pub(crate) fn subject(text: &str) -> Result<Subject, String> {
     Ok(match Grantee::parse(text.trim()).domain() {
         Some(domain) => Subject {
             volumes: Vec::new(),

@@ -68,7 +68,7 @@ pub enum Chosen {
     Prefix(String),
 }
 
-fn chosen(text: &str) -> Result<Chosen, String> {
+pub(crate) fn chosen(text: &str) -> Result<Chosen, String> {
     match text.trim().strip_suffix('*') {
         Some(prefix) => Ok(Chosen::Prefix(prefix.to_owned())),
         None => name::subject(text).map(Chosen::Named),

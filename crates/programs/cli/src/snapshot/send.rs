@@ -3,6 +3,7 @@
 mod base;
 mod reader;
 mod target;
+mod zeroes;
 
 use std::cell::RefCell;
 use std::io;
@@ -16,7 +17,9 @@ use api::model::{SNAPSHOT_READ_BYTES, Snapshot, SnapshotChanges};
 use api::size::HumanSize;
 use clap::{Args, ValueEnum};
 use host::output::Output;
-use images::sent::{BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Label, Run, Writer, checksums};
+use images::sent::{
+    BACKING_NAME_BYTES, CLUSTER_BYTES, Image, Label, Reader, Run, Writer, checksums,
+};
 use pool_model::{DamagedRange, Sampler};
 use serde_json::json;
 use uuid::Uuid;
@@ -159,17 +162,92 @@ pub(super) fn run(context: &Context, args: SendArgs) -> Result<(), Failure> {
         return Err(Failure::usage("a raw image cannot be an increment")
             .advise("leave out --since, or --format raw"));
     }
-    let backing = since
-        .as_ref()
-        .map(|since| backing_name(&args, since))
-        .transpose()?;
+    let Written {
+        target,
+        snapshot,
+        backing,
+        data_bytes,
+        skipped,
+    } = write(context, &args, since.as_deref(), false)?;
+    let path = target.finish(|_| Ok(()))?;
+    // Standard output may be the image.
+    let output = Output {
+        json: context.output.json && path.is_some(),
+    };
+    for range in skipped.iter().filter(|_| !output.json) {
+        eprintln!(
+            "warning: the image lacks these damaged blocks: {range}; restore it to a volume with checksums, or guests read a text there"
+        );
+    }
+    if format == Format::Qcow2 {
+        // Only the reader of a pipe knows whether the image has arrived, so its base is kept too.
+        keep_for_next_increment(context, &volume, &name, since.filter(|_| path.is_none()));
+    }
+    let Some(path) = path else {
+        return Ok(());
+    };
+    let sent = json!({ "file": path.to_string_lossy(), "uuid": snapshot.uuid, "data_bytes": data_bytes, "base_file": backing });
+    let sent = json!({ "sent": with_damage(sent, &skipped) });
+    output.line(&sent, || {
+        let base = backing.as_ref().map_or_else(String::new, |base| {
+            format!("; to be restored, it needs {base}")
+        });
+        format!(
+            "{volume}@{name} is in {}, with {} of data{base}",
+            path.display(),
+            HumanSize(data_bytes)
+        )
+    })
+}
+
+/// An image that is written, but has not got its name yet.
+struct Written {
+    target: Target,
+    snapshot: Snapshot,
+    backing: Option<String>,
+    data_bytes: u64,
+    skipped: Vec<DamagedRange>,
+}
+
+/// Writes an image for `backup create`. It leaves the zeroes of a thick volume out. The file gets its name only after it was read
+/// back and has passed its checksums. Returns the bytes of data, and the damaged ranges that were skipped.
+pub(crate) fn back_up(
+    context: &Context,
+    args: &SendArgs,
+) -> Result<(u64, Vec<DamagedRange>), Failure> {
+    let written = write(context, args, args.since.as_deref(), true)?;
+    let mut progress = Copying::new(
+        context.output,
+        &args.snapshot.volume,
+        "verify",
+        written.data_bytes,
+    );
+    written.target.finish(|file| {
+        let failed = |error| Failure::failed(format!("the image cannot be read back: {error}"));
+        let (mut reader, mut done_bytes) = (Reader::new(file).map_err(failed)?, 0);
+        while let Some(part) = images::Source::next_part(&mut reader).map_err(failed)? {
+            done_bytes += part.data.map_or(0, |data| data.len() as u64);
+            progress.reach(done_bytes)?;
+        }
+        Ok(())
+    })?;
+    Ok((written.data_bytes, written.skipped))
+}
+
+fn write(
+    context: &Context,
+    args: &SendArgs,
+    since: Option<&str>,
+    omits_zeroes: bool,
+) -> Result<Written, Failure> {
+    let (One { volume, name }, format) = (&args.snapshot, args.format.unwrap_or(Format::Qcow2));
+    let backing = since.map(|since| backing_name(args, since)).transpose()?;
     let snapshot = context.ask(commands::SnapshotShow {
         volume: volume.clone(),
         name: name.clone(),
     })?;
     let allocation = all_changes(context, &args.snapshot, None)?;
     let changes = since
-        .as_ref()
         .map(|since| all_changes(context, &args.snapshot, Some(since)))
         .transpose()?;
     if changes
@@ -179,9 +257,15 @@ pub(super) fn run(context: &Context, args: SendArgs) -> Result<(), Failure> {
     {
         return Err(replaced());
     }
+    let mut allocated = clusters_of(&allocation);
+    if omits_zeroes && !snapshot.thin && since.is_none() {
+        allocated = zeroes::leave_out(context, &snapshot, &allocated, args.skip_damaged)?;
+    }
     let runs = runs_of(
-        &clusters_of(changes.as_ref().unwrap_or(&allocation)),
-        &clusters_of(&allocation),
+        &changes
+            .as_ref()
+            .map_or_else(|| allocated.clone(), clusters_of),
+        &allocated,
     );
     let extension = if format == Format::Raw {
         "raw"
@@ -237,32 +321,13 @@ pub(super) fn run(context: &Context, args: SendArgs) -> Result<(), Failure> {
         }
         Format::Raw => write_raw(&source, &mut target)?,
     }
-    let data_bytes = image.data_clusters() * CLUSTER_BYTES;
-    let path = target.finish()?;
-    let skipped = source.skipped.take();
-    for range in skipped.iter().filter(|_| !output.json) {
-        eprintln!(
-            "warning: the image lacks these damaged blocks: {range}; restore it to a volume with checksums, or guests read a text there"
-        );
-    }
-    if format == Format::Qcow2 {
-        // Only the reader of a pipe knows whether the image has arrived, so its base is kept too.
-        keep_for_next_increment(context, &volume, &name, since.filter(|_| path.is_none()));
-    }
-    let Some(path) = path else {
-        return Ok(());
-    };
-    let sent = json!({ "file": path.to_string_lossy(), "uuid": snapshot.uuid, "data_bytes": data_bytes, "base_file": backing });
-    let sent = json!({ "sent": with_damage(sent, &skipped) });
-    output.line(&sent, || {
-        let base = backing.as_ref().map_or_else(String::new, |base| {
-            format!("; to be restored, it needs {base}")
-        });
-        format!(
-            "{volume}@{name} is in {}, with {} of data{base}",
-            path.display(),
-            HumanSize(data_bytes)
-        )
+    let (data_bytes, skipped) = (image.data_clusters() * CLUSTER_BYTES, source.skipped.take());
+    Ok(Written {
+        target,
+        snapshot,
+        backing,
+        data_bytes,
+        skipped,
     })
 }
 

@@ -28,7 +28,7 @@ fn schemas() -> BTreeMap<String, Value> {
         ($($object:ty),*) => { $(generator.subschema_for::<$object>();)* };
     }
     add! {
-        api::alert::Alert, Alias, AvailableDisk, api::credentials::ChapUser, ClientSetup, Connection, Device, Domain,
+        api::alert::Alert, Alias, AvailableDisk, api::credentials::ChapUser, ClientSetup, Cluster, Connection, Device, Domain,
         Largest, PoolVerification, api::failure::Failure, Fence, GrantInForce,
         Grants, Https, Invitation, JobEnd, Keys, KeysRecovery, Load, Maintenance, NotVerified, Pool, PoolAddress, check::PoolCheck,
         PoolRecovery, Progress, Promotion, RaceVerdict, Rejoined, ReplicaGroup, Restore, Schedule, Server, ServerRecovery, Session,

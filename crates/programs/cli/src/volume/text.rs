@@ -13,7 +13,8 @@ pub(super) fn list(volumes: &[Volume]) -> String {
     if volumes.is_empty() {
         return "no volumes; create one with: ringfence volume create NAME --size SIZE".to_owned();
     }
-    let rows = volumes.iter().map(|volume| {
+    // `domain show` has the mailbox of a fence domain.
+    let rows = volumes.iter().filter(|it| !it.mailbox).map(|volume| {
         vec![
             volume.lun.to_string(),
             volume.name.clone(),

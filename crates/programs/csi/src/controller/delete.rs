@@ -18,11 +18,12 @@ fn after_stamp<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
         .then_some(rest)
 }
 
-/// Whether a snapshot was taken for a clone, for replication, or by one of the volume's `schedules`.
+/// Whether a snapshot was taken for a clone, for replication, for `backup create`, or by one of the volume's `schedules`.
 fn is_automatic(name: &str, schedules: &[String]) -> bool {
     let is_counter = |rest: &str| rest.bytes().all(|it| it == b'-' || it.is_ascii_digit());
     name.starts_with(FOR_CLONE)
         || after_stamp(name, "replica").is_some_and(is_counter)
+        || after_stamp(name, "backup").is_some_and(|id| id.len() == 7 && id.starts_with('.'))
         || schedules.iter().any(|it| after_stamp(name, it) == Some(""))
 }
 
@@ -145,6 +146,8 @@ mod tests {
             ("replica-20261231-100000", true),
             ("replica-20261231-100000-2", true),
             ("csi-clone-1a", true),
+            ("backup-20261231-100000.3f2a1c", true),
+            ("backup-20261231-100000", false),
             ("hourly-20261231-100000-keep", false),
             ("replica-20261231-100000-keep", false),
             ("replica-before-the-upgrade", false),

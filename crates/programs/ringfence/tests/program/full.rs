@@ -281,3 +281,27 @@ fn a_rollback_needs_room_below_a_sparse_file() {
     drop(guest);
     daemon.terminate();
 }
+
+#[test]
+#[ignore = "mounts a file system, which needs root"]
+fn a_full_directory_loses_no_backup() {
+    use crate::backup_directory::{create, fails, images, pool, write};
+    let ((daemon, _), mounted) = (pool(), Mounted::new("ext4"));
+    let (directory, replace_all) = (mounted.root(), "--increments 0 --chains 1");
+    write(&daemon, 0, 1);
+    create(&daemon, &directory, replace_all);
+    let before = images(&directory, "db");
+    mounted.fill();
+    fails(&daemon, "create", &directory, replace_all, "is full");
+    assert_eq!(images(&directory, "db"), before);
+    assert!(
+        daemon
+            .run(&["snapshot", "verify", text(&directory)])
+            .status
+            .success()
+    );
+    assert_eq!(daemon.json(&["snapshot", "list"]), serde_json::json!([]));
+    fs::remove_file(directory.join("rest")).unwrap();
+    create(&daemon, &directory, replace_all);
+    assert_ne!(images(&directory, "db"), before);
+}

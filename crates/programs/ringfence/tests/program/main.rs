@@ -4,12 +4,14 @@
 
 mod alerts;
 mod backup;
+mod backup_directory;
 mod bad_sectors;
 mod boots;
 mod bursts;
 mod certificates;
 mod checksums;
 mod clones;
+mod cluster_disks;
 mod common;
 mod credentials;
 mod crowded;

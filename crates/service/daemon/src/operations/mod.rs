@@ -8,6 +8,7 @@ mod backup;
 mod checksums;
 mod chores;
 mod clients;
+mod cluster_disks;
 mod context;
 mod device;
 mod disk_health;

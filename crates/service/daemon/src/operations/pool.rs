@@ -1,5 +1,6 @@
 //! The pool as a whole: show, import, export.
 
+mod backups;
 pub(super) mod dirty_limit;
 mod set;
 mod unreadable_records;
@@ -144,6 +145,7 @@ impl PoolOps {
                 require_encryption: false,
                 checksums: None,
                 space: None,
+                backups: Vec::new(),
             });
         };
         let bad: Vec<String> = devices
@@ -191,6 +193,8 @@ impl PoolOps {
             dirty_limit_bytes: Some(region_logs::limit_bytes(&self.pool)),
             dirty_unlimited: region_logs::is_unlimited(&self.pool),
             space: self.space.look()?,
+            // `health` reports a record that cannot be read.
+            backups: self.backups().unwrap_or_default(),
         })
     }
 

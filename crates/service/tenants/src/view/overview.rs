@@ -378,6 +378,7 @@ impl View<'_> {
             |healths: &[VolumeHealth]| volumes.iter().all(|it| healths.contains(&it.health));
         Ok(Pool {
             space: Some(self.space(&own, volumes)?),
+            backups: Vec::new(),
             uuid: Some(own.uuid),
             state: match (
                 is_all(&[VolumeHealth::Good]),

@@ -113,21 +113,19 @@ fn run(context: &Context, agent: &str) -> Result<String> {
 
 fn set_up(context: &Context, scene: &mut Scene, agent: &str) -> Result<()> {
     let servers = pacemaker::open_agent_ports(context, scene)?;
-    for volume in VOLUMES {
-        scene
-            .head()?
-            .cli_ok(&["volume", "create", volume, "--size", "8M"])?;
-    }
     let guide = Guide::read("pacemaker.md")?.with(&[
         ("10.0.1.11,10.0.1.12", &servers),
-        ("$DATA", &scene.map(VOLUMES[0])?),
-        ("$LOGS", &scene.map(VOLUMES[1])?),
+        ("data=100G --disk logs=10G", "data=8M --disk logs=8M"),
         ("iqn.2026-11.com.example:node1", &scene.guests[0].initiator),
         ("iqn.2026-11.com.example:node2", &scene.guests[1].initiator),
         ("node1", "guest1"),
         ("node2", "guest2"),
     ])?;
     guide.follow(scene, "One winner in a split")?;
+    let guide = guide.with(&[
+        ("$DATA", &scene.map(VOLUMES[0])?),
+        ("$LOGS", &scene.map(VOLUMES[1])?),
+    ])?;
     for index in 0..2 {
         scene.connect(index, &VOLUMES)?;
         scene.guests[index].put(

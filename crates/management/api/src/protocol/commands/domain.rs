@@ -58,6 +58,29 @@ commands! { $
         }
     };
 
+    /// Makes the disks of a cluster, or adds disks and guests to one. It creates the volumes and the grants, and a fence domain
+    /// if the software needs one. What exists already stays, so the request can be repeated after a failure.
+    ClusterAdd {
+        /// The name of the cluster, and of its fence domain.
+        name: String,
+        /// What fences its guests. It is required for a new cluster.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        software: Option<model::ClusterSoftware>,
+        /// The size of each new volume in bytes, by its name.
+        #[serde(default)]
+        disks: BTreeMap<String, u64>,
+        /// The initiators of each new guest, by its name.
+        #[serde(default)]
+        guests: BTreeMap<String, Vec<String>>,
+        /// The copies of each new volume. The default is that of any new volume.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        copies: Option<usize>,
+        /// Make the new volumes thin.
+        #[serde(default)]
+        thin: bool,
+    } -> model::Cluster,
+    route: POST "/clusters/{name}", role: Operate, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 6 } };
+
     /// Lists the fence domains.
     DomainList {} -> Vec<model::Domain>,
     route: GET "/domains", role: Read, runs_on: Serving;

@@ -159,6 +159,31 @@ commands! { $
         }
     };
 
+    /// Records that a backup has begun or ended, so that `health` can warn. `ringfence backup create` sends it.
+    BackupNote {
+        /// The directory, as an absolute path of at most 1,024 bytes.
+        directory: String,
+        /// Which volumes are backed up, in words. Each choice has its own record.
+        volumes: String,
+        /// `health` warns when the last good backup is older. Without it, it never does.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        warn_after_s: Option<u32>,
+        /// How long the backup has taken. Without it, the backup has only begun.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        took_s: Option<u32>,
+        /// With `took_s`: why it has failed, if it has.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        failure: Option<String>,
+    } -> (),
+    route: POST "/pool/backups", role: Operate, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 6 } };
+
+    /// Ends the warnings about the backups to a directory. Its files stay.
+    BackupForget {
+        /// The directory.
+        directory: String,
+    } -> (),
+    route: POST "/pool/backups/forget", role: Operate, runs_on: Serving, rules: { fn link_version(&self) -> u8 { 6 } };
+
     /// Creates the volumes and domains of a backup on empty devices.
     PoolRestore {
         /// The backup to restore.

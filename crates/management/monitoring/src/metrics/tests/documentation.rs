@@ -9,6 +9,9 @@ fn complete() -> Metrics {
     let time = "2026-12-01T12:00:00Z";
     let mut metrics = metrics();
     let facts = &mut metrics.facts;
+    (facts.pool.as_mut().unwrap().backups).push(model(
+        json!({"directory": "/backup", "volumes": "all volumes", "first": time}),
+    ));
     facts.tenants.push(model(json!({
         "name": "acme", "uuid": "", "target": "", "nqn": "", "quota_bytes": 1, "used_bytes": 1, "volumes": 1, "volumes_max": 1,
         "sessions": 1, "sessions_max": 1, "iops": 1, "rate_bytes_per_second": 1, "limited_ms": 1, "from": [], "chap_accounts": 0,

@@ -40,7 +40,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     SVG: "icon.svg";
     SCRIPT: "api.js" "chart.js" "dialog.js" "dom.js" "form.js" "format.js" "main.js" "problems.js" "route.js" "shell.js"
         "store.js" "table.js" "widgets.js";
-    SCRIPT: "actions/access.js" "actions/accounts.js" "actions/clients.js" "actions/devices.js" "actions/domains.js" "actions/pool.js"
+    SCRIPT: "actions/access.js" "actions/accounts.js" "actions/clients.js" "actions/clusters.js" "actions/devices.js" "actions/domains.js" "actions/pool.js"
         "actions/replicas.js" "actions/servers.js" "actions/sites.js" "actions/snapshots.js" "actions/upload.js" "actions/volumes.js";
     SCRIPT: "views/activity.js" "views/administration.js" "views/connect.js" "views/devices.js" "views/domains.js" "views/events.js"
         "views/fencing.js" "views/jobs.js" "views/overview.js" "views/picture.js" "views/replicas.js" "views/servers.js"
@@ -151,6 +151,8 @@ mod tests {
             [
                 // This changes nothing.
                 "POST /job-ends",
+                // Only the command line makes backups.
+                "POST /pool/backups",
                 // The page starts one job for the pool instead.
                 "POST /pool/verify",
                 // This changes nothing.

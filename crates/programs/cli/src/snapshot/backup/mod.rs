@@ -1,8 +1,8 @@
 //! The commands on backups that consist of the images of `snapshot send`.
 
 pub(super) mod hold;
-mod restore;
-mod settings;
+pub(crate) mod restore;
+pub(crate) mod settings;
 mod verify;
 
 use std::path::Path;
@@ -36,8 +36,25 @@ pub(super) fn run(context: &Context, command: BackupCommand) -> Result<(), Failu
     }
 }
 
-fn catalog_of(directory: &Path) -> Result<Catalog, Failure> {
-    Catalog::of(directory).map_err(|error| unreadable(&directory.display().to_string(), &error))
+/// The images in a directory. That of `backup create` has a subdirectory for each volume.
+pub(crate) fn catalog_of(directory: &Path) -> Result<Catalog, Failure> {
+    let read = || {
+        let mut all = Catalog::of(directory)?;
+        if directory.join(crate::backup_file::MARKER).exists() {
+            for entry in directory.read_dir()? {
+                let path = entry?.path();
+                // Only root can read lost+found, and a file server may have other directories of that kind.
+                if path.is_dir() && path.extension().is_some() {
+                    let more = Catalog::of(&path)?;
+                    all.entries.extend(more.entries);
+                    all.unreadable.extend(more.unreadable);
+                }
+            }
+            all.entries.sort_by_key(|it| it.label.time);
+        }
+        Ok(all)
+    };
+    read().map_err(|error| unreadable(&directory.display().to_string(), &error))
 }
 
 /// What is wrong with an image whose chain is broken.

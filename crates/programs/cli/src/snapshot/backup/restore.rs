@@ -127,7 +127,7 @@ fn newest_common(catalog: &Catalog, sources: &[String]) -> Result<String, Failur
     Ok(found.label.snapshot.clone())
 }
 
-fn snapshots_of(context: &Context, volume: &str) -> Result<Vec<Snapshot>, Failure> {
+pub(crate) fn snapshots_of(context: &Context, volume: &str) -> Result<Vec<Snapshot>, Failure> {
     let listed = context.ask(commands::SnapshotList {
         volume: Some(volume.to_owned()),
         after: None,
@@ -245,6 +245,17 @@ fn carry_out(
             text::time(label.time)
         )
     })
+}
+
+/// Fills an empty volume with the snapshot of `goal`, or continues that.
+pub(crate) fn fill(
+    context: &Context,
+    catalog: &Catalog,
+    volume: &str,
+    goal: &Entry,
+) -> Result<(), Failure> {
+    let new = NewVolumeArgs::default().request(String::new(), 0, 512);
+    carry_out(context, &plan(context, catalog, volume, goal)?, &new, false)
 }
 
 pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {

@@ -113,31 +113,7 @@ impl<'a> Settings<'a> {
                     ))
             })?;
         }
-        // An older version took a `*` within a name literally. A command would now make a prefix of it.
-        let (literal, mut grants): (Vec<_>, Vec<_>) =
-            (self.saved.grants.iter()).partition(|(name, _)| Grantee::parse(name).is_pattern());
-        for (name, _) in literal {
-            eprintln!(
-                "warning: the grant to {} is left out, because it matched only that exact name",
-                plain(name)
-            );
-        }
-        // The more specific grant comes first, because it may be an exception from a wider one.
-        grants.extend(&self.saved.prefix_grants);
-        grants.sort_by_key(|(name, _)| match Grantee::parse(name) {
-            Grantee::Initiator(_) | Grantee::InvalidPattern(_) => (0, Reverse(0)),
-            Grantee::Domain(_) => (1, Reverse(0)),
-            Grantee::Prefix(prefix) => (2, Reverse(prefix.len())),
-            Grantee::Everyone => (3, Reverse(0)),
-        });
-        for (initiator, access) in grants {
-            context.ask(commands::Grant {
-                volume: volume.clone(),
-                initiator: initiator.clone(),
-                access: *access,
-                only: false,
-            })?;
-        }
+        grant(context, self.saved)?;
         if !context.output.json {
             eprintln!(
                 "volume {volume} has its old settings and grants, but no keys; check them with: {}",
@@ -146,4 +122,34 @@ impl<'a> Settings<'a> {
         }
         Ok(())
     }
+}
+
+/// Gives a volume the grants that a backup has for it.
+pub(crate) fn grant(context: &Context, saved: &VolumeCreate) -> Result<(), Failure> {
+    // An older version took a `*` within a name literally. A command would now make a prefix of it.
+    let (literal, mut grants): (Vec<_>, Vec<_>) =
+        (saved.grants.iter()).partition(|(name, _)| Grantee::parse(name).is_pattern());
+    for (name, _) in literal {
+        eprintln!(
+            "warning: the grant to {} is left out, because it matched only that exact name",
+            plain(name)
+        );
+    }
+    // The more specific grant comes first, because it may be an exception from a wider one.
+    grants.extend(&saved.prefix_grants);
+    grants.sort_by_key(|(name, _)| match Grantee::parse(name) {
+        Grantee::Initiator(_) | Grantee::InvalidPattern(_) => (0, Reverse(0)),
+        Grantee::Domain(_) => (1, Reverse(0)),
+        Grantee::Prefix(prefix) => (2, Reverse(prefix.len())),
+        Grantee::Everyone => (3, Reverse(0)),
+    });
+    for (initiator, access) in grants {
+        context.ask(commands::Grant {
+            volume: saved.name.clone(),
+            initiator: initiator.clone(),
+            access: *access,
+            only: false,
+        })?;
+    }
+    Ok(())
 }

@@ -9,7 +9,7 @@ use api::failure::{Code, Failure};
 use tempfile::NamedTempFile;
 
 /// A file gets holes in place of so many zeroes.
-static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
+pub(super) static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 pub(super) enum Target {
     /// Standard output, without the buffer that looks for lines.
@@ -21,7 +21,12 @@ pub(super) enum Target {
 }
 
 pub(super) fn not_written(error: io::Error) -> Failure {
-    Failure::failed(format!("the image cannot be written: {error}"))
+    Failure::failed(match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            format!("the image cannot be written, because its directory is full: {error}")
+        }
+        _ => format!("the image cannot be written: {error}"),
+    })
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {
@@ -60,7 +65,7 @@ impl Target {
         }
         let directory = directory_of(&path);
         let partial = tempfile::Builder::new()
-            .prefix(&format!("{name}."))
+            .prefix(&format!("{}.", name.replace('/', "+")))
             .suffix(".partial")
             .tempfile_in(directory);
         let partial = partial.map_err(|error| {
@@ -121,19 +126,29 @@ impl Target {
         }
     }
 
-    /// Returns the path of the file.
-    pub(super) fn finish(self) -> Result<Option<PathBuf>, Failure> {
+    /// Returns the path of the file. `check` reads it from the disk before it gets that name.
+    pub(super) fn finish(
+        self,
+        check: impl FnOnce(&File) -> Result<(), Failure>,
+    ) -> Result<Option<PathBuf>, Failure> {
         let Self::File { mut partial, path } = self else {
             return Ok(None);
         };
-        let finish = || -> io::Result<()> {
+        let mut store = || -> io::Result<()> {
             let length = partial.stream_position()?;
             partial.as_file().set_len(length)?;
             partial.as_file().sync_all()?;
+            // It is only advice. A file system that ignores it lets `check` read from the cache.
+            let _ = rustix::fs::fadvise(partial.as_file(), 0, None, rustix::fs::Advice::DontNeed);
+            partial.rewind()
+        };
+        store().map_err(not_written)?;
+        check(partial.as_file())?;
+        let name = || -> io::Result<()> {
             partial.persist_noclobber(&path)?;
             File::open(directory_of(&path))?.sync_all()
         };
-        finish().map_err(not_written)?;
+        name().map_err(not_written)?;
         Ok(Some(path))
     }
 }

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use volume_manager::config::{DocumentRecord, RepairRecord};
 use volume_manager::pool::documents;
 
-use super::PoolOps;
+use super::{PoolOps, backups};
 use crate::domains::{boots, certificates};
 use crate::explain::explain;
 use crate::operations::Operations;
@@ -35,7 +35,7 @@ struct Record {
     afterwards: &'static str,
 }
 
-static RECORDS: [Record; 4] = [
+static RECORDS: [Record; 5] = [
     Record {
         name: "target-ports",
         kind: target_ports::KIND.kind,
@@ -67,6 +67,14 @@ static RECORDS: [Record; 4] = [
         level: Level::Warning,
         effect: "no automatic repair starts",
         afterwards: "run 'ringfence pool set --repair-after 10m'",
+    },
+    Record {
+        name: "backups",
+        kind: backups::KIND.kind,
+        is_unreadable: |it| backups::KIND.decode(it).is_err(),
+        level: Level::Warning,
+        effect: "no backup is made",
+        afterwards: "make a backup",
     },
 ];
 

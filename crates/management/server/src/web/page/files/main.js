@@ -5,7 +5,7 @@ import { askForToken, dismiss, signInForm } from "./dialog.js";
 import { focusTitle, h, svg, update } from "./dom.js";
 import { moment, sentence } from "./format.js";
 import { here, href } from "./route.js";
-import { follow, isCurrent, redraw, startAgain, state, tenant, thisServer } from "./store.js";
+import { follow, isCurrent, redraw, startAgain, state, tenant, thisServer, use } from "./store.js";
 import { activityView } from "./views/activity.js";
 import { accessView, alertsView, poolView, tenantsView } from "./views/administration.js";
 import { deviceView, devicesView } from "./views/devices.js";
@@ -29,8 +29,12 @@ import { failure, heading, link, notice, quiet, toneOf } from "./widgets.js";
  * @property {string} title
  * @property {string} [icon] A path in a square of 24. A view without one is not in the navigation.
  * @property {boolean} [isProviders] Tenants do not have it.
+ * @property {() => boolean} [isUsed] Until then, the navigation shows it only on request.
  * @property {(summary: Api["Summary"], name?: string, tab?: string) => Content} draw
  */
+
+/** How the navigation asks whether a feature is used. That feature's own view asks more often. */
+const RARELY = { stamp: "", everyMs: 300_000 };
 
 /** @type {View[]} */
 const VIEWS = [
@@ -42,7 +46,10 @@ const VIEWS = [
   },
   { part: "snapshots", title: "Snapshots", icon: "M4 8h4l2-3h4l2 3h4v11H4zM9 13a3 3 0 1 0 6 0a3 3 0 1 0-6 0", draw: snapshotsView },
   { part: "space", title: "Space", icon: "M12 4a8 8 0 1 0 8 8h-8zM15 3.5a7 7 0 0 1 5.5 5.5H15z", draw: spaceView },
-  { part: "domains", title: "Fence domains", icon: "M12 3l8 3v6c0 5-4 8-8 9c-4-1-8-4-8-9V6z", draw: (_, name) => (name ? domainView(name) : domainsView()) },
+  {
+    part: "domains", title: "Fence domains", icon: "M12 3l8 3v6c0 5-4 8-8 9c-4-1-8-4-8-9V6z", isUsed: () => state.domains.size > 0,
+    draw: (_, name) => (name ? domainView(name) : domainsView()),
+  },
   { part: "activity", title: "Activity", icon: "M3 12h4l3-7l4 14l3-7h4", draw: activityView },
   { part: "sessions", title: "Sessions", icon: "M4 8h15l-4-4M20 16H5l4 4", draw: sessionsView },
   {
@@ -52,12 +59,16 @@ const VIEWS = [
   { part: "servers", title: "Servers", icon: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4", isProviders: true, draw: serversView },
   {
     part: "replicas", title: "Replication", icon: "M3 4h8v8H3zM13 12h8v8h-8zM14 6h4v3M10 18H6v-3", isProviders: true,
+    isUsed: () => Boolean(use("GET /sites", {}, RARELY).data?.sites.length),
     draw: (_, name) => (name ? replicaView(name) : replicasView()),
   },
   { part: "jobs", title: "Jobs", icon: "M20 12a8 8 0 1 1-3-6.2M20 4v4h-4", draw: jobsView },
   { part: "events", title: "Events", icon: "M9 6h11M9 12h11M9 18h11M4 6h1M4 12h1M4 18h1", draw: eventsView },
   { part: "alerts", title: "Alerts", icon: "M4 17h16l-2-3v-4a6 6 0 0 0-12 0v4zM10 20h4", isProviders: true, draw: alertsView },
-  { part: "tenants", title: "Tenants", icon: "M8 8a4 4 0 1 0 8 0a4 4 0 1 0-8 0M4 21c0-8 16-8 16 0", isProviders: true, draw: tenantsView },
+  {
+    part: "tenants", title: "Tenants", icon: "M8 8a4 4 0 1 0 8 0a4 4 0 1 0-8 0M4 21c0-8 16-8 16 0", isProviders: true,
+    isUsed: () => Boolean(use("GET /tenants", {}, RARELY).data?.length), draw: tenantsView,
+  },
   { part: "access", title: "Access", icon: "M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3", draw: accessView },
   { part: "pool", title: "Pool", icon: "M4 7h16M4 17h16M9 4v6M15 14v6", isProviders: true, draw: poolView },
 ];
@@ -67,6 +78,13 @@ const brand = () => h("div", { class: "brand" }, h("img", { src: "page/icon.svg"
 
 /** The view that was drawn last. */
 let shown = "";
+/** Whether the navigation also has the views that are not used. */
+let showsAll = false;
+
+function showAll() {
+  showsAll = true;
+  redraw();
+}
 
 function signOut() {
   token.set(null);
@@ -121,11 +139,13 @@ function draw() {
   const [part = "", name] = here().parts;
   const views = VIEWS.filter((it) => !(it.isProviders && tenant()));
   const key = `${part}/${name}`;
+  const listed = views.filter((it) => showsAll || it.part === part || !it.isUsed || (state.summary && it.isUsed()));
   update(app, [
     h("button", { type: "button", class: "skip", onclick: focusTitle }, "Skip to content"),
-    h("nav", { class: "side", "aria-label": "Views" }, brand(), views.map((view) => view.icon &&
+    h("nav", { class: "side", "aria-label": "Views" }, brand(), listed.map((view) => view.icon &&
       h("a", { href: href(view.part), "aria-current": view.part === part && "page" },
-        svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: view.icon })), view.title))),
+        svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: view.icon })), view.title)),
+    listed.length < views.length && h("button", { type: "button", class: "more", onclick: showAll }, "More features")),
     header(),
     h("main", { "data-key": key }, content(views.find((it) => it.part === part))),
   ]);

@@ -255,3 +255,12 @@ export const discardRecord = (record) => ({
   commands: () => [["pool", "discard-record", record]],
   run: () => done(call("POST /pool/discard-record", { record })),
 });
+
+/** @type {(directory: string) => Action} */
+export const forgetBackups = (directory) => ({
+  title: `Forget the backups in ${directory}`,
+  says: ["The pool no longer warns when they fail or are too old. The files stay. Disable the timer too, or its next backup is listed again."],
+  submit: "Forget",
+  commands: () => [["backup", "forget", directory]],
+  run: () => done(call("POST /pool/backups/forget", { directory })),
+});

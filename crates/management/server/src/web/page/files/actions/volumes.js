@@ -22,6 +22,14 @@ const CHECKSUMS = [["on", "On: every read is verified"], ["off", "Off"]];
 
 const SPACE = { thick: "Thick: takes its full size; best for clusters", thin: "Thin: takes space as it is written" };
 
+/** How large a volume can be. The free space of the devices would count each copy. */
+function roomForThick() {
+  const { room = [], default_copies = 1 } = state.summary?.pool.space ?? {};
+  const fits = room.filter((it) => it.thick_bytes > 0 && it.copies <= Math.max(2, default_copies)).reverse()
+    .map((it) => `${size(it.thick_bytes)} with ${count(it.copies, "copy", "copies")}`);
+  return fits.length > 0 ? `A thick volume can have up to ${fits.join(", or ")}.` : "There is no room for a thick volume.";
+}
+
 /** @returns {Choice[]} */
 const deviceChoices = () => usableDevices().map((it) => [it.name, it.name, [`${size(it.free_bytes)} free`, it.head].filter(Boolean).join(", in ")]);
 
@@ -116,7 +124,7 @@ export const fresh = {
 export const create = () => ({
   title: "Create a volume",
   role: "volumes",
-  says: [`${size(state.summary?.pool.free_bytes ?? 0)} are free. Each copy of a thick volume takes its full size.`],
+  says: [roomForThick()],
   fields: [
     fresh.name(),
     h("div", { class: "pair" }, text("size", "Size", { kind: "size", example: "100G" }), select("block", "Block size", [["512", "512 bytes"], ["4096", "4096 bytes"]])),

@@ -149,7 +149,7 @@ export const verificationCard = () =>
   card("Verification", button("Verify the pool", actions.verifyAll), loaded(use("GET /pool/verification", {}), verification));
 
 /** @param {Api["Summary"]} summary */
-export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, dirty_unlimited = false, require_encryption } }) {
+export function poolView({ pool: { uuid, state, config, config_space, repair, checksums, dirty_limit_bytes, dirty_unlimited = false, require_encryption, backups = [] } }) {
   const status = use("GET /status", {}, { stamp: "", everyMs: 60_000 }).data;
   return [
     heading("Pool", "The devices of this storage, as a whole.", button("Support file", actions.collectSupportFile)),
@@ -182,6 +182,20 @@ export function poolView({ pool: { uuid, state, config, config_space, repair, ch
     uuid && card("Encryption",
       button(require_encryption ? "Allow plain devices" : "Require encryption", () => actions.requireEncryption(!require_encryption)),
       h("p", {}, require_encryption ? "Only devices that dm-crypt encrypts can be added." : "Devices can be added with or without encryption.")),
+    uuid && card("Backups of the data", null, table({
+      name: "backups",
+      rows: backups,
+      key: (it) => `${it.directory} ${it.volumes}`,
+      text: (it) => `${it.directory} ${it.volumes}`,
+      empty: "There are none. Make one on a server with: ringfence backup create DIRECTORY",
+      columns: [
+        { title: "Directory", cell: (it) => it.directory },
+        { title: "Volumes", cell: (it) => it.volumes },
+        { title: "Last good backup", cell: (it) => (it.last_good ? moment(it.last_good) : "None") },
+        { title: "Failure", cell: (it) => it.failure && sentence(it.failure) },
+        { title: "", cell: (it) => button("Forget", () => actions.forgetBackups(it.directory)) },
+      ],
+    })),
     uuid && card("Backup of the configuration", [button("Restore", actions.checkBackup), button("Download", actions.backUp)],
       h("p", {}, "With this file, the same volumes, identifiers and grants can be created on new devices. It does not contain the data.")),
   ];

@@ -7,7 +7,7 @@ import { create } from "../actions/volumes.js";
 import { performance } from "../chart.js";
 import { button } from "../dialog.js";
 import { h } from "../dom.js";
-import { count, list, number, short, size } from "../format.js";
+import { count, duration, list, number, short, size } from "../format.js";
 import { causesFirst, incidentList, problemRow } from "../problems.js";
 import { href } from "../route.js";
 import { isCurrent, lacksAddress, state, tenant, use, volumes } from "../store.js";
@@ -70,6 +70,18 @@ function failoverTile(heads) {
   return tile("servers", "Failover", value, more);
 }
 
+/**
+ * The oldest of the last good backups.
+ * @param {Api["Summary"]} summary
+ */
+function backupTile({ pool: { backups = [] }, health }) {
+  const oldest = Math.min(...backups.map((it) => (it.last_good ? Date.parse(it.last_good) : 0)));
+  const value = backups.length === 0 || oldest === 0 ? "None" : `${duration(Math.max(60, (Date.now() - oldest) / 1000))} old`;
+  return tile("pool", "Last good backup", value, health.problems.some((it) => it.id.startsWith("backup:"))
+    ? badge(backups.some((it) => it.failure) ? "the last one has failed" : "overdue", "warn")
+    : quiet(backups.length > 0 ? `in ${list([...new Set(backups.map((it) => it.directory))])}` : "of the data"));
+}
+
 /** @param {Api["Summary"]} summary */
 function tiles(summary) {
   const { total, out, ...allocated } = spaceNow(summary);
@@ -90,7 +102,7 @@ function tiles(summary) {
       isFull && badge("no room for writes", "bad"),
       unwell > 0 ? badge(`${number(unwell)} not healthy`, all.some(isDead) ? "bad" : "warn") : quiet(all.length > 0 && isCurrent() && !isFull && "all healthy")),
     tile("sessions", "Initiators logged in", number(initiators.size), quiet(count(state.sessions.size, "session"))),
-    !tenant() && failoverTile(summary.heads));
+    !tenant() && [failoverTile(summary.heads), backupTile(summary)]);
 }
 
 function fences() {

@@ -1,10 +1,11 @@
 // The list of volumes.
 
+import { addDisks } from "../actions/clusters.js";
 import { upload } from "../actions/upload.js";
 import { create } from "../actions/volumes.js";
 import { button } from "../dialog.js";
 import { count, list, short, size } from "../format.js";
-import { volumes } from "../store.js";
+import { tenant, volumes } from "../store.js";
 import { table } from "../table.js";
 import { badge, heading, link, quiet, stateOf } from "../widgets.js";
 import { h } from "../dom.js";
@@ -77,7 +78,7 @@ export function volumesView() {
   const all = volumes();
   return [
     heading("Volumes", all.length > 0 && `${count(all.length, "volume")} with ${size(all.reduce((sum, it) => sum + it.size_bytes, 0))}`,
-      button("Import an image", upload), button("Create a volume", create, "primary")),
+      button("Import an image", upload), !tenant() && button("Make cluster disks", addDisks), button("Create a volume", create, "primary")),
     h("div", { class: "card" }, volumeTable(all, "There are no volumes yet. A volume is a disk that guests can share.")),
   ];
 }

@@ -1,0 +1,320 @@
+//! `ringfence cluster`: the volumes, the fence domain, its members and the grants of a cluster, by one request.
+//!
+//! It sends the commands that an operator would, so each passes its usual checks. The pool stores nothing else about a cluster
+//! than its fence domain and two labels on its volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::commands::{self, ClusterAdd};
+use api::events::Operator;
+use api::failure::Failure;
+use api::model::{AccessRight, Cluster, ClusterSoftware, DeviceRole, Domain, Volume, Writes};
+use api::names::{Grantee, initiator_name, object_name};
+use api::protocol::{Command, Handler, NoFrames, QuorumLocation, Reply, Shape};
+
+use super::Operations;
+
+/// The labels with the name of a volume's cluster, and with its software.
+const CLUSTER: &str = "ringfence/cluster";
+const SOFTWARE: &str = "ringfence/software";
+
+api::handles! { Operations (self, operator, sink):
+    ClusterAdd(wanted) => Setup { operations: self, operator }.add(wanted),
+}
+
+struct Setup<'a> {
+    operations: &'a Operations,
+    operator: &'a Operator,
+}
+
+/// Checks all names, and brings those of initiators into normal form.
+fn check_names(wanted: &mut ClusterAdd) -> Result<(), Failure> {
+    let names = wanted.disks.keys().chain(wanted.guests.keys());
+    for name in names.chain([&wanted.name]) {
+        object_name(name).map_err(|why| Failure::usage(format!("{name:?}: {why}")))?;
+    }
+    let mut seen = BTreeSet::new();
+    for (guest, initiators) in &mut wanted.guests {
+        if initiators.is_empty() {
+            return Err(Failure::usage(format!("guest {guest} has no initiator")));
+        }
+        for initiator in initiators {
+            *initiator = initiator_name(initiator)
+                .map_err(|why| Failure::usage(format!("guest {guest}: {why}")))?;
+            if !seen.insert(initiator.clone()) {
+                return Err(Failure::usage(format!("{initiator} is named twice"))
+                    .advise("guests with the same initiator name cannot fence each other; give each its own"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The software of a cluster that has `disks` and `domain` so far. A domain may have been made without this command.
+fn software_of(
+    wanted: &ClusterAdd,
+    disks: &[&Volume],
+    domain: Option<&Domain>,
+) -> Result<ClusterSoftware, Failure> {
+    let name = &wanted.name;
+    let labelled = disks
+        .iter()
+        .find_map(|it| serde_json::from_value(it.labels.get(SOFTWARE)?.as_str().into()).ok());
+    let present = match domain {
+        Some(domain) if domain.fence_on_preempt => Some(ClusterSoftware::Pacemaker),
+        // Both use the same kind of domain.
+        Some(_) if wanted.software.or(labelled) == Some(ClusterSoftware::Node) => {
+            Some(ClusterSoftware::Node)
+        }
+        Some(_) => Some(ClusterSoftware::FenceRingfence),
+        None => labelled,
+    };
+    match (present, wanted.software) {
+        (Some(present), Some(other)) if present != other => Err(Failure::wrong_state(format!(
+            "cluster {name} is set up for {present}, and not for {other}"
+        ))
+        .advise("omit --for to add to it, or choose another name")),
+        (Some(software), _) => Ok(software),
+        (None, Some(software)) if !wanted.disks.is_empty() => Ok(software),
+        (None, _) => Err(Failure::usage(format!("there is no cluster {name} yet"))
+            .advise("for a new one, give its software with --for, and at least one --disk")),
+    }
+}
+
+impl Setup<'_> {
+    fn ask<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
+        Reply::from_answer(
+            self.operations
+                .handle(command.into(), self.operator, &mut NoFrames)?,
+        )
+    }
+
+    fn grant(&self, volume: &str, initiator: &str) -> Result<(), Failure> {
+        let grant = commands::Grant {
+            volume: volume.to_owned(),
+            initiator: initiator.to_owned(),
+            access: AccessRight::ReadWrite,
+            only: false,
+        };
+        self.ask(grant).map(drop)
+    }
+
+    fn add(&self, mut wanted: ClusterAdd) -> Result<Cluster, Failure> {
+        check_names(&mut wanted)?;
+        let name = &wanted.name;
+        let domain = self
+            .ask(commands::DomainList {})?
+            .into_iter()
+            .find(|it| it.name == *name);
+        let is_own = |it: &&Volume| {
+            !it.mailbox
+                && (it.labels.get(CLUSTER) == Some(name) || it.domain.as_ref() == Some(name))
+        };
+        let all = self.ask(commands::VolumeList::default())?;
+        let own = Vec::from_iter(all.iter().filter(is_own));
+        let software = software_of(&wanted, &own, domain.as_ref())?;
+        for volume in &all {
+            let (disk, size_bytes) = (&volume.name, wanted.disks.get(&volume.name));
+            if size_bytes.is_some() && !is_own(&volume) {
+                return Err(Failure::exists(format!(
+                    "volume {disk} exists, and is no disk of cluster {name}"
+                ))
+                .advise("choose another name for the disk"));
+            }
+            if let Some(size_bytes) = size_bytes.filter(|it| **it > volume.size_bytes) {
+                return Err(
+                    Failure::exists(format!("disk {disk} exists, and is smaller")).advise(format!(
+                        "grow it with: {}",
+                        advice::command!("volume grow {} {}", disk, size_bytes)
+                    )),
+                );
+            }
+        }
+        for member in domain.iter().flat_map(|it| &it.members) {
+            let named = wanted.guests.get(&member.member);
+            if named.is_some_and(|all| all.iter().any(|it| !member.initiators.contains(it))) {
+                return Err(Failure::exists(format!(
+                    "guest {} is in cluster {name} with other initiators",
+                    member.member
+                ))
+                .advise(format!(
+                    "to change them, first run: {}",
+                    advice::command!("domain member remove {} {}", name, member.member)
+                )));
+            }
+        }
+        let volumes = BTreeSet::from_iter(
+            own.iter()
+                .map(|it| &it.name)
+                .chain(wanted.disks.keys())
+                .cloned(),
+        );
+        let initiators = match software.needs_domain() {
+            true => self.with_domain(&wanted, software, &own, domain),
+            false => self.without_domain(&wanted, software, &own),
+        };
+        let initiators = initiators.map_err(|failure| Failure {
+            message: format!(
+                "{}. What was made so far stays: remove the cause, and repeat the command",
+                failure.message
+            ),
+            ..failure
+        })?;
+        Ok(Cluster {
+            domain: software.needs_domain().then(|| name.clone()),
+            name: wanted.name,
+            software,
+            volumes: volumes.into_iter().collect(),
+            initiators,
+        })
+    }
+
+    /// Creates the disks that are not among `own`, and lets `initiators` write to them.
+    fn create_disks(
+        &self,
+        wanted: &ClusterAdd,
+        software: ClusterSoftware,
+        own: &[&Volume],
+        initiators: &[String],
+    ) -> Result<(), Failure> {
+        let labels = [(CLUSTER, &*wanted.name), (SOFTWARE, software.as_str())];
+        for (name, size_bytes) in wanted
+            .disks
+            .iter()
+            .filter(|(name, _)| own.iter().all(|it| it.name != **name))
+        {
+            let created = self.ask(commands::VolumeCreate {
+                name: name.clone(),
+                size_bytes: *size_bytes,
+                block_size_bytes: 512,
+                persist_always: true,
+                writes: Writes::Durable,
+                shape: Shape {
+                    mirrors: wanted.copies,
+                    ..Shape::default()
+                },
+                thin: wanted.thin.then_some(true),
+                grants: initiators
+                    .iter()
+                    .map(|it| (it.clone(), AccessRight::ReadWrite))
+                    .collect(),
+                labels: labels
+                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                    .into(),
+                on: Vec::new(),
+                keys_on: Vec::new(),
+                allow_degraded: false,
+                chunk_bytes: None,
+                lun: None,
+                identity: None,
+                registrants: None,
+                prefix_grants: BTreeMap::new(),
+                checksums: None,
+                verify_every: None,
+                iops: None,
+                rate_bytes_per_second: None,
+                provider_limits: None,
+                uuid: None,
+            });
+            created.map_err(|failure| failure.about(&format!("disk {name}")))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the initiators of the members. The grants come last, so that no guest has a disk on which it cannot be fenced.
+    fn with_domain(
+        &self,
+        wanted: &ClusterAdd,
+        software: ClusterSoftware,
+        own: &[&Volume],
+        domain: Option<Domain>,
+    ) -> Result<Vec<String>, Failure> {
+        let name = &wanted.name;
+        self.create_disks(wanted, software, own, &[])?;
+        let mut domain = match domain {
+            Some(domain) => domain,
+            None => self.ask(commands::DomainCreate {
+                name: name.clone(),
+                volumes: wanted.disks.keys().cloned().collect(),
+                quorum: (software == ClusterSoftware::Node)
+                    .then(|| self.quorum_device())
+                    .transpose()?
+                    .flatten(),
+                quorum_votes: None,
+                prefer: Default::default(),
+                window_ms: None,
+                fence_on_preempt: software == ClusterSoftware::Pacemaker,
+                mailbox_on: Vec::new(),
+                members: BTreeMap::new(),
+                mailbox: None,
+            })?,
+        };
+        for volume in wanted.disks.keys() {
+            if domain.volumes.iter().all(|it| it.volume != *volume) {
+                domain = self.ask(commands::DomainVolumeAdd {
+                    domain: name.clone(),
+                    volume: volume.clone(),
+                })?;
+            }
+        }
+        for (member, initiators) in &wanted.guests {
+            if domain.members.iter().all(|it| it.member != *member) {
+                domain = self.ask(commands::MemberAdd {
+                    domain: name.clone(),
+                    member: member.clone(),
+                    initiators: initiators.clone(),
+                    votes: 1,
+                    methods: Vec::new(),
+                })?;
+            }
+        }
+        for volume in wanted.disks.keys() {
+            self.grant(volume, &Grantee::Domain(name).to_string())?;
+        }
+        Ok(domain
+            .members
+            .into_iter()
+            .flat_map(|it| it.initiators)
+            .collect())
+    }
+
+    /// A server's disk would fail together with its guests, so the witness comes first.
+    fn quorum_device(&self) -> Result<Option<QuorumLocation>, Failure> {
+        let devices = self.ask(commands::DeviceList {})?.into_iter();
+        let best = devices.min_by_key(|it| (it.role != DeviceRole::Witness, !it.is_well()));
+        Ok(best.map(|it| QuorumLocation::Device(it.name)))
+    }
+
+    /// Returns the initiators that may write to all disks. One that has lost a disk gets no new one.
+    fn without_domain(
+        &self,
+        wanted: &ClusterAdd,
+        software: ClusterSoftware,
+        own: &[&Volume],
+    ) -> Result<Vec<String>, Failure> {
+        let mut common: Option<BTreeSet<String>> = None;
+        for volume in own {
+            for initiator in wanted.guests.values().flatten() {
+                self.grant(&volume.name, initiator)?;
+            }
+            let grants = self
+                .ask(commands::Grants {
+                    volume: volume.name.clone(),
+                })?
+                .grants
+                .into_iter();
+            let writers = grants.filter(|it| {
+                it.access == AccessRight::ReadWrite
+                    && matches!(Grantee::parse(&it.initiator), Grantee::Initiator(_))
+            });
+            let writers = BTreeSet::from_iter(writers.map(|it| it.initiator));
+            common = Some(common.map_or_else(|| writers.clone(), |it| &it & &writers));
+        }
+        let initiators: Vec<String> = match common {
+            Some(common) => common.into_iter().collect(),
+            None => wanted.guests.values().flatten().cloned().collect(),
+        };
+        self.create_disks(wanted, software, own, &initiators)?;
+        Ok(initiators)
+    }
+}
