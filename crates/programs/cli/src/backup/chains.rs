@@ -1,7 +1,6 @@
 //! Which image the next one builds on, which images may be deleted, and which are restored. Nothing here does I/O.
 
 use images::sent::{Catalog, Entry};
-use uuid::Uuid;
 
 /// What the names of the snapshots begin with.
 pub(super) const PREFIX: &str = "backup-";
@@ -20,29 +19,17 @@ pub(super) fn base(catalog: &Catalog, increments: usize) -> Option<&Entry> {
     (chain_of(catalog, last)?.len() <= increments).then_some(last)
 }
 
-/// The images outside the chain that begins with the snapshot `newest` and the `chains - 1` chains before it, newest first. So what
-/// an interrupted deletion leaves can be restored. Images of `snapshot send` stay.
-pub(super) fn expired(catalog: &Catalog, newest: Uuid, chains: usize) -> Vec<&Entry> {
-    let root = |entry| chain_of(catalog, entry).map(|chain| chain[0].label.uuid);
-    let own = || {
-        catalog
-            .entries
-            .iter()
-            .rev()
-            .filter(|it| it.label.snapshot.starts_with(PREFIX))
-    };
-    let complete = own()
-        .filter(|it| it.label.base_uuid.is_none())
-        .filter_map(root);
-    let kept = Vec::from_iter(
-        complete
-            .filter(|it| *it != newest)
-            .take(chains - 1)
-            .chain([newest]),
-    );
-    own()
-        .filter(|it| root(it).is_none_or(|root| !kept.contains(&root)))
-        .collect()
+/// The images before the last `chains` chains, newest first. So what an interrupted deletion leaves can be restored. Images of
+/// `snapshot send` stay.
+pub(super) fn expired(catalog: &Catalog, chains: usize) -> Vec<&Entry> {
+    let mut own = catalog
+        .entries
+        .iter()
+        .rev()
+        .filter(|it| it.label.snapshot.starts_with(PREFIX));
+    let begins_chain = |it: &&Entry| it.label.base_uuid.is_none() && it.check_length().is_ok();
+    own.by_ref().filter(begins_chain).nth(chains - 1);
+    own.collect()
 }
 
 /// The images of a volume that can be restored, newest first. With `until`, their snapshots are that one or older ones.

@@ -19,9 +19,10 @@ use images::sent::Entry;
 use jiff::Timestamp;
 use serde_json::json;
 
+use super::chains;
 use super::directory::{self, CONFIGURATION, Locked, SETTINGS, failed};
-use super::{RESTORING, chains};
 use crate::Context;
+use crate::backup_file::{self, RESTORING};
 use crate::output::{counted, warn};
 use crate::reconnect::Notices;
 use crate::snapshot::backup::catalog_of;
@@ -29,6 +30,11 @@ use crate::snapshot::backup::restore::snapshots_of;
 use crate::snapshot::name::{One, Subject};
 use crate::snapshot::schedule::{Chosen, chosen};
 use crate::snapshot::send::{self, SendArgs};
+
+/// Two nights, and so a backup may take nearly a day.
+const WARN_AFTER_S: u32 = 2 * 86_400;
+/// How long `--if-active` waits until some server is active. The other computers may still be booting.
+const TAKEOVER_LIMIT: Duration = Duration::from_secs(600);
 
 /// `backup create`.
 #[derive(Debug, Args)]
@@ -39,7 +45,7 @@ use crate::snapshot::send::{self, SendArgs};
 
 Guests keep running. The volumes of a fence domain, or of a list, are captured at one instant. Each volume gets a chain of qcow2 \
 images: a complete one, and then increments. Each image is read back. An old chain is deleted only after a new one has begun, so the \
-directory needs room for one complete image more than --chains.
+directory needs room for one more complete image. It remembers the options for its chains.
 
 A volume that fails is skipped, and keeps its images. The exit code is then 1. You can repeat the command after any interruption.")]
 pub struct CreateArgs {
@@ -48,28 +54,28 @@ pub struct CreateArgs {
     /// VOLUME, VOLUME,VOLUME, domain:DOMAIN or 'PREFIX*' [default: all volumes, also those of tenants]
     #[arg(value_name = "VOLUMES", value_parser = chosen)]
     pub volumes: Option<Chosen>,
-    /// Only the volumes with this label, or with any label that has this key
+    /// Only the volumes with this label, or with any label that has this key. For those of a tenant, also give 'TENANT/*'
     #[arg(long, value_name = "KEY[=VALUE]")]
     pub label: Option<String>,
-    /// Begin a new chain after so many increments, from 0 to 1000
-    #[arg(long, value_name = "COUNT", default_value_t = 6, value_parser = clap::value_parser!(u16).range(..=1000))]
-    pub increments: u16,
-    /// Keep so many chains of each volume, including the newest
-    #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..))]
-    pub chains: u16,
-    /// Let 'ringfence health' warn when the last good backup is older than this, like 36h or 8d, or 'never'
-    #[arg(long, value_name = "TIME", default_value = "2d", value_parser = limit)]
-    pub warn_after: Limit,
-    /// Include webhooks, CHAP accounts, and the options of fence agents, which may contain passwords
-    #[arg(long)]
-    pub secrets: bool,
+    /// Begin a new chain after so many increments, from 0 to 1000 [default: as before in this directory, or 6]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(..=1000))]
+    pub increments: Option<u16>,
+    /// Keep so many chains of each volume, including the newest [default: as before, or 2]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub chains: Option<u16>,
+    /// Let 'ringfence health' warn when the last good backup is older, like 36h or 8d, or 'never' [default: as before, or 2d]
+    #[arg(long, value_name = "TIME", value_parser = limit)]
+    pub warn_after: Option<Limit>,
+    /// Include webhooks, CHAP accounts, and the options of fence agents, which may contain passwords [default: as before, or off]
+    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on", hide_possible_values = true, value_parser = clap::builder::BoolishValueParser::new())]
+    pub secrets: Option<bool>,
     /// Do not skip a volume that has damaged blocks. Its image has the text 'ringfence: this block was lost.' in their place
     #[arg(long)]
     pub skip_damaged: bool,
     /// Use a directory that has lost this pool's backups, or has those of the pool that this one was restored from
     #[arg(long)]
     pub adopt: bool,
-    /// Do nothing on a standby or a witness. The timer uses this, so that one server makes the backup
+    /// Do nothing on a standby. The timer uses this, so that one server makes the backup
     #[arg(long)]
     pub if_active: bool,
 }
@@ -175,10 +181,29 @@ fn ask<C: Command + Clone>(context: &Context, command: &C) -> Result<C::Reply, F
     Notices::default().until_back(|| true, || context.ask(command.clone()))
 }
 
+/// Whether this is the active server. After a boot or during a failover, it waits until one is.
+fn is_active(context: &Context) -> Result<bool, Failure> {
+    let begun = Instant::now();
+    loop {
+        // A standby of local disks passes this on. One of shared disks refuses it, and sees the heartbeats instead.
+        let is_served = context.ask(commands::PoolShow {}).is_ok();
+        let status = context.ask(commands::Status {})?;
+        let sees_active = status.machines.is_empty() && status.heads.iter().any(|it| it.serving);
+        // Only the active server has reactors.
+        if status.reactors > 0 || is_served || sees_active {
+            return Ok(status.reactors > 0);
+        }
+        if begun.elapsed() > TAKEOVER_LIMIT {
+            return Err(Failure::failed("no server is active, so no backup is made")
+                .advise("'ringfence health' says why"));
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+}
+
 pub(super) fn run(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     let (choice, name) = (Choice::of(args)?, directory::name_of(&args.directory)?);
-    // Only the active server has reactors.
-    if args.if_active && context.ask(commands::Status {})?.reactors == 0 {
+    if args.if_active && !is_active(context)? {
         let reason = "this is not the active server, so it makes no backup";
         return context
             .output
@@ -186,27 +211,36 @@ pub(super) fn run(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
     }
     // Without waiting, so that a daemon that is off is reported at once.
     let pool = context.ask(commands::PoolShow {})?;
-    let config = ask(
-        context,
-        &commands::PoolBackup {
-            secrets: args.secrets,
-        },
-    )?;
     let (begun, uuid) = (Instant::now(), pool.uuid.unwrap_or_default());
+    let known = Vec::from_iter(pool.backups.iter().filter(|it| it.directory == name));
+    let record = known.iter().find(|it| it.volumes == choice.in_words());
+    let warn_after_s = (args.warn_after.map(|it| it.0))
+        .or(record.map(|it| it.warn_after_s))
+        .unwrap_or(Some(WARN_AFTER_S));
     let note = |ended: Option<&Result<_, Failure>>| {
         let note = commands::BackupNote {
             directory: name.clone(),
             volumes: choice.in_words(),
-            warn_after_s: args.warn_after.0,
+            warn_after_s,
             took_s: ended.map(|_| begun.elapsed().as_secs().try_into().unwrap_or(u32::MAX)),
             failure: ended.and_then(|it| Some(it.as_ref().err()?.message.clone())),
         };
         ask(context, &note)
     };
-    let known = Vec::from_iter(pool.backups.iter().filter(|it| it.directory == name));
     // A mistyped first command must not leave a warning.
-    let mut is_watched = known.iter().any(|it| it.volumes == choice.in_words());
+    let mut is_watched = record.is_some();
     let mut attempt = || {
+        let mut locked = Locked::open(&args.directory, &uuid, !known.is_empty(), args.adopt)?;
+        let options = &mut locked.options;
+        options.increments = args.increments.unwrap_or(options.increments);
+        options.chains = args.chains.unwrap_or(options.chains);
+        options.secrets = args.secrets.unwrap_or(options.secrets);
+        let config = ask(
+            context,
+            &commands::PoolBackup {
+                secrets: options.secrets,
+            },
+        )?;
         let groups = choice.groups(&config)?;
         if let Some(volume) = config
             .volumes
@@ -217,9 +251,8 @@ pub(super) fn run(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
                 "volume {} is not completely restored, so no backup is made",
                 volume.name
             ))
-            .advise("repeat 'ringfence backup restore', or delete that volume"));
+            .advise("let its restore end, or repeat it; or delete that volume"));
         }
-        let locked = Locked::open(&args.directory, &uuid, !known.is_empty(), args.adopt)?;
         crate::pool::backup::write(
             &config,
             Some(&uuid),
@@ -272,8 +305,10 @@ struct Run<'a> {
 /// An image that was written.
 struct Sent {
     data_bytes: u64,
-    /// It begins a chain, and lacks no block. This is its snapshot, and its directory.
-    new_chain: Option<(String, PathBuf)>,
+    /// The directory of its volume.
+    folder: PathBuf,
+    /// It is complete, and lacks no block. So its chain was read back just now.
+    is_whole_chain: bool,
 }
 
 impl<'a> Run<'a> {
@@ -324,7 +359,7 @@ impl<'a> Run<'a> {
                 }
                 // The snapshot that the directory has is the base of the next increment.
                 let is_kept = |it: &Snapshot| match &result {
-                    Ok(_) => it.name == self.snapshot && self.args.increments > 0,
+                    Ok(_) => it.name == self.snapshot && self.directory.options.increments > 0,
                     Err(_) => it.name != self.snapshot,
                 };
                 self.delete_snapshots(&volume.name, is_kept);
@@ -332,8 +367,11 @@ impl<'a> Run<'a> {
             }
             // Otherwise the old chains may have the last instant that all volumes of the group share.
             if results.iter().all(Result::is_ok) {
-                for (uuid, folder) in results.into_iter().filter_map(|it| it.ok()?.new_chain) {
-                    self.delete_old_chains(&uuid, &folder)?;
+                for (volume, sent) in group.iter().zip(results.iter().flatten()) {
+                    if let Err(failure) = self.delete_old_chains(sent) {
+                        self.report(volume, &failure)?;
+                        skipped.push((&volume.name, failure.message));
+                    }
                 }
             }
         }
@@ -426,7 +464,7 @@ impl<'a> Run<'a> {
                 image.path.file_name()?.to_str()?.to_owned(),
             ))
         };
-        let (since, base_file) = chains::base(&catalog, self.args.increments.into())
+        let (since, base_file) = chains::base(&catalog, self.directory.options.increments.into())
             .and_then(usable)
             .unzip();
         // Runs that were killed may have left snapshots.
@@ -440,7 +478,7 @@ impl<'a> Run<'a> {
             },
             file: folder.join(format!(
                 "{}@{}.qcow2",
-                directory::file_name(name),
+                backup_file::file_name(name),
                 self.snapshot
             )),
             since,
@@ -464,10 +502,10 @@ impl<'a> Run<'a> {
             };
             format!("{name}: {what} with {} of data", HumanSize(data_bytes))
         })?;
-        let new_chain = (is_complete && damaged.is_empty()).then(|| (new.uuid.clone(), folder));
         Ok(Sent {
             data_bytes,
-            new_chain,
+            folder,
+            is_whole_chain: is_complete && damaged.is_empty(),
         })
     }
 
@@ -500,20 +538,30 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn delete_old_chains(&self, newest: &str, folder: &Path) -> Result<(), Failure> {
-        let catalog = catalog_of(folder)?;
-        // A directory that is no longer mounted, or no longer shows the new image, loses nothing.
-        let Some(newest) = catalog
+    /// Also deletes what an earlier run has left, after reading the newest chain again.
+    fn delete_old_chains(&self, sent: &Sent) -> Result<(), Failure> {
+        let catalog = catalog_of(&sent.folder)?;
+        let newest = catalog
             .entries
-            .iter()
-            .find(|it| it.label.uuid.to_string() == newest)
-        else {
-            return Err(Failure::failed(format!(
-                "the new image has vanished from {}",
-                folder.display()
-            )));
+            .last()
+            .filter(|it| it.label.snapshot == self.snapshot);
+        let chain = newest.and_then(|it| chains::chain_of(&catalog, it));
+        let chain = chain.ok_or_else(|| {
+            Failure::failed(format!(
+                "an image of the newest chain has vanished from {}",
+                sent.folder.display()
+            ))
+        })?;
+        let expired = chains::expired(&catalog, self.directory.options.chains.into());
+        let is_whole = || {
+            let verified = directory::verify(self.context, &chain);
+            verified.map_err(|failure| {
+                failure.advise("move that image away, and the next backup begins a new chain")
+            })
         };
-        let expired = chains::expired(&catalog, newest.label.uuid, self.args.chains.into());
+        if expired.is_empty() || !(sent.is_whole_chain || is_whole()?) {
+            return Ok(());
+        }
         expired.iter().try_for_each(|it| {
             std::fs::remove_file(&it.path).map_err(|error| failed(&it.path, &error))
         })

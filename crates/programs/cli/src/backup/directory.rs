@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use api::failure::{Code, Failure};
 use api::protocol::VolumeCreate;
 use host::saved_text;
+use images::sent::Entry;
 use serde_json::{Value, json};
 
-use crate::backup_file::MARKER;
+use crate::Context;
+use crate::backup_file::{self, MARKER, file_name, identity};
 
 /// The file of `pool backup`.
 pub(super) const CONFIGURATION: &str = "pool.json";
@@ -48,42 +50,28 @@ pub(super) fn check_has_backups(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// What names a volume's directory whatever the volume is called: the digits of its NAA identifier.
-pub(super) fn identity(volume: &VolumeCreate) -> &str {
-    let naa = volume.identity.as_ref().map_or("", |it| &it.naa);
-    naa.trim_start_matches("0x").trim_start_matches("eui.")
-}
-
-/// The name of a volume within that of a file. The name of a tenant's volume has a slash.
-pub(super) fn file_name(volume: &str) -> String {
-    volume.replace('/', "+")
-}
-
-/// The directory of each volume, by its identity. It is named `VOLUME.IDENTITY`.
+/// The directory of each volume, by its identity.
 pub(super) fn volumes_in(path: &Path) -> Result<BTreeMap<String, PathBuf>, Failure> {
     let mut found = BTreeMap::new();
-    for entry in path.read_dir().map_err(|error| failed(path, &error))? {
-        let folder = entry.map_err(|error| failed(path, &error))?.path();
-        let identity = folder
-            .extension()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .to_lowercase();
-        if identity.len() >= 16
-            && identity.chars().all(|it| it.is_ascii_hexdigit())
-            && folder.is_dir()
-        {
-            if let Some(other) = found.insert(identity, folder.clone()) {
-                return Err(Failure::refused(format!(
-                    "{} and {} are for the same volume",
-                    other.display(),
-                    folder.display()
-                ))
-                .advise("move one of them to another place"));
-            }
+    for (identity, folder) in backup_file::volumes_in(path).map_err(|error| failed(path, &error))? {
+        if let Some(other) = found.insert(identity, folder.clone()) {
+            return Err(Failure::refused(format!(
+                "{} and {} are for the same volume",
+                other.display(),
+                folder.display()
+            ))
+            .advise("move one of them to another place"));
         }
     }
     Ok(found)
+}
+
+/// The options that a directory remembers. Otherwise a run by hand would delete the chains that the timer keeps.
+#[derive(Clone, Copy)]
+pub(super) struct Options {
+    pub(super) increments: u16,
+    pub(super) chains: u16,
+    pub(super) secrets: bool,
 }
 
 /// A directory that this process alone writes to.
@@ -91,6 +79,8 @@ pub(super) struct Locked {
     pub(super) path: PathBuf,
     /// The end of the names of its snapshots. Each directory keeps its own snapshot for the next increment.
     pub(super) id: String,
+    /// Those of the last run, or the defaults.
+    pub(super) options: Options,
     volumes: BTreeMap<String, PathBuf>,
     _lock: File,
 }
@@ -131,10 +121,14 @@ impl Locked {
                 failed(&lock, &error).advise("the file system must support locks")
             }
         })?;
+        let damaged = |error| {
+            Failure::refused(format!("{} is damaged: {error}", marker.display()))
+                .advise("delete it, and repeat the command once with --adopt and with all options of these backups")
+        };
         let stored = match marker.exists() {
             true => Some(
                 serde_json::from_str::<Value>(&saved_text::read(&marker, 4096)?)
-                    .unwrap_or_default(),
+                    .map_err(damaged)?,
             ),
             false => None,
         };
@@ -144,7 +138,14 @@ impl Locked {
                 "give each pool its own directory; if this pool replaces that one and has all its data, repeat the command once with --adopt",
             ));
         }
-        let id = stored.as_ref().and_then(|it| it["id"].as_str());
+        let stored = stored.unwrap_or_default();
+        let count = |name: &str| u16::try_from(stored[name].as_u64()?).ok();
+        let options = Options {
+            increments: count("increments").unwrap_or(6),
+            chains: count("chains").filter(|it| *it > 0).unwrap_or(2),
+            secrets: stored["secrets"] == true,
+        };
+        let id = stored["id"].as_str();
         let id = id.filter(|it| it.len() == 6 && it.chars().all(|it| it.is_ascii_hexdigit()));
         Ok(Self {
             path: path.to_owned(),
@@ -152,17 +153,21 @@ impl Locked {
                 || uuid::Uuid::new_v4().simple().to_string()[..6].to_owned(),
                 str::to_owned,
             ),
+            options,
             volumes: volumes_in(path)?,
             _lock: file,
         })
     }
 
-    /// Records that the directory belongs to `pool`.
+    /// Records that the directory belongs to `pool`, and its options.
     pub(super) fn mark(&self, pool: &str) -> Result<(), Failure> {
-        write_if_changed(
-            &self.path.join(MARKER),
-            &json!({ "pool": pool, "id": self.id }).to_string(),
-        )
+        let Options {
+            increments,
+            chains,
+            secrets,
+        } = self.options;
+        let marker = json!({ "pool": pool, "id": self.id, "increments": increments, "chains": chains, "secrets": secrets });
+        write_if_changed(&self.path.join(MARKER), &marker.to_string())
     }
 
     /// The directory of a volume. It is created, or follows a new name of the volume.
@@ -181,6 +186,17 @@ impl Locked {
         prepare().map_err(|error| failed(&path, &error))?;
         Ok(path)
     }
+}
+
+/// Reads the images of a chain. Returns whether they have all blocks of their snapshots.
+pub(super) fn verify(context: &Context, chain: &[&Entry]) -> Result<bool, Failure> {
+    chain.iter().try_fold(true, |is_whole, Entry { path, .. }| {
+        let file = File::open(path).map_err(|error| failed(path, &error))?;
+        Ok(
+            crate::snapshot::send::read_back(context, &file, &path.display().to_string())?
+                && is_whole,
+        )
+    })
 }
 
 pub(super) fn write_if_changed(path: &Path, text: &str) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::chains::chain_of;
 use super::directory::{self, CONFIGURATION};
 use crate::Context;
+use crate::backup_file;
 use crate::output::table;
 use crate::snapshot::backup::catalog_of;
 use crate::snapshot::text::time;
@@ -41,7 +42,7 @@ pub(super) fn of_pool(context: &Context) -> Result<(), Failure> {
 
 pub(super) fn of_directory(context: &Context, path: &Path) -> Result<(), Failure> {
     directory::check_has_backups(path)?;
-    let config = crate::backup_file::read(&path.join(CONFIGURATION))?;
+    let config = backup_file::read(&path.join(CONFIGURATION))?;
     let mut volumes = Vec::from_iter(directory::volumes_in(path)?);
     volumes.sort_by(|a, b| a.1.cmp(&b.1));
     let (mut listed, mut rows) = (Vec::new(), Vec::new());
@@ -62,7 +63,7 @@ pub(super) fn of_directory(context: &Context, path: &Path) -> Result<(), Failure
         let is_deleted = config
             .volumes
             .iter()
-            .all(|it| directory::identity(it) != identity);
+            .all(|it| backup_file::identity(it) != identity);
         let snapshots = Vec::from_iter(good.iter().map(|it| json!({ "name": it.snapshot, "time": it.time, "complete": it.base_uuid.is_none() })));
         listed.push(json!({ "volume": name, "deleted": is_deleted, "directory": folder.to_string_lossy(), "snapshots": snapshots }));
         let shown = |label: Option<&&images::sent::Label>| {

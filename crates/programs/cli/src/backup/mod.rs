@@ -15,9 +15,6 @@ use serde_json::json;
 
 use crate::Context;
 
-/// The label of a volume that `backup restore` has not finished. Such a volume may be empty, so it is never backed up.
-const RESTORING: &str = "ringfence/restoring";
-
 /// The commands on backups.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "First steps:

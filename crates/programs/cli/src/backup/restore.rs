@@ -18,9 +18,10 @@ use fencing::Method;
 use images::sent::{Catalog, Entry};
 use serde_json::json;
 
+use super::chains;
 use super::directory::{self, CONFIGURATION};
-use super::{RESTORING, chains};
 use crate::Context;
+use crate::backup_file::{self, RESTORING, RESTORING_ALONE};
 use crate::confirm::{confirm, show_first};
 use crate::output::{counted, table, warn};
 use crate::snapshot::backup::{catalog_of, restore, settings};
@@ -212,17 +213,67 @@ fn members_of<'a>(groups: &[Group<'a>]) -> Vec<(&'a String, &'a String)> {
         .collect()
 }
 
-/// The names of the volumes that an earlier command has not finished.
-fn unfinished(context: &Context, config: &Backup) -> Result<BTreeSet<String>, Failure> {
-    let is_saved = |name: &str, naa: &str| {
-        (config.volumes.iter())
-            .any(|it| it.name == name && it.identity.as_ref().is_some_and(|it| it.naa == naa))
+/// The names of the volumes of `first` that an earlier command has created, and has not finished.
+fn unfinished(
+    context: &Context,
+    first: &Backup,
+    warnings: &mut Vec<String>,
+) -> Result<BTreeSet<String>, Failure> {
+    let (all, domains) = (
+        context.ask(commands::VolumeList::default())?,
+        context.ask(commands::DomainList {})?,
+    );
+    let saved = BTreeMap::from_iter(
+        first
+            .volumes
+            .iter()
+            .filter_map(|it| Some((&it.identity.as_ref()?.naa, &it.name))),
+    );
+    let labelled = Vec::from_iter(all.iter().filter(|it| {
+        it.labels
+            .get(RESTORING)
+            .is_some_and(|it| it != RESTORING_ALONE)
+    }));
+    if let Some(other) = labelled
+        .iter()
+        .find(|it| saved.get(&it.naa) != Some(&&it.name))
+    {
+        return Err(Failure::refused(format!(
+            "volume {} is being restored, but has no such backup",
+            other.name
+        ))
+        .advise("repeat the command as it was first given, or delete that volume"));
+    }
+    let (names, present) = (
+        BTreeSet::from_iter(labelled.iter().map(|it| it.name.clone())),
+        BTreeSet::from_iter(all.iter().map(|it| &it.naa)),
+    );
+    let absent = Vec::from_iter(
+        saved
+            .iter()
+            .filter(|it| !present.contains(*it.0))
+            .map(|it| it.1.as_str()),
+    );
+    let lacks_domain = |it: &DomainCreate| {
+        it.volumes.iter().any(|it| names.contains(it))
+            && domains.iter().all(|other| other.name != it.name)
     };
-    let all = context.ask(commands::VolumeList::default())?.into_iter();
-    Ok(all
-        .filter(|it| it.labels.contains_key(RESTORING) && is_saved(&it.name, &it.naa))
-        .map(|it| it.name)
-        .collect())
+    let has_no_data = all
+        .iter()
+        .all(|it| it.mailbox || names.contains(&it.name) && it.snapshots.is_none());
+    if !names.is_empty()
+        && (!absent.is_empty() && has_no_data || first.domains.iter().any(lacks_domain))
+    {
+        return Err(Failure::refused("an earlier restore has created only a part of the volumes and fence domains")
+            .advise("delete those that 'ringfence domain list' and 'ringfence volume list' show, and repeat the command"));
+    }
+    if !names.is_empty() && !absent.is_empty() {
+        warnings.push(format!(
+            "these volumes are not in the pool, and a repeated restore does not create them: {}",
+            absent.join(", ")
+        ));
+    }
+    Ok(names)
 }
 
 pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
@@ -234,7 +285,7 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> 
     );
     let mut catalogs = BTreeMap::new();
     for volume in &config.volumes {
-        if let Some(folder) = folders.remove(directory::identity(volume)) {
+        if let Some(folder) = folders.remove(backup_file::identity(volume)) {
             catalogs.insert(&*volume.name, catalog_of(&folder)?);
         }
     }
@@ -273,7 +324,7 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> 
             dry_run,
         })
     };
-    let unfinished = unfinished(context, &config)?;
+    let unfinished = unfinished(context, &first, &mut warnings)?;
     let mut of_pool = Vec::new();
     if unfinished.is_empty() {
         of_pool = create(true)?.warnings;
@@ -282,17 +333,6 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> 
             .iter_mut()
             .for_each(|group| group.volumes.retain(|it| unfinished.contains(&it.0.name)));
         groups.retain(|it| !it.volumes.is_empty());
-        let missing = Vec::from_iter(
-            unfinished
-                .iter()
-                .filter(|name| first.volumes.iter().all(|it| it.name != **name)),
-        );
-        if let Some(name) = missing.first() {
-            return Err(Failure::refused(format!(
-                "volume {name} is being restored, but has no such backup"
-            ))
-            .advise("repeat the command as it was first given, or delete that volume"));
-        }
     }
     let mut fenced = members_of(&groups);
     fenced.retain(|(domain, member)| !is_named(&args.members, domain, member));
@@ -412,8 +452,15 @@ fn restore_group(
         Ok::<_, Failure>(found || labels.get(RESTORING).is_some_and(|it| it == FILLED))
     })?;
     if !is_filled {
+        // A volume cannot go back to an earlier backup. So none is filled if another one will need --at.
+        for (_, catalog, goal) in group.volumes.iter().filter(|_| group.volumes.len() > 1) {
+            directory::verify(
+                context,
+                &chains::chain_of(catalog, goal).unwrap_or_default(),
+            )?;
+        }
         for (saved, catalog, goal) in &group.volumes {
-            restore::fill(context, catalog, &saved.name, goal)
+            restore::fill(context, catalog, saved, goal)
                 .map_err(|it| it.about(&format!("volume {}", saved.name)))?;
         }
         for (domain, member) in fenced

@@ -159,7 +159,7 @@ fn home(context: &Context, new: VolumeCreate) -> Result<Home<'_>, Failure> {
 }
 
 /// Receives the image in `input`, which the operator knows as `name`, and says so. A new volume gets the settings of `new`.
-/// Returns the name of the snapshot.
+/// Its size counts only if it is the exact one of the image. Returns the name of the snapshot.
 pub(super) fn receive(
     context: &Context,
     volume: &str,
@@ -179,6 +179,7 @@ pub(super) fn receive(
             "{name}: the name of its snapshot is damaged: {why}"
         ))
     })?;
+    reader.omit_padding(new.size_bytes);
     let size_bytes = reader.size_bytes();
     let mut increment = |base_uuid: String, known_bytes: u64| -> Result<Transfer, Failure> {
         // A volume never shrinks, so it grows only for an image that is known to be whole.
@@ -187,6 +188,7 @@ pub(super) fn receive(
             reader = input
                 .and_then(|input| checked(input, &head))
                 .map_err(unreadable)?;
+            reader.omit_padding(new.size_bytes);
         }
         context.ask(commands::TransferIncrement {
             volume: volume.to_owned(),

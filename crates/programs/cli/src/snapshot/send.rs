@@ -216,22 +216,33 @@ pub(crate) fn back_up(
     args: &SendArgs,
 ) -> Result<(u64, Vec<DamagedRange>), Failure> {
     let written = write(context, args, args.since.as_deref(), true)?;
+    written
+        .target
+        .finish(|file| read_back(context, file, "the image cannot be read back").map(drop))?;
+    Ok((written.data_bytes, written.skipped))
+}
+
+/// Checks an image against its checksums. Returns whether it has all blocks of its snapshot. A failure begins with `what`.
+pub(crate) fn read_back(
+    context: &Context,
+    file: &std::fs::File,
+    what: &str,
+) -> Result<bool, Failure> {
+    let failed = |error| Failure::failed(format!("{what}: {error}"));
+    let (mut reader, mut done_bytes, mut is_whole) = (Reader::new(file).map_err(failed)?, 0, true);
+    let label = reader.label();
     let mut progress = Copying::new(
         context.output,
-        &args.snapshot.volume,
+        &api::plain::plain(&label.volume),
         "verify",
-        written.data_bytes,
+        label.data_clusters * CLUSTER_BYTES,
     );
-    written.target.finish(|file| {
-        let failed = |error| Failure::failed(format!("the image cannot be read back: {error}"));
-        let (mut reader, mut done_bytes) = (Reader::new(file).map_err(failed)?, 0);
-        while let Some(part) = images::Source::next_part(&mut reader).map_err(failed)? {
-            done_bytes += part.data.map_or(0, |data| data.len() as u64);
-            progress.reach(done_bytes)?;
-        }
-        Ok(())
-    })?;
-    Ok((written.data_bytes, written.skipped))
+    while let Some(part) = images::Source::next_part(&mut reader).map_err(failed)? {
+        is_whole &= part.lost_blocks().into_iter().next().is_none();
+        done_bytes += part.data.map_or(0, |data| data.len() as u64);
+        progress.reach(done_bytes)?;
+    }
+    Ok(is_whole)
 }
 
 fn write(

@@ -215,6 +215,13 @@ impl<R: Read> Reader<R> {
         self.file = Some(file).filter(|it| it.metadata().is_ok_and(|it| it.is_file()));
     }
 
+    /// An image is padded to a multiple of 4,096 bytes. This leaves the padding out, if the image is of a volume with this size.
+    pub fn omit_padding(&mut self, capacity_bytes: u64) {
+        if capacity_bytes.checked_next_multiple_of(ALIGNMENT_BYTES) == Some(self.size_bytes) {
+            self.size_bytes = capacity_bytes;
+        }
+    }
+
     /// What it says of its snapshot.
     pub fn label(&self) -> &Label {
         &self.label

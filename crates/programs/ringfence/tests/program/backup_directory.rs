@@ -85,6 +85,24 @@ pub(crate) fn images(directory: &Path, volume: &str) -> Vec<PathBuf> {
     all
 }
 
+/// Damages the data of an image.
+fn rot(image: &Path) {
+    let file = File::options().write(true).open(image).unwrap();
+    file.write_all_at(b"rot", file.metadata().unwrap().len() - MIB as u64 / 2)
+        .unwrap();
+}
+
+fn snapshot_of(image: &Path) -> &str {
+    image
+        .file_stem()
+        .unwrap()
+        .to_str()
+        .unwrap()
+        .split_once('@')
+        .unwrap()
+        .1
+}
+
 fn warning(daemon: &Daemon) -> Option<String> {
     let health: Value = serde_json::from_slice(&daemon.run(&["health", "--json"]).stdout).unwrap();
     let mut problems = health["problems"].as_array().unwrap().iter();
@@ -102,7 +120,16 @@ fn chains_are_bounded_and_leave_zeroes_out() {
         .into_iter()
         .enumerate()
     {
-        let is_complete = create(&daemon, &directory, "db --increments 1")[0];
+        // The directory remembers the option.
+        let is_complete = create(
+            &daemon,
+            &directory,
+            if night == 0 {
+                "db --increments 1"
+            } else {
+                "db"
+            },
+        )[0];
         assert_eq!(
             (is_complete, images(&directory, "db").len()),
             expected,
@@ -164,7 +191,7 @@ fn a_deleted_volume_keeps_its_backup_and_a_renamed_one_its_chain() {
     );
 
     run(&daemon, "volume rename db other");
-    let (folder, settings) = (old.parent().unwrap(), old.with_file_name("settings.json"));
+    let (folder, settings) = (&directory, old.with_file_name("settings.json"));
     let restored = daemon.run(&[
         "snapshot",
         "restore",
@@ -176,6 +203,114 @@ fn a_deleted_volume_keeps_its_backup_and_a_renamed_one_its_chain() {
     assert!(restored.status.success(), "{restored:?}");
     assert_eq!(run(&daemon, "volume show db")["naa"], naa);
     assert!(holds(&mut log_in(&daemon, "vm"), 0, MIB, 7));
+    create(&daemon, &directory, "");
+}
+
+#[test]
+fn a_size_that_is_no_multiple_of_4096_is_restored_exactly() {
+    let (old, directory) = pool();
+    run(&old, "volume create odd --size 1049088 --lun 7");
+    run(&old, "grant odd * rw");
+    for byte in [1, 2] {
+        let mut session = log_in(&old, "vm");
+        session.clear_unit_attentions(lun(7)).unwrap();
+        session
+            .write(lun(7), 2048, vec![byte; 512].into(), 512, false)
+            .unwrap();
+        log_out(&old, session);
+        create(&old, &directory, "odd");
+    }
+    let new = new_pool();
+    restore(&new, &directory, "");
+    assert_eq!(run(&new, "volume show odd")["size_bytes"], 1_049_088);
+    let mut session = connect(&new, "vm");
+    session.clear_unit_attentions(lun(7)).unwrap();
+    assert_eq!(session.read(lun(7), 2048, 1, 512).unwrap(), vec![2; 512]);
+}
+
+#[test]
+fn a_volume_that_is_half_restored_does_not_replace_its_backup() {
+    let (daemon, directory) = pool();
+    for byte in [1, 2] {
+        write(&daemon, 0, byte);
+        create(&daemon, &directory, "--chains 1");
+    }
+    run(&daemon, "volume delete db --snapshots");
+    let before = images(&directory, "db");
+    rot(&before[1]);
+    let settings = before[0].with_file_name("settings.json");
+    assert!(
+        !daemon
+            .run(&[
+                "snapshot",
+                "restore",
+                "db",
+                text(&directory),
+                "--settings",
+                text(&settings)
+            ])
+            .status
+            .success()
+    );
+    fails(&daemon, "create", &directory, "", "not completely restored");
+    fails(
+        &daemon,
+        "restore",
+        &directory,
+        "--yes",
+        "only to empty devices",
+    );
+    assert_eq!(images(&directory, "db"), before);
+}
+
+#[test]
+fn a_later_run_deletes_old_chains_only_if_the_newest_is_still_good() {
+    let (daemon, directory) = pool();
+    write(&daemon, 0, 1);
+    for options in ["db --increments 0", "db --increments 9"] {
+        create(&daemon, &directory, options);
+    }
+    let (newest, good) = images(&directory, "db")
+        .pop()
+        .map(|it| (it.clone(), fs::read(it).unwrap()))
+        .unwrap();
+    rot(&newest);
+    fails(
+        &daemon,
+        "create",
+        &directory,
+        "db --chains 1",
+        "fails its checksums",
+    );
+    assert_eq!(images(&directory, "db").len(), 3);
+    fs::write(&newest, good).unwrap();
+    assert_eq!(create(&daemon, &directory, "db"), [false]);
+    assert_eq!(images(&directory, "db")[0], newest);
+}
+
+#[test]
+fn an_earlier_backup_rescues_a_domain_and_an_incomplete_pool_is_refused() {
+    let (old, directory) = pool();
+    run(&old, "domain create web --volumes db,log");
+    for byte in [1, 2] {
+        (0..2).for_each(|number| write(&old, number, byte));
+        create(&old, &directory, "");
+    }
+    let (logs, new) = (images(&directory, "log"), new_pool());
+    rot(&logs[1]);
+    fails(
+        &new,
+        "restore",
+        &directory,
+        "--yes",
+        "not completely restored: db, log",
+    );
+    // So it would be after a crash of the daemon while it creates the volumes.
+    run(&new, "domain delete web");
+    fails(&new, "restore", &directory, "--yes", "only a part");
+    run(&new, "domain create web --volumes db,log");
+    restore(&new, &directory, &format!("--at {}", snapshot_of(&logs[0])));
+    assert!(holds(&mut log_in(&new, "vm"), 0, MIB, 1));
 }
 
 #[test]
@@ -294,9 +429,7 @@ fn a_restore_admits_nobody_before_the_data_is_back_and_never_touches_a_pool_in_u
     assert_eq!(run(&old, "volume show db")["fenced"], json!([]));
 
     let [first, last] = <[PathBuf; 2]>::try_from(images(&directory, "db")).unwrap();
-    let file = File::options().write(true).open(&last).unwrap();
-    file.write_all_at(b"rot", file.metadata().unwrap().len() - MIB as u64 / 2)
-        .unwrap();
+    rot(&last);
     let new = new_pool();
     fails(
         &new,
@@ -321,14 +454,7 @@ fn a_restore_admits_nobody_before_the_data_is_back_and_never_touches_a_pool_in_u
         "not completely restored",
     );
 
-    let at = first
-        .file_stem()
-        .unwrap()
-        .to_str()
-        .unwrap()
-        .split_once('@')
-        .unwrap()
-        .1;
+    let at = snapshot_of(&first);
     let done = restore(&new, &directory, &format!("--members web/vm --at {at}"));
     for expected in ["not created: late", "loses its method stonith:qmp"] {
         assert!(done["warnings"].to_string().contains(expected), "{done}");

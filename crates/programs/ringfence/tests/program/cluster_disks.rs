@@ -73,20 +73,38 @@ fn each_software_gets_its_settings_and_a_later_disk_gets_them_too() {
 
 #[test]
 fn a_new_disk_does_not_admit_a_guest_that_was_locked_out() {
-    for (software, lock_out) in [("pacemaker", "fence web b"), ("windows", "revoke iqn.x:b")] {
+    for (software, lock_out) in [
+        ("pacemaker", "fence web b"),
+        ("pacemaker", "revoke iqn.x:b"),
+        ("windows", "revoke iqn.x:b"),
+    ] {
         let daemon = pool();
         run(
             &daemon,
             &format!("cluster web --for {software} --disk data=4M {GUESTS}"),
         );
         run(&daemon, lock_out);
-        run(&daemon, "cluster web --disk later=2M");
-        assert_eq!(
-            ["a", "b"].map(|it| can_write(&daemon, it, "later")),
-            [true, false],
-            "{software}"
+        run(
+            &daemon,
+            &format!("cluster web --disk data=4M --disk later=2M {GUESTS}"),
         );
+        for volume in ["data", "later"] {
+            assert_eq!(
+                ["a", "b"].map(|it| can_write(&daemon, it, volume)),
+                [true, false],
+                "{software}: {lock_out}"
+            );
+        }
     }
+}
+
+#[test]
+fn a_guest_is_added_to_a_domain_that_was_made_by_hand() {
+    let daemon = pool();
+    run(&daemon, "volume create data --size 4M");
+    run(&daemon, "domain create web --volumes data");
+    run(&daemon, "cluster web --guest a=iqn.x:a");
+    assert!(can_write(&daemon, "a", "data"));
 }
 
 #[test]

@@ -22,6 +22,9 @@ api::handles! { Operations (self, operator, sink):
     ClusterAdd(wanted) => Setup { operations: self, operator }.add(wanted),
 }
 
+/// The access of each grantee.
+type Grants = BTreeMap<String, AccessRight>;
+
 struct Setup<'a> {
     operations: &'a Operations,
     operator: &'a Operator,
@@ -89,14 +92,34 @@ impl Setup<'_> {
         )
     }
 
-    fn grant(&self, volume: &str, initiator: &str) -> Result<(), Failure> {
-        let grant = commands::Grant {
-            volume: volume.to_owned(),
-            initiator: initiator.to_owned(),
-            access: AccessRight::ReadWrite,
-            only: false,
-        };
-        self.ask(grant).map(drop)
+    fn grants(&self, volume: &str) -> Result<Grants, Failure> {
+        let all = self
+            .ask(commands::Grants {
+                volume: volume.to_owned(),
+            })?
+            .grants;
+        Ok(all
+            .into_iter()
+            .map(|it| (it.initiator, it.access))
+            .collect())
+    }
+
+    /// Lets `grantees` write, except those that have a grant. An operator may have taken their access away.
+    fn admit<'a>(
+        &self,
+        volume: &str,
+        grantees: impl IntoIterator<Item = &'a String>,
+    ) -> Result<(), Failure> {
+        let present = self.grants(volume)?;
+        for grantee in grantees.into_iter().filter(|it| !present.contains_key(*it)) {
+            self.ask(commands::Grant {
+                volume: volume.to_owned(),
+                initiator: grantee.clone(),
+                access: AccessRight::ReadWrite,
+                only: false,
+            })?;
+        }
+        Ok(())
     }
 
     fn add(&self, mut wanted: ClusterAdd) -> Result<Cluster, Failure> {
@@ -169,13 +192,13 @@ impl Setup<'_> {
         })
     }
 
-    /// Creates the disks that are not among `own`, and lets `initiators` write to them.
+    /// Creates the disks that are not among `own`, with these grants.
     fn create_disks(
         &self,
         wanted: &ClusterAdd,
         software: ClusterSoftware,
         own: &[&Volume],
-        initiators: &[String],
+        grants: &Grants,
     ) -> Result<(), Failure> {
         let labels = [(CLUSTER, &*wanted.name), (SOFTWARE, software.as_str())];
         for (name, size_bytes) in wanted
@@ -194,10 +217,7 @@ impl Setup<'_> {
                     ..Shape::default()
                 },
                 thin: wanted.thin.then_some(true),
-                grants: initiators
-                    .iter()
-                    .map(|it| (it.clone(), AccessRight::ReadWrite))
-                    .collect(),
+                grants: grants.clone(),
                 labels: labels
                     .map(|(key, value)| (key.to_owned(), value.to_owned()))
                     .into(),
@@ -230,7 +250,34 @@ impl Setup<'_> {
         domain: Option<Domain>,
     ) -> Result<Vec<String>, Failure> {
         let name = &wanted.name;
-        self.create_disks(wanted, software, own, &[])?;
+        // A member that was revoked, or may only read, must not gain from the grant to the domain.
+        let members = BTreeSet::from_iter(
+            domain
+                .iter()
+                .flat_map(|it| &it.members)
+                .flat_map(|it| &it.initiators),
+        );
+        let (mut limited, mut without_grant, grantee) =
+            (Grants::new(), Vec::new(), Grantee::Domain(name).to_string());
+        for volume in own {
+            let grants = self.grants(&volume.name)?;
+            if volume.domain.is_some()
+                && !grants.contains_key(&grantee)
+                && !wanted.disks.contains_key(&volume.name)
+            {
+                without_grant.push(&volume.name);
+            }
+            for (initiator, access) in grants
+                .into_iter()
+                .filter(|it| members.contains(&it.0) && it.1 != AccessRight::ReadWrite)
+            {
+                limited
+                    .entry(initiator)
+                    .and_modify(|it| *it = access.min(*it))
+                    .or_insert(access);
+            }
+        }
+        self.create_disks(wanted, software, own, &limited)?;
         let mut domain = match domain {
             Some(domain) => domain,
             None => self.ask(commands::DomainCreate {
@@ -269,7 +316,11 @@ impl Setup<'_> {
             }
         }
         for volume in wanted.disks.keys() {
-            self.grant(volume, &Grantee::Domain(name).to_string())?;
+            self.admit(volume, [&grantee])?;
+        }
+        // The volumes of a domain that was made by hand may have a grant for each initiator instead.
+        for volume in without_grant {
+            self.admit(volume, wanted.guests.values().flatten())?;
         }
         Ok(domain
             .members
@@ -294,27 +345,23 @@ impl Setup<'_> {
     ) -> Result<Vec<String>, Failure> {
         let mut common: Option<BTreeSet<String>> = None;
         for volume in own {
-            for initiator in wanted.guests.values().flatten() {
-                self.grant(&volume.name, initiator)?;
-            }
-            let grants = self
-                .ask(commands::Grants {
-                    volume: volume.name.clone(),
-                })?
-                .grants
-                .into_iter();
-            let writers = grants.filter(|it| {
-                it.access == AccessRight::ReadWrite
-                    && matches!(Grantee::parse(&it.initiator), Grantee::Initiator(_))
+            self.admit(&volume.name, wanted.guests.values().flatten())?;
+            let mut writers = self.grants(&volume.name)?;
+            writers.retain(|name, access| {
+                *access == AccessRight::ReadWrite
+                    && matches!(Grantee::parse(name), Grantee::Initiator(_))
             });
-            let writers = BTreeSet::from_iter(writers.map(|it| it.initiator));
+            let writers = BTreeSet::from_iter(writers.into_keys());
             common = Some(common.map_or_else(|| writers.clone(), |it| &it & &writers));
         }
         let initiators: Vec<String> = match common {
             Some(common) => common.into_iter().collect(),
             None => wanted.guests.values().flatten().cloned().collect(),
         };
-        self.create_disks(wanted, software, own, &initiators)?;
+        let grants = initiators
+            .iter()
+            .map(|it| (it.clone(), AccessRight::ReadWrite));
+        self.create_disks(wanted, software, own, &grants.collect())?;
         Ok(initiators)
     }
 }

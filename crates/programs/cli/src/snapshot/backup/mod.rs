@@ -5,14 +5,14 @@ pub(crate) mod restore;
 pub(crate) mod settings;
 mod verify;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api::failure::Failure;
 use clap::Subcommand;
 use images::sent::{Catalog, Entry};
 
-use crate::Context;
 use crate::transfer::unreadable;
+use crate::{Context, backup_file};
 
 /// The commands on backups.
 #[derive(Debug, Subcommand)]
@@ -36,25 +36,17 @@ pub(super) fn run(context: &Context, command: BackupCommand) -> Result<(), Failu
     }
 }
 
-/// The images in a directory. That of `backup create` has a subdirectory for each volume.
 pub(crate) fn catalog_of(directory: &Path) -> Result<Catalog, Failure> {
-    let read = || {
-        let mut all = Catalog::of(directory)?;
-        if directory.join(crate::backup_file::MARKER).exists() {
-            for entry in directory.read_dir()? {
-                let path = entry?.path();
-                // Only root can read lost+found, and a file server may have other directories of that kind.
-                if path.is_dir() && path.extension().is_some() {
-                    let more = Catalog::of(&path)?;
-                    all.entries.extend(more.entries);
-                    all.unreadable.extend(more.unreadable);
-                }
-            }
-            all.entries.sort_by_key(|it| it.label.time);
-        }
-        Ok(all)
-    };
-    read().map_err(|error| unreadable(&directory.display().to_string(), &error))
+    Catalog::of(directory).map_err(|error| unreadable(&directory.display().to_string(), &error))
+}
+
+/// The directory of each volume with its identity, if `directory` is one of `backup create`.
+fn volumes_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, Failure> {
+    match directory.join(backup_file::MARKER).exists() {
+        true => backup_file::volumes_in(directory)
+            .map_err(|error| unreadable(&directory.display().to_string(), &error)),
+        false => Ok(Vec::new()),
+    }
 }
 
 /// What is wrong with an image whose chain is broken.

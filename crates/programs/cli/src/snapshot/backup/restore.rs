@@ -1,21 +1,22 @@
 //! `snapshot restore`: receives the chains of images that lead to one snapshot of some volumes.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use api::commands;
 use api::failure::{Code, Failure};
 use api::model::{Snapshot, SnapshotState};
 use api::names::{object_name, owned_name};
 use api::plain::plain;
-use api::protocol::VolumeCreate;
+use api::protocol::{Backup, VolumeCreate};
 use clap::Args;
 use images::sent::{Catalog, Entry};
 use serde_json::json;
 
 use super::settings::Settings;
-use super::{catalog_of, lacks_base};
+use super::{catalog_of, lacks_base, volumes_in};
 use crate::Context;
+use crate::backup_file::{self, file_name};
 use crate::new_volume::NewVolumeArgs;
 use crate::snapshot::name::{self, Subject};
 use crate::snapshot::receive::receive;
@@ -70,6 +71,44 @@ struct Plan<'a> {
     chain: Vec<&'a Entry>,
 }
 
+/// The images in a directory. One of `backup create` has a subdirectory for each volume, and several volumes may have had one name.
+/// So with a `backup`, only the volumes with its identities count.
+fn images_for(
+    directory: &Path,
+    sources: &[String],
+    backup: Option<&Backup>,
+) -> Result<Catalog, Failure> {
+    let (mut all, mut folders) = (catalog_of(directory)?, volumes_in(directory)?);
+    let is_named = |folder: &Path, source: &str| {
+        folder
+            .file_stem()
+            .is_some_and(|it| *it == *file_name(source))
+    };
+    if let Some(backup) = backup {
+        let saved = Vec::from_iter(
+            backup
+                .volumes
+                .iter()
+                .filter(|it| sources.contains(&it.name))
+                .map(backup_file::identity),
+        );
+        folders.retain(|(identity, _)| saved.contains(&&**identity));
+    } else if sources
+        .iter()
+        .all(|source| folders.iter().any(|it| is_named(&it.1, source)))
+    {
+        // Otherwise a source is the former name of a volume, and all images are searched.
+        folders.retain(|it| sources.iter().any(|source| is_named(&it.1, source)));
+    }
+    for (_, folder) in folders {
+        let more = catalog_of(&folder)?;
+        all.entries.extend(more.entries);
+        all.unreadable.extend(more.unreadable);
+    }
+    all.entries.sort_by_key(|it| it.label.time);
+    Ok(all)
+}
+
 fn images_of<'a>(catalog: &'a Catalog, volume: &str) -> Vec<&'a Entry> {
     catalog
         .entries
@@ -91,7 +130,7 @@ fn newest_common(catalog: &Catalog, sources: &[String]) -> Result<String, Failur
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         if sources
             .iter()
-            .any(|source| file.starts_with(&format!("{source}@")))
+            .any(|source| file.starts_with(&format!("{}@", file_name(source))))
         {
             return Err(Failure::refused(format!("{} may be the newest image, but {error}", path.display()))
                 .advise("name the snapshot to restore, as VOLUME@NAME; 'ringfence snapshot verify DIRECTORY' lists the images"));
@@ -251,11 +290,16 @@ fn carry_out(
 pub(crate) fn fill(
     context: &Context,
     catalog: &Catalog,
-    volume: &str,
+    volume: &VolumeCreate,
     goal: &Entry,
 ) -> Result<(), Failure> {
-    let new = NewVolumeArgs::default().request(String::new(), 0, 512);
-    carry_out(context, &plan(context, catalog, volume, goal)?, &new, false)
+    let new = NewVolumeArgs::default().request(String::new(), volume.size_bytes, 512);
+    carry_out(
+        context,
+        &plan(context, catalog, &volume.name, goal)?,
+        &new,
+        false,
+    )
 }
 
 pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
@@ -273,7 +317,6 @@ pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
             ),
         );
     }
-    let catalog = catalog_of(&args.directory)?;
     if let Some(name) = domain {
         let domain = context.ask(commands::DomainShow { name }).map_err(|failure| match failure.code {
             Code::NotFound => failure.advise("images do not have the fence domain: run 'ringfence pool restore' first, or name the volumes"),
@@ -287,6 +330,12 @@ pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         (Some(from), 1) => vec![from],
         (Some(_), _) => return Err(Failure::usage("--from is for one volume")),
     };
+    let backup = args
+        .settings
+        .as_deref()
+        .map(backup_file::read)
+        .transpose()?;
+    let catalog = images_for(&args.directory, &sources, backup.as_ref())?;
     let directory = args.directory.display();
     if let Some(source) = sources
         .iter()
@@ -315,11 +364,6 @@ pub(super) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         );
     }
     let new = args.new.request(String::new(), 0, 512);
-    let backup = args
-        .settings
-        .as_deref()
-        .map(crate::backup_file::read)
-        .transpose()?;
     let mut settings = Vec::new();
     if let Some((backup, file)) = backup.as_ref().zip(args.settings.as_deref()) {
         if new != NewVolumeArgs::default().request(String::new(), 0, 512) {

@@ -14,6 +14,7 @@ use api::protocol::{Backup, VolumeCreate};
 use host::saved_text;
 
 use crate::Context;
+use crate::backup_file::{RESTORING, RESTORING_ALONE};
 
 /// What a backup has for one volume.
 pub(super) struct Settings<'a> {
@@ -66,7 +67,10 @@ impl<'a> Settings<'a> {
         let period = self.saved.verify_every.as_deref().map(verify_period);
         let is_verified_mirror =
             self.saved.shape.mirrors > Some(1) && matches!(period, Some(Ok(Some(_))));
+        let mut labels = self.saved.labels.clone();
+        labels.insert(RESTORING.to_owned(), RESTORING_ALONE.to_owned());
         VolumeCreate {
+            labels,
             grants: Default::default(),
             prefix_grants: Default::default(),
             checksums: Some(self.saved.checksums.unwrap_or(is_verified_mirror)),
@@ -74,8 +78,27 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// Adds the filled volume to its fence domain, and then grants access.
+    /// Gives the filled volume its access, and lets it be backed up again.
     pub(super) fn finish(&self, context: &Context) -> Result<(), Failure> {
+        self.admit(context)?;
+        let name = self.saved.name.clone();
+        if context
+            .ask(commands::VolumeShow { name: name.clone() })?
+            .labels
+            .get(RESTORING)
+            .is_some_and(|it| it == RESTORING_ALONE)
+        {
+            context.ask(commands::VolumeSet {
+                name,
+                labels: [(RESTORING.to_owned(), None)].into(),
+                ..Default::default()
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Adds the volume to its fence domain, and then grants access.
+    fn admit(&self, context: &Context) -> Result<(), Failure> {
         let volume = &self.saved.name;
         let present = context.ask(commands::Grants {
             volume: volume.clone(),

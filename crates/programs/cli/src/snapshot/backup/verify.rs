@@ -12,7 +12,7 @@ use images::Source;
 use images::sent::{Catalog, Entry, Label, Reader};
 use serde_json::json;
 
-use super::{catalog_of, lacks_base};
+use super::{catalog_of, lacks_base, volumes_in};
 use crate::Context;
 use crate::progress::Copying;
 use crate::transfer::{path_argument, unreadable};
@@ -166,13 +166,20 @@ impl Verifier<'_> {
     }
 
     fn directory(&mut self, path: &Path) -> Result<(), Failure> {
-        let catalog = catalog_of(path)?;
-        if catalog.entries.is_empty() && catalog.unreadable.is_empty() {
+        let (catalog, volumes) = (catalog_of(path)?, volumes_in(path)?);
+        if catalog.entries.is_empty() && catalog.unreadable.is_empty() && volumes.is_empty() {
             return Err(Failure::not_found(format!(
                 "{} has no images of 'ringfence snapshot send'",
                 path.display()
             )));
         }
+        self.catalog(&catalog)?;
+        volumes
+            .iter()
+            .try_for_each(|(_, folder)| self.catalog(&catalog_of(folder)?))
+    }
+
+    fn catalog(&mut self, catalog: &Catalog) -> Result<(), Failure> {
         for (path, error) in &catalog.unreadable {
             self.seen.insert(same_file(path));
             self.report(path, None, Some(error.to_string()), &[])?;
@@ -180,7 +187,7 @@ impl Verifier<'_> {
         catalog
             .entries
             .iter()
-            .try_for_each(|entry| self.entry(&catalog, entry))
+            .try_for_each(|entry| self.entry(catalog, entry))
     }
 
     fn file(&mut self, path: &Path) -> Result<(), Failure> {

@@ -73,10 +73,11 @@ fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
 /// In a pool of local disks the keys follow the votes, and all writes are durable.
 fn follow_rules_of_servers(backup: &mut Backup) -> Option<String> {
     backup.placement.clear();
-    let mut was_cached = false;
+    // The operator has not chosen how a mailbox is written.
+    let was_cached = backup.volumes.iter().any(|it| it.writes == Writes::Cached);
     for volume in volumes(backup) {
         volume.keys_on.clear();
-        was_cached |= std::mem::replace(&mut volume.writes, Writes::Durable) == Writes::Cached;
+        volume.writes = Writes::Durable;
     }
     was_cached
         .then(|| "all volumes get durable writes, as a pool of several servers requires".to_owned())

@@ -4,7 +4,7 @@ import { call } from "../api.js";
 import { advanced, flag, lines, select, text } from "../form.js";
 import { list } from "../format.js";
 
-/** @type {Choice[]} */
+/** @type {import("../form.js").Choice[]} */
 const SOFTWARE = [
   ["pacemaker", "Pacemaker with fence_scsi or fence_mpath"],
   ["fence-ringfence", "Pacemaker with fence_ringfence"],
@@ -49,10 +49,10 @@ export const addDisks = () => ({
     advanced(flag("thin", "Thin: take space only for what is written")),
   ],
   submit: "Create",
-  commands: (form) => [[
+  commands: (form) => (form.text("disks") || form.text("guests") ? [[
     "cluster", form.text("name"), form.text("software") && ["--for", form.text("software")],
     form.lines("disks").map((it) => ["--disk", it]), form.lines("guests").map((it) => ["--guest", it]), form.flag("thin") && "--thin",
-  ]],
+  ]] : []),
   run: async (form) => {
     const { name, volumes, initiators } = await call("POST /clusters/{name}", {
       name: form.text("name"),
