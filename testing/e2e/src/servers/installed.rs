@@ -6,6 +6,7 @@
 
 mod client;
 mod drbd;
+pub mod hypervisors;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -160,7 +161,7 @@ fn run_long(machine: &mut Guest, script: &str) -> Result<String> {
 
 /// A shell on each computer.
 struct Shells<'a> {
-    machines: &'a mut [Guest; 4],
+    machines: &'a mut [Guest],
     /// Each command has a new shell, so it repeats the assignment of `DISK`.
     assignments: [String; 4],
     /// What is appended to the invitation of the second server.

@@ -2,6 +2,7 @@
 //! stopped, frozen and cut off while a guest writes at the pool's address. After each round, everything that was acknowledged is
 //! there, keys and reservations are unchanged, fenced initiators are still fenced, and health has returned to OK automatically.
 
+mod backups;
 mod cuts;
 mod disks;
 mod faults;
@@ -31,11 +32,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use random::Random;
 
+pub use self::backups::run as run_backups;
 pub(crate) use self::disks::Disks;
 use self::faults::{Fault, How, Swap};
 pub use self::first_page::run as run_first_page;
 pub use self::hard_disks::run as run_on_hard_disks;
-pub use self::installed::{compare as compare_with_drbd, run as run_installed};
+pub use self::installed::{
+    compare as compare_with_drbd, hypervisors::run as run_hypervisors, run as run_installed,
+};
 use self::lab::Role;
 pub use self::lab::{Lab, NAMES};
 pub use self::linux::run as run_linux;
