@@ -5,9 +5,13 @@ use std::collections::BTreeMap;
 /// The labels of a volume, by key.
 pub type Labels = BTreeMap<String, String>;
 
-/// The one label that means something to the daemon. The CSI driver sets it on a volume whose claim is deleted, and which a
+/// One of two labels that mean something to the daemon. The CSI driver sets it on a volume whose claim is deleted, and which a
 /// snapshot keeps.
 pub const CLAIM_DELETED: &str = "csi/deleted";
+
+/// The other one. The volume has an identity from a backup, but may not have its data yet. No backup is made meanwhile, because it
+/// would take the place of the good one.
+pub const RESTORING: &str = "ringfence/restoring";
 
 /// The most labels of one volume.
 pub const LABELS_MAX: usize = 32;

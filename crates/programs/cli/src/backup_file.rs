@@ -10,10 +10,7 @@ use host::saved_text::{self, BACKUP_MAX_BYTES};
 /// The file that marks a directory of `backup create`. The images are in its subdirectories.
 pub const MARKER: &str = "ringfence-backup.json";
 
-/// The label of a volume that has an identity from a backup, but may not have its data yet. No backup is made meanwhile, because it
-/// would take the place of the good one.
-pub const RESTORING: &str = "ringfence/restoring";
-/// Its value during `snapshot restore`. `backup restore` leaves such a volume alone.
+/// The value of [`api::labels::RESTORING`] during `snapshot restore`. `backup restore` leaves such a volume alone.
 pub const RESTORING_ALONE: &str = "alone";
 
 /// What names a volume's directory whatever the volume is called: the digits of its NAA identifier.

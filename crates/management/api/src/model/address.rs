@@ -33,6 +33,28 @@ pub struct NvmeAddress {
 }
 
 impl PoolAddress {
+    /// The warning of a restore, with the command that adds the address. Guests that still run keep trying it. If the restore took
+    /// it, they would log in to the empty disks.
+    pub fn left_out(&self) -> String {
+        let PoolAddress {
+            address,
+            prefix,
+            interface,
+            tcp_port,
+            target_port,
+            nvme,
+        } = self;
+        let add = advice::command!("pool address add {}", format!("{address}/{prefix}"))
+            .with_option("--interface {}", interface)
+            .with_option("--tcp-port {}", [tcp_port])
+            .with_option("--target-port {}", [target_port])
+            .with_option("--nvme={}", nvme.map(|nvme| nvme.tcp_port));
+        format!(
+            "pool address {address} is not restored, so that no running guest reconnects to an empty disk. When the guests are off: \
+         {add}"
+        )
+    }
+
     /// The address and port that initiators connect to.
     pub fn portal(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.tcp_port)

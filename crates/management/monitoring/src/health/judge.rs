@@ -275,6 +275,7 @@ fn of_volume(one: &Volume) -> impl Iterator<Item = Finding> {
         .chain(sanitize)
         .chain(snapshots::of_volume(one))
         .chain(claim_deleted(one))
+        .chain(backups::restoring(one))
 }
 
 /// A replica has the labels of its source, and a tenant chooses its own. Neither may raise a warning here.

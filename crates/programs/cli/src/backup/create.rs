@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::{Code, Failure, FailureKind};
+use api::labels::RESTORING;
 use api::model::{Matching, Snapshot, SnapshotState};
-use api::names::first_few;
+use api::names::{first_few, tenant};
 use api::plain::plain;
 use api::protocol::{Backup, Command, VolumeCreate};
 use api::size::HumanSize;
@@ -22,7 +23,7 @@ use serde_json::json;
 use super::chains;
 use super::directory::{self, CONFIGURATION, Locked, SETTINGS, failed};
 use crate::Context;
-use crate::backup_file::{self, RESTORING};
+use crate::backup_file;
 use crate::output::{counted, warn};
 use crate::reconnect::Notices;
 use crate::snapshot::backup::catalog_of;
@@ -245,7 +246,7 @@ pub(super) fn run(context: &Context, args: &CreateArgs) -> Result<(), Failure> {
         if let Some(volume) = config
             .volumes
             .iter()
-            .find(|it| it.labels.contains_key(RESTORING))
+            .find(|it| it.labels.contains_key(RESTORING) && tenant::of(&it.name).is_none())
         {
             return Err(Failure::wrong_state(format!(
                 "volume {} is not completely restored, so no backup is made",
@@ -439,6 +440,10 @@ impl<'a> Run<'a> {
                 "the volume or its snapshot was replaced during the backup",
             ));
         };
+        // A tenant's restore stops only the backup of that volume.
+        if shown.labels.contains_key(RESTORING) {
+            return Err(Failure::wrong_state("it is not completely restored"));
+        }
         let folder = self.directory.of(volume)?;
         delete_partial_files(&folder)?;
         directory::write_if_changed(

@@ -72,12 +72,15 @@ pub(super) fn of_directory(context: &Context, path: &Path) -> Result<(), Failure
         let note = if is_deleted { " (deleted)" } else { "" };
         rows.push(vec![
             format!("{name}{note}"),
-            good.len().to_string(),
+            match catalog.entries.len() + catalog.unreadable.len() - good.len() {
+                0 => good.len().to_string(),
+                broken => format!("{}, and {broken} that cannot be restored", good.len()),
+            },
             shown(good.first()),
             shown(good.last()),
         ]);
     }
     context.output.show(&listed, |_| {
-        table(&["VOLUME", "BACKUPS", "OLDEST", "NEWEST"], &[1], rows)
+        table(&["VOLUME", "BACKUPS", "OLDEST", "NEWEST"], &[], rows)
     })
 }

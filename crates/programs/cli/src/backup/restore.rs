@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use api::commands;
 use api::failure::{Failure, FailureKind};
+use api::labels::RESTORING;
 use api::names::first_few;
 use api::plain::plain;
 use api::protocol::{Backup, DomainCreate, OPTIONS_LEFT_OUT, VolumeCreate};
@@ -21,7 +22,7 @@ use serde_json::json;
 use super::chains;
 use super::directory::{self, CONFIGURATION};
 use crate::Context;
-use crate::backup_file::{self, RESTORING, RESTORING_ALONE};
+use crate::backup_file::{self, RESTORING_ALONE};
 use crate::confirm::{confirm, show_first};
 use crate::output::{counted, table, warn};
 use crate::snapshot::backup::{catalog_of, restore, settings};
@@ -43,7 +44,7 @@ const FENCE_WAIT_MS: u64 = 120_000;
 
 The pool must have no volumes, and its devices must have the names of the old ones. Shut the guests down first. Each volume gets its \
 old identity, settings and data, and then its grants. Backups have no keys and no fences, so the members of fence domains start fenced \
-unless you name them. You can repeat the command after any interruption.
+unless you name them. After an interruption, repeat the command.
 
 For one volume, use 'ringfence snapshot restore'.")]
 pub struct RestoreArgs {
@@ -265,7 +266,7 @@ fn unfinished(
         && (!absent.is_empty() && has_no_data || first.domains.iter().any(lacks_domain))
     {
         return Err(Failure::refused("an earlier restore has created only a part of the volumes and fence domains")
-            .advise("delete those that 'ringfence domain list' and 'ringfence volume list' show, and repeat the command"));
+            .advise("delete those that 'ringfence domain list', 'volume list' and 'tenant list' show, and repeat the command"));
     }
     if !names.is_empty() && !absent.is_empty() {
         warnings.push(format!(
@@ -292,14 +293,18 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> 
     let mut warnings = Vec::new();
     let mut groups = groups(&config, &catalogs, args.at.as_deref(), &mut warnings);
     if groups.is_empty() {
-        return Err(
-            Failure::not_found(format!("{} has no image to restore", path.display())).advise(
-                format!(
-                    "'{}' shows what it has",
-                    advice::command!("backup list {}", path.display())
-                ),
-            ),
-        );
+        return Err(Failure::not_found(format!(
+            "{} has no image to restore{}",
+            path.display(),
+            args.at
+                .as_ref()
+                .map(|it| format!(" from {it} or earlier"))
+                .unwrap_or_default()
+        ))
+        .advise(format!(
+            "'{}' shows what it has",
+            advice::command!("backup list {}", path.display())
+        )));
     }
     let members = members_of(&groups);
     let is_known = |name: &&String| {
@@ -325,17 +330,38 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> 
         })
     };
     let unfinished = unfinished(context, &first, &mut warnings)?;
-    let mut of_pool = Vec::new();
+    let mut of_pool;
     if unfinished.is_empty() {
+        if let Some(volume) = context.ask(commands::VolumeList::default())?.first() {
+            return Err(Failure::refused(format!(
+                "the pool has volume {}: a backup can be restored only to empty devices",
+                volume.name
+            ))
+            .advise("restore into a new pool; for one volume, use 'ringfence snapshot restore'"));
+        }
         of_pool = create(true)?.warnings;
     } else {
+        of_pool = still_to_do(&config);
         groups
             .iter_mut()
             .for_each(|group| group.volumes.retain(|it| unfinished.contains(&it.0.name)));
         groups.retain(|it| !it.volumes.is_empty());
     }
     let mut fenced = members_of(&groups);
-    fenced.retain(|(domain, member)| !is_named(&args.members, domain, member));
+    // A cluster that lacks a disk must not start unasked.
+    let is_whole = |name: &String| {
+        let whole = |domain: &DomainCreate| {
+            domain
+                .volumes
+                .iter()
+                .all(|name| first.volumes.iter().any(|it| it.name == *name))
+        };
+        config
+            .domains
+            .iter()
+            .any(|it| it.name == *name && whole(it))
+    };
+    fenced.retain(|(domain, member)| !is_named(&args.members, domain, member) || !is_whole(domain));
     let planned = Vec::from_iter(groups.iter().flat_map(|it| &it.volumes));
     let result = |is_done: bool, of_pool: &[String]| {
         let volumes = planned.iter().map(|(saved, _, goal)| json!({ "volume": saved.name, "snapshot": goal.label.snapshot, "time": goal.label.time }));
@@ -390,6 +416,30 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<(), Failure> 
             advice::command!("backup create {} --adopt", path.display())
         )
     })
+}
+
+/// The warnings that the daemon gave when it created the volumes, as far as guests depend on them.
+fn still_to_do(config: &Backup) -> Vec<String> {
+    let of_tenants = config.tenants.iter().flat_map(|it| &it.chap_left_out);
+    let users = config
+        .credentials
+        .iter()
+        .flat_map(|it| &it.chap_left_out)
+        .chain(of_tenants);
+    let users = Vec::from_iter(users.map(String::as_str));
+    let chap = (!users.is_empty()).then(|| {
+        format!(
+            "the pool required CHAP, and the backup lacks the secrets of {}; initiators log in without CHAP until you add them with \
+             'ringfence chap add'",
+            users.join(", ")
+        )
+    });
+    let others = "this continues an earlier restore, whose other warnings still apply; see also 'ringfence health'";
+    let addresses = config.addresses.iter().map(|it| it.left_out());
+    chap.into_iter()
+        .chain(addresses)
+        .chain([others.to_owned()])
+        .collect()
 }
 
 fn deleted_volumes(path: &Path, count: usize) -> String {

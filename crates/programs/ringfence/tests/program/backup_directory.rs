@@ -209,7 +209,13 @@ fn a_deleted_volume_keeps_its_backup_and_a_renamed_one_its_chain() {
 #[test]
 fn a_size_that_is_no_multiple_of_4096_is_restored_exactly() {
     let (old, directory) = pool();
-    run(&old, "volume create odd --size 1049088 --lun 7");
+    // The command line would round the size up. The Proxmox plugin does not.
+    let odd: api::protocol::VolumeCreate =
+        serde_json::from_value(json!({"name": "odd", "size_bytes": 1_049_088, "lun": 7})).unwrap();
+    client::connection::Client::connect(&old.state())
+        .unwrap()
+        .ask(odd)
+        .unwrap();
     run(&old, "grant odd * rw");
     for byte in [1, 2] {
         let mut session = log_in(&old, "vm");
@@ -226,6 +232,40 @@ fn a_size_that_is_no_multiple_of_4096_is_restored_exactly() {
     let mut session = connect(&new, "vm");
     session.clear_unit_attentions(lun(7)).unwrap();
     assert_eq!(session.read(lun(7), 2048, 1, 512).unwrap(), vec![2; 512]);
+}
+
+#[test]
+fn a_cluster_that_lacks_a_disk_stays_fenced_and_a_repeat_still_warns_of_chap() {
+    let (old, directory) = pool();
+    run(&old, "domain create web --volumes db,log");
+    run(&old, "domain member add web vm --initiator iqn.x:vm");
+    write(&old, 0, 1);
+    let secret = old.path("secret");
+    fs::write(&secret, "the-secret-of-the-guests").unwrap();
+    fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+    run(
+        &old,
+        &format!("chap add vm --secret-file {}", text(&secret)),
+    );
+    create(&old, &directory, "db");
+
+    let (image, new) = (images(&directory, "db").remove(0), new_pool());
+    let good = fs::read(&image).unwrap();
+    rot(&image);
+    fails(
+        &new,
+        "restore",
+        &directory,
+        "--yes --members vm",
+        "not completely restored",
+    );
+    fs::write(&image, good).unwrap();
+    assert!(
+        restore(&new, &directory, "--members vm")["warnings"]
+            .to_string()
+            .contains("required CHAP")
+    );
+    assert_eq!(run(&new, "volume show db")["fenced"], json!(["vm"]));
 }
 
 #[test]
@@ -454,6 +494,7 @@ fn a_restore_admits_nobody_before_the_data_is_back_and_never_touches_a_pool_in_u
         "not completely restored",
     );
 
+    assert!(crate::alerts::problems(&new).contains(&"restore:db".to_owned()));
     let at = snapshot_of(&first);
     let done = restore(&new, &directory, &format!("--members web/vm --at {at}"));
     for expected in ["not created: late", "loses its method stonith:qmp"] {

@@ -1,7 +1,8 @@
-//! Backups that fail, or are no longer made.
+//! Backups that fail or are no longer made, and restores that have not ended.
 
 use api::health::Level;
-use api::model::BackupState;
+use api::labels::RESTORING;
+use api::model::{BackupState, Volume};
 use api::time::rough_seconds_text;
 use jiff::Timestamp;
 
@@ -44,6 +45,15 @@ fn finding(state: &BackupState, now: Timestamp) -> Option<Finding> {
             advice::command!("backup forget {}", directory)
         )),
     )
+}
+
+pub(super) fn restoring(volume: &Volume) -> Option<Finding> {
+    let name = &volume.name;
+    (volume.labels.contains_key(RESTORING) && volume.replica_of.is_none()).then(|| {
+        let what = format!("volume {name} is not completely restored, so it is not backed up");
+        Finding::new("restore", name, Level::Warning, what)
+            .advise("let the command that restores it end, or repeat it; or delete the volume")
+    })
 }
 
 #[cfg(test)]

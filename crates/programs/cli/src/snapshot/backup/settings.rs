@@ -7,6 +7,7 @@ use std::path::Path;
 
 use api::commands;
 use api::failure::{Code, Failure};
+use api::labels::RESTORING;
 use api::model::{AccessRight, Grant, verify_period};
 use api::names::Grantee;
 use api::plain::plain;
@@ -14,7 +15,7 @@ use api::protocol::{Backup, VolumeCreate};
 use host::saved_text;
 
 use crate::Context;
-use crate::backup_file::{RESTORING, RESTORING_ALONE};
+use crate::backup_file::RESTORING_ALONE;
 
 /// What a backup has for one volume.
 pub(super) struct Settings<'a> {

@@ -253,6 +253,6 @@ pub(super) fn run(context: &Context, args: &VerifyArgs) -> Result<(), Failure> {
     match verifier.bad.len() {
         0 => Ok(()),
         bad => Err(Failure::failed(format!("bad images: {bad} of {}", verifier.seen.len()))
-            .advise("an image that builds on a bad one cannot be restored either; begin a new chain with 'ringfence snapshot send' without --since")),
+            .advise("an image that builds on a bad one cannot be restored either; move the bad images away, and begin a new chain with 'ringfence backup create', or with 'ringfence snapshot send' without --since")),
     }
 }

@@ -134,7 +134,7 @@ impl BackupOps {
         let there = self.servers.address_list();
         let is_there = |address: &&PoolAddress| there.iter().any(|a| a.address == address.address);
         let missing = backup.addresses.iter().filter(|address| !is_there(address));
-        warnings.extend(missing.map(address_left_out));
+        warnings.extend(missing.map(PoolAddress::left_out));
         if let Some(https) = backup
             .https
             .as_ref()
@@ -363,25 +363,4 @@ fn how_to_add(device: &BackupDevice, links: &links::Links) -> String {
             device.secret_file.as_ref().map(|it| it.display()),
         )
         .to_string()
-}
-
-/// Guests that still run keep trying the pool's address. If the restore took it, they would log in to the empty disks.
-fn address_left_out(address: &PoolAddress) -> String {
-    let PoolAddress {
-        address,
-        prefix,
-        interface,
-        tcp_port,
-        target_port,
-        nvme,
-    } = address;
-    let add = advice::command!("pool address add {}", format!("{address}/{prefix}"))
-        .with_option("--interface {}", interface)
-        .with_option("--tcp-port {}", [tcp_port])
-        .with_option("--target-port {}", [target_port])
-        .with_option("--nvme={}", nvme.map(|nvme| nvme.tcp_port));
-    format!(
-        "pool address {address} is not restored, so that no running guest reconnects to an empty disk. When the guests are off: \
-         {add}"
-    )
 }
