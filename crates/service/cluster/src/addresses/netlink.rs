@@ -1,5 +1,6 @@
 //! The interfaces of this computer and their addresses, by rtnetlink(7).
 
+mod carrier;
 mod needed;
 
 use std::io;
@@ -10,7 +11,7 @@ use netlink_packet_core::{
     NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
-use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -35,7 +36,7 @@ pub(super) struct Interface {
     pub(super) addresses: Vec<(IpAddr, u8)>,
     /// Those of them that do not expire as soon as a pool address does.
     pub(super) configured: Vec<IpAddr>,
-    /// It is up, and so is its link.
+    /// It is up, and so is its cable.
     pub(super) has_carrier: bool,
 }
 
@@ -100,13 +101,11 @@ impl Netlink {
     pub(super) fn interfaces(&mut self) -> io::Result<Vec<Interface>> {
         let links = self.ask(Route::GetLink(LinkMessage::default()), NLM_F_DUMP)?;
         let addresses = self.ask(Route::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
-        let mut interfaces: Vec<Interface> = links
-            .into_iter()
-            .filter_map(|link| match link {
-                Route::NewLink(link) => Some(interface(&link)),
-                _ => None,
-            })
-            .collect();
+        let links = Vec::from_iter(links.into_iter().filter_map(|link| match link {
+            Route::NewLink(link) => Some(link),
+            _ => None,
+        }));
+        let mut interfaces = Vec::from_iter(links.iter().map(|link| interface(link, &links)));
         for address in addresses {
             let Route::NewAddress(address) = address else {
                 continue;
@@ -281,17 +280,14 @@ fn local(message: &AddressMessage) -> Option<IpAddr> {
         })
 }
 
-fn interface(link: &LinkMessage) -> Interface {
+fn interface(link: &LinkMessage, all: &[LinkMessage]) -> Interface {
     let mut found = Interface {
         index: link.header.index,
         name: String::new(),
         mac: [0; 6],
         addresses: Vec::new(),
         configured: Vec::new(),
-        has_carrier: link
-            .header
-            .flags
-            .contains(LinkFlags::Up | LinkFlags::LowerUp),
+        has_carrier: carrier::is_present(link, all),
     };
     for attribute in &link.attributes {
         match attribute {

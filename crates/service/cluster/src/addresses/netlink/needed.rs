@@ -16,12 +16,15 @@ const RTM_NEWLINK: u16 = 16;
 const RTM_NEWADDR: u16 = 20;
 const RTM_NEWROUTE: u16 = 24;
 const RTM_NEWNEIGH: u16 = 28;
+/// Of its nested attributes, only the kind of the interface is needed.
+const IFLA_LINKINFO: u16 = 18;
+const IFLA_INFO_KIND: u16 = 1;
 
 /// The length of a message's fixed part in bytes, and the types of its needed attributes (`linux/rtnetlink.h`).
 fn layout(message_type: u16) -> Option<(usize, &'static [u16])> {
     Some(match message_type {
-        // IFLA_ADDRESS, IFLA_IFNAME
-        RTM_NEWLINK => (16, &[1, 3]),
+        // IFLA_ADDRESS, IFLA_IFNAME, IFLA_LINK, IFLA_MASTER, IFLA_LINK_NETNSID
+        RTM_NEWLINK => (16, &[1, 3, 5, 10, 37]),
         // IFA_ADDRESS, IFA_LOCAL, IFA_CACHEINFO
         RTM_NEWADDR => (8, &[1, 2, 6]),
         // RTA_OIF, RTA_GATEWAY
@@ -40,8 +43,20 @@ fn decode(header: &NetlinkHeader, payload: &[u8]) -> Option<Route> {
         if needed.contains(&attribute.kind()) {
             let length = usize::from(attribute.length());
             kept.extend(attribute.into_inner().get(..length)?);
-            kept.resize(kept.len().next_multiple_of(4), 0);
+        } else if (header.message_type, attribute.kind()) == (RTM_NEWLINK, IFLA_LINKINFO)
+            && let Some(kind) = NlasIterator::new(attribute.value())
+                .map_while(Result::ok)
+                .find(|it| it.kind() == IFLA_INFO_KIND)
+        {
+            let length = kind.length();
+            kept.extend(
+                [length.checked_add(4)?, IFLA_LINKINFO]
+                    .map(u16::to_ne_bytes)
+                    .as_flattened(),
+            );
+            kept.extend(kind.into_inner().get(..length.into())?);
         }
+        kept.resize(kept.len().next_multiple_of(4), 0);
     }
     let skipped = |error: &_| tracing::debug!(%error, "a message of the kernel is skipped");
     Route::deserialize(header, &kept).inspect_err(skipped).ok()
