@@ -9,8 +9,8 @@ pub type Labels = BTreeMap<String, String>;
 /// snapshot keeps.
 pub const CLAIM_DELETED: &str = "csi/deleted";
 
-/// The other one. The volume has an identity from a backup, but may not have its data yet. No backup is made meanwhile, because it
-/// would take the place of the good one.
+/// The other one. The volume has an identity from a backup, but may not have its data yet. No backup is made meanwhile, because
+/// it would take the place of the good one.
 pub const RESTORING: &str = "ringfence/restoring";
 
 /// The most labels of one volume.

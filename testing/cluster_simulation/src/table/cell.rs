@@ -241,7 +241,8 @@ impl Cell {
             sleep(Duration::from_millis(250)).await;
             let forecast = rack.forecasts_survival().await;
             // While a vote moves, the pool does need that server, and must say so.
-            if !is_vote_moving(rack) {
+            let says_so = |error: &anyhow::Error| error.to_string().contains("no majority");
+            if !(is_vote_moving(rack) && forecast.as_ref().is_err_and(says_so)) {
                 forecast.context("a sound pool forecasts no survival")?;
             }
         }

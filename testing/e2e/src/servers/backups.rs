@@ -1,7 +1,7 @@
 //! A month of nightly backups of two servers, and then the loss of both. Each night both servers run the timer's command.
 //!
-//! The oracle is a plain file for each volume. `qemu-io` makes the same writes to it and to the volume, and `qemu-img` compares it
-//! with each night's chain of images and with the restored volume.
+//! The oracle is a plain file for each volume. `qemu-io` makes the same writes to it and to the volume, and `qemu-img` compares
+//! it with each night's chain of images and with the restored volume.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -33,8 +33,8 @@ pub struct NvmeAddress {
 }
 
 impl PoolAddress {
-    /// The warning of a restore, with the command that adds the address. Guests that still run keep trying it. If the restore took
-    /// it, they would log in to the empty disks.
+    /// The warning of a restore, with the command that adds the address. Guests that still run keep trying it. If the restore
+    /// took it, they would log in to the empty disks.
     pub fn left_out(&self) -> String {
         let PoolAddress {
             address,

@@ -1,8 +1,8 @@
 //! `backup restore`: a whole pool from a directory.
 //!
 //! The volumes are created without grants, and with the label [`RESTORING`]. A volume gets its grants when it and the rest of its
-//! fence domain have their data, and the members are fenced. It loses the label last. So no guest sees incomplete data, a repeated
-//! command continues, and a volume that is in use is never touched.
+//! fence domain have their data, and the members are fenced. It loses the label last. So no guest sees incomplete data, a
+//! repeated command continues, and a volume that is in use is never touched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ For one volume, use 'ringfence snapshot restore'.")]
 pub struct RestoreArgs {
     /// A directory of 'ringfence backup create'
     pub directory: PathBuf,
-    /// Restore the data of this backup, or of the last one before it. A date is enough, as in backup-20270105 [default: the newest]
+    /// Restore the data of this backup, or of the last one before it. A date in UTC is enough [default: the newest]
     #[arg(long, value_name = "NAME", value_parser = backup_name)]
     pub at: Option<String>,
     /// The members of fence domains that get access, as MEMBER or DOMAIN/MEMBER. They must have been shut down since the loss

@@ -283,7 +283,7 @@ fn a_rollback_needs_room_below_a_sparse_file() {
 }
 
 #[test]
-#[ignore = "mounts a file system, which needs root"]
+#[ignore = "needs root, to mount a file system"]
 fn a_full_directory_loses_no_backup() {
     use crate::backup_directory::{create, fails, images, pool, write};
     let ((daemon, _), mounted) = (pool(), Mounted::new("ext4"));

@@ -118,7 +118,8 @@ impl<'a> Rack<'a> {
         )
     }
 
-    /// The image's own start ends before the services that are enabled. This gives the computer its name and the name of its disk.
+    /// The image's own start ends before the services that are enabled. This gives the computer its name and the name of its
+    /// disk.
     fn finish_boot(&mut self, number: usize) -> Result<()> {
         self.computers[number].wait_ready()?;
         let (name, disk) = (NAMES[number], disk_of(NAMES[number]));
@@ -152,7 +153,11 @@ impl<'a> Rack<'a> {
             )?;
         }
         let steps = page::steps(page::TEXT)?;
-        self.follow(&steps[..1])?;
+        let lines = steps.iter().flat_map(|it| it.lines.iter().copied());
+        let before_volume = lines.take_while(|it| !it.command.contains("volume create"));
+        let (install, build_pool): (Vec<_>, Vec<_>) =
+            before_volume.partition(|it| it.command.starts_with("apt install"));
+        self.follow(&install)?;
         for (number, name) in NAMES[..3].iter().enumerate() {
             let line = from_page(&format!("| `{name}` | `"), "RINGFENCE_LINK=")?;
             self.on(
@@ -162,7 +167,7 @@ impl<'a> Rack<'a> {
                 ),
             )?;
         }
-        self.follow(&steps[1..4])?;
+        self.follow(&build_pool)?;
         for host in HOSTS {
             self.on(
                 0,
@@ -190,14 +195,15 @@ impl<'a> Rack<'a> {
         (0..3).try_for_each(|it| self.on(it, "sync").map(drop))
     }
 
-    fn follow(&mut self, steps: &[page::Step]) -> Result<()> {
+    fn follow(&mut self, lines: &[page::Line]) -> Result<()> {
         let mut shells = Shells {
             machines: &mut self.computers,
             assignments: Default::default(),
             invite_options: "",
         };
-        let (mut reader, lines) = (Reader::default(), steps.iter().flat_map(|it| &it.lines));
+        let mut reader = Reader::default();
         lines
+            .iter()
             .filter(|it| it.computer != WORKSTATION)
             .try_for_each(|line| reader.follow(&mut shells, *line))
     }

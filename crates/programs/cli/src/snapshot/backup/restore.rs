@@ -71,8 +71,8 @@ struct Plan<'a> {
     chain: Vec<&'a Entry>,
 }
 
-/// The images in a directory. One of `backup create` has a subdirectory for each volume, and several volumes may have had one name.
-/// So with a `backup`, only the volumes with its identities count.
+/// The images in a directory. One of `backup create` has a subdirectory for each volume, and several volumes may have had one
+/// name. So with a `backup`, only the volumes with its identities count.
 fn images_for(
     directory: &Path,
     sources: &[String],

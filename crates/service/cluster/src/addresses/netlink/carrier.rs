@@ -71,7 +71,7 @@ mod tests {
 
     /// The test runs itself again in a network namespace of its own.
     #[test]
-    #[ignore = "makes a network namespace, which needs root"]
+    #[ignore = "needs root, for a network namespace"]
     fn a_bridge_with_guests_loses_its_carrier_with_its_cable() {
         const INSIDE: &str = "RINGFENCE_IN_NAMESPACE";
         if std::env::var_os(INSIDE).is_none() {
