@@ -338,7 +338,7 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "import",
         covers: "transfer-create transfer-write transfer-finish",
-        steps: &[step("volume create new --from-file /etc/image --format raw --size 2M", "volume list", "'new'")],
+        steps: &[step("volume create new --from-file /etc/image --format raw --size 2M", "volume list", "'new' !'receiving'")],
         ..ROW
     },
     Row {
