@@ -75,7 +75,7 @@ pub use program::{Program, Recovery};
     version = api::version::own(),
     propagate_version = false,
     max_term_width = 110,
-    after_help = "'ringfence --help' lists all commands and the first steps. 'ringfence COMMAND -h' explains one.
+    after_help = "'ringfence --help' lists all commands and the first steps. 'ringfence COMMAND --help' explains one.
 The manual begins at docs/operators/start.md.",
     after_long_help = "First steps:
   ringfence demo                          run a 20-second demo
@@ -210,7 +210,7 @@ Nagios, Icinga or keepalived. 'ringfence status' lists all problems."
     /// Manage alerts, which report problems to a webhook or a program
     #[command(subcommand)]
     Alert(alert::AlertCommand),
-    /// Manage the pool (all devices together), its settings and addresses
+    /// Manage the pool (all devices together) and its addresses
     #[command(subcommand)]
     Pool(pool::PoolCommand),
     /// Manage the servers and the witness of the pool, and failover

@@ -398,7 +398,7 @@ mod tests {
         .map(|id| problem(id, Warning, 0));
         let text = |effects: &[&Problem]| api::health::incident::with_effects(&cause, effects).what;
         assert!(text(&[&volume, &store]).ends_with("; 1 volume degraded (db)"));
-        assert!(text(&[&store]).ends_with("; 1 volume degraded (db:snapshots)"));
+        assert!(text(&[&store]).ends_with("; space degraded (of db)"));
     }
 
     #[test]

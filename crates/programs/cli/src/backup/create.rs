@@ -41,7 +41,7 @@ const TAKEOVER_LIMIT: Duration = Duration::from_secs(600);
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   ringfence backup create /backup                          all volumes
-  ringfence backup create /backup 'vm-*'                   or: --label backup=yes, or domain:web
+  ringfence backup create /backup 'web-*'                  or: --label backup=yes, or domain:web
   ringfence backup create /backup --increments 13 --chains 3
 
 Guests keep running. The volumes of a fence domain, or of a list, are captured at one instant. Each volume gets a chain of qcow2 \

@@ -15,11 +15,13 @@ use crate::confirm::{confirm, show_first};
 Afterwards:
   target-ports   Restart the daemon. It numbers its portals by position, so guests may have to register again.
   boots          A guest that is fenced can return once without a restart.
-  repair         Turn automatic repair on again with 'ringfence pool set --repair-after 10m'."
+  certificates   Give each member of that fence domain a new certificate.
+  repair         Turn automatic repair on again with 'ringfence pool set --repair-after 10m'.
+  backups        Make a backup."
 )]
 pub struct DiscardArgs {
     /// The record
-    #[arg(value_parser = ["target-ports", "boots", "repair"])]
+    #[arg(value_parser = ["target-ports", "boots", "certificates", "repair", "backups"])]
     pub record: String,
     /// Do not ask for confirmation
     #[arg(long, short)]
