@@ -239,10 +239,18 @@ impl Cell {
         }
         loop {
             sleep(Duration::from_millis(250)).await;
-            let forecast = rack.forecasts_survival().await;
+            // The whole move may happen while the request waits for the pool's lock.
+            let mut was_moving = false;
+            let watch_vote = async {
+                loop {
+                    was_moving |= is_vote_moving(rack);
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            let forecast = futures_lite::future::or(watch_vote, rack.forecasts_survival()).await;
             // While a vote moves, the pool does need that server, and must say so.
             let says_so = |error: &anyhow::Error| error.to_string().contains("no majority");
-            if !(is_vote_moving(rack) && forecast.as_ref().is_err_and(says_so)) {
+            if !((was_moving || is_vote_moving(rack)) && forecast.as_ref().is_err_and(says_so)) {
                 forecast.context("a sound pool forecasts no survival")?;
             }
         }
