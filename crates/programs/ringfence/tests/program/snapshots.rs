@@ -6,8 +6,9 @@ mod sparse_files;
 mod thin;
 
 use bytes::Bytes;
-use initiator::{Config, ReservationType, Session};
+use initiator::{Config, Error, ReservationType, Session};
 use scsi::Lun;
+use scsi::sense::AdditionalSense;
 use serde_json::{Value, json};
 use tools::daemon::TARGET_NAME;
 
@@ -54,25 +55,28 @@ pub(crate) fn log_out(daemon: &Daemon, session: Session) {
     });
 }
 
+/// Sends a command again if it got the warning that the pool is low on space, as an initiator does. The daemon checks the
+/// space periodically, so the warning can replace any command on a thin volume.
+pub(crate) fn past_space_warning<T>(mut command: impl FnMut() -> Result<T, Error>) -> T {
+    let warning = AdditionalSense::THIN_PROVISIONING_SOFT_THRESHOLD_REACHED;
+    loop {
+        match command() {
+            Err(error) if error.sense().is_some_and(|it| it.additional == warning) => {}
+            result => return result.unwrap(),
+        }
+    }
+}
+
 pub(crate) fn fill(session: &mut Session, number: u16, length: usize, byte: u8) {
-    for at in (0..length).step_by(PIECE) {
-        session
-            .write(
-                lun(number),
-                at as u64 / 512,
-                Bytes::from(vec![byte; PIECE]),
-                512,
-                false,
-            )
-            .unwrap();
+    let data = Bytes::from(vec![byte; PIECE]);
+    for at in (0..length as u64).step_by(PIECE) {
+        past_space_warning(|| session.write(lun(number), at / 512, data.clone(), 512, false));
     }
 }
 
 pub(crate) fn holds(session: &mut Session, number: u16, length: usize, byte: u8) -> bool {
-    (0..length).step_by(PIECE).all(|at| {
-        session
-            .read(lun(number), at as u64 / 512, PIECE as u32 / 512, 512)
-            .unwrap()
+    (0..length as u64).step_by(PIECE).all(|at| {
+        past_space_warning(|| session.read(lun(number), at / 512, PIECE as u32 / 512, 512))
             == vec![byte; PIECE]
     })
 }

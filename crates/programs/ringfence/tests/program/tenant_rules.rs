@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::common::{Daemon, text, wait_until};
 use crate::http::{ask, get};
+use crate::snapshots::past_space_warning;
 use crate::tenants::{HOST, KIND, OPTIONS, VM, bearer, connect, fails, log_in, run, start};
 
 fn with_tenant(options: &str) -> Daemon {
@@ -304,9 +305,7 @@ fn the_volumes_of_a_tenant_grow_onto_a_device_that_it_is_given() {
     let (mut session, lun) = (log_in(&daemon, "acme", VM, None).unwrap(), Lun::default());
     session.clear_unit_attentions(lun).unwrap();
     for mib in 0..64 {
-        session
-            .write(lun, mib << 11, vec![7; 1 << 20].into(), 512, false)
-            .unwrap();
+        past_space_warning(|| session.write(lun, mib << 11, vec![7; 1 << 20].into(), 512, false));
     }
     assert_eq!(advice(&daemon, "tenant-rules:acme"), None);
 }

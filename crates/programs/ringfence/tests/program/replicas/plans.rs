@@ -380,8 +380,6 @@ fn thin_sites() -> (Daemon, Daemon) {
 
 fn overwrite(site: &Daemon, number: u16, mib: usize, byte: u8) {
     let mut guest = log_in(site, "vm1");
-    // The first write gets the attention for the pool's threshold.
-    let _ = guest.write(lun(number), 0, vec![byte; 512].into(), 512, false);
     fill(&mut guest, number, mib * MIB, byte);
     log_out(site, guest);
 }
