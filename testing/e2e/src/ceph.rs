@@ -51,7 +51,7 @@ impl Ceph {
         for (name, caps) in [
             ("mon.", ["mon", "allow *"].as_slice()),
             ("client.admin", &["mon", "allow *", "osd", "allow *"]),
-            // What the manual says for heads.
+            // What the manual says for servers.
             (
                 "client.head",
                 &["mon", "profile rbd", "osd", "profile rbd pool=rbd"],
@@ -100,7 +100,7 @@ impl Ceph {
         self.folder.join("ceph.conf")
     }
 
-    /// Makes an image; gives what heads call it.
+    /// Makes an image; gives what servers call it.
     ///
     /// # Errors
     /// The cluster refuses.

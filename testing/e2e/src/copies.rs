@@ -1,5 +1,5 @@
-//! Every kind of work on snapshots at once, for a head to die in: a clone is filled, a view is open, an image is half received,
-//! a rollback has begun, and a mirror is verified. Whichever head serves afterwards must have the right data.
+//! Every kind of work on snapshots at once, for a server to die in: a clone is filled, a view is open, an image is half received,
+//! a rollback has begun, and a mirror is verified. Whichever server serves afterwards must have the right data.
 
 use std::io::Write;
 use std::process::{Child, Stdio};
@@ -19,8 +19,8 @@ pub struct Copies {
     receiver: Child,
 }
 
-fn image(head: &Daemon, snapshot: &str, options: &[&str]) -> Result<Vec<u8>> {
-    let sent = head
+fn image(server: &Daemon, snapshot: &str, options: &[&str]) -> Result<Vec<u8>> {
+    let sent = server
         .cli(&[&["snapshot", "send", snapshot, "-"], options].concat())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -34,8 +34,8 @@ fn image(head: &Daemon, snapshot: &str, options: &[&str]) -> Result<Vec<u8>> {
 }
 
 /// Gives some bytes to `snapshot receive`, and leaves its input open.
-fn receive(head: &Daemon, volume: &str, bytes: &[u8]) -> Result<Child> {
-    let mut command = head.cli(&["snapshot", "receive", volume, "-"]);
+fn receive(server: &Daemon, volume: &str, bytes: &[u8]) -> Result<Child> {
+    let mut command = server.cli(&["snapshot", "receive", volume, "-"]);
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -49,40 +49,40 @@ impl Copies {
     /// Begins it with snapshots of `source`, which a guest keeps writing to.
     ///
     /// # Errors
-    /// The head refuses a command.
-    pub fn begin(head: &Daemon, source: &str) -> Result<Self> {
+    /// The server refuses a command.
+    pub fn begin(server: &Daemon, source: &str) -> Result<Self> {
         let (first, second) = (format!("{source}@first"), format!("{source}@second"));
-        head.cli_ok(&["snapshot", "create", &first])?;
+        server.cli_ok(&["snapshot", "create", &first])?;
         wait_for("the guest to write", PATIENCE, || {
-            (head.cli_json(&["snapshot", "show", &first]).ok()?["saved_bytes"].as_u64()? > 0)
+            (server.cli_json(&["snapshot", "show", &first]).ok()?["saved_bytes"].as_u64()? > 0)
                 .then_some(())
         })?;
-        head.cli_ok(&["snapshot", "create", &second])?;
+        server.cli_ok(&["snapshot", "create", &second])?;
         let (expected, whole) = (
-            image(head, &first, &["--format", "raw"])?,
-            image(head, &first, &[])?,
+            image(server, &first, &["--format", "raw"])?,
+            image(server, &first, &[])?,
         );
-        for bytes in [&whole, &image(head, &second, &["--since", "first"])?] {
-            let received = receive(head, "received", bytes)?.wait_with_output()?;
+        for bytes in [&whole, &image(server, &second, &["--since", "first"])?] {
+            let received = receive(server, "received", bytes)?.wait_with_output()?;
             ensure!(
                 received.status.success(),
                 "{}",
                 String::from_utf8_lossy(&received.stderr)
             );
         }
-        head.cli_ok(&["volume", "create", "view", "--from", &first, "--view"])?;
+        server.cli_ok(&["volume", "create", "view", "--from", &first, "--view"])?;
         // Larger than its snapshot, so that it is not filled before its rate is set.
         let size = (expected.len() * 8).to_string();
-        head.cli_ok(&[
+        server.cli_ok(&[
             "volume", "create", "clone", "--from", &first, "--size", &size,
         ])?;
-        head.cli_finish(&["job", "rate", "clone", "16K"])?;
-        head.cli_ok(&["volume", "set", source, "--verify-every", "1s"])?;
-        let receiver = receive(head, "half", &whole[..whole.len() - 1])?;
+        server.cli_finish(&["job", "rate", "clone", "16K"])?;
+        server.cli_ok(&["volume", "set", source, "--verify-every", "1s"])?;
+        let receiver = receive(server, "half", &whole[..whole.len() - 1])?;
         wait_for("the transfer to begin", PATIENCE, || {
-            head.cli_json(&["volume", "show", "half"]).ok()
+            server.cli_json(&["volume", "show", "half"]).ok()
         })?;
-        head.cli_ok(&["snapshot", "rollback", "received@first", "--detach"])?;
+        server.cli_ok(&["snapshot", "rollback", "received@first", "--detach"])?;
         Ok(Copies {
             source: source.to_owned(),
             expected,
@@ -94,17 +94,17 @@ impl Copies {
     ///
     /// # Errors
     /// Some work does not end, or some data is wrong.
-    pub fn finish(mut self, head: &Daemon) -> Result<()> {
+    pub fn finish(mut self, server: &Daemon) -> Result<()> {
         ensure!(
             !self.receiver.wait()?.success(),
             "a truncated image was received"
         );
-        head.cli_finish(&["job", "rate", "clone", "auto"])?;
+        server.cli_finish(&["job", "rate", "clone", "auto"])?;
         wait_for(
             "the clone to be filled, the rollback to end and the transfer to be undone",
             PATIENCE,
             || {
-                let volumes = head.cli_json(&["volume", "list"]).ok()?;
+                let volumes = server.cli_json(&["volume", "list"]).ok()?;
                 let is_busy = |it: &serde_json::Value| {
                     it["name"] == "half"
                         || it["origin"]["view"] == false
@@ -113,27 +113,27 @@ impl Copies {
                 (!volumes.as_array()?.iter().any(is_busy)).then_some(())
             },
         )?;
-        let view = head.cli_json(&["volume", "show", "view"])?;
+        let view = server.cli_json(&["volume", "show", "view"])?;
         ensure!(
             view["origin"]["view"] == true && view["origin"]["trouble"].is_null(),
             "{view}"
         );
-        head.cli_ok(&["snapshot", "create", "clone,received@last"])?;
+        server.cli_ok(&["snapshot", "create", "clone,received@last"])?;
         for snapshot in [
             "clone@last",
             "received@last",
             &format!("{}@first", self.source),
         ] {
-            let found = image(head, snapshot, &["--format", "raw"])?;
+            let found = image(server, snapshot, &["--format", "raw"])?;
             let (data, rest) = found.split_at(self.expected.len());
             ensure!(
                 data == self.expected && rest.chunks(4096).all(|block| block == [0; 4096]),
                 "{snapshot} has wrong data"
             );
         }
-        head.cli_ok(&["volume", "set", &self.source, "--verify-every", "never"])?;
-        head.cli_ok(&["volume", "verify", &self.source])?;
-        head.cli_ok(&["volume", "delete", "view"])?;
+        server.cli_ok(&["volume", "set", &self.source, "--verify-every", "never"])?;
+        server.cli_ok(&["volume", "verify", &self.source])?;
+        server.cli_ok(&["volume", "delete", "view"])?;
         let own = [
             "clone,received@last",
             "received@first",
@@ -145,10 +145,10 @@ impl Copies {
             .into_iter()
             .chain(["first", "second"].map(|name| format!("{}@{name}", self.source)))
         {
-            head.cli_ok(&["snapshot", "delete", &snapshot])?;
+            server.cli_ok(&["snapshot", "delete", &snapshot])?;
         }
         ["clone", "received"]
             .into_iter()
-            .try_for_each(|volume| head.cli_ok(&["volume", "delete", volume]).map(drop))
+            .try_for_each(|volume| server.cli_ok(&["volume", "delete", volume]).map(drop))
     }
 }

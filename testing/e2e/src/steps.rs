@@ -5,8 +5,8 @@ use anyhow::{Context as _, Result};
 use crate::context::{Context, gate_or_long};
 use crate::targets::layout::Layout;
 use crate::{
-    cli, cluster, devices, domains, downgrade, guests, heads, hostile, installed, kill9, libiscsi,
-    metrics, page, power_cut, qemu, qemu_reconnect, servers, storage,
+    cli, cluster, devices, domains, downgrade, guests, hostile, installed, kill9, libiscsi,
+    metrics, page, power_cut, qemu, qemu_reconnect, servers, shared_disks, storage,
 };
 
 /// A step: what it returns is shown beside its result.
@@ -76,12 +76,12 @@ pub const STEPS: &[(&str, Step)] = &[
     ("recovery", storage::recovery::run),
     ("domains", domains::run),
     ("nodes", domains::nodes),
-    ("heads", heads::run),
-    ("heads-health", heads::run_prediction),
-    ("heads-setup", heads::run_setup),
-    ("heads-off", heads::run_switched_off),
-    ("heads-ceph", heads::run_on_ceph),
-    ("heads-lio", heads::run_on_lio),
+    ("heads", shared_disks::run),
+    ("heads-health", shared_disks::run_prediction),
+    ("heads-setup", shared_disks::run_setup),
+    ("heads-off", shared_disks::run_switched_off),
+    ("heads-ceph", shared_disks::run_on_ceph),
+    ("heads-lio", shared_disks::run_on_lio),
     ("start", servers::run_first_page),
     ("servers", servers::run),
     ("servers-back", servers::run_ways_back),
@@ -95,7 +95,7 @@ pub const STEPS: &[(&str, Step)] = &[
         let all: Vec<String> = cluster::names().map(str::to_owned).collect();
         cluster::run(context, &all).map(|()| all.join(", "))
     }),
-    ("heads-many", heads::run_many),
+    ("heads-many", shared_disks::run_many),
     ("platforms", servers::platforms::run),
     ("clients", servers::platforms::clients::run),
     ("servers-many", servers::run_many),
@@ -126,9 +126,9 @@ pub const STEPS: &[(&str, Step)] = &[
     ("servers-installed", servers::run_installed),
     ("servers-hypervisors", servers::run_hypervisors),
     ("servers-drbd", servers::compare_with_drbd),
-    ("heads-kernel", heads::run_machines),
-    ("heads-linux", heads::run_linux),
-    ("heads-nvme", heads::run_nvme),
+    ("heads-kernel", shared_disks::run_machines),
+    ("heads-linux", shared_disks::run_linux),
+    ("heads-nvme", shared_disks::run_nvme),
     ("arm64", crate::arm64::run),
     ("installed", |context| {
         installed::run(context).map(|()| "the packages are sound".to_owned())

@@ -12,7 +12,7 @@ use crate::targets::TargetKind;
 use crate::vm::accelerator;
 use crate::vm::guest::Guest;
 use crate::vm::network::Network;
-use crate::{cluster, guests, heads, installed};
+use crate::{cluster, guests, installed, shared_disks};
 use tools::guest_image::Image;
 
 /// Scenarios with machines of their own, which go alone.
@@ -20,8 +20,8 @@ const ALONE: [(&str, Step); 3] = [
     (installed::NAME, |context| {
         installed::run(context).map(|()| "the packages are sound".to_owned())
     }),
-    (heads::NAME, heads::run_machines),
-    (heads::LINUX, heads::run_linux),
+    (shared_disks::NAME, shared_disks::run_machines),
+    (shared_disks::LINUX, shared_disks::run_linux),
 ];
 
 /// Arguments of `cargo xtask vm`.

@@ -15,7 +15,7 @@ use uuid::Uuid;
 pub use volume_manager::config::SnapshotState;
 use volume_manager::pool::{devices, documents, jobs, servers, snapshots};
 pub use volume_manager::{Access, VolumeRecord};
-use volume_manager::{DeviceSource, Head, Pool, Server, standby};
+use volume_manager::{DeviceSource, Pool, Server, ServerClaim, standby};
 
 /// The future of an operation.
 pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + 'a>>;
@@ -49,7 +49,7 @@ impl OpenPool {
             );
             let pool = Arc::new(match server {
                 Some(machine) => {
-                    let head = Head {
+                    let claim = ServerClaim {
                         key: boot.as_u64_pair().0 | 1,
                         still,
                         alone: false,
@@ -63,7 +63,7 @@ impl OpenPool {
                     Pool::open_knowing(
                         sources,
                         server,
-                        Some(head),
+                        Some(claim),
                         counters.unwrap_or_default(),
                         clock,
                     )

@@ -52,7 +52,7 @@ pub enum RepairState {
     /// An operator cancelled its job.
     Cancelled,
     /// A server of the pool runs a version without repair.
-    OldHead,
+    OldServer,
     /// Too few devices are left to record a job.
     NoQuorum,
     /// The volume has another job, which runs.

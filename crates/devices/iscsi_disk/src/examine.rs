@@ -149,7 +149,7 @@ pub(crate) async fn await_ready(disk: &impl Ask) -> io::Result<()> {
         }
     }
     match ready {
-        // Older targets refuse even this command while another head holds the disk.
+        // Older targets refuse even this command while another server holds the disk.
         Err(error) if !Taken::is_cause_of(&error) => Err(error),
         _ => Ok(()),
     }

@@ -75,7 +75,7 @@ impl Request {
     }
 
     /// Nobody waits for it, and it must not be sent: no session has sent it yet, or it changes reservations. A late REGISTER
-    /// would undo the fence of a head that has taken the disk meanwhile.
+    /// would undo the fence of a server that has taken the disk meanwhile.
     pub(crate) fn is_void(&self) -> bool {
         (!self.sent || matches!(self.cdb, Cdb::PersistentReserveOut(_))) && self.asked.is_left()
     }

@@ -35,7 +35,7 @@ pub struct RbdDisk {
     address: Address,
     /// Gone when it was closed.
     image: ArcSwapOption<Open>,
-    /// What it is taken with by the first write, unless a head has taken it.
+    /// What it is taken with by the first write, unless a server has taken it.
     own_key: Key,
     /// This client may write.
     is_taken: AtomicBool,
@@ -391,11 +391,11 @@ impl BlockDevice for RbdDisk {
     }
 
     async fn take(&self, key: u64) -> io::Result<()> {
-        self.take_with(Key::Head(key)).await
+        self.take_with(Key::Server(key)).await
     }
 
     async fn is_taken_with(&self, key: u64) -> io::Result<bool> {
-        let asked = self.ask(move |image| Holder::of(image)?.has(&Key::Head(key)));
+        let asked = self.ask(move |image| Holder::of(image)?.has(&Key::Server(key)));
         match asked.await {
             Err(error) if Taken::is_cause_of(&error) => Ok(false),
             answer => answer,
@@ -404,7 +404,7 @@ impl BlockDevice for RbdDisk {
 
     async fn let_go(&self, key: u64) -> io::Result<()> {
         self.is_taken.store(false, Ordering::SeqCst);
-        self.ask(move |image| Holder::of(image)?.let_go(&Key::Head(key)))
+        self.ask(move |image| Holder::of(image)?.let_go(&Key::Server(key)))
             .await
     }
 }

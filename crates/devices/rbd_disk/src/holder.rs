@@ -32,19 +32,19 @@ const ASKED_AT_ONCE: usize = 16;
 /// What an image is taken with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Key {
-    /// By a head that shares it: whoever is none cannot take it from there.
-    Head(u64),
+    /// By a server that shares it: whoever is none cannot take it from there.
+    Server(u64),
     /// By a daemon alone, which is always the same one.
     Daemon(String),
 }
 
-const HEAD: &str = "head ";
+const SERVER: &str = "head ";
 
 impl Key {
     /// As it is at the lock.
     fn cookie(&self) -> String {
         match self {
-            Key::Head(key) => format!("{HEAD}{key:016x}"),
+            Key::Server(key) => format!("{SERVER}{key:016x}"),
             Key::Daemon(name) => format!("daemon {name}"),
         }
     }
@@ -91,15 +91,15 @@ impl<'a> Holder<'a> {
     /// Takes the image from whoever has it.
     ///
     /// # Errors
-    /// [`Taken`]: somebody else takes it at the same moment, or a head has it and this is none. `ResourceBusy`: a program that is
-    /// no ringfence has it.
+    /// [`Taken`]: somebody else takes it at the same moment, or a server has it and this is none. `ResourceBusy`: a program that
+    /// is no ringfence has it.
     pub(crate) fn take(&self, key: &Key) -> io::Result<()> {
         let (lockers, cookie) = (self.lockers()?, key.cookie());
         let (own, others): (Vec<Locker>, Vec<Locker>) = lockers
             .into_iter()
             .partition(|locker| locker.client == self.me);
-        let heads = others.iter().any(|other| other.cookie.starts_with(HEAD));
-        if heads && matches!(key, Key::Daemon(_)) {
+        let servers = others.iter().any(|other| other.cookie.starts_with(SERVER));
+        if servers && matches!(key, Key::Daemon(_)) {
             return Err(Taken.into());
         }
         self.refuse_strangers(&others)?;

@@ -73,7 +73,8 @@ pub enum Code {
     /// This server is a standby. Send the request to the active server.
     Standby,
     /// A server of the pool runs a version without this feature.
-    HeadTooOld,
+    #[serde(rename = "head-too-old")]
+    ServerTooOld,
     /// The first request with this idempotency key did not finish, and is not repeated. Look at the object, and use a new key.
     Interrupted,
     /// The first request with this idempotency key has succeeded, but its answer is no longer stored.

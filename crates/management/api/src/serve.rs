@@ -58,7 +58,7 @@ pub struct ServeArgs {
     pub target_name: Option<String>,
     /// Name of this server in its pool [default: its host name]
     #[arg(long = "server", alias = "head", value_name = "NAME", value_parser = object_name)]
-    pub head: Option<String>,
+    pub server: Option<String>,
     /// Address at which the other servers and the witness reach this one: ADDR or ADDR:PORT. Repeat it for a second link,
     /// which is used when the first fails [default: port 3264 of all addresses, once an invitation exists]
     #[arg(long = "link", value_name = "ADDR:PORT", value_parser = link)]

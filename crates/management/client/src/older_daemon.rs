@@ -24,7 +24,7 @@ pub fn unknown_word(failure: &Failure) -> Option<&str> {
 
 /// Whether the daemon is too old for the request, or is a standby whose active server is too old.
 pub fn is_too_old(failure: &Failure) -> bool {
-    unknown_word(failure).is_some() || failure.code == Code::HeadTooOld
+    unknown_word(failure).is_some() || failure.code == Code::ServerTooOld
 }
 
 #[cfg(test)]
@@ -46,7 +46,7 @@ mod tests {
             (other.message.as_str(), unknown_word(&other)),
             ("unknown field `job`", None)
         );
-        let of_standby = Failure::refused("a runs an older version").with_code(Code::HeadTooOld);
+        let of_standby = Failure::refused("a runs an older version").with_code(Code::ServerTooOld);
         assert_eq!(
             [&older, &of_standby, &other].map(is_too_old),
             [true, true, false]

@@ -1,6 +1,6 @@
-//! Heads copy each other's events, so that the history of fences survives a failover.
+//! Servers copy each other's events, so that the history of fences survives a failover.
 //!
-//! Two heads exchange [`Message`]s. Each says how far its sender has copied the other logs, and brings the sender's own events
+//! Two servers exchange [`Message`]s. Each says how far its sender has copied the other logs, and brings the sender's own events
 //! that the receiver lacks. A copy gets a sequence number of the receiving log, and keeps its time. Copies are not passed on.
 
 use std::collections::BTreeMap;
@@ -19,12 +19,12 @@ use crate::search::Snapshot;
 use crate::series::DIRECTORY_NAME;
 use crate::writer::EventLog;
 
-/// The most bytes of events in one message. With its encryption, the message must fit into a line between heads.
-const BATCH_BYTES: usize = api::head_line::LINE_MAX_BYTES as usize / 2;
+/// The most bytes of events in one message. With its encryption, the message must fit into a line between servers.
+const BATCH_BYTES: usize = api::peer_line::LINE_MAX_BYTES as usize / 2;
 /// The most events that are read for one message.
 const READ_MAX: usize = 2000;
 
-/// For the key of each head, the last sequence number of its log that was copied.
+/// For the key of each server, the last sequence number of its log that was copied.
 type Progress = BTreeMap<u64, u64>;
 
 /// It is in the directory of the copies.
@@ -32,10 +32,11 @@ const PROGRESS: StateFile<Progress> = StateFile::new("copied.json")
     .layout(Layout::Compact)
     .advice("the events of the other servers are copied again");
 
-/// What one head sends to another.
+/// What one server sends to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Message {
-    head: String,
+    #[serde(rename = "head")]
+    server: String,
     key: u64,
     copied: Progress,
     batch: Option<Batch>,
@@ -47,14 +48,14 @@ struct Batch {
     follows: u64,
     /// How far it has copied with this batch.
     until: u64,
-    /// As JSON, because a newer head has kinds that an older one cannot read.
+    /// As JSON, because a newer server has kinds that an older one cannot read.
     entries: Vec<Value>,
     /// The log has more events.
     is_partial: bool,
 }
 
 impl Message {
-    /// How far the sender has copied the log of the head with this key.
+    /// How far the sender has copied the log of the server with this key.
     pub fn has_copied(&self, key: u64) -> u64 {
         self.copied.get(&key).copied().unwrap_or_default()
     }
@@ -65,22 +66,22 @@ impl Message {
     }
 }
 
-/// A head's end of the exchange.
+/// A server's end of the exchange.
 #[derive(Debug)]
 pub struct Copies {
     log: EventLog,
-    head: String,
+    server: String,
     key: u64,
     copied: Mutex<Progress>,
 }
 
 impl Copies {
-    /// For the head with this name and key. If the record of earlier copies cannot be read, the events are copied again.
-    pub fn new(log: &EventLog, head: &str, key: u64) -> Self {
+    /// For the server with this name and key. If the record of earlier copies cannot be read, the events are copied again.
+    pub fn new(log: &EventLog, server: &str, key: u64) -> Self {
         let copied = PROGRESS.load_or_ignore(&log.directory().join(DIRECTORY_NAME));
         Self {
             log: log.clone(),
-            head: head.to_owned(),
+            server: server.to_owned(),
             key,
             copied: Mutex::new(copied.unwrap_or_default()),
         }
@@ -91,14 +92,14 @@ impl Copies {
         self.copied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next message for the head whose last message was `theirs`. Without one, it has no events yet.
+    /// The next message for the server whose last message was `theirs`. Without one, it has no events yet.
     ///
     /// # Errors
     /// The log cannot be read.
     pub fn message(&self, theirs: Option<&Message>) -> io::Result<Message> {
         let batch = theirs.map(|theirs| self.batch(theirs.has_copied(self.key)));
         Ok(Message {
-            head: self.head.clone(),
+            server: self.server.clone(),
             key: self.key,
             batch: batch.transpose()?,
             copied: self.copied().clone(),
@@ -175,7 +176,7 @@ impl Copies {
         let entries = batch.entries.iter().filter_map(|entry| {
             let mut entry = LogEntry::deserialize(entry).ok()?;
             entry.copied_from = Some(CopiedFrom {
-                head: message.head.clone(),
+                server: message.server.clone(),
                 sequence: entry.sequence,
             });
             Some(entry)
@@ -198,9 +199,9 @@ mod tests {
     use crate::Limits;
     use crate::reader::Reader;
 
-    struct Head(Copies, TempDir);
+    struct Server(Copies, TempDir);
 
-    impl Head {
+    impl Server {
         fn new(name: &str, key: u64) -> Self {
             let folder = tempfile::tempdir().unwrap();
             let (log, _thread) = EventLog::start(folder.path(), Limits::default()).unwrap();
@@ -219,7 +220,7 @@ mod tests {
                 let Event::DaemonStopped { reason } = entry.event else {
                     panic!("{entry}")
                 };
-                let from = entry.copied_from.map(|from| format!(" of {}", from.head));
+                let from = entry.copied_from.map(|from| format!(" of {}", from.server));
                 all.push(reason + &from.unwrap_or_default());
                 io::Result::Ok(())
             });
@@ -228,7 +229,7 @@ mod tests {
     }
 
     /// Exchanges messages until both have everything. Each message arrives twice.
-    fn exchange(standby: &Head, serving: &Head) {
+    fn exchange(standby: &Server, serving: &Server) {
         let mut answer: Option<Message> = None;
         loop {
             let request = standby.0.message(answer.as_ref()).unwrap();
@@ -245,7 +246,7 @@ mod tests {
 
     #[test]
     fn each_event_is_copied_once_in_both_directions_also_after_a_restart() {
-        let (a, mut b) = (Head::new("a", 1), Head::new("b", 2));
+        let (a, mut b) = (Server::new("a", 1), Server::new("b", 2));
         a.record("1");
         b.record("2");
         exchange(&b, &a);
@@ -259,13 +260,13 @@ mod tests {
 
     #[test]
     fn a_long_log_arrives_in_parts_and_a_deleted_log_begins_again() {
-        let (a, b) = (Head::new("a", 1), Head::new("b", 2));
+        let (a, b) = (Server::new("a", 1), Server::new("b", 2));
         (0..10).for_each(|_| a.record(&"x".repeat(BATCH_BYTES / 4)));
         a.record(&"x".repeat(BATCH_BYTES));
         a.record("last");
         exchange(&b, &a);
         assert_eq!(b.entries().len(), 11);
-        let a = Head::new("a", 1);
+        let a = Server::new("a", 1);
         a.record("again");
         exchange(&b, &a);
         assert_eq!(b.entries()[10..], ["last of a", "again of a"]);

@@ -38,12 +38,12 @@ pub fn has_kind(directory: &Path, kind: &str) -> bool {
 fn last_entry(directory: &Path, kind: Option<&str>) -> Option<LogEntry> {
     let mut query = Query::default();
     query.selection.filter.kinds.extend(kind.map(str::to_owned));
-    // Copies from other heads may follow this head's last event of that kind.
+    // Copies from other servers may follow this server's last event of that kind.
     query.selection.last = kind.is_none().then_some(1);
     let mut last = None;
     let mut reader = Reader::of(directory, Limits::default().rotated_files, query);
     let read = reader.poll(|entry| {
-        // The clock, the failures and the portals of another head say nothing about this one.
+        // The clock, the failures and the portals of another server say nothing about this one.
         if entry.copied_from.is_none() {
             last = Some(entry);
         }
@@ -59,8 +59,8 @@ mod tests {
     use crate::writer::EventLog;
 
     #[test]
-    fn a_copied_start_of_another_head_does_not_hide_the_own_portals() {
-        let head = |key: u64, portal: &str| {
+    fn a_copied_start_of_another_server_does_not_hide_the_own_portals() {
+        let server = |key: u64, portal: &str| {
             let folder = tempfile::tempdir().unwrap();
             let (log, thread) = EventLog::start(folder.path(), Limits::default()).unwrap();
             log.record(Event::DaemonStarted {
@@ -72,8 +72,8 @@ mod tests {
             log.settle();
             (Copies::new(&log, portal, key), folder, thread)
         };
-        let (a, folder, _thread) = head(1, "10.0.0.1:3260");
-        let (b, _folder, _thread) = head(2, "10.0.0.2:3260");
+        let (a, folder, _thread) = server(1, "10.0.0.1:3260");
+        let (b, _folder, _thread) = server(2, "10.0.0.2:3260");
         let request = a.message(None).unwrap();
         a.receive(&b.message(Some(&request)).unwrap()).unwrap();
         assert_eq!(last(folder.path()), None, "the newest event is the copy");

@@ -117,7 +117,7 @@ impl EventLog {
         }
     }
 
-    /// Appends events of another head. That head has counted and reported them.
+    /// Appends events of another server. That server has counted and reported them.
     pub(super) fn record_copies(&self, entries: Vec<LogEntry>) {
         // It fails only after the log was stopped.
         let _ = self.sender.send(Message::Copies(entries));

@@ -40,7 +40,7 @@ pub struct Expiring {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Stored {
-    /// Its name. Tokens that were made on different heads may have the same one.
+    /// Its name. Tokens that were made on different servers may have the same one.
     pub name: String,
     /// What it allows.
     pub role: TokenRole,
@@ -66,7 +66,7 @@ pub struct Tokens {
     /// Sorted by name.
     tokens: Mutex<Vec<Stored>>,
     suspended: AtomicBool,
-    /// The tokens of tenants were read from the pool, which only the serving head does.
+    /// The tokens of tenants were read from the pool, which only the serving server does.
     knows_tenants: AtomicBool,
     /// The tokens of tenants by their hash, named `TENANT/NAME`; `None` while there is no tenant.
     of_tenants: Mutex<Option<HashMap<String, Stored>>>,

@@ -57,12 +57,12 @@ fn only_unused_disks(
     if paths.is_empty() {
         return Ok(());
     }
-    let head = match request {
-        Request::DeviceAdd(add) => add.head.clone(),
+    let server = match request {
+        Request::DeviceAdd(add) => add.server.clone(),
         _ => None,
     };
     let answer = handler.handle(
-        DeviceAvailable { head }.into(),
+        DeviceAvailable { server }.into(),
         &caller.operator,
         &mut NoFrames,
     )?;

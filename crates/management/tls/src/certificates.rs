@@ -33,8 +33,8 @@ pub(crate) const BEGINNING_S: u64 = 1;
 /// What a certificate is to be for.
 #[derive(Clone, Debug)]
 pub enum Purpose {
-    /// A daemon that listens at these names and addresses, and asks other heads as [`CertificateRole::Quorum`].
-    Head(Vec<String>),
+    /// A daemon that listens at these names and addresses, and asks other servers as [`CertificateRole::Quorum`].
+    Server(Vec<String>),
     /// A client.
     Client {
         /// What it may ask for.
@@ -164,7 +164,7 @@ pub fn renew(directory: &Path, name: &str, days: u32) -> Result<Identity, Failur
             role: client.role,
             domain: client.domain,
         },
-        false => Purpose::Head(addresses),
+        false => Purpose::Server(addresses),
     };
     let key =
         SubjectPublicKeyInfo::from_der(old.public_key().raw).map_err(|error| failed(&error))?;
@@ -190,7 +190,7 @@ fn files(directory: &Path, name: &str) -> Identity {
     }
 }
 
-/// The names and addresses that a head is called by.
+/// The names and addresses that a server is called by.
 fn addresses(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();
@@ -248,7 +248,7 @@ pub(crate) fn sign_with(
     params.use_authority_key_identifier_extension = true;
     lifetime(&mut params, days);
     match purpose {
-        Purpose::Head(addresses) => {
+        Purpose::Server(addresses) => {
             params.extended_key_usages = vec![
                 ExtendedKeyUsagePurpose::ServerAuth,
                 ExtendedKeyUsagePurpose::ClientAuth,

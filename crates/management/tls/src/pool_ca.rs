@@ -56,7 +56,7 @@ impl Pair {
     /// # Errors
     /// As for [`Pair::issue`].
     pub fn for_server(&self, name: &str, addresses: Vec<String>) -> Result<Configs, Failure> {
-        let own = self.issue(name, &Purpose::Head(addresses), SERVER_DAYS)?;
+        let own = self.issue(name, &Purpose::Server(addresses), SERVER_DAYS)?;
         let configs = || -> Result<Configs, Box<dyn std::error::Error>> {
             let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes());
             let chain = vec![der(&own.certificate)?];

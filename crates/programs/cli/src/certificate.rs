@@ -109,8 +109,8 @@ pub struct InitArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum CertificateRole {
     /// For a daemon, to accept connections and to connect to its quorum server
-    #[value(name = "server", alias = "head")]
-    Head,
+    #[value(alias = "head")]
+    Server,
     /// For a fence agent, which may view a domain, fence and unfence
     Fence,
     /// For a client that may only request the votes of a quorum server
@@ -266,7 +266,7 @@ pub fn describe(certificates: &[CertificateInfo]) -> String {
 
 fn purpose(args: &IssueArgs) -> Result<Purpose, Failure> {
     let role = match args.role {
-        CertificateRole::Head => {
+        CertificateRole::Server => {
             if args.addresses.is_empty() {
                 return Err(Failure::usage(
                     "a server's certificate requires the names or addresses that clients use to reach it",
@@ -278,7 +278,7 @@ fn purpose(args: &IssueArgs) -> Result<Purpose, Failure> {
                     "a server's certificate cannot be restricted to a domain",
                 ));
             }
-            return Ok(Purpose::Head(args.addresses.clone()));
+            return Ok(Purpose::Server(args.addresses.clone()));
         }
         CertificateRole::Fence => Role::Fence,
         CertificateRole::Quorum => Role::Quorum,

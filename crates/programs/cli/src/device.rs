@@ -119,7 +119,7 @@ pub struct AddArgs {
     pub secret_file: Option<PathBuf>,
     /// The server that PATH is on; the same as SERVER:/path [default: this one]
     #[arg(long = "server", alias = "head", value_name = "NAME", value_parser = object_name)]
-    pub head: Option<String>,
+    pub server: Option<String>,
 }
 
 /// `device available`.
@@ -127,7 +127,7 @@ pub struct AddArgs {
 pub struct AvailableArgs {
     /// The server, in a pool of several [default: this one]
     #[arg(long = "server", alias = "head", value_name = "NAME", value_parser = object_name)]
-    pub head: Option<String>,
+    pub server: Option<String>,
 }
 
 /// `device evacuate`.
@@ -239,7 +239,7 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
     match command {
         DeviceCommand::Add(args) => {
             place::refuse_mistyped(context, &args.path)?;
-            let (head, path) = match args.head {
+            let (server, path) = match args.server {
                 Some(server) => {
                     let why = format!("--server names {server}");
                     let path = place::on_server(&args.path, Some(&server), &why)?;
@@ -250,11 +250,11 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
                     (server.map(str::to_owned), path)
                 }
             };
-            if head.is_some() && path.is_relative() {
+            if server.is_some() && path.is_relative() {
                 return Err(Failure::usage("with --server, the path must be absolute"));
             }
             let request = commands::DeviceAdd {
-                head,
+                server,
                 name: args.name,
                 path: context.absolute(path)?,
                 size_bytes: args.size.or(args.capacity),
@@ -310,8 +310,8 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
                 )
             })
         }
-        DeviceCommand::Available(AvailableArgs { head }) => {
-            let disks = context.ask(commands::DeviceAvailable { head })?;
+        DeviceCommand::Available(AvailableArgs { server }) => {
+            let disks = context.ask(commands::DeviceAvailable { server })?;
             context.output.show(&disks, |disks| available(disks))
         }
         DeviceCommand::Show(NameArgs { name }) => {
@@ -396,11 +396,11 @@ pub fn run(context: &Context, command: DeviceCommand) -> Result<(), Failure> {
 
 /// `path` without its server, which must be the one that `device` is in.
 fn beside<'a>(device: &Device, path: &'a Path) -> Result<&'a Path, Failure> {
-    let why = match &device.head {
+    let why = match &device.server {
         Some(server) => format!("device {} is in {server}", device.name),
         None => "the pool is not made of the local disks of several servers".to_owned(),
     };
-    place::on_server(path, device.head.as_deref(), &why)
+    place::on_server(path, device.server.as_deref(), &why)
 }
 
 /// Adds a device; one that the kernel has much to write back to is waited for, and people are told why.
@@ -499,7 +499,7 @@ fn list(devices: &[Device]) -> String {
     }
     let rows = devices.iter().map(|device| {
         // These files are sparse, and hold no data.
-        let [size, used, free] = match (device.role, &device.head) {
+        let [size, used, free] = match (device.role, &device.server) {
             (DeviceRole::Data, _) => [device.size_bytes, device.used_bytes, device.free_bytes]
                 .map(|bytes| HumanSize(bytes).to_string()),
             (DeviceRole::Witness, Some(_)) => ["witness", "-", "-"].map(str::to_owned),
@@ -558,12 +558,12 @@ pub(crate) fn state(device: &Device) -> String {
 
 /// The path, with the server that it is on.
 fn place(device: &Device) -> String {
-    let head = device.head.as_ref().map(|head| format!("{head}:"));
-    format!("{}{}", head.unwrap_or_default(), device.path.display())
+    let server = device.server.as_ref().map(|server| format!("{server}:"));
+    format!("{}{}", server.unwrap_or_default(), device.path.display())
 }
 
 fn role(device: &Device) -> &'static str {
-    match (device.role, &device.head) {
+    match (device.role, &device.server) {
         (DeviceRole::Data, _) => "data",
         (DeviceRole::Witness, Some(_)) => "the file of a witness",
         (DeviceRole::Witness, None) => "tiebreaker",

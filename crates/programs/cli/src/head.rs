@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::{Failure, FailureKind};
-use api::head_method::method;
-use api::model::{Head, MachineRole};
+use api::fence_method::method;
+use api::model::{MachineRole, ServerStatus};
 use clap::{Args, Subcommand};
 use fencing::Method;
 
@@ -122,29 +122,33 @@ pub struct NameArgs {
     pub name: String,
 }
 
-/// Carries a head command out.
+/// Carries a server command out.
 pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
     match command {
         HeadCommand::List => {
-            let heads = context.ask(commands::HeadList {})?;
-            context.output.show(&heads, |heads| match heads.is_empty() {
-                true => ALONE.to_owned(),
-                false => list(heads),
-            })
+            let servers = context.ask(commands::HeadList {})?;
+            context
+                .output
+                .show(&servers, |servers| match servers.is_empty() {
+                    true => ALONE.to_owned(),
+                    false => list(servers),
+                })
         }
         HeadCommand::Show(NameArgs { name }) => {
-            let heads = context.ask(commands::HeadList {})?;
-            let head = heads.into_iter().find(|head| head.head == name);
-            let head = head.ok_or_else(|| unknown(&name))?;
-            context.output.show(&head, describe)
+            let servers = context.ask(commands::HeadList {})?;
+            let server = servers.into_iter().find(|server| server.name == name);
+            let server = server.ok_or_else(|| unknown(&name))?;
+            context.output.show(&server, describe)
         }
         HeadCommand::Switch(NameArgs { name }) => {
-            let request = commands::HeadSwitch { head: name.clone() };
-            let heads = context
+            let request = commands::HeadSwitch {
+                server: name.clone(),
+            };
+            let servers = context
                 .ask(request)
                 .map_err(|failure| explain_witness(context, &name, failure))?;
-            for head in heads.iter().filter(|it| it.head == name) {
-                for device in &head.unusable_devices {
+            for server in servers.iter().filter(|it| it.name == name) {
+                for device in &server.unusable_devices {
                     crate::output::warn(&format!(
                         "{name} cannot use device {device}, and takes over without it"
                     ));
@@ -153,16 +157,16 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             wait_until_serving(context, &name)?;
             context
                 .output
-                .show(&heads, |_| format!("{name} serves the pool"))
+                .show(&servers, |_| format!("{name} serves the pool"))
         }
         // Scripts may expect the released line.
         HeadCommand::Invite(args) => invite(context, args, |it| {
             advice::command!("pool join --invitation {}", it)
         }),
         HeadCommand::Remove(RemoveArgs { name, dead }) => {
-            let head = name.clone();
-            let heads = context.ask(commands::HeadRemove { head, dead })?;
-            context.output.show(&heads, |heads| match has_local_disks(heads) {
+            let server = name.clone();
+            let servers = context.ask(commands::HeadRemove { server, dead })?;
+            context.output.show(&servers, |servers| match has_local_disks(servers) {
                 true => format!(
                     "{name} was removed; if it still runs, run 'ringfence server leave' there"
                 ),
@@ -173,13 +177,13 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
         }
         HeadCommand::FenceBy(FenceByArgs { name, methods }) => {
             let request = commands::HeadFenceBy {
-                head: name.clone(),
+                server: name.clone(),
                 methods,
             };
-            let heads = context.ask(request)?;
-            context.output.show(&heads, |heads| {
-                let head = heads.iter().find(|head| head.head == name);
-                let methods = head.map_or_else(String::new, |head| head.methods.join(", "));
+            let servers = context.ask(request)?;
+            context.output.show(&servers, |servers| {
+                let server = servers.iter().find(|server| server.name == name);
+                let methods = server.map_or_else(String::new, |server| server.methods.join(", "));
                 format!("{name} is fenced by {methods} from now on")
             })
         }
@@ -196,8 +200,8 @@ pub fn run(context: &Context, command: HeadCommand) -> Result<(), Failure> {
             if !yes {
                 confirm("the name of each server that is off", &names)?;
             }
-            let heads = context.ask(commands::HeadTakeOver { dead })?;
-            context.output.show(&heads, |_| {
+            let servers = context.ask(commands::HeadTakeOver { dead })?;
+            context.output.show(&servers, |_| {
                 "this server will take over the pool as soon as no device shows a heartbeat; 'ringfence server list' shows when it is active"
                     .to_owned()
             })
@@ -216,8 +220,8 @@ fn wait_until_serving(context: &Context, name: &str) -> Result<(), Failure> {
         let is_served = has_left && matches!(serving, Ok(Some(_)));
         other_since = is_served.then(|| other_since.unwrap_or_else(Instant::now));
         let found = match serving {
-            Ok(Some(server)) if server.head == name => return Ok(()),
-            Ok(Some(server)) => format!("{} serves it", server.head),
+            Ok(Some(server)) if server.name == name => return Ok(()),
+            Ok(Some(server)) => format!("{} serves it", server.name),
             Ok(None) => "no server is active".to_owned(),
             Err(failure) if begun.elapsed() >= host::restart_mark::PATIENCE => {
                 let unknown = format!(
@@ -232,7 +236,7 @@ fn wait_until_serving(context: &Context, name: &str) -> Result<(), Failure> {
         };
         // A standby lists the former server for as long as its last answer is valid.
         let has_other =
-            other_since.is_some_and(|it: Instant| it.elapsed() > 2 * api::head_line::VALID);
+            other_since.is_some_and(|it: Instant| it.elapsed() > 2 * api::peer_line::VALID);
         if has_other || begun.elapsed() > SWITCH_PATIENCE {
             break found;
         }
@@ -290,8 +294,8 @@ pub(crate) fn unknown(name: &str) -> Failure {
 }
 
 /// Whether these servers have a pool of local disks. Such a pool has a fence method of its own.
-pub(crate) fn has_local_disks(heads: &[Head]) -> bool {
-    let mut methods = heads.iter().flat_map(|head| &head.methods);
+pub(crate) fn has_local_disks(servers: &[ServerStatus]) -> bool {
+    let mut methods = servers.iter().flat_map(|server| &server.methods);
     methods.any(|method| method == BY_LOCAL_DISKS)
 }
 
@@ -310,31 +314,31 @@ pub(crate) fn seen(seen_ms: Option<u64>, is_active: bool) -> String {
     }
 }
 
-fn takes_over(head: &Head) -> String {
-    match (head.serving, head.automatic) {
+fn takes_over(server: &ServerStatus) -> String {
+    match (server.serving, server.automatic) {
         (true, _) => "serves".to_owned(),
-        (false, true) if head.problems.is_empty() => "automatically".to_owned(),
-        (false, true) => format!("automatically, but {}", head.problems.join("; ")),
-        (false, false) if head.problems.is_empty() => "no".to_owned(),
-        (false, false) => format!("no: {}", head.problems.join("; ")),
+        (false, true) if server.problems.is_empty() => "automatically".to_owned(),
+        (false, true) => format!("automatically, but {}", server.problems.join("; ")),
+        (false, false) if server.problems.is_empty() => "no".to_owned(),
+        (false, false) => format!("no: {}", server.problems.join("; ")),
     }
 }
 
-/// The heads as a table.
-fn list(heads: &[Head]) -> String {
-    let rows = heads.iter().map(|head| {
+/// The servers as a table.
+fn list(servers: &[ServerStatus]) -> String {
+    let rows = servers.iter().map(|server| {
         vec![
-            head.head.clone(),
-            head.state.to_string(),
-            seen(head.seen_ms, head.serving),
-            takes_over(head),
+            server.name.clone(),
+            server.state.to_string(),
+            seen(server.seen_ms, server.serving),
+            takes_over(server),
         ]
     });
     let mut text = table(&["HEAD", "STATE", "SEEN", "TAKES OVER"], &[], rows);
-    let serving = heads.iter().find(|head| head.serving);
+    let serving = servers.iter().find(|server| server.serving);
     let offered = serving.map_or(&[][..], |it| &it.features);
-    for head in heads {
-        if let Some(withheld) = withheld(&head.head, offered, &head.features) {
+    for server in servers {
+        if let Some(withheld) = withheld(&server.name, offered, &server.features) {
             text += &format!("\n\n{withheld}");
         }
     }
@@ -349,21 +353,21 @@ pub(crate) fn fenced_by(methods: &[String], tried_ms: Option<u64>) -> String {
     }
 }
 
-fn describe(head: &Head) -> String {
-    let problems = match head.problems.is_empty() {
+fn describe(server: &ServerStatus) -> String {
+    let problems = match server.problems.is_empty() {
         true => "none".to_owned(),
-        false => head.problems.join("; "),
+        false => server.problems.join("; "),
     };
-    let features = match head.features.is_empty() {
+    let features = match server.features.is_empty() {
         true => "none".to_owned(),
-        false => head.features.join(", "),
+        false => server.features.join(", "),
     };
     fields(&[
-        ("Head", head.head.clone()),
-        ("State", head.state.to_string()),
-        ("Seen", seen(head.seen_ms, head.serving)),
-        ("Takes over", takes_over(head)),
-        ("Fenced by", fenced_by(&head.methods, head.tried_ms)),
+        ("Head", server.name.clone()),
+        ("State", server.state.to_string()),
+        ("Seen", seen(server.seen_ms, server.serving)),
+        ("Takes over", takes_over(server)),
+        ("Fenced by", fenced_by(&server.methods, server.tried_ms)),
         ("Features", features),
         ("Problems", problems),
     ])

@@ -33,9 +33,9 @@ pub fn refuse_mistyped(context: &Context, path: &Path) -> Result<(), Failure> {
     if split(path).0.is_some() || context.program.disk_address(path)?.is_some() {
         return Ok(());
     }
-    let heads = context.ask(commands::HeadList {})?;
-    let mut is_of_pool = heads.iter().any(|it| it.head == name);
-    if !is_of_pool && has_local_disks(&heads) {
+    let servers = context.ask(commands::HeadList {})?;
+    let mut is_of_pool = servers.iter().any(|it| it.name == name);
+    if !is_of_pool && has_local_disks(&servers) {
         // Only this list has the witness.
         let machines = context.ask(commands::MachineList {})?;
         is_of_pool = machines.iter().any(|it| it.name == name);

@@ -195,11 +195,11 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
                     .map(|path| context.absolute(path))
                     .transpose()?,
             };
-            let heads = context.ask(request)?;
-            context.output.show(&heads, |heads| match heads.is_empty() {
+            let servers = context.ask(request)?;
+            context.output.show(&servers, |servers| match servers.is_empty() {
                 true => "this server is now a standby; no server is active, so it will take over in a moment"
                     .to_owned(),
-                false => format!("this server is now a standby\n\n{}", super::server_table::list(&Server::list(heads, &[]))),
+                false => format!("this server is now a standby\n\n{}", super::server_table::list(&Server::list(servers, &[]))),
             })
         }
         PoolCommand::Address(command) => address::run(context, command),
@@ -262,7 +262,7 @@ fn wait_until_joined(context: &Context) -> Result<(), Failure> {
         let is_ready = |status: &Status| {
             status.reactors == 0
                 && (status.machines.iter().any(|it| it.serving)
-                    || status.heads.is_empty()
+                    || status.servers.is_empty()
                         && status
                             .health
                             .as_ref()

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::commands;
 use api::failure::{Code, Failure, FailureKind};
-use api::model::{Head, Server};
+use api::model::{Server, ServerStatus};
 use clap::Subcommand;
 
 use super::Context;
@@ -81,8 +81,8 @@ pub fn run(context: &Context, command: ServerCommand) -> Result<(), Failure> {
 }
 
 fn ask(context: &Context) -> Result<Vec<Server>, Failure> {
-    let heads = context.ask(commands::HeadList {})?;
-    let mut servers = with_local_disks(context, &heads);
+    let statuses = context.ask(commands::HeadList {})?;
+    let mut servers = with_local_disks(context, &statuses);
     let may_pass = |it: &Failure| it.kind == FailureKind::Unreachable || it.code == Code::TryAgain;
     if servers.as_ref().is_err_and(may_pass) && !context.output.json {
         eprintln!(
@@ -93,23 +93,23 @@ fn ask(context: &Context) -> Result<Vec<Server>, Failure> {
     let deadline = Instant::now() + HANDOVER;
     while servers.as_ref().is_err_and(may_pass) && Instant::now() < deadline {
         std::thread::sleep(PAUSE);
-        let heads = context.ask(commands::HeadList {});
-        servers = heads.and_then(|heads| with_local_disks(context, &heads));
+        let statuses = context.ask(commands::HeadList {});
+        servers = statuses.and_then(|statuses| with_local_disks(context, &statuses));
     }
     servers
 }
 
 /// Adds what only the active server knows: the witness, the votes and the disks.
-fn with_local_disks(context: &Context, heads: &[Head]) -> Result<Vec<Server>, Failure> {
+fn with_local_disks(context: &Context, servers: &[ServerStatus]) -> Result<Vec<Server>, Failure> {
     let machines = match context.ask(commands::MachineList {}) {
         // A standby on shared disks refuses the request, and a daemon from before local disks does not know it.
         Err(failure)
-            if !head::has_local_disks(heads)
+            if !head::has_local_disks(servers)
                 && (failure.code == Code::Standby || failure.kind == FailureKind::Usage) =>
         {
             Vec::new()
         }
         machines => machines?,
     };
-    Ok(Server::list(heads, &machines))
+    Ok(Server::list(servers, &machines))
 }

@@ -133,19 +133,19 @@ pub fn describe(server: &Server) -> String {
 
 #[cfg(test)]
 mod tests {
-    use api::model::{Head, Machine};
+    use api::model::{Machine, ServerStatus};
     use serde_json::{from_value, json};
 
     use super::*;
 
-    fn heads() -> Vec<Head> {
-        let heads = json!([
+    fn servers() -> Vec<ServerStatus> {
+        let servers = json!([
             {"head": "a", "state": "active", "seen_ms": 0, "methods": ["reservation"], "serving": true, "automatic": false,
              "features": ["snapshots"]},
             {"head": "b", "state": "silent", "seen_ms": 9000, "methods": ["reservation"], "serving": false, "automatic": false,
              "problems": ["it sends no heartbeat"]},
         ]);
-        from_value(heads).unwrap()
+        from_value(servers).unwrap()
     }
 
     fn machine(name: &str, role: &str, reason: Option<&str>) -> Machine {
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn servers_on_shared_disks() {
-        insta::assert_snapshot!(list(&Server::list(&heads(), &[])), @r"
+        insta::assert_snapshot!(list(&Server::list(&servers(), &[])), @r"
         NAME  STATE   SEEN     TAKES OVER
         a     active  now      -
         b     silent  9 s ago  no
@@ -177,7 +177,7 @@ mod tests {
             machine("a", "server", None),
             machine("b", "server", Some("connection refused")),
         ];
-        let servers = Server::list(&heads(), &machines);
+        let servers = Server::list(&servers(), &machines);
         insta::assert_snapshot!(list(&servers), @r"
         NAME  ROLE     STATE        TAKES OVER  VOTES  DEVICES  LINKS                  IF IT FAILS
         a     server   active       -           yes    a1       192.0.2.1:3264         the pool stops

@@ -121,12 +121,12 @@ pub(crate) fn problems(health: &Health) -> String {
 }
 
 fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
-    let mut head = String::new();
+    let mut server = String::new();
     if let Some(health) = &status.health {
-        head = problems(health) + "\n";
+        server = problems(health) + "\n";
     }
     let mut tables = String::new();
-    let servers = Server::list(&status.heads, &status.machines);
+    let servers = Server::list(&status.servers, &status.machines);
     if !servers.is_empty() {
         tables += &format!("\n\n{}", super::server_table::list(&servers));
     }
@@ -138,7 +138,7 @@ fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
         // It stands by, or is a witness.
         let state = status.state.display().to_string();
         let rows = [("Daemon", daemon), ("State", state)];
-        return format!("{head}{}{tables}", fields(&rows));
+        return format!("{server}{}{tables}", fields(&rows));
     }
     let rows = [
         ("Daemon", daemon),
@@ -155,7 +155,7 @@ fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
     ];
     let is_shown = |(name, _): &(&str, String)| !is_tenant || ["Target", "Writes"].contains(name);
     let web = status.web.as_deref().map(|urls| ("Web UI", web_ui(urls)));
-    head += &fields(&Vec::from_iter(
+    server += &fields(&Vec::from_iter(
         rows.into_iter()
             .chain(web)
             .chain(jobs.iter().cloned())
@@ -166,7 +166,7 @@ fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
         .iter()
         .map(|portal| vec![portal.target_port.to_string(), portal.address.clone()]);
     let mut text = format!(
-        "{head}\n\n{}",
+        "{server}\n\n{}",
         table(&["TARGET PORT", "PORTAL"], &[0], portals)
     );
     if let Some(nvme) = &status.nvme {

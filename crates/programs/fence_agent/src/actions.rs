@@ -1,4 +1,4 @@
-//! The actions, on every head.
+//! The actions, on every server.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use api::protocol::{Answer, Request, UnfenceCondition, unexpected};
 use uuid::Uuid;
 
 use super::options::{Action, Options};
-use super::servers::{Failed, Head, Servers, told};
+use super::servers::{Endpoint, Failed, Servers, told};
 
 /// What is said, and the exit status.
 #[derive(Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// This one. What it does not tell is not known, which the head warns of; nobody stays unfenced for it.
+    /// This one. What it does not tell is not known, which the server warns of; nobody stays unfenced for it.
     pub(super) fn this(certificate: Option<String>) -> Self {
         Self {
             certificate,
@@ -76,10 +76,10 @@ impl Machine {
     }
 
     /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
-    fn boot_of(&self, plug: &str, heads: &[Vec<DomainMember>]) -> Option<Uuid> {
+    fn boot_of(&self, plug: &str, endpoints: &[Vec<DomainMember>]) -> Option<Uuid> {
         // A daemon that lists no initiators is too old to take a boot.
         let is_it = self
-            .own(heads)
+            .own(endpoints)
             .any(|one| one.member == plug && !one.initiators.is_empty());
         self.boot.filter(|_| is_it)
     }
@@ -124,7 +124,7 @@ impl Machine {
     }
 }
 
-/// A fenced member still runs and reaches the heads. In a split of two nodes, it would fence the winner in return.
+/// A fenced member still runs and reaches the servers. In a split of two nodes, it would fence the winner in return.
 ///
 /// Each daemon makes this check for its own pool, unless it is older. Only the agent sees all pools.
 /// A server that does not answer is no reason to refuse, because the other pools can still fence.
@@ -162,7 +162,7 @@ fn refuse_if_fenced(
 pub(super) fn carry_out(
     options: &Options,
     machine: &Machine,
-    heads: &mut [Box<dyn Head>],
+    endpoints: &mut [Box<dyn Endpoint>],
 ) -> Result<Outcome, String> {
     let patience = match options.action {
         // The options and their files have been checked already.
@@ -172,7 +172,7 @@ pub(super) fn carry_out(
     };
     let (began, mut reported) = (Instant::now(), String::new());
     loop {
-        let mut servers = Servers::find(heads, began.elapsed() >= patience / 2);
+        let mut servers = Servers::find(endpoints, began.elapsed() >= patience / 2);
         match attempt(options, machine, &mut servers) {
             Err(failed) if failed.is_temporary && began.elapsed() + RETRY_PAUSE < patience => {
                 // The cluster manager may end the agent before it gives up.
@@ -263,14 +263,14 @@ fn attempt(
         }
         Action::Status => {
             let members = members(options, servers)?;
-            let of_head = |head: &Vec<DomainMember>| {
-                let member = head.iter().find(|member| member.member == plug);
+            let of_server = |server: &Vec<DomainMember>| {
+                let member = server.iter().find(|member| member.member == plug);
                 member
                     .map(is_off)
                     .ok_or_else(|| format!("{domain} has no member {plug}"))
             };
-            let off: Vec<bool> = members.iter().map(of_head).collect::<Result<_, _>>()?;
-            // Off is what is proven on every head.
+            let off: Vec<bool> = members.iter().map(of_server).collect::<Result<_, _>>()?;
+            // Off is what is proven on every server.
             let off = off.into_iter().all(|off| off);
             Ok(if off {
                 Outcome::status(STATUS_OFF, format!("{plug} is off"))
@@ -305,7 +305,7 @@ fn is_off(member: &DomainMember) -> bool {
         .is_some_and(|fence| fence.proven.is_some())
 }
 
-/// The members as each head lists them.
+/// The members as each server lists them.
 fn members(options: &Options, servers: &mut Servers<'_>) -> Result<Vec<Vec<DomainMember>>, Failed> {
     let request = Request::MemberList(commands::MemberList {
         domain: options.domain.clone().unwrap_or_default(),

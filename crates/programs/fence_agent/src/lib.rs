@@ -1,9 +1,9 @@
-//! `fence_ringfence`: an agent of the fence-agents convention over the requests of one or several heads.
+//! `fence_ringfence`: an agent of the fence-agents convention over the requests of one or several servers.
 //!
 //! Options come as arguments, or without any as `key=value` lines on the standard input. Exit status: 0 done, 1 not done;
 //! `status`: 0 on, 2 off (fenced, and proven).
 //!
-//! `reboot` fences and leaves it at that. To a head, fencing is the end of access, and the way back is `on` (unfencing), which
+//! `reboot` fences and leaves it at that. To a server, fencing is the end of access, and the way back is `on` (unfencing), which
 //! only a node that has started anew may ask for: given back in the same breath, what an old node had still to write would land.
 
 mod actions;
@@ -20,7 +20,7 @@ use std::process::ExitCode;
 use actions::Machine;
 use given::Given;
 use options::Options;
-use servers::{Head, Local, Remote};
+use servers::{Endpoint, Local, Remote};
 
 /// The most that is read of the standard input.
 const INPUT_MAX_BYTES: u64 = 1 << 20;
@@ -74,18 +74,18 @@ fn run() -> Result<actions::Outcome, String> {
     if options.action == options::Action::Metadata {
         return Ok(actions::Outcome::said(metadata::xml()));
     }
-    let mut heads: Vec<Box<dyn Head>> = Vec::new();
+    let mut endpoints: Vec<Box<dyn Endpoint>> = Vec::new();
     let mut certificate = None;
-    if options.heads.is_empty() {
-        heads.push(Box::new(Local::new(&options.state)));
+    if options.servers.is_empty() {
+        endpoints.push(Box::new(Local::new(&options.state)));
     } else {
         let identity = options.identity()?;
-        for address in &options.heads {
-            heads.push(Box::new(Remote::new(address, &identity)?));
+        for address in &options.servers {
+            endpoints.push(Box::new(Remote::new(address, &identity)?));
         }
         let chain =
             tls::validity::Certificate::read(&identity.certificate).map_err(|it| it.to_string())?;
         certificate = chain.into_iter().next().map(|it| it.name);
     }
-    actions::carry_out(&options, &Machine::this(certificate), &mut heads)
+    actions::carry_out(&options, &Machine::this(certificate), &mut endpoints)
 }

@@ -62,8 +62,8 @@ pub(super) struct Options {
     /// The member.
     pub(super) plug: Option<String>,
     pub(super) domain: Option<String>,
-    /// Heads, `HOST:PORT`; none for the daemon of this machine.
-    pub(super) heads: Vec<String>,
+    /// Servers, `HOST:PORT`; none for the daemon of this machine.
+    pub(super) servers: Vec<String>,
     tls: [Option<PathBuf>; 3],
     /// State directory of the daemon of this machine.
     pub(super) state: PathBuf,
@@ -97,16 +97,16 @@ impl Options {
         } else {
             None
         };
-        let heads: Vec<String> = text("ip")?
+        let servers: Vec<String> = text("ip")?
             .map(|ip| {
                 ip.split([',', ' '])
-                    .filter(|head| !head.is_empty())
+                    .filter(|server| !server.is_empty())
                     .map(str::to_owned)
                     .collect()
             })
             .unwrap_or_default();
-        for head in &heads {
-            host_and_port(head).map_err(|error| format!("ip: {error}"))?;
+        for server in &servers {
+            host_and_port(server).map_err(|error| format!("ip: {error}"))?;
         }
         let methods = match text("method")? {
             None => Vec::new(),
@@ -119,7 +119,7 @@ impl Options {
             action,
             plug: plug.map(str::to_owned),
             domain: text("domain")?.map(str::to_owned),
-            heads,
+            servers,
             tls: [path("tls_cert")?, path("tls_key")?, path("tls_ca")?],
             state: path("state")?.unwrap_or_else(|| api::defaults::DEFAULT_STATE.into()),
             methods,
@@ -143,13 +143,13 @@ impl Options {
         if self.action.needs_plug() && self.plug.is_none() {
             return Err("the option plug is missing: set it to the member to act on (Pacemaker sets it; if node and member names differ, map them in pcmk_host_map)".into());
         }
-        if !self.heads.is_empty() {
+        if !self.servers.is_empty() {
             self.identity()?;
         }
         Ok(())
     }
 
-    /// Certificate, key and authority for the heads.
+    /// Certificate, key and authority for the servers.
     pub(super) fn identity(&self) -> Result<Identity, String> {
         match &self.tls {
             [Some(certificate), Some(key), Some(authority)] => Ok(Identity {

@@ -16,7 +16,7 @@ use tls::Identity;
 const LIST_LIMIT: Duration = Duration::from_secs(4);
 
 /// A running daemon.
-pub(super) trait Head: Send {
+pub(super) trait Endpoint: Send {
     /// What to call it.
     fn name(&self) -> String;
     /// Asks it.
@@ -36,7 +36,7 @@ impl Local {
     }
 }
 
-impl Head for Local {
+impl Endpoint for Local {
     fn name(&self) -> String {
         format!("the daemon of {}", self.0.display())
     }
@@ -61,7 +61,7 @@ impl Remote {
     }
 }
 
-impl Head for Remote {
+impl Endpoint for Remote {
     fn name(&self) -> String {
         self.address.clone()
     }
@@ -107,7 +107,7 @@ impl From<String> for Failed {
 
 /// The servers that one attempt needs.
 pub(super) struct Servers<'a> {
-    asked: Vec<&'a mut Box<dyn Head>>,
+    asked: Vec<&'a mut Box<dyn Endpoint>>,
     /// Those that have just failed to answer, by name. The attempt fails without waiting for them again.
     silent: Vec<(String, Failure)>,
 }
@@ -115,7 +115,7 @@ pub(super) struct Servers<'a> {
 impl<'a> Servers<'a> {
     /// A server that does not answer is not needed if another one serves its pool. With `asks_silent`, the other silent ones
     /// still get each request, because they may only be slow.
-    pub(super) fn find(all: &'a mut [Box<dyn Head>], asks_silent: bool) -> Self {
+    pub(super) fn find(all: &'a mut [Box<dyn Endpoint>], asks_silent: bool) -> Self {
         let mut servers = Self {
             asked: all.iter_mut().collect(),
             silent: Vec::new(),
@@ -125,7 +125,7 @@ impl<'a> Servers<'a> {
         }
         let answers = servers.ask_each(&Request::HeadList(commands::HeadList {}), LIST_LIMIT);
         let pools = answers.iter().filter_map(|answer| match answer {
-            Ok(Answer::Heads(pool)) if pool.iter().any(|it| it.serving) => Some(pool),
+            Ok(Answer::Servers(pool)) if pool.iter().any(|it| it.serving) => Some(pool),
             _ => None,
         });
         let served = Vec::from_iter(pools.flatten().flat_map(|it| it.addresses.iter().copied()));
@@ -195,13 +195,17 @@ fn is_temporary(failure: &Failure) -> bool {
     !matches!(failure.kind, FailureKind::Usage | FailureKind::NotFound)
         && !matches!(
             failure.code,
-            Code::WrongState | Code::NotPermitted | Code::HeadTooOld
+            Code::WrongState | Code::NotPermitted | Code::ServerTooOld
         )
 }
 
-/// Asks a head. If its version does not know a field of the request, this warns and asks again without that field.
-fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<Answer, Failure> {
-    let answer = head.ask(request.clone(), limit);
+/// Asks a server. If its version does not know a field of the request, this warns and asks again without that field.
+fn ask_one(
+    server: &mut dyn Endpoint,
+    request: &Request,
+    limit: Duration,
+) -> Result<Answer, Failure> {
+    let answer = server.ask(request.clone(), limit);
     let Err(failure) = &answer else {
         return answer;
     };
@@ -216,7 +220,7 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
             )
         }
         // A new standby gives that code when the active server is older.
-        Request::Fence(it) if unknown == Some("asked_by") || failure.code == Code::HeadTooOld => {
+        Request::Fence(it) if unknown == Some("asked_by") || failure.code == Code::ServerTooOld => {
             it.asked_by.clear();
             "does not notice if two members fence each other at once".to_owned()
         }
@@ -224,7 +228,7 @@ fn ask_one(head: &mut dyn Head, request: &Request, limit: Duration) -> Result<An
     };
     eprintln!(
         "fence_ringfence: {} runs an older version: it {effect}",
-        head.name()
+        server.name()
     );
-    head.ask(older, limit)
+    server.ask(older, limit)
 }

@@ -1,4 +1,4 @@
-//! The agent against heads that remember what they were asked.
+//! The agent against servers that remember what they were asked.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::commands;
 use api::failure::{Failure, FailureKind};
-use api::model::{DomainMember, Fence, FenceCause, HeadState, MemberFence, MemberState};
+use api::model::{DomainMember, FailoverState, Fence, FenceCause, MemberFence, MemberState};
 use api::protocol::{Answer, Request, UnfenceCondition};
 use uuid::Uuid;
 
@@ -15,9 +15,9 @@ use super::actions::{Machine, Outcome, carry_out};
 use super::given::Given;
 use super::metadata;
 use super::options::{Action, Options};
-use super::servers::Head;
+use super::servers::Endpoint;
 
-/// A head with the members `a` and `b`.
+/// A server with the members `a` and `b`.
 #[derive(Clone, Default)]
 struct Fake {
     /// Proven, or not yet.
@@ -27,7 +27,7 @@ struct Fake {
     answers: Arc<Mutex<VecDeque<bool>>>,
     /// Where it is.
     address: Option<IpAddr>,
-    /// Where the heads of its pool are, which it serves.
+    /// Where the servers of its pool are, which it serves.
     pool: Vec<IpAddr>,
     /// It knows neither `boot` nor `asked_by`.
     old: bool,
@@ -60,7 +60,7 @@ fn member(name: &str, fence: Option<bool>) -> DomainMember {
     }
 }
 
-impl Head for Fake {
+impl Endpoint for Fake {
     fn name(&self) -> String {
         "fake".into()
     }
@@ -76,10 +76,10 @@ impl Head for Fake {
         let mut fenced = self.fenced.lock().unwrap();
         match request {
             Request::HeadList(commands::HeadList {}) => {
-                let head = |address: &IpAddr| api::model::Head {
+                let server = |address: &IpAddr| api::model::ServerStatus {
                     guests_at_risk: None,
-                    head: address.to_string(),
-                    state: HeadState::Standby,
+                    name: address.to_string(),
+                    state: FailoverState::Standby,
                     seen_ms: None,
                     methods: Vec::new(),
                     tried_ms: None,
@@ -92,7 +92,7 @@ impl Head for Fake {
                     cause: None,
                     unusable_devices: Vec::new(),
                 };
-                Ok(Answer::Heads(self.pool.iter().map(head).collect()))
+                Ok(Answer::Servers(self.pool.iter().map(server).collect()))
             }
             Request::MemberList(_) => {
                 let state = |name: &str| {
@@ -160,21 +160,21 @@ fn act(text: &str, fakes: &[&Fake]) -> Result<Outcome, String> {
 fn act_on(machine: &Machine, text: &str, fakes: &[&Fake]) -> Result<Outcome, String> {
     // A test that wants retries sets its own timeout.
     let options = Options::new(&Given::from_lines(&format!("power_timeout=0\n{text}"))?)?;
-    let mut heads: Vec<Box<dyn Head>> = Vec::new();
+    let mut endpoints: Vec<Box<dyn Endpoint>> = Vec::new();
     for fake in fakes {
-        heads.push(Box::new((*fake).clone()));
+        endpoints.push(Box::new((*fake).clone()));
     }
-    carry_out(&options, machine, &mut heads)
+    carry_out(&options, machine, &mut endpoints)
 }
 
 #[test]
-fn a_member_goes_off_and_on_on_every_head() {
+fn a_member_goes_off_and_on_on_every_server() {
     let (one, two) = (Fake::default(), Fake::default());
-    let heads = [&one, &two];
+    let endpoints = [&one, &two];
     let status = |plug: &str| {
         act(
             &format!("action=status\ndomain=prod\nplug={plug}\n"),
-            &heads,
+            &endpoints,
         )
         .map(|outcome| outcome.status)
     };
@@ -182,7 +182,7 @@ fn a_member_goes_off_and_on_on_every_head() {
     // By whatever name the cluster manager calls it, with options that nobody knows.
     for line in ["action=off\nport=a", "option=reboot\nnodename=a\nverbose=1"] {
         assert_eq!(
-            act(&format!("# comment\n{line}\ndomain=prod\n"), &heads)
+            act(&format!("# comment\n{line}\ndomain=prod\n"), &endpoints)
                 .unwrap()
                 .status,
             0
@@ -190,7 +190,7 @@ fn a_member_goes_off_and_on_on_every_head() {
         assert_eq!(status("a"), Ok(2));
         assert_eq!(status("b"), Ok(0));
         assert_eq!(
-            act("action=on\nplug=a\ndomain=prod\n", &heads)
+            act("action=on\nplug=a\ndomain=prod\n", &endpoints)
                 .unwrap()
                 .status,
             0
@@ -231,9 +231,9 @@ fn the_plug_counts_and_not_the_name_of_the_node_in_the_cluster() {
         for order in orders(lines) {
             let text = format!("action=off\ndomain=prod\n{order}");
             assert_eq!(plug(&text), Ok(Some(member.to_owned())), "{text}");
-            let head = Fake::default();
-            act(&text, &[&head]).unwrap();
-            assert_eq!(*head.fenced.lock().unwrap(), [(member.to_owned(), true)]);
+            let server = Fake::default();
+            act(&text, &[&server]).unwrap();
+            assert_eq!(*server.fenced.lock().unwrap(), [(member.to_owned(), true)]);
         }
     }
 }
@@ -301,13 +301,13 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
                 .collect(),
             boot,
         };
-        let head = Fake {
+        let server = Fake {
             old,
             ..Fake::default()
         };
-        act_on(&machine, "action=on\ndomain=prod\nplug=a", &[&head]).unwrap();
+        act_on(&machine, "action=on\ndomain=prod\nplug=a", &[&server]).unwrap();
         assert_eq!(
-            *head.boots.lock().unwrap(),
+            *server.boots.lock().unwrap(),
             [named],
             "{initiator:?} {certificate} {old}"
         );
@@ -367,9 +367,9 @@ fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
 #[test]
 fn off_is_what_is_proven_everywhere() {
     let (one, two) = (Fake::default(), Fake::default());
-    let heads = [&one, &two];
+    let endpoints = [&one, &two];
     let status = || {
-        act("action=status\ndomain=prod\nplug=a\n", &heads)
+        act("action=status\ndomain=prod\nplug=a\n", &endpoints)
             .unwrap()
             .status
     };
@@ -379,16 +379,16 @@ fn off_is_what_is_proven_everywhere() {
     assert_eq!(status(), 0, "the other head has no proof");
     two.fenced.lock().unwrap()[0].1 = true;
     assert_eq!(status(), 2);
-    let list = act("action=list-status\ndomain=prod\n", &heads).unwrap();
+    let list = act("action=list-status\ndomain=prod\n", &endpoints).unwrap();
     assert_eq!(list.lines, ["a,a,off", "b,b,on"]);
     assert_eq!(
-        act("action=list\ndomain=prod\n", &heads).unwrap().lines,
+        act("action=list\ndomain=prod\n", &endpoints).unwrap().lines,
         ["a,a", "b,b"]
     );
 }
 
 #[test]
-fn a_head_that_fails_fails_the_action_and_the_others_do_it() {
+fn a_server_that_fails_fails_the_action_and_the_others_do_it() {
     let (broken, well) = (
         Fake {
             broken: true,
@@ -413,7 +413,7 @@ fn a_head_that_fails_fails_the_action_and_the_others_do_it() {
 }
 
 #[test]
-fn heads_of_one_pool_count_as_one() {
+fn servers_of_one_pool_count_as_one() {
     let [a, b, c] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|ip| ip.parse().ok());
     let dead = |address| Fake {
         broken: true,

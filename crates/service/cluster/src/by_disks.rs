@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use api::head_method::CEPH;
+use api::fence_method::CEPH;
 use disks::disk::{Address, address};
 use fencing::Method;
 
@@ -44,7 +44,7 @@ impl ByDisks {
 
 #[cfg(test)]
 mod tests {
-    use api::head_method::method;
+    use api::fence_method::method;
 
     use super::*;
 

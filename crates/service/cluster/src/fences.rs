@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use api::events::HeadEvent;
+use api::events::ServerEvent;
 use api::failure::Failure;
 use fencing::Method;
 use stonith as methods;
@@ -50,7 +50,7 @@ pub struct Fences {
     attempts: BTreeMap<String, Attempt>,
     kept: BTreeMap<String, Kept>,
     failed: BTreeMap<String, (String, Instant)>,
-    events: Vec<HeadEvent>,
+    events: Vec<ServerEvent>,
 }
 
 impl Fences {
@@ -122,7 +122,7 @@ impl Fences {
     }
 
     /// What has happened since the last call.
-    pub fn events(&mut self) -> Vec<HeadEvent> {
+    pub fn events(&mut self) -> Vec<ServerEvent> {
         std::mem::take(&mut self.events)
     }
 
@@ -138,8 +138,8 @@ impl Fences {
         match done.unwrap_or_else(|_| Err("the attempt did not finish".to_owned())) {
             Ok(proof) => {
                 self.kept.insert(server.to_owned(), Kept::Off);
-                self.events.push(HeadEvent::HeadFenced {
-                    head: server.to_owned(),
+                self.events.push(ServerEvent::ServerFenced {
+                    server: server.to_owned(),
                     proof,
                 });
             }
@@ -157,8 +157,8 @@ impl Fences {
             .failed
             .insert(server.to_owned(), (reason.clone(), Instant::now()));
         if known.is_none_or(|(before, _)| before != reason) {
-            self.events.push(HeadEvent::HeadNotFenced {
-                head: server.to_owned(),
+            self.events.push(ServerEvent::ServerNotFenced {
+                server: server.to_owned(),
                 reason,
             });
         }

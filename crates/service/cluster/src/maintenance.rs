@@ -44,7 +44,7 @@ pub fn check_accepts(server: &str, features: &[String]) -> Result<(), Failure> {
         true => Err(Failure::refused(format!(
             "{server} runs a version that knows no --accept-pause"
         ))
-        .with_code(Code::HeadTooOld)
+        .with_code(Code::ServerTooOld)
         .advise("use --dry-run and 'ringfence server switch' until it is upgraded")),
     }
 }

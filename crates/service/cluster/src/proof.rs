@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api::head_line::VALID;
-use api::model::HeadCause;
+use api::model::ServerCause;
+use api::peer_line::VALID;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use volume_manager::Feature;
@@ -194,7 +194,7 @@ pub struct Verdict {
     /// What is wrong with it. What hinders a takeover comes first.
     pub problems: Vec<String>,
     /// The worst of the problems, if programs act on it.
-    pub cause: Option<HeadCause>,
+    pub cause: Option<ServerCause>,
     /// The devices that it would not use, by name.
     pub unusable_devices: Vec<String>,
 }
@@ -269,7 +269,7 @@ pub fn judge(
     Verdict {
         automatic,
         problems,
-        cause: (!forecast.opens).then_some(HeadCause::NoMajority),
+        cause: (!forecast.opens).then_some(ServerCause::NoMajority),
         unusable_devices,
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, BufRead, Write};
 use std::ops::ControlFlow;
 
 use api::failure::Failure;
-use api::head_line::{LINE_MAX_BYTES, OPENING, TLS_OPENING};
+use api::peer_line::{LINE_MAX_BYTES, OPENING, TLS_OPENING};
 use host::random_bytes::random_bytes;
 use links::Fingerprint;
 use links::pinned::Certificate;
@@ -74,7 +74,7 @@ impl Responder {
         &self,
         mut socket: std::net::TcpStream,
     ) -> io::Result<(links::Channel, links::tunnel::Opening)> {
-        socket.write_all(&[api::head_line::TUNNEL_READY])?;
+        socket.write_all(&[api::peer_line::TUNNEL_READY])?;
         let mut channel = self.certificate.channel(socket)?;
         let opening = channel.receive_short()?;
         Ok((channel, opening))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::failure::{Failure, FailureKind};
-use api::head_line::{LINE_MAX_BYTES, OPENING, TLS_OPENING, TUNNEL_OPENING, TUNNEL_READY};
+use api::peer_line::{LINE_MAX_BYTES, OPENING, TLS_OPENING, TUNNEL_OPENING, TUNNEL_READY};
 use links::tunnel::{Opened, Opening, Origin};
 use links::{Fingerprint, Links, pinned};
 use serde::Serialize;

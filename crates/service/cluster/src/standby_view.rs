@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
-use api::head_line::VALID;
 use api::health::{Health, Level, Problem};
-use api::model::{Head, HeadState};
+use api::model::{FailoverState, ServerStatus};
+use api::peer_line::VALID;
 use jiff::Timestamp;
 
 use crate::proof::own_features;
@@ -25,7 +25,7 @@ pub struct View {
     /// Who serves, as far as the devices tell.
     pub serving: Option<String>,
     /// All servers, as the one that serves has told, and when.
-    pub servers: Option<(Vec<Head>, Instant)>,
+    pub servers: Option<(Vec<ServerStatus>, Instant)>,
     /// What keeps this one from taking over, or from knowing whether it can.
     pub problems: Vec<String>,
     /// The route to the active server, and the latest proof.
@@ -77,7 +77,7 @@ pub struct ComputerSeen {
 
 impl View {
     /// The servers as the active server has judged them, if that is recent.
-    fn judged(&self) -> Option<&[Head]> {
+    fn judged(&self) -> Option<&[ServerStatus]> {
         let (servers, at) = self.servers.as_ref()?;
         (at.elapsed() < VALID && !self.is_removed).then_some(servers)
     }
@@ -88,7 +88,7 @@ impl View {
             return vec!["it was removed from the pool, and will never take over: run 'ringfence server leave' here".to_owned()];
         }
         let mut judged = self.judged().into_iter().flatten();
-        let own = judged.find(|server| server.head == self.name);
+        let own = judged.find(|server| server.name == self.name);
         let mut problems = own.map_or_else(Vec::new, |server| server.problems.clone());
         for problem in &self.problems {
             if !problems.contains(problem) {
@@ -102,7 +102,7 @@ impl View {
     }
 
     /// All servers. Without a recent answer of the active server, nothing is claimed about a takeover.
-    pub fn servers(&self) -> Vec<Head> {
+    pub fn servers(&self) -> Vec<ServerStatus> {
         if let Some(servers) = self.judged().filter(|_| self.unserved_since.is_none()) {
             return servers.to_vec();
         }
@@ -110,15 +110,15 @@ impl View {
             Some((servers, at)) => (servers.clone(), at.elapsed()),
             None => (Vec::new(), Duration::ZERO),
         };
-        let own = servers.iter().position(|server| server.head == self.name);
+        let own = servers.iter().position(|server| server.name == self.name);
         let methods = own.map(|at| servers.remove(at).methods);
         for server in &mut servers {
             server.serving =
-                self.unserved_since.is_none() && self.serving.as_ref() == Some(&server.head);
+                self.unserved_since.is_none() && self.serving.as_ref() == Some(&server.name);
             server.state = if server.serving {
-                HeadState::Active
+                FailoverState::Active
             } else {
-                HeadState::Silent
+                FailoverState::Silent
             };
             server.seen_ms = server.seen_ms.map(|ms| ms + age.as_millis() as u64); // of a run
             server.automatic = false;
@@ -126,10 +126,10 @@ impl View {
             server.unusable_devices.clear();
             server.cause = None;
         }
-        servers.push(Head {
+        servers.push(ServerStatus {
             guests_at_risk: None,
-            head: self.name.clone(),
-            state: HeadState::Standby,
+            name: self.name.clone(),
+            state: FailoverState::Standby,
             seen_ms: Some(0),
             methods: methods.unwrap_or_else(|| vec!["reservation".to_owned()]),
             serving: false,
@@ -142,7 +142,7 @@ impl View {
             unusable_devices: Vec::new(),
             maintenance: None,
         });
-        servers.sort_by(|a, b| a.head.cmp(&b.head));
+        servers.sort_by(|a, b| a.name.cmp(&b.name));
         servers
     }
 
@@ -180,11 +180,11 @@ impl View {
         if let Some(server) = serving.filter(|server| !server.problems.is_empty()) {
             let what = format!(
                 "server {} is active, and {}",
-                server.head,
+                server.name,
                 server.problems.join("; ")
             );
             problems.push(problem(
-                format!("head:{}", server.head),
+                format!("head:{}", server.name),
                 Level::Critical,
                 what,
             ));
@@ -266,7 +266,7 @@ mod tests {
             ..View::default()
         };
         assert_eq!(view.health().level, Level::Warning);
-        let own = Head {
+        let own = ServerStatus {
             automatic: true,
             problems: Vec::new(),
             ..view.servers().remove(0)

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use api::failure::Failure;
-use api::head_line::VALID;
-use api::model::Head;
+use api::model::ServerStatus;
+use api::peer_line::VALID;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -48,7 +48,7 @@ pub struct Request {
 }
 
 /// The answer: all servers, or why not.
-pub type Reply = Result<Vec<Head>, Failure>;
+pub type Reply = Result<Vec<ServerStatus>, Failure>;
 
 /// What the devices show now.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! The changes that operators make. Each is in force on this head when it returns; the caller then shares it with the pool.
+//! The changes that operators make. Each is in force on this server when it returns; the caller then shares it with the pool.
 
 use api::alert::{Alert, Format};
 use api::credentials::{ChapAccount, ChapUser, Webhook};
@@ -55,7 +55,7 @@ impl Credentials {
         Ok(added)
     }
 
-    /// Removes all tokens of this name. Returns whether the pool or another head may have one of them.
+    /// Removes all tokens of this name. Returns whether the pool or another server may have one of them.
     pub fn remove_token(&self, name: &str) -> Result<bool, Failure> {
         let mut state = self.state.lock();
         let tokens = state.cache.document.tokens.iter();
@@ -101,7 +101,7 @@ impl Credentials {
         Ok(find().as_ref().unwrap_or(&alert).shown())
     }
 
-    /// Removes an alert and its queue; one that runs a program only if `commands_too`. Returns whether the pool or another head
+    /// Removes an alert and its queue; one that runs a program only if `commands_too`. Returns whether the pool or another server
     /// may have it.
     pub fn remove_alert(&self, name: &str, commands_too: bool) -> Result<bool, Failure> {
         let mut state = self.state.lock();
@@ -171,7 +171,7 @@ impl Credentials {
     }
 
     /// Removes a CHAP account of the pool; the last one only with `force`, because CHAP is then no longer required. Returns
-    /// whether the pool or another head may have it.
+    /// whether the pool or another server may have it.
     pub fn remove_chap(&self, user: &str, force: bool) -> Result<bool, Failure> {
         let mut state = self.state.lock();
         let accounts = &state.cache.document.chap;

@@ -1,4 +1,4 @@
-//! The credentials that follow a pool, as the pool stores them and heads exchange them.
+//! The credentials that follow a pool, as the pool stores them and servers exchange them.
 //!
 //! An entry never changes, and its id is never used again. The ids of removed entries are kept. Two copies are merged by taking
 //! all entries of both that neither has removed. So the order of merges does not matter, and no old copy can bring an entry back.
@@ -14,7 +14,7 @@ use host::token;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Nothing is added to a document of this size. Encrypted and encoded, it fits into a line between heads.
+/// Nothing is added to a document of this size. Encrypted and encoded, it fits into a line between servers.
 pub const MAX_BYTES: usize = 180 << 10;
 /// The length of an id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
@@ -106,7 +106,7 @@ impl Document {
             removed: &BTreeSet<String>,
         ) {
             for (id, entry) in theirs {
-                // They differ only if a file was edited. All heads must choose the same one.
+                // They differ only if a file was edited. All servers must choose the same one.
                 if ours.get(id).is_none_or(|known| entry < known) {
                     ours.insert(id.clone(), entry.clone());
                 }

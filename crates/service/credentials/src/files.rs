@@ -1,6 +1,6 @@
 //! The files of the state directory that hold credentials, and what happens when one is damaged.
 //!
-//! `tokens.json` and `alerts.json` have the form that older versions read and change. `credentials.json` is this head's copy of
+//! `tokens.json` and `alerts.json` have the form that older versions read and change. `credentials.json` is this server's copy of
 //! the pool's document, plus its command alerts. It is written only after the other two. So an entry that it has and they lack
 //! was removed, and one that only they have was added. Tokens that older versions cannot read are only in the copy.
 
@@ -31,7 +31,7 @@ pub struct Cache {
     pub pool: Option<Uuid>,
     /// What follows the pool.
     pub document: Document,
-    /// The ids of entries that the pool or another head may have.
+    /// The ids of entries that the pool or another server may have.
     pub published: BTreeSet<String>,
     /// The settings of this machine's command alerts.
     pub commands: Vec<Alert>,

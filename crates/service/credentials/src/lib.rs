@@ -1,8 +1,8 @@
 //! Credentials that follow the pool: tokens, webhooks and CHAP accounts.
 //!
-//! Each head has a copy of the pool's [`Document`] in its state directory, because alerts must work when the pool cannot be
-//! opened. A change is made in the copy, and then merged with the pool: by the serving head directly, by a standby through the
-//! serving head. Alerts that run a program belong to the machine, and never leave it.
+//! Each server has a copy of the pool's [`Document`] in its state directory, because alerts must work when the pool cannot be
+//! opened. A change is made in the copy, and then merged with the pool: by the serving server directly, by a standby through the
+//! serving server. Alerts that run a program belong to the machine, and never leave it.
 
 mod changes;
 mod chap;
@@ -36,7 +36,7 @@ pub enum Sharing {
     Stored,
     /// The daemon has no pool.
     NoPool,
-    /// A head of the pool runs a version that does not know the document.
+    /// A server of the pool runs a version that does not know the document.
     Withheld,
 }
 
@@ -50,7 +50,7 @@ pub struct Credentials {
     pub tokens: Arc<Tokens>,
     directory: PathBuf,
     state: Mutex<State>,
-    /// Held while the serving head merges with the pool, so that an older document never overwrites a newer one.
+    /// Held while the serving server merges with the pool, so that an older document never overwrites a newer one.
     pub storing: Mutex<()>,
 }
 
@@ -105,12 +105,12 @@ impl Credentials {
         Ok(Arc::new(this))
     }
 
-    /// This head's copy.
+    /// This server's copy.
     pub fn document(&self) -> Document {
         self.state.lock().cache.document.clone()
     }
 
-    /// The digests of this head's copy.
+    /// The digests of this server's copy.
     pub fn digests(&self) -> Digests {
         self.state.lock().digests.clone()
     }
@@ -131,7 +131,7 @@ impl Credentials {
         (before, state.cache.document.clone())
     }
 
-    /// This head's copy, to be given to the pool. From now on, removing one of its entries counts only when the pool knows it.
+    /// This server's copy, to be given to the pool. From now on, removing one of its entries counts only when the pool knows it.
     pub fn publish(&self) -> Document {
         let mut state = self.state.lock();
         let document = state.cache.document.clone();

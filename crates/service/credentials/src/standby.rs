@@ -1,7 +1,7 @@
 //! How a standby keeps its copy of the credentials current.
 //!
-//! The notice on the devices has the digests of the serving head's document. When they differ from those of the copy, the standby
-//! exchanges documents. Until it knows every removal that the notice speaks of, it accepts no token.
+//! The notice on the devices has the digests of the serving server's document. When they differ from those of the copy, the
+//! standby exchanges documents. Until it knows every removal that the notice speaks of, it accepts no token.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The notice on the devices may be this many exchanges behind.
 const MERGED_MAX: usize = 8;
 
-/// What a standby knows of the serving head.
+/// What a standby knows of the serving server.
 pub(super) struct Standby {
     key: u64,
     /// `None` until a notice was read.
@@ -33,12 +33,12 @@ pub(super) struct Standby {
 #[derive(Clone)]
 struct Serving {
     ask: Ask,
-    /// `None` if some head of the pool is of an older version.
+    /// `None` if some server of the pool is of an older version.
     digests: Option<Digests>,
 }
 
 impl State {
-    /// Whether this head may hold a token that was removed elsewhere.
+    /// Whether this server may hold a token that was removed elsewhere.
     pub(super) fn may_be_stale(&self) -> bool {
         let Some(standby) = &self.standby else {
             return false;
@@ -53,7 +53,7 @@ impl State {
 }
 
 impl Credentials {
-    /// This head stands by for `pool`, which knows it by `key`.
+    /// This server stands by for `pool`, which knows it by `key`.
     pub fn stand_by(&self, pool: Uuid, key: u64) {
         let mut state = self.state.lock();
         state.standby = Some(Standby {
@@ -101,7 +101,7 @@ impl Credentials {
         self.tokens.suspend(state.may_be_stale());
     }
 
-    /// Sends this standby's copy to the serving head, and merges the answer.
+    /// Sends this standby's copy to the serving server, and merges the answer.
     pub fn exchange(&self) -> Result<Sharing, Failure> {
         let (key, serving) = match &self.state.lock().standby {
             Some(Standby {

@@ -14,12 +14,12 @@ use super::*;
 const POOL: Uuid = Uuid::from_u128(1);
 const FILES: [&str; 3] = ["tokens.json", "alerts.json", "credentials.json"];
 
-struct Head {
+struct Server {
     state: TempDir,
     credentials: Arc<Credentials>,
 }
 
-impl Head {
+impl Server {
     fn new() -> Self {
         let state = tempfile::tempdir().unwrap();
         let credentials = Credentials::start(state.path()).unwrap();
@@ -108,47 +108,48 @@ fn in_any_order_of_merges_all_agree_and_nothing_removed_returns() {
 #[test]
 fn any_one_file_may_be_empty_and_nothing_is_lost() {
     for file in FILES {
-        let mut head = Head::new();
-        let (kept, removed) = (head.add_token("kept"), head.add_token("removed"));
-        head.credentials.remove_token("removed").unwrap();
-        head.add_alert("hook", webhook("a"));
-        head.add_alert("mail", Destination::Command("/bin/true".into()));
-        fs::write(head.file(file), "").unwrap();
+        let mut server = Server::new();
+        let (kept, removed) = (server.add_token("kept"), server.add_token("removed"));
+        server.credentials.remove_token("removed").unwrap();
+        server.add_alert("hook", webhook("a"));
+        server.add_alert("mail", Destination::Command("/bin/true".into()));
+        fs::write(server.file(file), "").unwrap();
         for _ in 0..2 {
-            head.restart();
-            assert!(head.accepts(&kept) && !head.accepts(&removed), "{file}");
-            assert_eq!(head.alerts(), ["hook", "mail"], "{file}");
-            assert_eq!(head.credentials.facts().damaged[0].file, file);
+            server.restart();
+            assert!(server.accepts(&kept) && !server.accepts(&removed), "{file}");
+            assert_eq!(server.alerts(), ["hook", "mail"], "{file}");
+            assert_eq!(server.credentials.facts().damaged[0].file, file);
         }
-        fs::remove_file(head.file(&format!("{file}.damaged"))).unwrap();
-        assert_eq!(head.credentials.facts().damaged, []);
+        fs::remove_file(server.file(&format!("{file}.damaged"))).unwrap();
+        assert_eq!(server.credentials.facts().damaged, []);
     }
 }
 
 #[test]
 fn old_files_bring_back_nothing() {
-    let mut head = Head::new();
-    head.credentials.serve(Some(POOL), Ok(None)).unwrap();
-    let token = head.add_token("t");
-    head.add_alert("hook", webhook("a"));
-    let old = FILES.map(|file| fs::read(head.file(file)).unwrap());
-    head.credentials.remove_token("t").unwrap();
-    head.credentials.remove_alert("hook", false).unwrap();
-    let newer = head.add_token("newer");
-    head.add_alert("newer", webhook("b"));
-    let in_pool = head.credentials.publish().encode();
+    let mut server = Server::new();
+    server.credentials.serve(Some(POOL), Ok(None)).unwrap();
+    let token = server.add_token("t");
+    server.add_alert("hook", webhook("a"));
+    let old = FILES.map(|file| fs::read(server.file(file)).unwrap());
+    server.credentials.remove_token("t").unwrap();
+    server.credentials.remove_alert("hook", false).unwrap();
+    let newer = server.add_token("newer");
+    server.add_alert("newer", webhook("b"));
+    let in_pool = server.credentials.publish().encode();
     for count in 1..=FILES.len() {
         for (file, content) in FILES.iter().zip(&old).take(count) {
-            fs::write(head.file(file), content).unwrap();
+            fs::write(server.file(file), content).unwrap();
         }
-        head.restart();
+        server.restart();
         if count == FILES.len() {
-            head.credentials
+            server
+                .credentials
                 .serve(Some(POOL), serde_json::from_slice(&in_pool))
                 .unwrap();
         }
         assert!(
-            !head.accepts(&token) && head.accepts(&newer) && head.alerts() == ["newer"],
+            !server.accepts(&token) && server.accepts(&newer) && server.alerts() == ["newer"],
             "{count} files"
         );
     }
@@ -156,29 +157,30 @@ fn old_files_bring_back_nothing() {
 
 #[test]
 fn what_an_older_version_removes_stays_removed_and_what_it_drops_is_kept() {
-    let mut head = Head::new();
-    let token = head.add_token("t");
-    head.add_alert("gone", webhook("a"));
-    head.add_alert("stays", webhook("b"));
-    let in_pool = head.credentials.publish().encode();
-    head.edit("tokens.json", |file| file["tokens"] = json!([]));
-    head.edit("alerts.json", |file| {
+    let mut server = Server::new();
+    let token = server.add_token("t");
+    server.add_alert("gone", webhook("a"));
+    server.add_alert("stays", webhook("b"));
+    let in_pool = server.credentials.publish().encode();
+    server.edit("tokens.json", |file| file["tokens"] = json!([]));
+    server.edit("alerts.json", |file| {
         file["alerts"].as_array_mut().unwrap().remove(0);
         let stays = file["alerts"][0].as_object_mut().unwrap();
         stays.retain(|field, _| !["id", "format", "fences"].contains(&field.as_str()));
     });
-    head.restart();
-    head.credentials
+    server.restart();
+    server
+        .credentials
         .serve(Some(POOL), serde_json::from_slice(&in_pool))
         .unwrap();
-    assert!(!head.accepts(&token));
-    assert_eq!(head.alerts(), ["stays"]);
-    assert!(head.credentials.alerts.list()[0].options.fences);
+    assert!(!server.accepts(&token));
+    assert_eq!(server.alerts(), ["stays"]);
+    assert!(server.credentials.alerts.list()[0].options.fences);
 }
 
 #[test]
 fn a_standby_accepts_no_token_until_it_knows_every_removal() {
-    let (serving, standby) = (Head::new(), Head::new());
+    let (serving, standby) = (Server::new(), Server::new());
     let (kept, removed) = (serving.add_token("kept"), serving.add_token("removed"));
     standby.credentials.merge(&serving.credentials.document());
     standby.credentials.stand_by(POOL, 7);
@@ -203,8 +205,8 @@ fn a_standby_accepts_no_token_until_it_knows_every_removal() {
 }
 
 #[test]
-fn alerts_of_the_same_name_from_two_heads_both_work_and_programs_stay() {
-    let (a, mut b) = (Head::new(), Head::new());
+fn alerts_of_the_same_name_from_two_servers_both_work_and_programs_stay() {
+    let (a, mut b) = (Server::new(), Server::new());
     a.add_alert("ops", webhook("a"));
     a.add_alert("mail", Destination::Command("/bin/true".into()));
     b.add_alert("ops", webhook("b"));
@@ -219,20 +221,21 @@ fn alerts_of_the_same_name_from_two_heads_both_work_and_programs_stay() {
 
 #[test]
 fn a_document_of_a_newer_version_lets_nobody_in() {
-    let head = Head::new();
-    let token = head.add_token("t");
+    let server = Server::new();
+    let token = server.add_token("t");
     let newer = br#"{"tenants":{}}"#;
-    head.credentials
+    server
+        .credentials
         .serve(Some(POOL), serde_json::from_slice(newer))
         .unwrap_err();
-    assert!(!head.accepts(&token));
-    let accounts = head.credentials.chap().unwrap();
+    assert!(!server.accepts(&token));
+    let accounts = server.credentials.chap().unwrap();
     assert!(accounts.iscsi.initiators.is_empty() && accounts.hosts.is_empty());
-    assert!(head.credentials.facts().unreadable.is_some());
+    assert!(server.credentials.facts().unreadable.is_some());
 }
 
 /// Does what the active server does after many removals. Returns the pool's document.
-fn forget_removals(active: &Head) -> Document {
+fn forget_removals(active: &Server) -> Document {
     let mut in_pool = active.credentials.publish();
     in_pool
         .removed
@@ -245,29 +248,30 @@ fn forget_removals(active: &Head) -> Document {
 
 #[test]
 fn old_files_bring_back_nothing_whose_removal_is_forgotten() {
-    let mut head = Head::new();
-    let token = head.add_token("t");
-    head.add_alert("hook", webhook("a"));
-    let old = FILES.map(|file| fs::read(head.file(file)).unwrap());
-    head.credentials.remove_token("t").unwrap();
-    head.credentials.remove_alert("hook", false).unwrap();
-    let newer = head.add_token("newer");
-    let in_pool = forget_removals(&head);
+    let mut server = Server::new();
+    let token = server.add_token("t");
+    server.add_alert("hook", webhook("a"));
+    let old = FILES.map(|file| fs::read(server.file(file)).unwrap());
+    server.credentials.remove_token("t").unwrap();
+    server.credentials.remove_alert("hook", false).unwrap();
+    let newer = server.add_token("newer");
+    let in_pool = forget_removals(&server);
     for count in 1..=FILES.len() {
         for (file, content) in FILES.iter().zip(&old).take(count) {
-            fs::write(head.file(file), content).unwrap();
+            fs::write(server.file(file), content).unwrap();
         }
-        head.restart();
-        head.credentials
+        server.restart();
+        server
+            .credentials
             .serve(Some(POOL), Ok(Some(in_pool.clone())))
             .unwrap();
-        assert!(!head.accepts(&token) && head.accepts(&newer) && head.alerts().is_empty());
+        assert!(!server.accepts(&token) && server.accepts(&newer) && server.alerts().is_empty());
     }
 }
 
 #[test]
 fn a_standby_that_has_missed_a_generation_shares_only_its_own_changes() {
-    let (active, standby) = (Head::new(), Head::new());
+    let (active, standby) = (Server::new(), Server::new());
     let [kept, forgotten, removed] =
         ["kept", "forgotten", "removed"].map(|it| active.add_token(it));
     standby.credentials.merge(&active.credentials.publish());
@@ -289,21 +293,22 @@ fn a_standby_that_has_missed_a_generation_shares_only_its_own_changes() {
     standby
         .credentials
         .see(Some(active.credentials.digests()), ask);
-    for head in [active, standby] {
-        let accepted = [&kept, &added, &forgotten, &removed].map(|it| head.accepts(it));
+    for server in [active, standby] {
+        let accepted = [&kept, &added, &forgotten, &removed].map(|it| server.accepts(it));
         assert_eq!(accepted, [true, true, false, false]);
     }
 }
 
 #[test]
 fn the_generation_of_one_pool_removes_nothing_from_another() {
-    let (head, other) = (Head::new(), Head::new());
-    head.credentials.serve(Some(POOL), Ok(None)).unwrap();
-    forget_removals(&head);
+    let (server, other) = (Server::new(), Server::new());
+    server.credentials.serve(Some(POOL), Ok(None)).unwrap();
+    forget_removals(&server);
     let token = other.add_token("t");
     let imported = Ok(Some(other.credentials.publish()));
-    head.credentials
+    server
+        .credentials
         .serve(Some(Uuid::from_u128(2)), imported)
         .unwrap();
-    assert!(head.accepts(&token));
+    assert!(server.accepts(&token));
 }

@@ -150,7 +150,7 @@ pub fn all(
     }
     operations
         .service
-        .answer_heads(Arc::clone(&operations.members) as Arc<_>);
+        .answer_servers(Arc::clone(&operations.members) as Arc<_>);
     let service = Arc::clone(&operations.service);
     this_server
         .credentials
@@ -176,7 +176,7 @@ fn bind_portals(
     listening: &Listening,
     record: &Record,
 ) -> Result<(Vec<PortalInfo>, TargetPorts), Failure> {
-    let (head, of_pool) = (&this_server.name, listen::of_pool(&record.addresses));
+    let (server, of_pool) = (&this_server.name, listen::of_pool(&record.addresses));
     let asked = Arc::clone(pool);
     let (stored, has_pool) = on_reactor(this_server.control(), move || async move {
         (
@@ -198,12 +198,16 @@ fn bind_portals(
         stored == TargetPorts::default()
             || kinds.any(|it| event_log::has_kind(this_server.state, it))
     };
-    if has_pool && !ports.knows(head) && has_served() {
+    if has_pool && !ports.knows(server) && has_served() {
         // The portals may have been changed together with the upgrade.
-        ports.learn_positions(head, &event_log::last_portals(this_server.state), &of_pool);
+        ports.learn_positions(
+            server,
+            &event_log::last_portals(this_server.state),
+            &of_pool,
+        );
     }
     let own = listen::own_portals(&this_server.args.portals, &of_pool);
-    let numbered = ports.number(head, &own, &of_pool).into_iter();
+    let numbered = ports.number(server, &own, &of_pool).into_iter();
     let portals: Vec<PortalInfo> = numbered
         .map(|(address, target_port)| listening.bind_own(address, target_port))
         .collect::<Result<_, _>>()?;
@@ -211,7 +215,7 @@ fn bind_portals(
         .iter()
         .map(|it| (it.address, it.target_port))
         .collect();
-    ports.note(head, &bound);
+    ports.note(server, &bound);
     if ports != stored {
         let (pool, ports) = (Arc::clone(pool), ports.clone());
         let kept = on_reactor(this_server.control(), move || async move {

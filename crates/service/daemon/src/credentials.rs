@@ -9,11 +9,11 @@ use event_log::writer::EventLog;
 
 /// Lets a server handle the commands on alerts, tokens and CHAP accounts, through its method `with_credentials`.
 macro_rules! handles_credentials {
-    ($head:ident) => {
-        handles_credentials!($head: AlertAdd AlertList AlertTest AlertRemove TokenAdd TokenList TokenRemove ChapAdd ChapList ChapRemove);
+    ($server:ident) => {
+        handles_credentials!($server: AlertAdd AlertList AlertTest AlertRemove TokenAdd TokenList TokenRemove ChapAdd ChapList ChapRemove);
     };
-    ($head:ident: $($name:ident)*) => {
-        api::handles! { $head (self, operator, sink): $(
+    ($server:ident: $($name:ident)*) => {
+        api::handles! { $server (self, operator, sink): $(
             $name(command) => self.with_credentials(|commands| {
                 api::protocol::Handle::carry_out(commands, command, api::protocol::Call { operator, sink })
             }),
@@ -159,7 +159,7 @@ impl Commands<'_> {
             Role::Serving { .. } => Err(Failure::refused(
                 "a server of the pool runs a version without templates for alerts",
             )
-            .with_code(api::failure::Code::HeadTooOld)
+            .with_code(api::failure::Code::ServerTooOld)
             .advise("upgrade all servers ('ringfence server list')")),
             Role::Standby => Err(Failure::refused(
                 "an alert with a template can be added only on the active server",
@@ -179,14 +179,14 @@ impl Commands<'_> {
     }
 
     /// Shares a change. It fails if the change is not durable, or if `other_heads_need_it` and the pool has not stored it.
-    fn finish(&self, other_heads_need_it: bool) -> Result<(), Failure> {
+    fn finish(&self, other_servers_need_it: bool) -> Result<(), Failure> {
         let failure = match (self.share)() {
             Ok(Sharing::Stored) => return Ok(()),
             Ok(Sharing::NoPool) => return self.credentials.check_saved(),
             Ok(Sharing::Withheld) => older_server(),
             Err(failure) => failure,
         };
-        if other_heads_need_it && self.role != Role::Alone {
+        if other_servers_need_it && self.role != Role::Alone {
             return Err(Failure::failed(format!("the change is in force on this server only: {failure}"))
                 .advise("the change reaches the pool automatically when the cause is fixed; until then, run the command on each server"));
         }

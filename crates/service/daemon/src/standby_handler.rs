@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use ::credentials::Credentials;
 use api::commands;
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::{Code, Failure};
 use api::health::{Health, Level, Problem};
-use api::model::{Head, Machine, Maintenance, MaintenanceState, ServerRecovery, Status};
+use api::model::{Machine, Maintenance, MaintenanceState, ServerRecovery, ServerStatus, Status};
 use api::protocol::NoFrames;
 use api::protocol::{Answer, Call, Command, Handler, MetricsFormat, Reply, Request, Sink};
 use cluster::Membership;
@@ -220,13 +220,13 @@ impl StandbyHandler {
         )
     }
 
-    fn servers(&self) -> Vec<Head> {
+    fn servers(&self) -> Vec<ServerStatus> {
         self.view().servers()
     }
 
     fn status(&self) -> Status {
         Status {
-            heads: self.servers(),
+            servers: self.servers(),
             machines: match self.votes_while_unserved() {
                 Some(votes) => unserved::computers(&self.links, &self.probes, &votes),
                 // The active server knows them, but may have just failed.
@@ -250,8 +250,8 @@ impl StandbyHandler {
     }
 
     fn ask_serving<C: Command>(&self, command: C) -> Result<C::Reply, Failure> {
-        let operator = Operator::Head {
-            head: self.view().name,
+        let operator = Operator::Server {
+            server: self.view().name,
         };
         Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
@@ -284,20 +284,20 @@ impl StandbyHandler {
         let who = match self.view().serving {
             Some(_)
                 if self.links.is_in_pool()
-                    && let Some(head) = serving() =>
+                    && let Some(server) = serving() =>
             {
-                let is_serving = || serving().as_ref() == Some(&head);
+                let is_serving = || serving().as_ref() == Some(&server);
                 return cluster::local_disks::forward::send(
                     &self.links,
-                    &head,
+                    &server,
                     request,
                     operator,
                     sink,
                     is_serving,
                 );
             }
-            Some(head) if !self.links.is_in_pool() && self.view().unserved_since.is_none() => {
-                format!("server {head} serves the pool")
+            Some(server) if !self.links.is_in_pool() && self.view().unserved_since.is_none() => {
+                format!("server {server} serves the pool")
             }
             _ => "no server is active, as far as this one can tell".to_owned(),
         };
@@ -330,7 +330,7 @@ impl StandbyHandler {
             .iter()
             .filter(|it| it.serving && !accepted.is_empty())
         {
-            check_accepts(&active.head, &active.features)?;
+            check_accepts(&active.name, &active.features)?;
         }
         let request = cluster::maintenance::Request {
             server: server.unwrap_or_else(|| view.name.clone()),
@@ -349,7 +349,7 @@ impl StandbyHandler {
         let mut listed = view.servers().into_iter();
         if answer.state == MaintenanceState::Ready
             && listed.any(|it| {
-                it.head == answer.server && it.maintenance == Some(MaintenanceState::Preparing)
+                it.name == answer.server && it.maintenance == Some(MaintenanceState::Preparing)
             })
         {
             answer.state = MaintenanceState::Preparing;
@@ -424,7 +424,7 @@ api::handles! { StandbyHandler (self, operator, sink):
     Health {} => Ok(self.health_of_pool()),
     Metrics { format, .. } => self.metrics(format),
     HeadList {} => Ok(self.servers()),
-    HeadSwitch { head } => self.view().ask(Ask::Switch(head)),
+    HeadSwitch { server } => self.view().ask(Ask::Switch(server)),
     MaintenanceShow { server, accept_pause } => self.maintenance(server, Action::Show, names_in(accept_pause.as_deref()), None, operator),
     MaintenanceBegin { server, accept_pause, timeout_ms } => self.maintenance(server, Action::Begin, accept_pause, timeout_ms, operator),
     MaintenanceCancel { server } => self.maintenance(server, Action::Cancel, Vec::new(), None, operator),
@@ -433,10 +433,10 @@ api::handles! { StandbyHandler (self, operator, sink):
             unserved::check_take_over(&self.links, &self.probes, &votes)?;
         }
         self.view.lock().call_dead(&dead)?;
-        for head in dead {
+        for server in dead {
             let by = operator.clone();
-            let event = HeadEvent::HeadDeclaredDead { head, by };
-            self.log.record(Event::Head(event));
+            let event = ServerEvent::ServerDeclaredDead { server, by };
+            self.log.record(Event::Server(event));
         }
         Ok(self.servers())
     },

@@ -245,7 +245,7 @@ mod tests {
         let daemon = Arc::new(Stalled(Default::default()));
         let handler: Arc<dyn Handler> = daemon.clone();
         let _hanging = daemon.0.lock();
-        let operator = Operator::Head { head: "a".into() };
+        let operator = Operator::Server { server: "a".into() };
         let file = collect(&handler, &operator, Duration::ZERO);
         assert_eq!(file.missing.len(), sections().len());
         assert_eq!(file.missing["volumes"], "the daemon did not answer in time");

@@ -137,9 +137,9 @@ impl<'a> ThisServer<'a> {
         }
         cluster::local_disks::member::follow_roster(&links, &mut devices, &mut membership)?;
         // The addresses of its disks contain the name under which it joined.
-        let name = links.me().map(|me| me.name).or(args.head.clone());
+        let name = links.me().map(|me| me.name).or(args.server.clone());
         if let Some((wanted, name)) = args
-            .head
+            .server
             .as_ref()
             .zip(name.as_ref())
             .filter(|(wanted, name)| wanted != name)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::events::{Event, HeadEvent};
+use api::events::{Event, ServerEvent};
 use api::failure::Failure;
 use cluster::notice::KnownServer;
 use cluster::standby::{Standby, Turn};
@@ -169,16 +169,17 @@ impl ThisServer<'_> {
     fn say_that_it_stands_by(&self) -> Result<(), Failure> {
         restart::stands_by();
         notify::notify("READY=1");
-        let head = &self.name;
+        let server = &self.name;
         let Some(reason) = restart::why() else {
-            self.output
-                .line(&json!({ "standby": head }), || format!("{head} stands by"))?;
+            self.output.line(&json!({ "standby": server }), || {
+                format!("{server} stands by")
+            })?;
             return self.say_ready();
         };
         // It gave the pool up by itself, which is no crash.
         last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
-        self.log.record(Event::Head(HeadEvent::HeadStandsBy {
-            head: head.clone(),
+        self.log.record(Event::Server(ServerEvent::ServerStandsBy {
+            server: server.clone(),
             reason,
         }));
         Ok(())

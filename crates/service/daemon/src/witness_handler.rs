@@ -110,7 +110,7 @@ impl WitnessHandler {
                 )
             })
         };
-        let head = serving.map(|(head, _)| head).unwrap_or_default();
+        let server = serving.map(|(server, _)| server).unwrap_or_default();
         let condition = worker::condition_now(&self.state);
         let directory = condition.fault(&self.state).map(|fault| {
             let finding = own_state_directory("this witness", &fault);
@@ -132,7 +132,7 @@ impl WitnessHandler {
             .map(|what| problem("event-log", &format!("the {what}"), event_log::FAULT_ADVICE));
         Health::new(
             found.into_iter().chain(directory).chain(log).collect(),
-            &format!("witness; {head} serves the pool"),
+            &format!("witness; {server} serves the pool"),
         )
     }
 }
@@ -212,7 +212,7 @@ pub fn status_without_pool(state: &Path, health: Health) -> Status {
         certificates: Vec::new(),
         writes: StatusWrites::default(),
         health: Some(health),
-        heads: Vec::new(),
+        servers: Vec::new(),
         machines: Vec::new(),
         web: None,
     }

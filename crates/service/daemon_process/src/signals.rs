@@ -37,11 +37,11 @@ pub enum Order {
     Reload,
     /// To read the marks on the devices now, if it stands by.
     Look,
-    /// To leave the pool, if it has one, to another head, and to start anew.
+    /// To leave the pool, if it has one, to another server, and to start anew.
     StartAgain {
         /// Why.
         reason: String,
-        /// The key of the head that is to serve next; 0 for whichever comes.
+        /// The key of the server that is to serve next; 0 for whichever comes.
         heir: u64,
     },
 }

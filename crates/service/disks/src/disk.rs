@@ -306,7 +306,7 @@ impl BlockDevice for Disk {
             Medium::File(file) => scsi_client::take(&kernel::paths_of(file).await?, key).await,
             Medium::Iscsi(disk) => disk.take(key).await,
             Medium::Rbd(disk) => disk.take(key).await,
-            // A machine refuses only a head that a newer one has replaced.
+            // A machine refuses only a server that a newer one has replaced.
             Medium::Lent(disk) => self.told(disk.take(key).await),
         }
     }

@@ -101,7 +101,7 @@ fn code(error: &PoolError) -> Option<Code> {
             | JobError::Resync { .. }
             | JobError::StillBusy { .. },
         ) => Code::TryAgain,
-        E::HeadTooOld { .. } => Code::HeadTooOld,
+        E::ServerTooOld { .. } => Code::ServerTooOld,
         E::Snapshot(SnapshotError::NameTaken { .. }) => Code::Exists,
         E::Snapshot(SnapshotError::NoRoom { .. } | SnapshotError::TooMany { .. }) => Code::NoSpace,
         E::Snapshot(

@@ -256,7 +256,7 @@ pub fn is_direct(path: &Path, direct: bool, page_cache: bool) -> Result<bool, Fa
     }
 }
 
-/// Opens a disk of this machine for the heads of its pool. It bypasses the page cache, unless its file system cannot.
+/// Opens a disk of this machine for the servers of its pool. It bypasses the page cache, unless its file system cannot.
 pub fn open_to_lend(path: &Path) -> Result<FileDevice, Failure> {
     place::check(path)?;
     let open = |caching| FileDevice::open(path, OpenOptions { caching });

@@ -1,4 +1,4 @@
-//! The address of a disk in one of the pool's machines: `head://NAME/PATH`. It is the same for all heads.
+//! The address of a disk in one of the pool's machines: `head://NAME/PATH`. It is the same for all servers.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -63,13 +63,13 @@ impl Local {
     }
 }
 
-/// A disk that a machine lends to the heads of its pool.
+/// A disk that a machine lends to the servers of its pool.
 pub struct LentDisk {
     address: Address,
     machine: Machine,
     size_bytes: AtomicU64,
     alignment_bytes: usize,
-    /// This machine's. It knows the ballot of this machine's head.
+    /// This machine's. It knows the ballot of this machine's server.
     lender: Arc<Lender>,
     way: Way,
     unflushed: Unflushed,
@@ -511,10 +511,10 @@ impl BlockDevice for LentDisk {
         }
     }
 
-    /// The key is part of the head's ballot already.
+    /// The key is part of the server's ballot already.
     async fn take(&self, _key: u64) -> io::Result<()> {
         let ballot = self.term()?;
-        // Other heads may have written to it.
+        // Other servers may have written to it.
         let _change = self.unflushed.begin_change();
         match &self.way {
             Way::Local(local) => {
@@ -529,7 +529,7 @@ impl BlockDevice for LentDisk {
         Ok(())
     }
 
-    /// A fence is never forgotten, and the next write shows that another head has raised it. So the lender is not asked.
+    /// A fence is never forgotten, and the next write shows that another server has raised it. So the lender is not asked.
     async fn is_taken_with(&self, key: u64) -> io::Result<bool> {
         let taken = match &self.way {
             Way::Local(local) => Some(local.writer.lock().ballot),

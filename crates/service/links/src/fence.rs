@@ -15,12 +15,12 @@ pub(crate) const NAME: &str = "fence";
 const MAGIC: [u8; 8] = *b"RINGFFN1";
 const CHECKED_BYTES: usize = 24;
 
-/// The right to write, for one opening of the pool by one head. A higher ballot fences all lower ones.
+/// The right to write, for one opening of the pool by one server. A higher ballot fences all lower ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Higher than every epoch that the head had seen.
+    /// Higher than every epoch that the server had seen.
     pub epoch: u64,
-    /// The head's key. It decides between heads that choose the same epoch.
+    /// The server's key. It decides between servers that choose the same epoch.
     pub key: u64,
 }
 
@@ -28,7 +28,7 @@ pub struct Ballot {
 pub(crate) struct FenceFile(File);
 
 impl FenceFile {
-    /// Opens the file and reads it. A machine that is in a pool must have one: without it, a fenced head could write again.
+    /// Opens the file and reads it. A machine that is in a pool must have one: without it, a fenced server could write again.
     /// With `create` it starts from nothing, because the ballots of an earlier pool mean nothing in the next.
     pub(crate) fn open(state: &Path, create: bool) -> io::Result<(Self, Ballot)> {
         let path = state.join(NAME);

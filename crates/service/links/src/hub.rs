@@ -55,7 +55,7 @@ pub struct Setup {
     pub reactors: Reactors,
     /// Opens a file or block device of this machine.
     pub open_file: fn(&Path) -> Result<FileDevice, Failure>,
-    /// Called when another head has fenced this machine's head, before that head gets an answer.
+    /// Called when another server has fenced this machine's server, before that server gets an answer.
     pub on_fenced: fn(),
 }
 
@@ -281,7 +281,7 @@ impl Links {
         self.setup.state.join(WITNESS_FILE)
     }
 
-    /// This machine's head, which has `key`, begins to take over. It has fenced this machine when this returns.
+    /// This machine's server, which has `key`, begins to take over. It has fenced this machine when this returns.
     pub fn begin_term(&self, key: u64) -> Result<(), Failure> {
         let begun = self
             .started()?
@@ -294,12 +294,12 @@ impl Links {
         })
     }
 
-    /// The ballot of this machine's head, while it serves or takes over.
+    /// The ballot of this machine's server, while it serves or takes over.
     pub fn term(&self) -> Option<Ballot> {
         self.started.get()?.lender.term()
     }
 
-    /// Shuts out all heads below `ballot`, durably. A machine that joins calls it before it stores its roster, and so before it
+    /// Shuts out all servers below `ballot`, durably. A machine that joins calls it before it stores its roster, and so before it
     /// lends a disk: it may have lost a fence that the pool relied on.
     pub fn raise_fence(&self, ballot: Ballot) -> Result<(), Failure> {
         self.started()?.lender.raise(ballot).map_err(|error| {
@@ -327,7 +327,7 @@ impl Links {
             .for_each(|started| started.lender.end_term());
     }
 
-    /// The daemon is about to restart or stop. A head that takes over from now on waits until it has.
+    /// The daemon is about to restart or stop. A server that takes over from now on waits until it has.
     pub fn hold_takes(&self) {
         self.ending.holds_takes.store(true, SeqCst);
     }
@@ -507,7 +507,7 @@ impl Links {
             Hello::Tunnel(opening) => {
                 let inactive = || Failure::refused("that server is not active");
                 match caller
-                    .head()
+                    .server()
                     .and_then(|_| self.tunnels.get().ok_or_else(inactive))
                 {
                     Ok(entrance) => entrance.enter(channel, opening),
@@ -529,14 +529,14 @@ impl Links {
             }
             Hello::Disk { path, reopen } => {
                 let opened = caller
-                    .head()
+                    .server()
                     .and_then(|_| started.lender.open(&self.lent_path(path)?, reopen));
                 let opened = opened.map(|disk| ((disk, Writer::default()), None));
                 self.lend(channel, caller.fingerprint, &started.lender, opened)
             }
             Hello::Lane(ticket) => {
                 let joined = caller
-                    .head()
+                    .server()
                     .and_then(|_| Ok((started.lender.join(ticket)?, Some(self.lanes.permit()?))));
                 self.lend(channel, caller.fingerprint, &started.lender, joined)
             }

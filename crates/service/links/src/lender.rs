@@ -1,11 +1,11 @@
-//! The disks of this machine, and which head may write to them.
+//! The disks of this machine, and which server may write to them.
 //!
 //! Invariants:
 //! - The fence only rises, and is durable before any take with it is answered.
 //! - Raising it stops the writers of all disks at once.
 //! - A disk has at most one writer. A take is answered only after all writes of earlier writers have ended and were flushed.
 //! - A writer may have several connections. They share its token, so one take shuts out and drains them all.
-//! - A head that reconnects takes the disk again, so a write from its old connection cannot land after a newer one.
+//! - A server that reconnects takes the disk again, so a write from its old connection cannot land after a newer one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -101,7 +101,7 @@ impl Disk {
         writer.token != NO_WRITER && self.writer.load(SeqCst) == writer.token
     }
 
-    /// Notes a failure, so that the disk is really opened again when a head takes it back.
+    /// Notes a failure, so that the disk is really opened again when a server takes it back.
     pub(crate) fn noted<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|_| self.is_suspect.store(true, SeqCst))
     }
@@ -115,7 +115,7 @@ pub(crate) struct Lender {
     /// Held while a disk is opened, by its path.
     opening: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>>,
     open_file: OpenFile,
-    /// Called when another head has fenced the head of this machine.
+    /// Called when another server has fenced the server of this machine.
     on_fenced: Box<dyn Fn() + Send + Sync>,
     /// The writes that the active server has announced, through any of the disks.
     pub(crate) announced: Announced,
@@ -123,7 +123,7 @@ pub(crate) struct Lender {
 
 struct State {
     fence: Ballot,
-    /// The ballot of this machine's head, while it serves or takes over.
+    /// The ballot of this machine's server, while it serves or takes over.
     term: Option<Ballot>,
     /// All open disks, with the paths under which they were opened.
     disks: Vec<(PathBuf, Weak<Disk>)>,
@@ -143,7 +143,7 @@ impl State {
         unused.any(|(_, its)| its.upgrade().is_some_and(|its| *its == node))
     }
 
-    /// The open disk that `path` leads to, or else the one that it led to. Heads may know one disk under several paths. A disk
+    /// The open disk that `path` leads to, or else the one that it led to. Servers may know one disk under several paths. A disk
     /// keeps the latest one, so that a new disk at its old path is not taken for its replacement.
     fn disk(&mut self, path: &Path, node: Option<[u64; 3]>) -> Option<Arc<Disk>> {
         let open = self
@@ -194,7 +194,7 @@ impl Lender {
         self.state.lock().term
     }
 
-    /// Chooses a ballot above `seen` for the head of this machine, and fences this machine with it. So no ballot is used twice.
+    /// Chooses a ballot above `seen` for the server of this machine, and fences this machine with it. So no ballot is used twice.
     pub(crate) fn begin_term(&self, seen: u64, key: u64) -> io::Result<()> {
         let file = self.file.lock();
         let epoch = self.fence().epoch.max(seen).checked_add(1);
@@ -237,7 +237,7 @@ impl Lender {
         Ok(())
     }
 
-    /// The disk at `path`. With `reopen`, which only the newest head may ask for, one that has failed or was swapped is opened
+    /// The disk at `path`. With `reopen`, which only the newest server may ask for, one that has failed or was swapped is opened
     /// again. Blocks.
     pub(crate) fn open(&self, path: &Path, reopen: Option<Ballot>) -> Result<Arc<Disk>, Failure> {
         let turn = {
@@ -272,7 +272,7 @@ impl Lender {
                 file = Some((self.open_file)(path)?);
             }
             let state = self.state.lock();
-            // Only the head that writes to it may have it closed.
+            // Only the server that writes to it may have it closed.
             let is_unused =
                 disk.writer.load(SeqCst) == NO_WRITER && disk.claim.lock().0 < state.fence;
             if !is_doubtful || !(is_unused || reopen.is_some_and(|ballot| ballot >= state.fence)) {
@@ -321,7 +321,7 @@ impl Lender {
         ballot: Ballot,
         number: u64,
     ) -> io::Result<Writer> {
-        // Also if the fence is there already: the head of this machine may not have been stopped yet.
+        // Also if the fence is there already: the server of this machine may not have been stopped yet.
         let lender = Arc::clone(self);
         let raised = reactor::unblock(move || lender.raise(ballot)).await;
         raised.map_err(io::Error::other)??;

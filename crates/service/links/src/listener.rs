@@ -36,8 +36,8 @@ impl Caller {
         })
     }
 
-    /// The machine, if it is a head. A witness may not use disks or give commands.
-    pub fn head(&self) -> Result<&Peer, Failure> {
+    /// The machine, if it is a server. A witness may not use disks or give commands.
+    pub fn server(&self) -> Result<&Peer, Failure> {
         match self.member()? {
             peer if peer.is_witness => {
                 Err(Failure::refused("a witness may not ask for that")

@@ -1,4 +1,4 @@
-//! The head's end of the connections that carry the I/O of a disk in another machine.
+//! The server's end of the connections that carry the I/O of a disk in another machine.
 //!
 //! Requests come from any thread. They travel on the [lane] of their reactor if it has one, and otherwise on the main connection,
 //! which belongs to the disk's [session].
@@ -52,7 +52,7 @@ pub(crate) trait Route: Send + Sync + 'static {
     fn stalled(&self, link: SocketAddr);
     /// What the main connection has done on `link` lately.
     fn measured(&self, link: SocketAddr, sample: Sample);
-    /// The ballot of this machine's head, while it serves or takes over.
+    /// The ballot of this machine's server, while it serves or takes over.
     fn term(&self) -> Option<Ballot>;
     /// A lender has this epoch.
     fn saw_epoch(&self, epoch: u64);

@@ -1,4 +1,4 @@
-//! `STATE/machines.json`: the machines of the pool. The pool has the original, and the serving head sends it to each machine.
+//! `STATE/machines.json`: the machines of the pool. The pool has the original, and the serving server sends it to each machine.
 
 use std::net::SocketAddr;
 

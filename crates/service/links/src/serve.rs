@@ -32,7 +32,7 @@ const PONG_EVERY: Duration = Duration::from_millis(100);
 /// How the connections of a lender learn that its daemon ends.
 #[derive(Default)]
 pub(crate) struct Ending {
-    /// Takes are not answered any more: the next head must not begin with this process.
+    /// Takes are not answered any more: the next server must not begin with this process.
     pub(crate) holds_takes: AtomicBool,
     /// Clients are told to do without this machine.
     pub(crate) says_goodbye: AtomicBool,
@@ -92,7 +92,7 @@ pub(crate) async fn serve(
     }
     connection.ending.connections.fetch_sub(1, SeqCst);
     if connection.disk.is_writer(connection.writer.get()) {
-        // The head may reconnect. It could not continue if the disk had been closed meanwhile.
+        // The server may reconnect. It could not continue if the disk had been closed meanwhile.
         reactor::sleep(SILENCE).await;
     }
 }

@@ -155,7 +155,7 @@ fn is_disconnected(result: io::Result<()>) -> bool {
 }
 
 #[test]
-fn taking_one_disk_fences_all_disks_of_the_machine_also_for_its_own_head() {
+fn taking_one_disk_fences_all_disks_of_the_machine_also_for_its_own_server() {
     let [a, b, _w] = pool(true);
     let (first, second) = (a.file("1"), a.file("2"));
     let own = [a.open("a", &first), a.open("a", &second)];
@@ -408,7 +408,7 @@ fn data_of_any_length_arrives_and_is_readable_on_the_link_only_without_encryptio
 }
 
 #[test]
-fn only_heads_use_disks_and_a_witness_lends_only_its_file() {
+fn only_servers_use_disks_and_a_witness_lends_only_its_file() {
     let [a, b, w] = pool(true);
     assert_eq!(
         w.try_open("b", &b.file("1")).err().unwrap().kind,
@@ -514,7 +514,7 @@ fn a_frame_of_a_later_version_is_refused_and_the_connection_continues() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn openssl_needs_tls_1_3_and_the_key_of_a_head() {
+fn openssl_needs_tls_1_3_and_the_key_of_a_server() {
     let [a, b, _w] = pool(true);
     let stranger = Machine::start(Arc::new(tempfile::tempdir().unwrap()));
     let hello = serde_json::json!({ "disk": { "path": b.file("1"), "reopen": null } });

@@ -103,7 +103,7 @@ kinds! {
 pub struct Frame {
     /// What it says.
     pub kind: Kind,
-    /// The request's number, which its answer repeats. Each request of a head has a higher one than those before it.
+    /// The request's number, which its answer repeats. Each request of a server has a higher one than those before it.
     pub id: u64,
     /// See [`Kind`].
     pub a: u64,

@@ -16,7 +16,7 @@ use links::tunnel::{Opened, Origin, Protocol, Tunnel};
 use parking_lot::Mutex;
 use reactor::{Accepted, Handle, Reactors, TcpListener, TcpStream};
 
-use crate::iscsi_portal::heads::is_head;
+use crate::iscsi_portal::peers::is_server;
 use crate::pending_logins::{PendingLogins, Place};
 use crate::{ACCEPT_PAUSE, open_files};
 
@@ -281,7 +281,7 @@ impl Shared {
         )
         .await;
         // A server that looks for the active one must not be sent there, or this standby could be forwarding to itself.
-        if received? == 0 || is_head(&first) {
+        if received? == 0 || is_server(&first) {
             return Ok(());
         }
         let (counted, dial) = (Arc::clone(&self.connections), self.dial()?);

@@ -1,5 +1,5 @@
-//! The connection of an initiator. It is the only way to send a response, and it checks the head's lease first. Data that was
-//! read may be out of date if another head serves the pool by now.
+//! The connection of an initiator. It is the only way to send a response, and it checks the server's lease first. Data that was
+//! read may be out of date if another server serves the pool by now.
 
 use std::cell::Cell;
 use std::io;

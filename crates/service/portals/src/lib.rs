@@ -48,7 +48,7 @@ use futures_lite::future;
 use host::chap_file::Accounts;
 use ipnet::IpNet;
 use iscsi::target::Config;
-use iscsi_portal::{connection, heads};
+use iscsi_portal::{connection, peers};
 use leased::Incoming;
 use links::tunnel::Protocol;
 use logical_unit::{Ask, Target};
@@ -111,15 +111,15 @@ pub struct RefusedLogin<'a> {
 }
 
 /// Answers the requests of other servers, which arrive at the portals. The protocol is in `cluster::responder`.
-pub trait HeadRequests: Send + Sync + 'static {
+pub trait ServerRequests: Send + Sync + 'static {
     /// The state of a new connection.
-    fn accept(self: Arc<Self>) -> HeadConnection;
-    /// Takes the socket of a standby that has sent [`api::head_line::TUNNEL_OPENING`]. It must not block.
+    fn accept(self: Arc<Self>) -> ServerConnection;
+    /// Takes the socket of a standby that has sent [`api::peer_line::TUNNEL_OPENING`]. It must not block.
     fn accept_tunnel(self: Arc<Self>, socket: std::net::TcpStream);
 }
 
 /// Takes the bytes that another server has sent, and returns bytes for it. After `Break`, the connection is closed. It may block.
-pub type HeadConnection = Box<dyn FnMut(&[u8]) -> ControlFlow<Vec<u8>, Vec<u8>> + Send>;
+pub type ServerConnection = Box<dyn FnMut(&[u8]) -> ControlFlow<Vec<u8>, Vec<u8>> + Send>;
 
 /// Why a daemon without a pool admits no guest. It may be a reinstalled server whose guests still have a path to it, and they
 /// would take a missing LUN for a permanent loss.
@@ -179,8 +179,8 @@ pub struct Service<D: BlockDevice> {
     pending_logins: Arc<PendingLogins>,
     lease: Arc<Lease>,
     has_pool: Box<dyn Fn() -> bool + Send + Sync>,
-    heads: OnceLock<Arc<dyn HeadRequests>>,
-    /// Each request of another head holds a clone until its reply is sent.
+    servers: OnceLock<Arc<dyn ServerRequests>>,
+    /// Each request of another server holds a clone until its reply is sent.
     answering: Arc<()>,
     stopping: AtomicBool,
     stop: Event,
@@ -217,7 +217,7 @@ impl<D: BlockDevice> Service<D> {
             pending_logins: PendingLogins::new(config.open_files_max),
             lease: config.lease,
             has_pool: config.has_pool,
-            heads: OnceLock::new(),
+            servers: OnceLock::new(),
             answering: Arc::new(()),
             stopping: AtomicBool::new(false),
             stop: Event::new(),
@@ -337,9 +337,9 @@ impl<D: BlockDevice> Service<D> {
         }
     }
 
-    /// Says who answers other heads. The first one stays.
-    pub fn answer_heads(&self, door: Arc<dyn HeadRequests>) {
-        let _ = self.heads.set(door);
+    /// Says who answers other servers. The first one stays.
+    pub fn answer_servers(&self, door: Arc<dyn ServerRequests>) {
+        let _ = self.servers.set(door);
     }
 
     /// Accepts connections on `listener`, of this portal, and spreads them over `reactors`, until the portal is closed or
@@ -368,7 +368,7 @@ impl<D: BlockDevice> Service<D> {
         is_open: impl Fn() -> bool,
     ) -> Option<(Accepted, Place)> {
         loop {
-            // The wait is limited, because a displaced connection may be busy with another head's request.
+            // The wait is limited, because a displaced connection may be busy with another server's request.
             let _ = reactor::timeout(ACCEPT_PAUSE, self.pending_logins.within_share()).await;
             let stopped = self.stop.listen();
             if self.is_stopping() || !is_open() {
@@ -558,10 +558,10 @@ impl<D: BlockDevice> Service<D> {
     /// `grace`; with none, all at once, when their commands have ended. Returns when no session is left, or after
     /// [`DROP_PATIENCE`] more.
     pub async fn shutdown(&self, grace: Duration) {
-        heads::wait_for_replies(self).await;
+        peers::wait_for_replies(self).await;
         self.stopping.store(true, Ordering::SeqCst);
         self.stop.notify(usize::MAX);
-        // Where another head goes on at once, initiators are told to come back at once.
+        // Where another server goes on at once, initiators are told to come back at once.
         self.registry.ask_all(match grace.is_zero() {
             true => Ask::Stop,
             false => Ask::Logout {

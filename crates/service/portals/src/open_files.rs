@@ -43,7 +43,7 @@ pub fn for_sessions(limit: u64) -> usize {
 }
 
 /// Connections that have not logged in may use a quarter of the limit. Another quarter is reserved for operators, devices and
-/// heads.
+/// servers.
 fn sessions_within(limit: u64, open: u64) -> usize {
     let logging_in = (limit / 4).min(1024);
     let reserve = (limit / 4).clamp(32, 2048);

@@ -70,7 +70,7 @@ impl Identity {
         let mut request = request.clone();
         // A standby adds its own name when it passes this on.
         if let Request::DeviceAdd(add) = &mut request {
-            add.head = None;
+            add.server = None;
         }
         let text =
             serde_json::to_string(&request).map_err(|error| Failure::usage(error.to_string()))?;

@@ -30,7 +30,7 @@ pub use device::Device;
 pub use error::VolumeError;
 pub use lease::Lease;
 pub use mark::Server;
-pub use pool::servers::Head;
+pub use pool::servers::ServerClaim;
 pub use pool::{
     CreateVolume, DeviceClosed, DeviceInfo, DeviceSource, Feature, LayoutRequest, Pool, PoolError,
     PoolErrorKind, PoolInfo, Recovery, VolumeIdentity, VolumeSettings,

@@ -67,22 +67,22 @@ fn clones_fill(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     let situation = format!("{} clones fill", grouped(count));
     eprintln!("{situation}");
     let pool = Pool::start(folder, binary, Link::Encrypted, POOL_MIB)?;
-    let (commands, head) = (Commands::prepare(&pool)?, pool.head());
+    let (commands, active) = (Commands::prepare(&pool)?, pool.active());
     load::fill(
-        &create_volume(head, "template", TEMPLATE_MIB, &[])?,
+        &create_volume(active, "template", TEMPLATE_MIB, &[])?,
         256 << 10,
         8,
         TEMPLATE_MIB << 20,
     )?;
-    head.cli_ok(&["snapshot", "create", "template@s"])?;
+    active.cli_ok(&["snapshot", "create", "template@s"])?;
     let mut paused = Vec::new();
     for number in 0..2 * count {
         let name = format!("clone{number}");
-        head.cli_ok(&["volume", "create", &name, "--from", "template@s"])?;
+        active.cli_ok(&["volume", "create", &name, "--from", "template@s"])?;
         // A clone can be filled before the second command arrives.
-        match head.cli_finish(&["job", "pause", &name])?.code {
+        match active.cli_finish(&["job", "pause", &name])?.code {
             0 => paused.push(name),
-            _ => drop(head.cli_ok(&["volume", "delete", &name])?),
+            _ => drop(active.cli_ok(&["volume", "delete", &name])?),
         }
         if paused.len() as u64 == count {
             break;
@@ -95,12 +95,12 @@ fn clones_fill(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     );
     let idle = plan.repeat(|_| commands.during(|| Ok(())))?;
     for name in &paused {
-        head.cli_ok(&["job", "resume", name])?;
+        active.cli_ok(&["job", "resume", name])?;
     }
     let mut left = Vec::new();
     let busy = plan.repeat(|_| {
         let window = commands.during(|| Ok(()))?;
-        let jobs = head
+        let jobs = active
             .cli_json(&["job", "list"])?
             .as_array()
             .map_or(0, Vec::len);
@@ -127,10 +127,10 @@ fn disk_fails(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     let files = FailingFiles::mount(folder)?;
     let pool = Pool::start_on_failing_disk(folder, binary, &files)?;
     let commands = Commands::prepare(&pool)?;
-    Control::connect(pool.head())?.create_volumes(0..count.try_into()?)?;
+    Control::connect(pool.active())?.create_volumes(0..count.try_into()?)?;
     let rounds = plan.repeat(|_| {
-        if pool.head().cli_json(&["device", "show", "b"])?["state"] == "failed" {
-            pool.head().cli_ok(&["device", "online", "b"])?;
+        if pool.active().cli_json(&["device", "show", "b"])?["state"] == "failed" {
+            pool.active().cli_ok(&["device", "online", "b"])?;
         }
         pool.wait_until_well()?;
         let idle = commands.during(|| Ok(()))?;
@@ -203,25 +203,25 @@ struct Commands<'a> {
 
 impl<'a> Commands<'a> {
     fn prepare(pool: &'a Pool) -> Result<Self> {
-        let head = pool.head();
+        let active = pool.active();
         let commands = Self {
             pool,
-            preempted: create_volume(head, "preempted", 1, &[])?.lun,
-            fenced: create_volume(head, "fenced", 1, &[])?.lun,
+            preempted: create_volume(active, "preempted", 1, &[])?.lun,
+            fenced: create_volume(active, "fenced", 1, &[])?.lun,
         };
-        head.cli_ok(&["volume", "create", "granted", "--size", "1M"])?;
-        fence::create_domain(&mut Control::connect(head)?, &["fenced".to_owned()], "a")?;
+        active.cli_ok(&["volume", "create", "granted", "--size", "1M"])?;
+        fence::create_domain(&mut Control::connect(active)?, &["fenced".to_owned()], "a")?;
         Ok(commands)
     }
 
     /// Sends the commands while `work` runs, and for at least a [`WINDOW`]. Each kind has its own thread. Otherwise one would
     /// wait out a stall for all the others.
     fn during(&self, work: impl FnOnce() -> Result<()>) -> Result<Window> {
-        let head = self.pool.head();
+        let active = self.pool.active();
         let pair = |lun: u16, qualifier| -> Result<Pair> {
             let mut pair = Pair::new(
-                head.portals()[0],
-                head.name(),
+                active.portals()[0],
+                active.name(),
                 vec![fence::lun(lun.into())?],
                 qualifier,
             )?;
@@ -238,18 +238,18 @@ impl<'a> Commands<'a> {
                 preempted.register_victim().map(|()| time)
             };
             let fence = move || {
-                let time = time_ms(|| fence::fence_victim(head))?;
+                let time = time_ms(|| fence::fence_victim(active))?;
                 fenced.check_gone()?;
-                head.cli_ok(&["unfence", "d", "victim"])?;
+                active.cli_ok(&["unfence", "d", "victim"])?;
                 fenced.register_victim().map(|()| time)
             };
             let grant = || {
                 time_ms(|| {
-                    head.cli_ok(&["grant", "granted", GUEST, "rw"])?;
-                    head.cli_ok(&["revoke", GUEST])
+                    active.cli_ok(&["grant", "granted", GUEST, "rw"])?;
+                    active.cli_ok(&["revoke", GUEST])
                 })
             };
-            let list = || time_ms(|| head.cli_ok(&["volume", "list"]));
+            let list = || time_ms(|| active.cli_ok(&["volume", "list"]));
             let senders = [
                 scope.spawn(move || repeat_until(is_over, PAUSE, preempt)),
                 scope.spawn(move || repeat_until(is_over, PAUSE, fence)),

@@ -92,7 +92,7 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
             if !limit.is_empty() {
                 database
                     .pool
-                    .head()
+                    .active()
                     .cli_ok(&["pool", "set", "--dirty-limit", "8G"])?;
             }
             rows.extend(database.writes(&name(limit, depth), depth, (&bench, &floors), plan)?);
@@ -113,7 +113,7 @@ impl Database {
         let device_mib = 2 * (size_mib + RESYNC_MIB) + SPARE_MIB;
         let pool = Pool::start(&folder.join("pool"), binary, Link::Encrypted, device_mib)?;
         let options: &[&str] = if is_thin { &["--thin"] } else { &[] };
-        let volume = create_volume(pool.head(), "large", size_mib, options)?;
+        let volume = create_volume(pool.active(), "large", size_mib, options)?;
         pool.wait_for_all("volume", "a zeroed volume", |it| it["zeroing"].is_null())?;
         let database = Database {
             pool,
@@ -158,12 +158,12 @@ impl Database {
     }
 
     fn is_unlimited(&self) -> Result<bool> {
-        Ok(self.pool.head().cli_json(&["pool", "show"])?["dirty_unlimited"] == true)
+        Ok(self.pool.active().cli_json(&["pool", "show"])?["dirty_unlimited"] == true)
     }
 
     /// Waits until storing checksums disturbs no other run. Wide regions stay, and cause little work. Fails if a copy was lost.
     fn wait_for_sweeps(&self) -> Result<()> {
-        let volume = self.pool.head().cli_json(&["volume", "show", "large"])?;
+        let volume = self.pool.active().cli_json(&["volume", "show", "large"])?;
         ensure!(
             volume["health"] == "good",
             "the volume is degraded: {}",
@@ -227,7 +227,7 @@ impl Database {
         let mut rows = Vec::new();
         for (fault, kill) in FAULTS
             .into_iter()
-            .zip([Pool::kill_head, Pool::kill_standby])
+            .zip([Pool::kill_active, Pool::kill_standby])
         {
             eprintln!("{fault}");
             let rounds = plan.repeat(|_| {
@@ -239,10 +239,10 @@ impl Database {
                 // Its connection ends with the active server.
                 drop(guest.join());
                 write_until_served(&self.pool, lun(self.volume.lun.into())?, 0)?;
-                self.volume = Subject::of(self.pool.head(), self.volume.lun)?;
+                self.volume = Subject::of(self.pool.active(), self.volume.lun)?;
                 self.pool.wait_until_detached()?;
                 let resyncs = |pool: &Pool| {
-                    pool.head()
+                    pool.active()
                         .cli_lines(&["events", "--kind", "resync-started"])
                 };
                 let earlier = resyncs(&self.pool)?.len();
@@ -269,7 +269,7 @@ impl Database {
     /// The mix alone, and while another volume is copied to the standby.
     fn mix(&mut self, plan: &Plan) -> Result<[Row; 2]> {
         let other_mib = plan.scaled(RESYNC_MIB);
-        let other = create_volume(self.pool.head(), "other", other_mib, &[])?;
+        let other = create_volume(self.pool.active(), "other", other_mib, &[])?;
         let (volume, pattern) = (
             self.volume.clone(),
             Pattern {
@@ -299,7 +299,7 @@ impl Database {
             })?;
             let beside = run()?;
             let has_ended =
-                self.pool.head().cli_json(&["volume", "show", "other"])?["health"] == "good";
+                self.pool.active().cli_json(&["volume", "show", "other"])?["health"] == "good";
             ensure!(
                 !has_ended || plan.shrink > 1,
                 "the resync has ended before the run: use fewer --seconds"

@@ -57,11 +57,11 @@ fn standby_dies(mut pools: [Pool; 2], plan: &Plan) -> Result<Row> {
     eprintln!("{measure}");
     let mut written = Vec::new();
     for (pool, count) in pools.iter().zip([count, 1]) {
-        let luns = Control::connect(pool.head())?.create_volumes(0..count.try_into()?)?;
+        let luns = Control::connect(pool.active())?.create_volumes(0..count.try_into()?)?;
         let numbers = (0..GUESTS)
             .map(|guest| usize::from(guest) * (luns.len() - 1) / usize::from(GUESTS - 1));
         let granted = numbers.map(|number| {
-            pool.head()
+            pool.active()
                 .cli_ok(&["grant", &format!("v{number}"), "*", "rw"])?;
             lun(luns[number].into())
         });
@@ -116,7 +116,7 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
     eprintln!("{saved}");
     let mut luns = Vec::new();
     for pool in &pools {
-        luns.push(lun(create_volume(pool.head(), "data", size_mib, &[])?
+        luns.push(lun(create_volume(pool.active(), "data", size_mib, &[])?
             .lun
             .into())?);
     }
@@ -131,7 +131,7 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
         )
     })?;
     // A pool that gives its snapshots up has nothing to wait for.
-    let snapshots = pools[0].head().cli_json(&["snapshot", "list"])?;
+    let snapshots = pools[0].active().cli_json(&["snapshot", "list"])?;
     let good = snapshots
         .as_array()
         .into_iter()
@@ -162,7 +162,7 @@ fn first_write(mut pools: [Pool; 2], plan: &Plan) -> Result<[Row; 2]> {
 pub(super) fn failover_ms(pool: &mut Pool, lun: Lun, chunk: u64) -> Result<f64> {
     pool.wait_until_well()?;
     let begun = Instant::now();
-    pool.kill_head()?;
+    pool.kill_active()?;
     write_until_served(pool, lun, chunk)?;
     let taken = begun.elapsed();
     pool.start_standby()?;
@@ -173,17 +173,17 @@ pub(super) fn failover_ms(pool: &mut Pool, lun: Lun, chunk: u64) -> Result<f64> 
 /// Overwrites the whole volume with zeroes after each snapshot. A saved chunk of zeroes has an entry in the table like any
 /// other, but takes no room in the snapshot store.
 fn fill_table(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
-    let (head, size_blocks) = (pool.head(), size_mib << 11);
-    head.cli_ok(&["snapshot", "create", "data@s0"])?;
+    let (active, size_blocks) = (pool.active(), size_mib << 11);
+    active.cli_ok(&["snapshot", "create", "data@s0"])?;
     for number in 1..=SNAPSHOTS {
         let mut session = connect(pool, lun, 1)?;
         for block in (0..size_blocks).step_by(WRITE_SAME_BLOCKS as usize) {
             write_zeroes(&mut session, lun, block..size_blocks)?;
         }
         let (snapshot, earlier) = (format!("data@s{number}"), format!("s{}", number - 1));
-        head.cli_ok(&["snapshot", "create", &snapshot])?;
+        active.cli_ok(&["snapshot", "create", &snapshot])?;
         // The changes are read from the table.
-        let changes = head.cli_json(&["snapshot", "changes", &snapshot, "--since", &earlier])?;
+        let changes = active.cli_json(&["snapshot", "changes", &snapshot, "--since", &earlier])?;
         ensure!(
             changes["ranges"] == json!([{"offset_bytes": 0, "length_bytes": size_mib << 20}]),
             "not every chunk has an entry in the table: {changes}"
@@ -220,7 +220,12 @@ pub(super) fn write_until_served(pool: &Pool, lun: Lun, chunk: u64) -> Result<()
 }
 
 pub(super) fn connect(pool: &Pool, lun: Lun, guest: u8) -> Result<Session> {
-    let mut session = login(pool.head().portals()[0], pool.head().name(), GUEST, guest)?;
+    let mut session = login(
+        pool.active().portals()[0],
+        pool.active().name(),
+        GUEST,
+        guest,
+    )?;
     session.set_timeout(LIMIT);
     session.clear_unit_attentions(lun)?;
     Ok(session)

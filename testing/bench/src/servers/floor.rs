@@ -54,7 +54,7 @@ pub fn measure(
     }
     if plan.wants("PREEMPT") {
         let pool = Pool::start(&disk.join("keys"), binary, Link::Encrypted, DEVICE_MIB)?;
-        let volume = create_volume(pool.head(), "bench", VOLUME_MIB, &[])?;
+        let volume = create_volume(pool.active(), "bench", VOLUME_MIB, &[])?;
         pool.wait_until_well()?;
         rows.extend(reservations::preempt_beside_disk(
             disk, binary, &volume, plan,
@@ -141,7 +141,7 @@ impl<'a> Bench<'a> {
         for (number, binary) in binaries.iter().enumerate() {
             let disks = [disk(&format!("{number}a"))?, disk(&format!("{number}b"))?];
             let pool = Pool::start_on(&folder.join(number.to_string()), binary, disks)?;
-            let volume = create_volume(pool.head(), "bench", VOLUME_MIB, &[])?;
+            let volume = create_volume(pool.active(), "bench", VOLUME_MIB, &[])?;
             load::fill(&volume, 256 << 10, 8, VOLUME_MIB << 20)?;
             pool.wait_until_well()?;
             sides.push(volume);

@@ -49,7 +49,7 @@ pub fn beside_release(
     };
     let servers = |name: &str, binary| -> Result<(Pool, Subject)> {
         let pool = Pool::start(&memory.join(name), binary, Link::Encrypted, DEVICE_MIB)?;
-        let volume = filled(pool.head(), NO_CHECKSUMS)?;
+        let volume = filled(pool.active(), NO_CHECKSUMS)?;
         Ok((pool, volume))
     };
     let compare = |kind: &str, ours: &Subject, theirs: &Subject| {
@@ -105,8 +105,8 @@ pub fn beside_spdk(memory: &Path, binary: &Path, programs: &Path, plan: &Plan) -
     ] {
         let folder = tempfile::tempdir_in(memory)?;
         let pool = Pool::start(folder.path(), binary, link, DEVICE_MIB)?;
-        let ours = filled(pool.head(), options)?;
-        pinned::bind(pool.head(), 1)?;
+        let ours = filled(pool.active(), options)?;
+        pinned::bind(pool.active(), 1)?;
         pinned::bind(pool.standby(), 1)?;
         let our_rate = |pattern| {
             let _client = Client::pin()?;

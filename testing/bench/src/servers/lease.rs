@@ -52,16 +52,16 @@ pub(super) fn watch(pool: &Pool, is_over: &AtomicBool) -> Result<Seen> {
             .map(|file| scope.spawn(move || heartbeats(file, begun, is_over)));
         let serving = scope.spawn(|| {
             repeat_until(is_over, LEASE / 8, || {
-                let servers = pool.head().cli_json(&["head", "list"])?;
+                let servers = pool.active().cli_json(&["head", "list"])?;
                 let servers = servers.as_array().context("a list of servers")?;
                 Ok(servers
                     .iter()
-                    .any(|it| it["head"] == pool.head_name() && it["serving"] == true))
+                    .any(|it| it["head"] == pool.active_name() && it["serving"] == true))
             })
         });
         let mut session = login(
-            pool.head().portals()[0],
-            pool.head().name(),
+            pool.active().portals()[0],
+            pool.active().name(),
             "iqn.2026-11.dev.ringfence:ping",
             1,
         )?;

@@ -65,7 +65,7 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     if plan.wants("copies") {
         let folder = folder.join("copies");
         let pool = Pool::start(&folder, binary, Link::Encrypted, moves::DEVICE_MIB)?;
-        rows.extend(moves::copies(pool.head(), &folder, &plan.at_most(3))?);
+        rows.extend(moves::copies(pool.active(), &folder, &plan.at_most(3))?);
     }
     Ok(rows)
 }
@@ -162,7 +162,7 @@ fn rates(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     for name in ["a", "b"] {
         add_direct_device(&single, name, 2 * VOLUME_MIB + SPARE_MIB)?;
     }
-    let ours = filled(pools[0].head(), "bench", &[])?;
+    let ours = filled(pools[0].active(), "bench", &[])?;
     let others = [
         (
             filled(&single, "volume", &["--on", "a", "--writes", "durable"])?,
@@ -176,7 +176,7 @@ fn rates(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
             )?,
             "two local copies",
         ),
-        (filled(pools[1].head(), "bench", &[])?, "no encryption"),
+        (filled(pools[1].active(), "bench", &[])?, "no encryption"),
         (ours.clone(), "the direct path"),
     ];
     let forwarded = Subject {
@@ -206,7 +206,7 @@ fn rates(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
 fn round_trips(folder: &Path, binary: &Path, plan: &Plan) -> Result<Row> {
     let delay = delay::Delay::default();
     let pool = Pool::start(folder, binary, Link::Delayed(&delay), LARGE_MIB + SPARE_MIB)?;
-    let subject = create_volume(pool.head(), "large", LARGE_MIB, &[])?;
+    let subject = create_volume(pool.active(), "large", LARGE_MIB, &[])?;
     let pattern = Pattern {
         span_bytes: LARGE_MIB << 20,
         ..WRITES

@@ -108,7 +108,7 @@ fn guest_of(lun: Lun) -> String {
 
 /// Creates volumes, each for a guest of its own.
 fn create(pool: &Pool, count: u64) -> Result<Vec<Lun>> {
-    let mut control = Control::connect(pool.head())?;
+    let mut control = Control::connect(pool.active())?;
     let luns = control.create_volumes(0..count.try_into()?)?;
     let grant = |(number, id): (usize, u16)| {
         let lun = lun(id.into())?;
@@ -130,7 +130,7 @@ impl Writer {
     fn start(pool: &Pool, lun: Lun) -> Result<Self> {
         let mut writer = Self {
             portal: pool.standby().portals()[0],
-            target: pool.head().name().to_owned(),
+            target: pool.active().name().to_owned(),
             lun,
             session: None,
         };
@@ -165,7 +165,7 @@ impl Writer {
 
 /// Kills the server a, and returns the time until each guest has written. `at_death` runs just before.
 fn death_ms(pool: &mut Pool, luns: &[Lun], at_death: &dyn Fn()) -> Result<f64> {
-    if pool.head_name() != "a" {
+    if pool.active_name() != "a" {
         pool.wait_until_well()?;
         pool.switch()?;
     }
@@ -174,7 +174,7 @@ fn death_ms(pool: &mut Pool, luns: &[Lun], at_death: &dyn Fn()) -> Result<f64> {
     let writers = writers.collect::<Result<Vec<_>>>()?;
     at_death();
     let begun = Instant::now();
-    pool.kill_head()?;
+    pool.kill_active()?;
     std::thread::scope(|scope| {
         let guests = Vec::from_iter(
             writers

@@ -60,7 +60,7 @@ impl Pool {
     ) -> Result<Self> {
         let mut pool = Self::without_second_device(folder, binary, Link::Encrypted, POOL_MIB)?;
         let path = files.create("b", POOL_MIB)?;
-        pool.head()
+        pool.active()
             .cli_ok(&["device", "add", "b", &path.to_string_lossy(), "--head", "b"])?;
         pool.voters[1] = files.backing("b");
         pool.wait_for_votes().map(|()| pool)
@@ -69,10 +69,10 @@ impl Pool {
     /// The two servers have these files or block devices.
     pub(super) fn start_on(folder: &Path, binary: &Path, [a, b]: [PathBuf; 2]) -> Result<Self> {
         let mut pool = Self::apart(folder, binary, Link::Encrypted)?;
-        pool.head()
+        pool.active()
             .cli_ok(&["device", "add", "a", &a.to_string_lossy()])?;
         pool.join_all(Link::Encrypted)?;
-        pool.head()
+        pool.active()
             .cli_ok(&["device", "add", "b", &b.to_string_lossy(), "--head", "b"])?;
         (pool.voters[0], pool.voters[1]) = (a, b);
         pool.wait_for_votes().map(|()| pool)
@@ -143,11 +143,11 @@ impl Pool {
     }
 
     /// The server that serves.
-    pub(super) fn head(&self) -> &Ringfence {
+    pub(super) fn active(&self) -> &Ringfence {
         &self.machines[self.active]
     }
 
-    pub(super) fn head_name(&self) -> &'static str {
+    pub(super) fn active_name(&self) -> &'static str {
         NAMES[self.active]
     }
 
@@ -160,7 +160,7 @@ impl Pool {
     }
 
     /// Kills the active server. The other one counts as active from now on.
-    pub(super) fn kill_head(&mut self) -> Result<()> {
+    pub(super) fn kill_active(&mut self) -> Result<()> {
         self.active = 1 - self.active;
         self.machines[1 - self.active].kill()
     }
@@ -216,7 +216,7 @@ impl Pool {
     ) -> Result<()> {
         let mut other = None;
         let found = wait_paced(what, LIMIT, Duration::from_millis(200), || {
-            let list = self.head().cli_json(&[subject, "list"]).ok()?;
+            let list = self.active().cli_json(&[subject, "list"]).ok()?;
             other = list.as_array()?.iter().find(|it| !is_wanted(it)).cloned();
             other.is_none().then_some(())
         });
@@ -240,12 +240,12 @@ impl Pool {
             "--size",
             &format!("{size_mib}M"),
         ];
-        self.head().cli_ok(&[&add, options].concat()).map(drop)
+        self.active().cli_ok(&[&add, options].concat()).map(drop)
     }
 
     fn join(&self, machine: usize, options: &[&str]) -> Result<()> {
         let line = self
-            .head()
+            .active()
             .cli_ok(&[&["head", "invite"], options].concat())?;
         let arguments: Vec<&str> = line.split_whitespace().skip(1).collect();
         self.machines[machine].cli_ok(&arguments).map(drop)

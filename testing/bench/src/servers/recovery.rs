@@ -32,8 +32,8 @@ pub fn beside_release(
     // The measured volume is the last one.
     let start = |name: &str, binary: &Path, volumes: u64| -> Result<_> {
         let pool = Pool::start(&disk.join(name), binary, Link::Encrypted, POOL_MIB)?;
-        Control::connect(pool.head())?.create_volumes(1..volumes.try_into()?)?;
-        Ok((create_volume(pool.head(), "data", size_mib, &[])?, pool))
+        Control::connect(pool.active())?.create_volumes(1..volumes.try_into()?)?;
+        Ok((create_volume(pool.active(), "data", size_mib, &[])?, pool))
     };
     let row = |measure: &str, times: Vec<Vec<f64>>| {
         Row::beside(measure, &times[0], commit, &times[1]).with_bar(Bar::RatioAtMost(1.2))
@@ -49,7 +49,7 @@ pub fn beside_release(
             let (volume, pool) = &sides[side];
             pool.wait_until_well()?;
             let fill = || load::fill(volume, 256 << 10, 8, size_mib << 20);
-            moves::time_resync(pool.head(), "data", "b", fill).map(milliseconds)
+            moves::time_resync(pool.active(), "data", "b", fill).map(milliseconds)
         })?;
         rows.push(row(&resync, times));
     }

@@ -34,7 +34,7 @@ pub fn beside_release(
     let rate = |binary| {
         let folder = disk.join("scattered");
         let pool = Pool::start(&folder, binary, Link::Encrypted, 2 * size_mib + SPARE_MIB)?;
-        let volume = create_volume(pool.head(), "bench", size_mib, &[])?;
+        let volume = create_volume(pool.active(), "bench", size_mib, &[])?;
         let sample = load::run(&volume, pattern, 1, plan.run * LONGER)?;
         drop(pool);
         std::fs::remove_dir_all(folder)?;

@@ -42,7 +42,7 @@ pub fn measure(folder: &Path, binary: &Path, plan: &Plan) -> Result<Vec<Row>> {
     for name in ["stored", "empty"] {
         let pool = Pool::start(&folder.join(name), binary, Link::Encrypted, 2 * STORED_MIB)?;
         let create = |name, size_mib| {
-            lun(create_volume(pool.head(), name, size_mib, &["--thin"])?
+            lun(create_volume(pool.active(), name, size_mib, &["--thin"])?
                 .lun
                 .into())
         };
@@ -103,7 +103,7 @@ pub(super) fn fill(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
         let due = Duration::from_secs_f64((block >> 11) as f64 / FILL_MIB_PER_SECOND);
         std::thread::sleep(due.saturating_sub(begun.elapsed()));
     }
-    let used_bytes = pool.head().cli_json(&["volume", "show", "large"])?["used_bytes"].as_u64();
+    let used_bytes = pool.active().cli_json(&["volume", "show", "large"])?["used_bytes"].as_u64();
     ensure!(
         used_bytes == Some(size_mib << 20),
         "not every chunk has an entry: {used_bytes:?} bytes are used"
@@ -114,16 +114,17 @@ pub(super) fn fill(pool: &Pool, lun: Lun, size_mib: u64) -> Result<()> {
 fn fail_over(pool: &mut Pool, [small, large]: [Lun; 2]) -> Result<Failover> {
     pool.wait_until_well()?;
     let begun = Instant::now();
-    pool.kill_head()?;
+    pool.kill_active()?;
     let served_ms = |lun| write_until_served(pool, lun, 0).map(|()| milliseconds(begun.elapsed()));
     let (small_ms, large_ms) = (served_ms(small)?, served_ms(large)?);
     // A volume's map is built as guests use it. One read in each 64 MiB builds all of it.
     let mut session = connect(pool, large, 1)?;
-    let size_bytes = pool.head().cli_json(&["volume", "show", "large"])?["size_bytes"].as_u64();
+    let size_bytes = pool.active().cli_json(&["volume", "show", "large"])?["size_bytes"].as_u64();
     for block in (0..size_bytes.context("a size")? / 512).step_by(64 << 11) {
         session.read(large, block, 8, 512)?;
     }
-    let resident_mib = resident_kib(pool.head().pid().context("the server runs")?)? as f64 / 1024.0;
+    let resident_mib =
+        resident_kib(pool.active().pid().context("the server runs")?)? as f64 / 1024.0;
     // With a guest at its own address, the pool would not survive the loss of this server.
     drop(session);
     pool.start_standby()?;

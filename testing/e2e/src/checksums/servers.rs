@@ -4,11 +4,11 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::blocks::StoredBlock;
 use crate::context::Context;
-use crate::heads::guest::TARGET;
-use crate::heads::network::POOL_ADDRESS;
 use crate::qemu::qemu_io;
 use crate::servers::lab::{Lab, NAMES, eventually, items};
 use crate::servers::setup::{A, B};
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 /// Runs the case in a lab of its own.
 pub fn run(context: &Context) -> Result<()> {

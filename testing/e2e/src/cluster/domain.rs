@@ -1,4 +1,4 @@
-//! The fence domain of a cluster, at the head.
+//! The fence domain of a cluster, at the server.
 
 use anyhow::{Context as _, Result};
 

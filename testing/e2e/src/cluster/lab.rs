@@ -33,7 +33,7 @@ pub struct Cluster {
     pub storage: Storage,
     /// Files of this run.
     pub folder: PathBuf,
-    /// What the head's event log says of nodes that lost their access, with what was on the devices then.
+    /// What the server's event log says of nodes that lost their access, with what was on the devices then.
     pub watch: Watch,
     /// Where the guests find their volumes.
     pub portal: SocketAddr,
@@ -67,7 +67,7 @@ impl Cluster {
         let image = Image::obtain()?;
         let folder = context.folder(name)?;
         let portal = Storage::portal(kind);
-        let tools = matches!(kind, Kind::Daemon | Kind::Heads)
+        let tools = matches!(kind, Kind::Daemon | Kind::SharedDisks)
             .then(|| Tools::make(context, &folder, portal.ip()))
             .transpose()?;
         let start = Instant::now();

@@ -32,7 +32,7 @@ type Scenario = (&'static str, &'static str, fn(&mut Cluster) -> Result<()>);
 /// The storage of a scenario, by the first word of its name.
 fn kind_of(name: &str) -> Kind {
     match name.split('-').next() {
-        Some("takeover") => Kind::Heads,
+        Some("takeover") => Kind::SharedDisks,
         Some("servers") => Kind::Servers,
         Some("sites") => Kind::Sites,
         _ => Kind::Daemon,

@@ -1,4 +1,4 @@
-//! `ringfence-node` (the static binary of `ringfence node`) in each guest and a fence domain at the head, with no other cluster
+//! `ringfence-node` (the static binary of `ringfence node`) in each guest and a fence domain at the server, with no other cluster
 //! software.
 
 use std::time::Duration;
@@ -109,8 +109,8 @@ impl Node {
         let name = cluster.guests[WATCHED].name.clone();
         cluster.say(&format!("{name}: a member, with a watchdog"));
         check_both_ways(&mut cluster.guests[WATCHED])?;
-        let head = cluster.storage.serving()?;
-        head.cli_ok(&["fence", domain::NAME, &name])?;
+        let server = cluster.storage.serving()?;
+        server.cli_ok(&["fence", domain::NAME, &name])?;
         let console = cluster.guests[WATCHED].wait_reset(RESET)?;
         ensure!(
             console.contains("sysrq: Resetting"),

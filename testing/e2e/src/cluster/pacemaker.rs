@@ -28,7 +28,7 @@ pub fn cache_metadata(guest: &mut Guest, agent: &str) -> Result<()> {
 pub enum Agent {
     /// `fence_scsi`, with persistent reservations from the nodes.
     Scsi,
-    /// `fence_ringfence`, which asks the head.
+    /// `fence_ringfence`, which asks the server.
     Ringfence,
 }
 

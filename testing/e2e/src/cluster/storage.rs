@@ -1,5 +1,5 @@
-//! What the guests of a cluster connect to: one daemon, two sites, two heads, or two servers with a witness. Where there are two
-//! heads, the one that serves dies while a node is fenced.
+//! What the guests of a cluster connect to: one daemon, two sites, two servers, or two servers with a witness. Where there are
+//! two servers, the one that serves dies while a node is fenced.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use tools::daemon::{Daemon, TARGET_NAME};
 
 use super::watch::Place;
 use crate::context::Context;
-use crate::heads::{self, Blow, pool_portal};
 use crate::servers;
+use crate::shared_disks::{self, Blow, pool_portal};
 use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
 use crate::vm::network::{self, Network, Seat};
@@ -24,8 +24,8 @@ pub enum Kind {
     Daemon,
     /// See [`Storage::Sites`].
     Sites,
-    /// See [`Storage::Heads`].
-    Heads,
+    /// See [`Storage::SharedDisks`].
+    SharedDisks,
     /// See [`Storage::Servers`].
     Servers,
 }
@@ -48,8 +48,8 @@ pub enum Storage {
         /// The guests' network.
         network: Network,
     },
-    /// Two heads that share disks of a third machine.
-    Heads(Box<heads::Cluster>),
+    /// Two servers that share disks of a third machine.
+    SharedDisks(Box<shared_disks::Cluster>),
     /// Two servers with local disks, and a witness.
     Servers {
         /// The machines.
@@ -64,7 +64,7 @@ impl Storage {
     pub fn portal(kind: Kind) -> SocketAddr {
         match kind {
             Kind::Daemon | Kind::Sites => network::portal(0),
-            Kind::Heads | Kind::Servers => pool_portal(),
+            Kind::SharedDisks | Kind::Servers => pool_portal(),
         }
     }
 
@@ -79,9 +79,9 @@ impl Storage {
             lab.set_up_pool().with_context(|| lab.logs())?;
             return Ok(Self::Servers { lab, lost: None });
         }
-        if kind == Kind::Heads {
-            let heads = heads::Cluster::start(context, &folder, arguments)?;
-            return Ok(Self::Heads(Box::new(heads)));
+        if kind == Kind::SharedDisks {
+            let servers = shared_disks::Cluster::start(context, &folder, arguments)?;
+            return Ok(Self::SharedDisks(Box::new(servers)));
         }
         let network = Network::create()?;
         let portals = vec![Self::portal(kind)];
@@ -111,7 +111,9 @@ impl Storage {
         match self {
             Self::Daemon { daemon, .. } => vec![daemon],
             Self::Sites { daemons, .. } => vec![&daemons[0]],
-            Self::Heads(heads) => heads.heads().iter().map(|head| &**head).collect(),
+            Self::SharedDisks(servers) => {
+                servers.servers().iter().map(|server| &**server).collect()
+            }
             Self::Servers { lab, .. } => lab
                 .servers
                 .iter()
@@ -123,8 +125,8 @@ impl Storage {
     /// The name of the target.
     pub fn target_name(&self) -> &'static str {
         match self {
-            Self::Daemon { .. } | Self::Sites { .. } | Self::Heads(_) => TARGET_NAME,
-            Self::Servers { .. } => heads::guest::TARGET,
+            Self::Daemon { .. } | Self::Sites { .. } | Self::SharedDisks(_) => TARGET_NAME,
+            Self::Servers { .. } => shared_disks::guest::TARGET,
         }
     }
 
@@ -136,8 +138,8 @@ impl Storage {
         match self {
             Self::Daemon { daemon, .. } => Ok(daemon),
             Self::Sites { daemons, .. } => Ok(&daemons[0]),
-            Self::Heads(heads) => Ok(heads.head()?),
-            // A standby passes commands on to the serving head.
+            Self::SharedDisks(servers) => Ok(servers.server()?),
+            // A standby passes commands on to the serving server.
             Self::Servers { lab, lost } => {
                 Ok(&lab.machines[lost.map_or(lab.servers[0], |lost| lab.other_server(lost))])
             }
@@ -148,7 +150,7 @@ impl Storage {
     pub fn network(&self) -> &Network {
         match self {
             Self::Daemon { network, .. } | Self::Sites { network, .. } => network,
-            Self::Heads(heads) => heads.network().hub(),
+            Self::SharedDisks(servers) => servers.network().hub(),
             Self::Servers { lab, .. } => lab.network.hub(),
         }
     }
@@ -162,9 +164,9 @@ impl Storage {
             Self::Daemon { network, .. } | Self::Sites { network, .. } => {
                 network.cluster_seat(guest)
             }
-            Self::Heads(heads) => self
+            Self::SharedDisks(servers) => self
                 .network()
-                .join_cluster(guest, heads.network().seat(guest)?),
+                .join_cluster(guest, servers.network().seat(guest)?),
             Self::Servers { lab, .. } => {
                 self.network().join_cluster(guest, lab.network.seat(guest)?)
             }
@@ -179,10 +181,10 @@ impl Storage {
         match self {
             Self::Daemon { daemon, .. } => daemon.create_volume(name, size_mib, 512),
             Self::Sites { daemons, .. } => daemons[0].create_volume(name, size_mib, 512),
-            Self::Heads(_) | Self::Servers { .. } => {
-                let (head, size) = (self.serving()?, format!("{size_mib}M"));
-                let created = head.cli_json(&["volume", "create", name, "--size", &size])?;
-                head.cli_ok(&["grant", name, "*", "rw"])?;
+            Self::SharedDisks(_) | Self::Servers { .. } => {
+                let (server, size) = (self.serving()?, format!("{size_mib}M"));
+                let created = server.cli_json(&["volume", "create", name, "--size", &size])?;
+                server.cli_ok(&["grant", name, "*", "rw"])?;
                 let lun = created["lun"].as_u64().context("a LUN")?;
                 Ok(u16::try_from(lun)?)
             }
@@ -215,12 +217,12 @@ impl Storage {
             Self::Daemon { folder, .. } => {
                 Place::new(volume, &map, |device| folder.join(format!("{device}.img")))
             }
-            Self::Heads(heads) => {
+            Self::SharedDisks(servers) => {
                 // The device is named where its file will be: it is a volume of the daemon below.
                 let place = Place::new(volume, &map, |device| PathBuf::from(device))?;
                 place.through(|device| {
                     let name = device.to_str().context("a name")?;
-                    let (daemon, disk) = heads.below(name).context("a device of the heads")?;
+                    let (daemon, disk) = servers.below(name).context("a device of the heads")?;
                     let map = daemon.cli_json(&["volume", "map", disk])?;
                     let folder = daemon.state().with_file_name("");
                     Place::new(disk, &map, |device| folder.join(format!("{device}.img")))
@@ -229,22 +231,22 @@ impl Storage {
         }
     }
 
-    /// Where there are two heads, the one that serves dies and the other takes over. A head on shared disks returns at once. A
-    /// server stays down until [`Self::restore`]. Returns whether a head has died.
+    /// Where there are two servers, the one that serves dies and the other takes over. A server on shared disks returns at once.
+    /// A server stays down until [`Self::restore`]. Returns whether a server has died.
     ///
     /// # Errors
-    /// The other head does not take over.
-    pub fn lose_head(&mut self) -> Result<bool> {
+    /// The other server does not take over.
+    pub fn lose_server(&mut self) -> Result<bool> {
         match self {
             Self::Daemon { .. } | Self::Sites { .. } => return Ok(false),
-            Self::Heads(heads) => heads.strike(Blow::Kill, || ())?,
+            Self::SharedDisks(servers) => servers.strike(Blow::Kill, || ())?,
             Self::Servers { lab, lost } => {
                 let roles = lab.wait_until_well()?;
-                lab.power_off(roles.head)?;
-                *lost = Some(roles.head);
+                lab.power_off(roles.active)?;
+                *lost = Some(roles.active);
                 println!(
                     "         server {} has lost power",
-                    servers::NAMES[roles.head]
+                    servers::NAMES[roles.active]
                 );
                 lab.wait_until_serving(roles.standby)?;
             }

@@ -141,7 +141,7 @@ fn strike(cluster: &mut Cluster, software: &impl Software, loser: usize, fate: F
         Fate::Paused => cluster.guests[loser].pause()?,
     }
     cluster.say(&format!("{name}: {fate:?}"));
-    if cluster.storage.lose_head()? {
+    if cluster.storage.lose_server()? {
         cluster.say("the head that served has died, and the other one has taken over");
     }
     let mut witnessed = Vec::new();
@@ -196,8 +196,8 @@ fn strike(cluster: &mut Cluster, software: &impl Software, loser: usize, fate: F
     software.recovered(cluster, loser, durable)
 }
 
-/// Compares the loser's areas with what was there when the head had taken its access away, with what the witnesses saw when they
-/// were told of the fence, and with what the loser was told.
+/// Compares the loser's areas with what was there when the server had taken its access away, with what the witnesses saw when
+/// they were told of the fence, and with what the loser was told.
 fn prove(
     cluster: &mut Cluster,
     loser: usize,

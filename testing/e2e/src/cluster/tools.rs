@@ -17,7 +17,7 @@ const FILES: [&str; 5] = [
     "etc/ringfence/tls/ca.pem",
 ];
 
-/// Files for the guests, and the head's own certificate.
+/// Files for the guests, and the server's own certificate.
 #[derive(Debug)]
 pub struct Tools {
     /// The disk: an archive to be unpacked at the root.
@@ -26,8 +26,8 @@ pub struct Tools {
 }
 
 impl Tools {
-    /// Makes an authority with a certificate for the head and one for the nodes, and the disk. The head answers fence agents at
-    /// `api`.
+    /// Makes an authority with a certificate for the server and one for the nodes, and the disk. The server answers fence agents
+    /// at `api`.
     ///
     /// # Errors
     /// When the binary refuses, the node for guests does not compile, or a file is not there.
@@ -58,7 +58,7 @@ impl Tools {
         Ok(Self { tar, certificates })
     }
 
-    /// What the head is started with, to answer fence agents.
+    /// What the server is started with, to answer fence agents.
     pub fn serve_arguments(&self) -> Vec<String> {
         super::certificates::serve_arguments(&self.certificates)
     }

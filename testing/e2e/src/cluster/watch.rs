@@ -1,6 +1,6 @@
-//! What lies on the devices at the moment in which the head says that a node has lost its access. The head writes that event when
-//! the node's I/O has ended and before it answers who asked for the fence; the watch reads the node's area from the files of the
-//! devices a moment after that, which is before the answer has reached Pacemaker or the hook of a node.
+//! What lies on the devices at the moment in which the server says that a node has lost its access. The server writes that event
+//! when the node's I/O has ended and before it answers who asked for the fence; the watch reads the node's area from the files of
+//! the devices a moment after that, which is before the answer has reached Pacemaker or the hook of a node.
 
 use std::fs::File;
 use std::io::Read;
@@ -19,7 +19,7 @@ use super::records;
 const LOOK: Duration = Duration::from_micros(500);
 const DAY_SECONDS: f64 = 86_400.0;
 
-/// Follows the event logs of all heads, each in a thread of its own, until it is dropped.
+/// Follows the event logs of all servers, each in a thread of its own, until it is dropped.
 #[derive(Debug)]
 pub struct Watch {
     shared: Arc<Shared>,

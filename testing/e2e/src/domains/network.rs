@@ -29,8 +29,12 @@ impl Certificates {
         let folder = context.folder("domains-certificates")?;
         let made = Self { folder };
         made.ringfence(context, &["init"], &[])?;
-        for head in ["head", "arbiter"] {
-            made.issue(context, head, &["--role", "head", "--address", "127.0.0.1"])?;
+        for server in ["head", "arbiter"] {
+            made.issue(
+                context,
+                server,
+                &["--role", "head", "--address", "127.0.0.1"],
+            )?;
         }
         made.issue(context, "agent", &["--role", "fence", "--domain", "prod"])?;
         made.issue(context, "other", &["--role", "fence", "--domain", "test"])?;
@@ -77,10 +81,10 @@ impl Certificates {
     }
 }
 
-/// Everything, with a head and an arbiter.
+/// Everything, with a server and an arbiter.
 pub(super) fn run(context: &Context) -> Result<()> {
     let certificates = Certificates::make(context)?;
-    let (head_api, arbiter_api) = (
+    let (server_api, arbiter_api) = (
         hold_port(Ipv4Addr::LOCALHOST)?,
         hold_port(Ipv4Addr::LOCALHOST)?,
     );
@@ -93,13 +97,13 @@ pub(super) fn run(context: &Context) -> Result<()> {
     arbiter.start()?;
     arbiter.add_device("a", "64M")?;
 
-    let arguments = certificates.serve("head", head_api);
+    let arguments = certificates.serve("head", server_api);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let mut lab = Lab::start_with(context, "domains-network", &arguments)?;
     let agent = Agent {
         program: context.ringfence()?.with_file_name("fence_ringfence"),
         certificates,
-        head: head_api,
+        server: server_api,
     };
     let done = scenes(&lab, &agent, &mut arbiter, arbiter_api);
     done.with_context(|| {
@@ -151,7 +155,7 @@ fn scenes(lab: &Lab, agent: &Agent, arbiter: &mut Ringfence, at: SocketAddr) -> 
 struct Agent {
     program: PathBuf,
     certificates: Certificates,
-    head: SocketAddr,
+    server: SocketAddr,
 }
 
 impl Agent {
@@ -162,7 +166,7 @@ impl Agent {
             ("action", action.to_owned()),
             ("domain", "prod".to_owned()),
             ("plug", plug.to_owned()),
-            ("ip", self.head.to_string()),
+            ("ip", self.server.to_string()),
             ("tls-cert", file(&format!("{certificate}.pem"))),
             ("tls-key", file(&format!("{certificate}.key"))),
             ("tls-ca", file("ca.pem")),

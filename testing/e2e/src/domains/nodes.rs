@@ -48,7 +48,7 @@ struct Cluster<'a> {
     boots: [u64; 3],
 }
 
-/// All of it, as the members, the head and the data see it.
+/// All of it, as the members, the server and the data see it.
 pub(super) fn run(lab: &Lab, context: &Context) -> Result<String> {
     let luns = lab.volumes(&["netdata"])?;
     let volumes = lab.daemon.cli_json(&["volume", "list"])?;
@@ -65,7 +65,7 @@ pub(super) fn run(lab: &Lab, context: &Context) -> Result<String> {
         let bridge = Bridge::mount(&folder, lab.login(name, 0)?, &disks)?;
         cluster.bridges.push(bridge);
     }
-    // Perhaps before the head has written them into the mailbox: they wait.
+    // Perhaps before the server has written them into the mailbox: they wait.
     for member in 0..3 {
         cluster.boot(member)?;
     }
@@ -165,7 +165,7 @@ fn stopped(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     cluster.wait("nc is started again", Cluster::is_whole)
 }
 
-/// The data and the head know what the hooks said; the boot that was fenced stays out.
+/// The data and the server know what the hooks said; the boot that was fenced stays out.
 fn fenced(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     ensure!(cluster.write(2).is_err(), "nc writes, and is fenced");
     ensure!(
@@ -191,7 +191,7 @@ fn back_into_the_partition(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
     cluster.wait("nc waits for na and nb", |cluster| {
         Ok(cluster.status(2)?["waits_for"] == json!(["na", "nb"]))
     })?;
-    // The head's: the members hear of it a moment later.
+    // The server's: the members hear of it a moment later.
     let epoch = lab.epoch("net")?;
     // No race may begin, even after both timeouts.
     thread::sleep(Duration::from_millis(JOIN_TIMEOUT_MS + TIMEOUT_MS + 2_000));

@@ -2,9 +2,9 @@
 
 pub mod browser;
 mod checks;
-mod heads;
 pub mod proxy;
 mod replicas;
+mod shared_disks;
 mod space;
 mod tour;
 mod typed;
@@ -104,8 +104,8 @@ fn operate(context: &Context, tour: &Tour) -> Result<String> {
     let there = start("site-b")?;
     replicas::two_sites(&start("site-a")?, &there, tour).context("replication")?;
     drop(there);
-    heads::look(context, tour).context("heads")?;
-    heads::grow(context, tour).context("servers")?;
+    shared_disks::look(context, tour).context("heads")?;
+    shared_disks::grow(context, tour).context("servers")?;
     // The browser also reports each request that finds no daemon, that is refused on purpose, or that comes just
     // after a deletion. A malformed one is a fault.
     let is_expected = |line: &String| {

@@ -15,9 +15,9 @@ use tools::process::{command, run as run_command};
 use super::lab::{Lab, NAMES, eventually, items};
 use super::setup::A;
 use crate::context::Context;
-use crate::heads::guest::TARGET;
-use crate::heads::network::POOL_ADDRESS;
 use crate::qemu::qemu_io;
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 const NIGHTS: u64 = 30;
 /// The gate has each event twice.
@@ -189,10 +189,10 @@ impl Month {
                 for (name, option) in [("thick", "--thick"), ("thin", "--thin")] {
                     let name = format!("{name}{night}");
                     self.ask(
-                        roles.head,
+                        roles.active,
                         &format!("volume create {name} --size {VOLUME_MIB}M {option}"),
                     )?;
-                    self.follow(roles.head, &name)?;
+                    self.follow(roles.active, &name)?;
                 }
             }
             Event::DeletedVolume => {
@@ -203,28 +203,28 @@ impl Month {
                     ))
                     .to_string();
                 self.ask(
-                    roles.head,
+                    roles.active,
                     &format!("volume delete {name} --snapshots --force"),
                 )?;
                 self.volumes.remove(&name);
                 self.deleted.push(name);
             }
             Event::KilledBackup => {
-                let mut backup = self.backup_under_way(roles.head)?;
+                let mut backup = self.backup_under_way(roles.active)?;
                 backup.kill().and_then(|()| backup.wait())?;
             }
             Event::Switch | Event::KilledServer => {
-                let backup = self.backup_under_way(roles.head)?;
+                let backup = self.backup_under_way(roles.active)?;
                 if let Event::Switch = event {
-                    self.lab.machines[roles.head].cli_ok(&[
+                    self.lab.machines[roles.active].cli_ok(&[
                         "server",
                         "switch",
                         NAMES[roles.standby],
                     ])?;
                 } else {
-                    self.lab.kill(roles.head)?;
+                    self.lab.kill(roles.active)?;
                     self.lab.wait_until_serving(roles.standby)?;
-                    self.lab.start_machine(roles.head)?;
+                    self.lab.start_machine(roles.active)?;
                 }
                 let ended = backup.wait_with_output()?;
                 ensure!(
@@ -239,14 +239,14 @@ impl Month {
         let mut made = 0;
         for backup in [
             self.start_backup(roles.standby)?,
-            self.start_backup(roles.head)?,
+            self.start_backup(roles.active)?,
         ] {
             let ended = backup.wait_with_output()?;
             ensure!(ended.status.success(), "{ended:?}");
             made += usize::from(String::from_utf8_lossy(&ended.stdout).contains(r#"{"backup":"#));
         }
         ensure!(made == 1, "the two servers have made {made} backups");
-        let snapshots = self.ask(roles.head, "snapshot list")?;
+        let snapshots = self.ask(roles.active, "snapshot list")?;
         ensure!(
             items(&snapshots).count() == self.volumes.len(),
             "each volume needs one snapshot: {snapshots}"
@@ -286,7 +286,7 @@ impl Month {
 
     /// All three computers are lost. New ones are set up as before, and get everything back.
     fn lose_and_restore(&mut self, context: &Context) -> Result<()> {
-        let mut before = self.ask(self.lab.wait_until_well()?.head, "pool backup -")?;
+        let mut before = self.ask(self.lab.wait_until_well()?.active, "pool backup -")?;
         // A restore makes all volumes of two servers durable, and a mailbox is one of them.
         before["domains"][0]["mailbox"]["writes"] = json!("durable");
         self.lab = Lab::start(context, "restored")?;
@@ -316,7 +316,7 @@ impl Month {
         self.ask(A, "unfence web vm2")?;
         let roles = self.lab.wait_until_well()?;
         // The second copies are read too.
-        for (stopped, active) in [(None, roles.head), (Some(roles.head), roles.standby)] {
+        for (stopped, active) in [(None, roles.active), (Some(roles.active), roles.standby)] {
             stopped
                 .map(|server| self.lab.shut_down(server))
                 .transpose()?;

@@ -10,8 +10,8 @@ use super::faults::How;
 use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::outages::TAKEOVER;
 use super::round::Trial;
-use crate::heads::guest::AROUND_A_FAULT;
-use crate::heads::network::NETWORKS;
+use crate::shared_disks::guest::AROUND_A_FAULT;
+use crate::shared_disks::network::NETWORKS;
 
 /// The stall that the guide allows without a resync.
 const STALL: Duration = Duration::from_secs(1);
@@ -48,36 +48,38 @@ impl Trial {
 
     /// The link between the servers stalls, and nothing is copied afterwards.
     pub fn stall(&mut self, roles: Roles) -> Result<Option<usize>> {
-        let ways = both_ways(roles.head, roles.standby).map(|(from, to)| (NAMES[from], to));
+        let ways = both_ways(roles.active, roles.standby).map(|(from, to)| (NAMES[from], to));
         let since = Timestamp::now();
         self.lab.network.stall(&ways, STALL)?;
         // A takeover that must not happen has had its time.
         sleep(TAKEOVER);
         self.continues()?;
         self.lab.copied_nothing(since)?;
-        Ok(Some(roles.head))
+        Ok(Some(roles.active))
     }
 
     /// The standby misses writes, and then serves the pool with the witness. The other server returns, but reaches only the
     /// witness. It must get the pool while the link is still cut.
     pub fn hand_over(&mut self, roles: Roles) -> Result<()> {
-        let Roles { head, standby, .. } = roles;
+        let Roles {
+            active, standby, ..
+        } = roles;
         self.take_down(standby, How::Kill)?;
-        self.continues_without(head, standby)?;
-        self.kill_at_once(&[head])?;
-        let ways = both_ways(head, standby);
+        self.continues_without(active, standby)?;
+        self.kill_at_once(&[active])?;
+        let ways = both_ways(active, standby);
         self.lab.cut(&ways, &NETWORKS)?;
         self.stands_still(|lab| {
             lab.start_machine(standby)?;
-            lab.serves_no_stale_copy(head, Some(standby))
+            lab.serves_no_stale_copy(active, Some(standby))
         })?;
-        self.lab.start_machine(head)?;
-        self.lab.wait_until_serving(head)?;
+        self.lab.start_machine(active)?;
+        self.lab.wait_until_serving(active)?;
         self.resumes()?;
         // The stale server must not take the pool back.
         sleep(TAKEOVER);
         self.guest.expect_errors(false);
-        self.continues_without(head, standby)?;
+        self.continues_without(active, standby)?;
         self.note_return(standby);
         self.lab.reconnect(&ways)
     }
@@ -100,16 +102,16 @@ impl Trial {
             self.lab.cut(&ways, &[network])?;
             let link = format!(
                 "{}:3264",
-                self.lab.network.head_address(roles.standby, network)
+                self.lab.network.server_address(roles.standby, network)
             );
             eventually("a warning about the link", || {
-                let listed = self.lab.machines[roles.head].cli_json(&["machine", "list"])?;
+                let listed = self.lab.machines[roles.active].cli_json(&["machine", "list"])?;
                 let mut links = items(&listed).flat_map(|machine| items(&machine["links"]));
                 ensure!(
                     links.any(|it| it["address"] == link && it["state"] == "unreachable"),
                     "{listed}"
                 );
-                let problems = self.lab.problems(roles.head)?;
+                let problems = self.lab.problems(roles.active)?;
                 ensure!(
                     !problems.is_empty() && problems.iter().all(|it| it["level"] == "warning"),
                     "{problems:?}"
@@ -121,7 +123,7 @@ impl Trial {
             self.lab.wait_until_well()?;
             self.lab.copied_nothing(since)?;
         }
-        Ok(roles.head)
+        Ok(roles.active)
     }
 }
 

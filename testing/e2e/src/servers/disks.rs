@@ -13,8 +13,8 @@ use rustix::process::Signal;
 
 use super::lab::{Lab, NAMES};
 use super::round::Trial;
-use crate::heads::guest::AROUND_A_FAULT;
-use crate::heads::network::{NETWORKS, POOL_ADDRESS};
+use crate::shared_disks::guest::AROUND_A_FAULT;
+use crate::shared_disks::network::{NETWORKS, POOL_ADDRESS};
 use failing_files::{FailingFiles, Fault, HARD_DISK_RATE, Release};
 
 /// Before a power loss, flushes do not end for up to so many milliseconds. The writes of that time are lost.

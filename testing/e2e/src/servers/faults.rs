@@ -38,7 +38,7 @@ pub enum Fault {
     Two(Role, Role),
     /// All machines lose power at the same moment, and start in this order.
     AllDown([Role; 3]),
-    /// The standby dies and misses writes. Then the head dies, and the standby returns first.
+    /// The standby dies and misses writes. Then the server dies, and the standby returns first.
     Stale,
     /// The same, but the witness dies too, and they start in this order.
     AllDownStale([Role; 3]),
@@ -46,21 +46,21 @@ pub enum Fault {
     Cut(Role, Role),
     /// What the first sends to the second is lost.
     OneWay(Role, Role),
-    /// The head reaches neither other machine, but still the guests.
-    HeadCutOff,
+    /// The server reaches neither other machine, but still the guests.
+    ServerCutOff,
     /// The link between the servers stalls for a second.
     Stall,
     /// The machines get two links, and each of them fails.
     SecondLink,
     /// `head switch`.
     Switch,
-    /// `head switch` while the witness is down. The new head needs the vote of the old one, which restarts.
+    /// `head switch` while the witness is down. The new server needs the vote of the old one, which restarts.
     SwitchWithoutWitness,
     /// The operator works on the standby.
     CommandsOnStandby,
     /// A snapshot is taken, and its volume is changed while each server is down in turn.
     Snapshot,
-    /// The head dies while the volumes become thin. They become thick again afterwards.
+    /// The server dies while the volumes become thin. They become thick again afterwards.
     Conversion,
     /// The standby's disks go back to an older state while it is down.
     Rollback,
@@ -68,16 +68,16 @@ pub enum Fault {
     RollbackWhileAllDown,
     /// The disks of a server are swapped while all machines are down.
     Swap(Role, Swap),
-    /// The head is told to shut down while the standby still copies from it.
+    /// The server is told to shut down while the standby still copies from it.
     ShutdownDuringResync,
-    /// A head with only stale copies serves when the other server returns behind a cut link.
+    /// A server with only stale copies serves when the other server returns behind a cut link.
     Handover,
     /// The spare machine takes the place of this one, which is running or gone.
     Replace(Role),
 }
 
 impl Fault {
-    /// Whether a head may have only stale copies for a while. Guests then get errors.
+    /// Whether a server may have only stale copies for a while. Guests then get errors.
     pub fn may_stop_volumes(self) -> bool {
         matches!(
             self,
@@ -85,7 +85,7 @@ impl Fault {
                 | Fault::AllDownStale(_)
                 | Fault::RollbackWhileAllDown
                 | Fault::Handover
-                | Fault::Two(Role::Head, Role::Standby)
+                | Fault::Two(Role::Active, Role::Standby)
         )
     }
 
@@ -111,7 +111,7 @@ impl fmt::Display for Fault {
             }
             Fault::Cut(one, other) => write!(f, "cut between {one} and {other}"),
             Fault::OneWay(from, to) => write!(f, "one-way cut from {from} to {to}"),
-            Fault::HeadCutOff => f.write_str("head cut off"),
+            Fault::ServerCutOff => f.write_str("head cut off"),
             Fault::Stall => f.write_str("link stalls"),
             Fault::SecondLink => f.write_str("one of two links fails"),
             Fault::Switch => f.write_str("head switch"),
@@ -134,7 +134,7 @@ impl Trial {
     /// Causes the fault and ends it. Returns the server that must serve afterwards, if that is certain.
     pub fn strike(&mut self, fault: Fault, roles: Roles) -> Result<Option<usize>> {
         let Roles {
-            head,
+            active,
             standby,
             witness,
         } = roles;
@@ -142,7 +142,11 @@ impl Trial {
             Fault::Down(role, how) => {
                 let (machine, serving) = (
                     roles.of(role),
-                    if role == Role::Head { standby } else { head },
+                    if role == Role::Active {
+                        standby
+                    } else {
+                        active
+                    },
                 );
                 self.take_down(machine, how)?;
                 self.continues_without(serving, machine)?;
@@ -155,24 +159,24 @@ impl Trial {
                 self.start_in_order(&order.map(|role| roles.of(role)), &[], None)
                     .map(|()| None)
             }
-            Fault::Stale => self.stale(roles, &[standby, head]).map(|()| None),
+            Fault::Stale => self.stale(roles, &[standby, active]).map(|()| None),
             Fault::AllDownStale(order) => self
                 .stale(roles, &order.map(|role| roles.of(role)))
                 .map(|()| None),
             Fault::Cut(one, other) => {
-                self.cut(roles, &both_ways(roles.of(one), roles.of(other)), head)
+                self.cut(roles, &both_ways(roles.of(one), roles.of(other)), active)
             }
-            Fault::OneWay(from, to) => self.cut(roles, &[(roles.of(from), roles.of(to))], head),
-            Fault::HeadCutOff => self.cut(
+            Fault::OneWay(from, to) => self.cut(roles, &[(roles.of(from), roles.of(to))], active),
+            Fault::ServerCutOff => self.cut(
                 roles,
-                &[both_ways(head, standby), both_ways(head, witness)].concat(),
+                &[both_ways(active, standby), both_ways(active, witness)].concat(),
                 standby,
             ),
             Fault::Stall => self.stall(roles),
             Fault::SecondLink => self.second_link().map(Some),
             Fault::Switch => self.switch(roles, false).map(Some),
             Fault::SwitchWithoutWitness => self.switch(roles, true).map(Some),
-            Fault::CommandsOnStandby => self.commands_on_standby(roles).map(|()| Some(head)),
+            Fault::CommandsOnStandby => self.commands_on_standby(roles).map(|()| Some(active)),
             Fault::Snapshot => self
                 .snapshot_through_failovers(roles)
                 .map(|()| Some(roles.standby)),
@@ -181,8 +185,8 @@ impl Trial {
             Fault::RollbackWhileAllDown => self.roll_back(roles, true).map(Some),
             Fault::Swap(role, swap) => self.swap(roles, role, swap).map(Some),
             Fault::ShutdownDuringResync => self.shut_down_in_resync(roles).map(|()| Some(standby)),
-            Fault::Handover => self.hand_over(roles).map(|()| Some(head)),
-            Fault::Replace(role) => self.replace(roles, role).map(|()| Some(head)),
+            Fault::Handover => self.hand_over(roles).map(|()| Some(active)),
+            Fault::Replace(role) => self.replace(roles, role).map(|()| Some(active)),
         }
     }
 }

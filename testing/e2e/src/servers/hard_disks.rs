@@ -13,16 +13,16 @@ use super::lab::{Lab, Role, eventually, items};
 use super::round::Trial;
 use super::{report, with_qemu};
 use crate::context::Context;
-use crate::heads::guest::TARGET;
-use crate::heads::network::POOL_ADDRESS;
 use crate::jobs::guest::{Guest, MIB, OLD_DATA, has_old_data, read_copy};
 use crate::jobs::scene::CRAWL;
 use crate::jobs::zeroing::NEW_MIB;
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 /// The first device of each server. The volume that is zeroed during the rounds is on them.
 const DEVICES: [&str; 2] = ["a1", "b1"];
 
-/// The standby gets hard disks, and then the serving head. The pool fails over and is switched while a guest writes, and
+/// The standby gets hard disks, and then the serving server. The pool fails over and is switched while a guest writes, and
 /// while a new volume is being zeroed.
 ///
 /// # Errors
@@ -38,7 +38,7 @@ pub fn run(context: &Context) -> Result<String> {
     let mut trial = Trial::begin(lab, context.seed)?;
     let mut measured = Vec::new();
     for (fault, byte) in [
-        (Fault::Down(Role::Head, How::PowerLoss), 1),
+        (Fault::Down(Role::Active, How::PowerLoss), 1),
         (Fault::Switch, 2),
     ] {
         trial.lab.network.as_guest(|| new.scatter(byte))?;
@@ -52,7 +52,7 @@ pub fn run(context: &Context) -> Result<String> {
         trial.lab.network.as_guest(|| new.check())?;
     }
     finish_zeroing(&trial.lab, &disks, &new).with_context(|| trial.lab.logs())?;
-    trial.lab.verify(trial.lab.wait_until_well()?.head)?;
+    trial.lab.verify(trial.lab.wait_until_well()?.active)?;
     trial.guest.end()?;
     Ok(report(&measured))
 }
@@ -62,13 +62,13 @@ fn change_disks(lab: &mut Lab, disks: &Disks) -> Result<()> {
     expect_zeroes(lab, true)?;
     let mut old = create(lab, "old")?;
     lab.network.as_guest(|| old.fill(OLD_DATA))?;
-    let [head, standby] = lab.servers;
+    let [active, standby] = lab.servers;
     lab.kill(standby)?;
     disks.make_hard(standby);
     lab.start_machine(standby)?;
-    // Only the standby's lender can have told the serving head.
+    // Only the standby's lender can have told the serving server.
     expect_zeroes(lab, false)?;
-    disks.make_hard(head);
+    disks.make_hard(active);
     lab.wait_until_well().map(drop)
 }
 
@@ -92,7 +92,7 @@ fn create(lab: &Lab, name: &str) -> Result<Guest> {
 
 /// Creates the volume `new` where `old` was. At the rate of its job, zeroing it would take 25 minutes.
 fn create_over_old_data(lab: &Lab, disks: &Disks) -> Result<Guest> {
-    let server = &lab.machines[lab.wait_until_well()?.head];
+    let server = &lab.machines[lab.wait_until_well()?.active];
     server.cli_ok(&["volume", "delete", "old"])?;
     lab.servers
         .iter()
@@ -105,7 +105,7 @@ fn create_over_old_data(lab: &Lab, disks: &Disks) -> Result<Guest> {
 
 /// The job has survived the rounds with its rate. Without that rate it ends, and leaves no old data on either server.
 fn finish_zeroing(lab: &Lab, disks: &Disks, new: &Guest) -> Result<()> {
-    let server = &lab.machines[lab.wait_until_well()?.head];
+    let server = &lab.machines[lab.wait_until_well()?.active];
     let jobs = server.cli_json(&["job", "list"])?;
     let is_zeroing = |job: &serde_json::Value| job["volume"] == "new" && job["job"] == "zero";
     ensure!(

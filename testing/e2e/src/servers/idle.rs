@@ -7,17 +7,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use super::lab::{Lab, NAMES, eventually};
-use crate::heads::guest::TARGET;
-use crate::heads::network::{NETWORKS, POOL_ADDRESS};
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::{NETWORKS, POOL_ADDRESS};
 use crate::wire::{Identity, Session};
 
 /// The start of a device, which has the heartbeat and the notice.
 const START_BYTES: u64 = 2 << 20;
 
 impl Lab {
-    /// The serving head vanishes without a word. The next head must reset the connection. The head stays down.
+    /// The serving server vanishes without a word. The next server must reset the connection. The server stays down.
     pub fn reset_idle_connection(&mut self) -> Result<()> {
-        let head = self.wait_until_well()?.head;
+        let active = self.wait_until_well()?.active;
         let identity = Identity {
             initiator: "iqn.2026-11.dev.ringfence:idle".to_owned(),
             isid: [0x80, 0, 0, 0, 0, 1],
@@ -47,10 +47,10 @@ impl Lab {
                     .context("not yet")
             })?;
         }
-        self.network.plug(NAMES[head], &NETWORKS, false)?;
-        self.kill(head)?;
+        self.network.plug(NAMES[active], &NETWORKS, false)?;
+        self.kill(active)?;
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-        // Pings of the old head may come first.
+        // Pings of the old server may come first.
         let ended = stream.read_to_end(&mut Vec::new());
         ensure!(
             ended

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::disks::Disks;
 use crate::context::Context;
-use crate::heads::guest::TARGET;
-use crate::heads::network::Network;
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::Network;
 use crate::targets::ringfence::Ringfence;
 use crate::wait::{SLOWLY, poll};
 
@@ -23,7 +23,7 @@ pub const PATIENCE: Duration = Duration::from_secs(180);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// The server that serves.
-    Head,
+    Active,
     /// The other server.
     Standby,
     /// The third machine.
@@ -32,15 +32,15 @@ pub enum Role {
 
 impl Role {
     /// All three.
-    pub const ALL: [Role; 3] = [Role::Head, Role::Standby, Role::Witness];
+    pub const ALL: [Role; 3] = [Role::Active, Role::Standby, Role::Witness];
     /// All three, in every order.
     pub const ORDERS: [[Role; 3]; 6] = [
-        [Role::Head, Role::Standby, Role::Witness],
-        [Role::Head, Role::Witness, Role::Standby],
-        [Role::Standby, Role::Head, Role::Witness],
-        [Role::Standby, Role::Witness, Role::Head],
-        [Role::Witness, Role::Head, Role::Standby],
-        [Role::Witness, Role::Standby, Role::Head],
+        [Role::Active, Role::Standby, Role::Witness],
+        [Role::Active, Role::Witness, Role::Standby],
+        [Role::Standby, Role::Active, Role::Witness],
+        [Role::Standby, Role::Witness, Role::Active],
+        [Role::Witness, Role::Active, Role::Standby],
+        [Role::Witness, Role::Standby, Role::Active],
     ];
 }
 
@@ -53,8 +53,8 @@ impl std::fmt::Display for Role {
 /// The number of the machine in each role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Roles {
-    /// See [`Role::Head`].
-    pub head: usize,
+    /// See [`Role::Active`].
+    pub active: usize,
     /// See [`Role::Standby`].
     pub standby: usize,
     /// See [`Role::Witness`].
@@ -69,7 +69,7 @@ impl Roles {
 
     /// All three machines.
     pub fn all(self) -> [usize; 3] {
-        [self.head, self.standby, self.witness]
+        [self.active, self.standby, self.witness]
     }
 }
 
@@ -120,7 +120,7 @@ impl Lab {
         let mut machines = Vec::new();
         for host in NAMES {
             let daemon = Ringfence::new(binary, &folder.join(host), Vec::new())?.among_many();
-            machines.push(daemon.in_namespace(&network.of_head(host)).on_host(host));
+            machines.push(daemon.in_namespace(&network.of_server(host)).on_host(host));
         }
         Ok(Lab {
             machines,
@@ -144,10 +144,10 @@ impl Lab {
     pub fn start_machine(&mut self, machine: usize) -> Result<()> {
         let portal = match self.renumbered.contains(&machine) {
             true => "127.0.0.1:3260".to_owned(),
-            false => self.network.head_portal(machine).to_string(),
+            false => self.network.server_portal(machine).to_string(),
         };
         let [san, front] =
-            ["san", "front"].map(|it| self.network.head_address(machine, it).to_string());
+            ["san", "front"].map(|it| self.network.server_address(machine, it).to_string());
         let nvme = format!("{front}:4420");
         let mut options = vec!["--portal", portal.as_str(), "--reactors", "1"];
         if self.names_target {
@@ -228,16 +228,16 @@ impl Lab {
         serves.with_context(|| format!("its problems are {:?}", self.problems(machine)))
     }
 
-    /// Waits until the serving head `head` reports a machine as unreachable, and its health is not OK.
-    pub fn wait_until_missed(&self, head: usize, machine: usize) -> Result<()> {
+    /// Waits until the serving server `head` reports a machine as unreachable, and its health is not OK.
+    pub fn wait_until_missed(&self, active: usize, machine: usize) -> Result<()> {
         eventually(
-            &format!("{} to miss {}", NAMES[head], NAMES[machine]),
+            &format!("{} to miss {}", NAMES[active], NAMES[machine]),
             || {
-                let listed = self.machines[head].cli_json(&["machine", "list"])?;
+                let listed = self.machines[active].cli_json(&["machine", "list"])?;
                 let is_missed =
                     |it: &Value| it["name"] == NAMES[machine] && it["state"] == "unreachable";
                 ensure!(items(&listed).any(is_missed), "{listed}");
-                ensure!(!self.problems(head)?.is_empty(), "health is OK");
+                ensure!(!self.problems(active)?.is_empty(), "health is OK");
                 Ok(())
             },
         )
@@ -246,13 +246,13 @@ impl Lab {
     /// The roles, if health is OK everywhere and the pool would survive the loss of any machine.
     fn roles_if_well(&self) -> Result<Roles> {
         let [first, second] = self.servers;
-        let (head, standby) = if self.serves(first)? {
+        let (active, standby) = if self.serves(first)? {
             (first, second)
         } else {
             (second, first)
         };
         let roles = Roles {
-            head,
+            active,
             standby,
             witness: self.witness,
         };
@@ -268,18 +268,18 @@ impl Lab {
                 NAMES[machine]
             );
         }
-        let listed = self.machines[head].cli_json(&["machine", "list"])?;
+        let listed = self.machines[active].cli_json(&["machine", "list"])?;
         let is_well = |it: &Value| {
             it["state"] == "online"
                 && it["votes"] == true
                 && it["survives_loss"] == true
-                && it["serving"] == (it["name"] == NAMES[head])
+                && it["serving"] == (it["name"] == NAMES[active])
         };
         ensure!(
             items(&listed).count() == 3 && items(&listed).all(is_well),
             "health is OK, but the machines are {listed}"
         );
-        let volumes = self.machines[head].cli_json(&["volume", "list"])?;
+        let volumes = self.machines[active].cli_json(&["volume", "list"])?;
         ensure!(
             items(&volumes).all(|it| it["health"] == "good"),
             "health is OK, but the volumes are {volumes}"
@@ -294,8 +294,8 @@ impl Lab {
 
     /// Each volume has a copy of its data on each server, and a copy of its keys on each machine.
     pub fn check_placement(&self, roles: Roles) -> Result<()> {
-        let head = &self.machines[roles.head];
-        let machines = head.cli_json(&["machine", "list"])?;
+        let active = &self.machines[roles.active];
+        let machines = active.cli_json(&["machine", "list"])?;
         let machines_of = |devices: &Value| -> Vec<&Value> {
             let has_one = |it: &&Value| {
                 items(&it["devices"]).any(|own| items(devices).any(|device| device == own))
@@ -305,7 +305,7 @@ impl Lab {
                 .map(|it| &it["name"])
                 .collect()
         };
-        for volume in items(&head.cli_json(&["volume", "list"])?) {
+        for volume in items(&active.cli_json(&["volume", "list"])?) {
             let copies: Vec<_> = items(&volume["plexes"])
                 .map(|plex| machines_of(&plex["devices"]))
                 .collect();
@@ -323,8 +323,8 @@ impl Lab {
     }
 
     /// The copies of all data and keys are equal.
-    pub fn verify(&self, head: usize) -> Result<()> {
-        let lines = self.machines[head].cli_lines(&["volume", "verify", "--all"])?;
+    pub fn verify(&self, active: usize) -> Result<()> {
+        let lines = self.machines[active].cli_lines(&["volume", "verify", "--all"])?;
         let found: Vec<&Value> = lines
             .iter()
             .filter_map(|line| line.get("verified"))

@@ -11,9 +11,9 @@ use random::Random;
 use reservation::ReservationType;
 use scsi::Lun;
 
-use crate::heads::guest::{BLOCK, block_with, disk, number_in};
-use crate::heads::network::Network;
-use crate::heads::pool_portal;
+use crate::shared_disks::guest::{BLOCK, block_with, disk, number_in};
+use crate::shared_disks::network::Network;
+use crate::shared_disks::pool_portal;
 
 /// The size of its volume.
 pub const SIZE: &str = "16M";
@@ -67,7 +67,7 @@ impl Ledger {
         ))
     }
 
-    /// The outcast registers, writes a few blocks anywhere, and is fenced. It waits until a head serves.
+    /// The outcast registers, writes a few blocks anywhere, and is fenced. It waits until a server serves.
     pub fn add(&mut self, network: &Network) -> Result<()> {
         let added = network.as_guest(|| {
             let (lun, mut owner, mut outcast) =
@@ -90,7 +90,7 @@ impl Ledger {
         added.context("a new entry of the ledger")
     }
 
-    /// All blocks are there, the keys are unchanged, and the outcast cannot write. It waits until a head serves.
+    /// All blocks are there, the keys are unchanged, and the outcast cannot write. It waits until a server serves.
     pub fn check(&self, network: &Network) -> Result<()> {
         let checked = network.as_guest(|| {
             let (lun, mut owner, mut outcast) =

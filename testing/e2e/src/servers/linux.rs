@@ -6,14 +6,14 @@ use tools::guest_image::Image;
 use super::faults::{Fault, How};
 use super::lab::{Lab, Role};
 use crate::context::Context;
-use crate::heads::writing_guest;
+use crate::shared_disks::writing_guest;
 use crate::vm::writer::Pauses;
 
 /// How often each fault happens.
 const ROUNDS: u32 = 3;
 const FAULTS: [(Role, How); 4] = [
-    (Role::Head, How::PowerLoss),
-    (Role::Head, How::Shutdown),
+    (Role::Active, How::PowerLoss),
+    (Role::Active, How::Shutdown),
     (Role::Standby, How::PowerLoss),
     (Role::Standby, How::Shutdown),
 ];
@@ -54,7 +54,7 @@ pub fn run(context: &Context) -> Result<String> {
             pauses.add(fault.to_string(), pause);
         }
     }
-    lab.verify(lab.wait_until_well()?.head)?;
+    lab.verify(lab.wait_until_well()?.active)?;
     Ok(format!(
         "{} writes acknowledged; {}",
         writer.written,

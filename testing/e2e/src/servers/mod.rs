@@ -49,9 +49,9 @@ use self::round::{Measured, Trial};
 pub use self::upgrade::{round_trip::run as run_downgrade, run as run_upgrade};
 pub use self::way_back::run as run_ways_back;
 use crate::context::Context;
-use crate::heads::guest::TARGET;
-use crate::heads::network::POOL_ADDRESS;
 use crate::qemu::qemu_io;
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::POOL_ADDRESS;
 use crate::side_by_side::side_by_side;
 
 /// Limits a run to the faults whose names contain one of these texts, which are separated by commas.
@@ -64,13 +64,13 @@ fn common() -> Vec<Fault> {
         faults.extend(Role::ALL.map(|role| Fault::Down(role, how)));
     }
     faults.extend([
-        Fault::Cut(Role::Head, Role::Standby),
-        Fault::HeadCutOff,
+        Fault::Cut(Role::Active, Role::Standby),
+        Fault::ServerCutOff,
         Fault::Snapshot,
         Fault::Conversion,
-        Fault::OneWay(Role::Standby, Role::Head),
+        Fault::OneWay(Role::Standby, Role::Active),
         Fault::Stale,
-        Fault::AllDown([Role::Standby, Role::Witness, Role::Head]),
+        Fault::AllDown([Role::Standby, Role::Witness, Role::Active]),
     ]);
     faults
 }
@@ -82,7 +82,7 @@ fn rare() -> Vec<Fault> {
         Fault::SecondLink,
         Fault::Rollback,
         Fault::RollbackWhileAllDown,
-        Fault::Swap(Role::Head, Swap::Blank),
+        Fault::Swap(Role::Active, Swap::Blank),
         Fault::Swap(Role::Standby, Swap::Foreign),
         Fault::ShutdownDuringResync,
         Fault::Handover,
@@ -212,7 +212,7 @@ fn rounds(
         let done = trial.round(*fault).and_then(|measured| {
             with_qemu(&trial.lab, "read", POOL_ADDRESS)?;
             if step == Step::Long || round + 1 == faults.len() {
-                trial.lab.verify(trial.lab.wait_until_well()?.head)?;
+                trial.lab.verify(trial.lab.wait_until_well()?.active)?;
             }
             Ok(measured)
         });

@@ -9,8 +9,8 @@ use super::round::Trial;
 use crate::copies::Copies;
 
 impl Trial {
-    /// The ledger is thin and the guest's volume is on its way when the head dies. The standby serves both from its own copies of
-    /// the slabs, and finishes the job.
+    /// The ledger is thin and the guest's volume is on its way when the server dies. The standby serves both from its own copies
+    /// of the slabs, and finishes the job.
     pub fn convert_through_failover(&mut self, roles: Roles) -> Result<()> {
         let run = |trial: &Self, command: &str| {
             trial.lab.machines[roles.standby].cli_ok(&Vec::from_iter(command.split(' ')))
@@ -18,8 +18,8 @@ impl Trial {
         run(self, "volume migrate ledger --thin")?;
         run(self, "volume migrate shared --thin --rate 64K --detach")?;
         self.continues()?;
-        self.take_down(roles.head, How::Kill)?;
-        self.continues_without(roles.standby, roles.head)?;
+        self.take_down(roles.active, How::Kill)?;
+        self.continues_without(roles.standby, roles.active)?;
         // The job may have ended, if the guest has written little.
         let _ = run(self, "job rate shared auto");
         eventually("the volumes to be thin", || {
@@ -36,24 +36,24 @@ impl Trial {
             Ok(())
         })?;
         self.resumes()?;
-        self.bring_back(roles.head, How::Kill)?;
+        self.bring_back(roles.active, How::Kill)?;
         self.lab.check_placement(self.lab.wait_until_well()?)?;
         self.lab.verify(roles.standby)?;
         run(self, "volume migrate ledger --thick")?;
         run(self, "volume migrate shared --thick").map(drop)
     }
 
-    /// Switches to the standby, with the command given on either server; returns the new head. The old head restarts. Its disks
-    /// stay lent, so nothing is copied.
+    /// Switches to the standby, with the command given on either server; returns the new server. The old server restarts. Its
+    /// disks stay lent, so nothing is copied.
     pub fn switch(&mut self, roles: Roles, is_witness_down: bool) -> Result<usize> {
         if is_witness_down {
             self.take_down(roles.witness, How::Kill)?;
-            self.continues_without(roles.head, roles.witness)?;
+            self.continues_without(roles.active, roles.witness)?;
         }
         let (on, since) = (*self.random.one_of(&self.lab.servers), Timestamp::now());
         self.lab.machines[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
         eventually("the old head to stand by", || {
-            ensure!(!self.lab.serves(roles.head)?, "it serves");
+            ensure!(!self.lab.serves(roles.active)?, "it serves");
             Ok(())
         })?;
         self.lab.wait_until_serving(roles.standby)?;
@@ -94,7 +94,7 @@ impl Trial {
             before.iter().all(|image| *image != vec![0_u8; image.len()]),
             "a snapshot is empty"
         );
-        for (lost, other) in [(roles.head, roles.standby), (roles.standby, roles.head)] {
+        for (lost, other) in [(roles.active, roles.standby), (roles.standby, roles.active)] {
             self.lab.wait_until_well()?;
             self.take_down(lost, How::PowerLoss)?;
             self.continues_without(other, lost)?;
@@ -107,21 +107,21 @@ impl Trial {
         }
         let roles = self.lab.wait_until_well()?;
         let copies = Copies::begin(&self.lab.machines[roles.standby], "shared")?;
-        self.take_down(roles.head, How::PowerLoss)?;
-        self.continues_without(roles.standby, roles.head)?;
-        self.bring_back(roles.head, How::PowerLoss)?;
-        copies.finish(&self.lab.machines[self.lab.wait_until_well()?.head])?;
-        self.lab.verify(self.lab.wait_until_well()?.head)?;
-        self.lab.machines[roles.head]
+        self.take_down(roles.active, How::PowerLoss)?;
+        self.continues_without(roles.standby, roles.active)?;
+        self.bring_back(roles.active, How::PowerLoss)?;
+        copies.finish(&self.lab.machines[self.lab.wait_until_well()?.active])?;
+        self.lab.verify(self.lab.wait_until_well()?.active)?;
+        self.lab.machines[roles.active]
             .cli_ok(&["snapshot", "delete", "shared,ledger@before"])
             .map(drop)
     }
 
     /// The standby passes commands and their errors on, and a path is one of its own. The witness refuses them.
     pub fn commands_on_standby(&mut self, roles: Roles) -> Result<()> {
-        let [head, standby, witness] = roles.all().map(|machine| &self.lab.machines[machine]);
+        let [active, standby, witness] = roles.all().map(|machine| &self.lab.machines[machine]);
         let created = standby.cli_json(&["volume", "create", "extra", "--size", "1M"])?;
-        let shown = head.cli_json(&["volume", "show", "extra"])?;
+        let shown = active.cli_json(&["volume", "show", "extra"])?;
         ensure!(
             shown["uuid"] == created["uuid"],
             "{created} was created, and the head has {shown}"
@@ -129,7 +129,7 @@ impl Trial {
         self.lab.check_placement(roles)?;
         standby.cli_ok(&["volume", "delete", "extra", "--yes"])?;
         let show = ["volume", "show", "extra"];
-        let (there, here) = (head.cli_finish(&show)?, standby.cli_finish(&show)?);
+        let (there, here) = (active.cli_finish(&show)?, standby.cli_finish(&show)?);
         ensure!(
             there.code != 0 && here.code == there.code,
             "for a deleted volume, the head says {} and the standby {}",
@@ -154,7 +154,7 @@ impl Trial {
 
     /// The section "Replace a machine" of the guide. The old machine is the spare one afterwards.
     pub fn replace(&mut self, roles: Roles, role: Role) -> Result<()> {
-        let (head, old, new) = (roles.head, roles.of(role), self.lab.spare()?);
+        let (active, old, new) = (roles.active, roles.of(role), self.lab.spare()?);
         let is_gone = self.random.one_in(2);
         println!(
             "{} replaces {}, which {}",
@@ -164,19 +164,19 @@ impl Trial {
         );
         if is_gone {
             self.lab.kill(old)?;
-            self.continues_without(head, old)?;
+            self.continues_without(active, old)?;
         }
         self.lab.start_machine(new)?;
         if role == Role::Witness {
-            self.lab.join(head, new, &["--witness"])?;
-            self.lab.machines[head].cli_ok(&["head", "remove", NAMES[old]])?;
+            self.lab.join(active, new, &["--witness"])?;
+            self.lab.machines[active].cli_ok(&["head", "remove", NAMES[old]])?;
             self.lab.witness = new;
         } else {
-            self.lab.join(head, new, &[])?;
-            self.lab.add_device_of(head, new)?;
-            self.lab.machines[head].cli_ok(&["head", "remove", NAMES[old]])?;
-            self.lab.machines[head].cli_ok(&["pool", "protect"])?;
-            self.lab.servers = [head, new];
+            self.lab.join(active, new, &[])?;
+            self.lab.add_device_of(active, new)?;
+            self.lab.machines[active].cli_ok(&["head", "remove", NAMES[old]])?;
+            self.lab.machines[active].cli_ok(&["pool", "protect"])?;
+            self.lab.servers = [active, new];
         }
         self.continues()?;
         match is_gone {

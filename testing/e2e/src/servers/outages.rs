@@ -11,8 +11,8 @@ use tools::process::wait_paced;
 use super::faults::How;
 use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::round::Trial;
-use crate::heads::guest::AROUND_A_FAULT;
-use crate::heads::network::NETWORKS;
+use crate::shared_disks::guest::AROUND_A_FAULT;
+use crate::shared_disks::network::NETWORKS;
 use crate::wait::SLOWLY;
 
 /// Longer than a standby needs to decide on a takeover.
@@ -134,7 +134,7 @@ impl Trial {
     /// The standby misses writes. Then the other machines in `order` lose power, and all start in that order.
     pub fn stale(&mut self, roles: Roles, order: &[usize]) -> Result<()> {
         self.take_down(roles.standby, How::Kill)?;
-        self.lab.wait_until_missed(roles.head, roles.standby)?;
+        self.lab.wait_until_missed(roles.active, roles.standby)?;
         self.resumes()?;
         let others: Vec<usize> = order
             .iter()
@@ -142,23 +142,23 @@ impl Trial {
             .filter(|machine| *machine != roles.standby)
             .collect();
         self.kill_at_once(&others)?;
-        self.start_in_order(order, &[roles.head], Some(roles.standby))
+        self.start_in_order(order, &[roles.active], Some(roles.standby))
     }
 
     /// The standby misses writes, and returns with slow disks. Whether the resync of the ledger was paused before it ended.
-    fn pause_a_resync(&mut self, head: usize, standby: usize) -> Result<bool> {
+    fn pause_a_resync(&mut self, active: usize, standby: usize) -> Result<bool> {
         self.lab.wait_until_well()?;
         self.take_down(standby, How::Kill)?;
-        self.continues_without(head, standby)?;
+        self.continues_without(active, standby)?;
         (0..3).try_for_each(|_| self.continues())?;
         self.lab.disks()?.slow_down(standby, Some(SLOW));
         self.lab.start_machine(standby)?;
-        let head = &self.lab.machines[head];
+        let active = &self.lab.machines[active];
         let is_paused = eventually("the resync", || {
-            if head.cli_finish(&["job", "pause", "ledger"])?.code == 0 {
+            if active.cli_finish(&["job", "pause", "ledger"])?.code == 0 {
                 return Ok(true);
             }
-            let volume = head.cli_json(&["volume", "show", "ledger"])?;
+            let volume = active.cli_json(&["volume", "show", "ledger"])?;
             ensure!(volume["health"] == "good", "{volume}");
             Ok(false)
         });
@@ -166,44 +166,46 @@ impl Trial {
         is_paused
     }
 
-    /// The head gets SIGTERM while the standby's resync is paused. It says that it waits, serves on, and ends by itself after
+    /// The server gets SIGTERM while the standby's resync is paused. It says that it waits, serves on, and ends by itself after
     /// the resync.
     pub fn shut_down_in_resync(&mut self, roles: Roles) -> Result<()> {
-        let Roles { head, standby, .. } = roles;
+        let Roles {
+            active, standby, ..
+        } = roles;
         let mut tries = 1;
-        while !self.pause_a_resync(head, standby)? {
+        while !self.pause_a_resync(active, standby)? {
             ensure!(tries < PAUSES, "the resync always ends before it is paused");
             tries += 1;
         }
         eventually("the head to be the source of a resync", || {
-            let listed = self.lab.machines[head].cli_json(&["machine", "list"])?;
+            let listed = self.lab.machines[active].cli_json(&["machine", "list"])?;
             let source = items(&listed).find(|it| it["resync_source"] == true);
             ensure!(
-                source.is_some_and(|it| it["name"] == NAMES[head]),
+                source.is_some_and(|it| it["name"] == NAMES[active]),
                 "{listed}"
             );
             Ok(())
         })?;
         let since = Timestamp::now();
-        self.lab.machines[head].signal(Signal::TERM)?;
+        self.lab.machines[active].signal(Signal::TERM)?;
         eventually("the head to say that it waits", || {
-            self.lab.machines[head].check_running()?;
+            self.lab.machines[active].check_running()?;
             let said = self.lab.times_of("shutdown-waits", since)?;
             ensure!(!said.is_empty(), "no such event");
             Ok(())
         })?;
         sleep(TAKEOVER);
-        ensure!(self.lab.serves(head)?, "the head has not waited");
+        ensure!(self.lab.serves(active)?, "the head has not waited");
         self.continues()?;
-        self.lab.machines[head].cli_ok(&["job", "resume", "ledger"])?;
+        self.lab.machines[active].cli_ok(&["job", "resume", "ledger"])?;
         eventually("the head to end", || {
-            let ended = self.lab.machines[head].check_running().err();
+            let ended = self.lab.machines[active].check_running().err();
             ended.context("it still runs")
         })?;
         // It has ended, so this only fetches the exit code.
-        self.lab.shut_down(head)?;
-        self.continues_without(standby, head)?;
-        self.bring_back(head, How::Shutdown)
+        self.lab.shut_down(active)?;
+        self.continues_without(standby, active)?;
+        self.bring_back(active, How::Shutdown)
     }
 }
 
@@ -212,7 +214,7 @@ impl Lab {
     /// The server `opens` must open it.
     pub fn serves_no_stale_copy(&self, missing: usize, opens: Option<usize>) -> Result<()> {
         let running = || self.servers.into_iter().filter(|server| *server != missing);
-        let head = match opens {
+        let active = match opens {
             Some(server) => {
                 self.wait_until_serving(server)?;
                 opens
@@ -222,9 +224,9 @@ impl Lab {
             })
             .ok(),
         };
-        if let Some(head) = head {
+        if let Some(active) = active {
             for name in ["shared", "ledger"] {
-                let volume = self.machines[head].cli_json(&["volume", "show", name])?;
+                let volume = self.machines[active].cli_json(&["volume", "show", name])?;
                 ensure!(
                     volume["state"] != "online" || volume["health"] == "failed",
                     "a stale copy is served: {volume}"

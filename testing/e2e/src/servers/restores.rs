@@ -36,9 +36,9 @@ impl Trial {
         self.lab.restore(standby)?;
         if are_all_down {
             // The standby may have forgotten a commit that it made with the witness, so its vote proves nothing.
-            self.start_in_any_order(roles, &[roles.head, roles.witness])?;
+            self.start_in_any_order(roles, &[roles.active, roles.witness])?;
         } else {
-            self.continues_without(roles.head, standby)?;
+            self.continues_without(roles.active, standby)?;
             self.bring_back(standby, How::Shutdown)?;
         }
         self.lab.wait_until_well()?;
@@ -46,14 +46,14 @@ impl Trial {
             !self.lab.times_of("device-rolled-back", since)?.is_empty(),
             "no rollback was reported"
         );
-        self.lab.make_head(standby)
+        self.lab.make_server(standby)
     }
 
     /// All disks of a server are swapped while all machines are down. The other server's copies are served, and nothing is
     /// written to the wrong disks. Then the right ones are put back. In the end their server serves, so that they are read.
     pub fn swap(&mut self, roles: Roles, role: Role, swap: Swap) -> Result<usize> {
         let server = roles.of(role);
-        let other = roles.head + roles.standby - server;
+        let other = roles.active + roles.standby - server;
         let wrong = self.lab.wrong_disk(swap)?;
         self.kill_at_once(&roles.all())?;
         self.lab.save(server)?;
@@ -67,7 +67,7 @@ impl Trial {
             Ok(())
         })?;
         self.resumes()?;
-        // It may be the head, and serve from the other server's disks.
+        // It may be the server, and serve from the other server's disks.
         self.lab.shut_down(server)?;
         self.lab.wait_until_serving(other)?;
         for file in &files {
@@ -77,13 +77,13 @@ impl Trial {
         std::fs::remove_file(wrong)?;
         self.lab.restore(server)?;
         self.bring_back(server, How::Shutdown)?;
-        let head = &self.lab.machines[other];
-        for device in items(&head.cli_json(&["device", "list"])?) {
+        let active = &self.lab.machines[other];
+        for device in items(&active.cli_json(&["device", "list"])?) {
             if let (Some(name), true) = (device["name"].as_str(), device["state"] == "failed") {
-                head.cli_ok(&["device", "online", name])?;
+                active.cli_ok(&["device", "online", name])?;
             }
         }
-        self.lab.make_head(server)
+        self.lab.make_server(server)
     }
 
     fn start_in_any_order(&mut self, roles: Roles, needed: &[usize]) -> Result<()> {
@@ -130,10 +130,10 @@ impl Lab {
     }
 
     /// Waits until all is well, and lets this server serve. Returns it.
-    fn make_head(&self, server: usize) -> Result<usize> {
-        let head = self.wait_until_well()?.head;
-        if head != server {
-            self.machines[head].cli_ok(&["head", "switch", NAMES[server]])?;
+    fn make_server(&self, server: usize) -> Result<usize> {
+        let active = self.wait_until_well()?.active;
+        if active != server {
+            self.machines[active].cli_ok(&["head", "switch", NAMES[server]])?;
             self.wait_until_serving(server)?;
         }
         Ok(server)

@@ -25,9 +25,9 @@ use super::faults::Fault;
 use super::lab::{Lab, NAMES};
 use super::ledger::Ledger;
 use super::seconds;
-use crate::heads::fence::Fence;
-use crate::heads::guest::{AROUND_A_FAULT, Guest};
-use crate::heads::pool_portal;
+use crate::shared_disks::fence::Fence;
+use crate::shared_disks::guest::{AROUND_A_FAULT, Guest};
+use crate::shared_disks::pool_portal;
 
 /// The times of a round. They are reported, and never judged.
 #[derive(Debug, Default)]
@@ -121,10 +121,10 @@ impl Trial {
         self.measured.pause_at_return = self.measured.pause.map(|_| pause);
         self.guest.expect_errors(false);
         ensure!(
-            expected.is_none_or(|expected| expected == after.head),
+            expected.is_none_or(|expected| expected == after.active),
             "{} served before, and {} serves now",
-            NAMES[before.head],
-            NAMES[after.head]
+            NAMES[before.active],
+            NAMES[after.active]
         );
         self.ledger.check(&self.lab.network)?;
         fence

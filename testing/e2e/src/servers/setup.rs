@@ -5,8 +5,8 @@ use tools::loops::LoopDevice;
 
 use super::lab::{Lab, NAMES, items};
 use super::{seconds, with_qemu};
-use crate::heads::guest::Guest;
-use crate::heads::network::POOL_ADDRESS;
+use crate::shared_disks::guest::Guest;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 /// The first server.
 pub const A: usize = 0;
@@ -130,9 +130,11 @@ impl Lab {
     pub fn grow_from_single_server(&mut self) -> Result<String> {
         self.add_first_devices()?;
         self.create_volumes()?;
-        with_qemu(self, "write", self.network.head_address(A, "front"))?;
-        let mut guest =
-            Guest::start_at(self.network.hub().hub()?, vec![self.network.head_portal(A)])?;
+        with_qemu(self, "write", self.network.server_address(A, "front"))?;
+        let mut guest = Guest::start_at(
+            self.network.hub().hub()?,
+            vec![self.network.server_portal(A)],
+        )?;
         guest.check()?;
         self.add_machines()?;
         let joining = guest.check()?;
@@ -150,7 +152,7 @@ impl Lab {
         let protecting = guest.check()?;
         guest.end()?;
         let roles = self.wait_until_well()?;
-        ensure!(roles.head == A, "the first server no longer serves");
+        ensure!(roles.active == A, "the first server no longer serves");
         self.check_placement(roles)?;
         self.verify(A)?;
         let keys = |lab: &Lab, server: usize| -> Result<_> {

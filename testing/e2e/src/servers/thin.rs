@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use super::lab::{Lab, NAMES, eventually, items};
 use super::setup::{A, B};
 use crate::context::Context;
-use crate::heads::guest::TARGET;
-use crate::heads::network::POOL_ADDRESS;
 use crate::qemu::qemu_io;
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 /// The name of the case.
 pub const NAME: &str = "thin volumes through pool protect, a failover and server remove";
@@ -87,7 +87,7 @@ fn lose_first_server(lab: &mut Lab) -> Result<()> {
     let run = |lab: &Lab, server: usize, command: &str| {
         lab.machines[server].cli_ok(&Vec::from_iter(command.split(' ')))
     };
-    let own_address = lab.network.head_address(A, "front");
+    let own_address = lab.network.server_address(A, "front");
     lab.add_first_devices()?;
     run(
         lab,
@@ -116,7 +116,7 @@ fn lose_first_server(lab: &mut Lab) -> Result<()> {
     lab.add_machines()?;
     run(lab, A, "pool protect")?;
     let roles = lab.wait_until_well()?;
-    ensure!(roles.head == A, "the first server no longer serves");
+    ensure!(roles.active == A, "the first server no longer serves");
     lab.check_placement(roles)?;
     base.write(lab, POOL_ADDRESS, 21..24, 4)?;
     lab.verify(A)?;

@@ -84,17 +84,17 @@ pub fn run(context: &Context) -> Result<String> {
     other_tools(&lab, &folder)?;
     lab.daemon.terminate()?;
 
-    // Another head joins while nobody serves, and is rebooted. It starts as a standby, and finds the disks.
-    let mut head = Lab::start(context, &folder.join("head"))?;
+    // Another server joins while nobody serves, and is rebooted. It starts as a standby, and finds the disks.
+    let mut server = Lab::start(context, &folder.join("head"))?;
     let paths: Vec<String> = disks.iter().map(|disk| text(disk.path())).collect();
     let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-    head.cli(&[&["pool", "join"], &paths[..]].concat())?;
+    server.cli(&[&["pool", "join"], &paths[..]].concat())?;
     all_claimed(&disks).context("the head that has joined")?;
-    head.daemon.terminate()?;
+    server.daemon.terminate()?;
     disks = renamed(&files, disks)?;
-    head.daemon.start()?;
+    server.daemon.start()?;
     all_claimed(&disks).context("the head after all names have changed")?;
-    head.daemon.terminate()?;
+    server.daemon.terminate()?;
     Ok("found by their labels; a copy is refused; blkid sees them".to_owned())
 }
 
@@ -174,8 +174,8 @@ fn other_tools(lab: &Lab, folder: &Path) -> Result<()> {
     );
     let copy = folder.join("spare-copy.img");
     run_command(command("cp", ["--sparse=always"]).arg(&file).arg(&copy))?;
-    let head = || run_command(command("od", ["-N", "1048576"]).arg(&copy));
-    let before = head()?;
+    let server = || run_command(command("od", ["-N", "1048576"]).arg(&copy));
+    let before = server()?;
     for (program, options) in [
         ("mkfs.xfs", &[][..]),
         ("mkfs.btrfs", &[]),
@@ -183,7 +183,7 @@ fn other_tools(lab: &Lab, folder: &Path) -> Result<()> {
     ] {
         let ended = tool(program, options, &copy)?;
         ensure!(
-            ended.code != 0 && head()? == before,
+            ended.code != 0 && server()? == before,
             "{program} takes the disk: {}",
             ended.text()
         );

@@ -35,9 +35,9 @@ impl World {
                 self.push(delay_ms, Event::Heard { from: at, to });
             }
         }
-        for head in 0..self.heads.len() {
-            if self.heads[head].up && self.reach[at][head] {
-                self.look(at, head);
+        for server in 0..self.servers.len() {
+            if self.servers[server].up && self.reach[at][server] {
+                self.look(at, server);
             }
         }
         let delay_ms = self.random.within(TICK_MS - 50..=TICK_MS + 50);
@@ -51,23 +51,23 @@ impl World {
         );
     }
 
-    /// A member reads the mailbox of a head, and does what follows.
+    /// A member reads the mailbox of a server, and does what follows.
     fn look(&mut self, at: usize, to: usize) {
         let bit = 1 << at;
         let view = self.members[at].view(at, self.now_ms);
         let incarnation = self.members[at].incarnation;
-        let head = &mut self.heads[to];
-        let area = &head.area;
+        let server = &mut self.servers[to];
+        let area = &server.area;
         let (fenced, registered) = (area.fenced & bit != 0, area.registered);
         let expected = registered & !area.fenced;
         let others = view & !area.fenced;
-        let slot = &mut head.slots[at];
+        let slot = &mut server.slots[at];
         slot.incarnation = incarnation;
         let asked = slot.claim.as_ref().map(|claim| claim.id);
         let told = area.answers[at].as_ref();
         let told = told.filter(|(id, _)| Some(*id) == asked);
         let told = told.map(|(_, told)| told.clone());
-        match self.members[at].heads[to] {
+        match self.members[at].servers[to] {
             Standing::Joining => {
                 slot.claim = None;
                 slot.wants_unfence = fenced;
@@ -79,7 +79,7 @@ impl World {
                 if registered & bit == 0 {
                     self.send(at, to, Storage::Register);
                 } else {
-                    self.members[at].heads[to] = Standing::Active;
+                    self.members[at].servers[to] = Standing::Active;
                 }
             }
             _ if fenced => self.lose(at, to),
@@ -98,17 +98,17 @@ impl World {
             Standing::Claiming => {
                 match told {
                     Some(Told::Answer(answer)) => match answer.verdict {
-                        ClaimVerdict::Won => self.members[at].heads[to] = Standing::Active,
+                        ClaimVerdict::Won => self.members[at].servers[to] = Standing::Active,
                         // Lost with winners is told to who is fenced, so the mailbox will say so.
                         ClaimVerdict::Lost if answer.winners.is_empty() => {
                             let at_ms = self.now_ms + self.random.within(500..=3_000);
-                            self.members[at].heads[to] = Standing::Again { at_ms };
+                            self.members[at].servers[to] = Standing::Again { at_ms };
                         }
                         ClaimVerdict::Lost => self.lose(at, to),
                         ClaimVerdict::Stale => self.claim(at, to, others),
                     },
                     Some(Told::Refused) if registered & bit == 0 => {
-                        self.members[at].heads[to] = Standing::Joining;
+                        self.members[at].servers[to] = Standing::Joining;
                     }
                     Some(Told::Refused) => self.claim(at, to, others),
                     None if self.random.permille(self.now(100)) => {
@@ -131,22 +131,22 @@ impl World {
             id: self.fresh_id(),
             member: NAMES[at].to_owned(),
             group: names(group | 1 << at),
-            epoch: self.heads[to].area.epoch,
+            epoch: self.servers[to].area.epoch,
         };
         self.trace(|| format!("head {to}: {claim:?}"));
         if self.old_claims.len() < 64 {
             self.old_claims.push(claim.clone());
         }
-        self.heads[to].slots[at].claim = Some(claim);
-        self.members[at].heads[to] = Standing::Claiming;
+        self.servers[to].slots[at].claim = Some(claim);
+        self.members[at].servers[to] = Standing::Claiming;
     }
 
     fn lose(&mut self, at: usize, to: usize) {
-        if self.members[at].heads[to] == Standing::Lost {
+        if self.members[at].servers[to] == Standing::Lost {
             return;
         }
         self.trace(|| format!("{} has lost at head {to}", NAMES[at]));
-        self.members[at].heads[to] = Standing::Lost;
+        self.members[at].servers[to] = Standing::Lost;
         let delay_ms = self.random.within(500..=8_000);
         self.push(delay_ms, Event::Boot(at));
     }
@@ -162,7 +162,7 @@ impl World {
             delay_ms,
             Event::Arrive {
                 member: at,
-                head: to,
+                server: to,
                 request,
             },
         );
@@ -170,7 +170,7 @@ impl World {
 
     pub fn boot(&mut self, at: usize) {
         let off = !self.members[at].alive;
-        let lost = self.members[at].heads.contains(&Standing::Lost);
+        let lost = self.members[at].servers.contains(&Standing::Lost);
         if !off && !lost {
             return;
         }
@@ -196,11 +196,11 @@ impl World {
         let seed = Uuid::from_u64_pair(at as u64 + 1, self.members[at].incarnation << 32);
         let member = &mut self.members[at];
         let local_ms = member.local_ms(self.now_ms);
-        let heads = self.heads.iter();
-        member.nodes = heads
-            .map(|head| {
+        let servers = self.servers.iter();
+        member.nodes = servers
+            .map(|server| {
                 crate::domains::node::start(
-                    head.durable.uuid,
+                    server.durable.uuid,
                     at,
                     member.incarnation,
                     seed,
@@ -221,10 +221,10 @@ impl World {
 
     /// What is still open when everything has been in order for long enough; `None` when all is decided.
     pub fn unsettled(&self, blocks: &[u8]) -> Option<String> {
-        for (at, head) in self.heads.iter().enumerate() {
-            let domain = head.coordinator.domain();
+        for (at, server) in self.servers.iter().enumerate() {
+            let domain = server.coordinator.domain();
             let unfenced = !crate::domains::plan::set(domain.state.fenced.keys());
-            let voters = head.registered & unfenced;
+            let voters = server.registered & unfenced;
             let here: Vec<u8> = blocks
                 .iter()
                 .map(|block| block & unfenced)
@@ -246,7 +246,7 @@ impl World {
                     }) {
                         return Some(format!(
                             "{} does not go on at head {at}, and nobody is against it: {:?}",
-                            NAMES[member], self.members[member].heads[at]
+                            NAMES[member], self.members[member].servers[at]
                         ));
                     }
                 }
@@ -265,11 +265,11 @@ impl World {
 
     /// The block that wins when all its members claim for everybody in it who is not fenced, whichever claims first.
     fn would_win(&self, at: usize, blocks: &[u8]) -> Option<u8> {
-        let head = &self.heads[at];
-        let domain = head.coordinator.domain();
+        let server = &self.servers[at];
+        let domain = server.coordinator.domain();
         let survey = fencing::Survey {
-            registered: names(head.registered),
-            holds: [(NAMES[head.holder].to_owned(), 1)].into(),
+            registered: names(server.registered),
+            holds: [(NAMES[server.holder].to_owned(), 1)].into(),
         };
         let claims = |blocks: &[u8]| -> Vec<Claim> {
             let of = |block: &u8| {
@@ -314,9 +314,9 @@ impl World {
 
     /// A check that costs nothing and holds always.
     pub fn check_epochs(&self) {
-        for head in &self.heads {
-            let known = head.coordinator.domain().state.epoch;
-            if known > head.durable.state.epoch && self.plan.plant.is_none() {
+        for server in &self.servers {
+            let known = server.coordinator.domain().state.epoch;
+            if known > server.durable.state.epoch && self.plan.plant.is_none() {
                 violation("the coordinator is ahead of what is durable");
             }
         }

@@ -111,12 +111,15 @@ fn history(seed: u64, nodes: bool, plant: Option<Plant>, tracing: bool) -> Summa
             }
         }
     }
-    let heads = world.heads.iter();
+    let servers = world.servers.iter();
     Summary {
         histories: 1,
         steps: world.steps,
-        epochs: heads.clone().map(|head| head.durable.state.epoch).sum(),
-        races_won: heads.map(|head| head.oracle.races_won).sum(),
+        epochs: servers
+            .clone()
+            .map(|server| server.durable.state.epoch)
+            .sum(),
+        races_won: servers.map(|server| server.oracle.races_won).sum(),
         writes: world.ios,
         slowest_ms: since_ms - calm_ms,
         settled_ms: since_ms - calm_ms,
@@ -145,11 +148,11 @@ fn calm(world: &mut World) -> Vec<u8> {
         world.members[member].paused_until_ms = 0;
         world.push(1, Event::Boot(member));
     }
-    for head in 0..world.heads.len() {
+    for server in 0..world.servers.len() {
         for volume in 0..VOLUMES {
-            world.push(1, Event::Serve { head, volume });
+            world.push(1, Event::Serve { server, volume });
         }
-        world.push(1, Event::Start { head });
+        world.push(1, Event::Start { server });
     }
     blocks
 }

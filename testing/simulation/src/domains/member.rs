@@ -7,7 +7,7 @@ use crate::domains::plan::NAMES;
 /// How long a peer may be silent before it counts as gone, in milliseconds.
 pub const PEER_LIMIT_MS: u64 = 3_000;
 
-/// What the members can read in the mailbox of a head: as it was at the head's last look.
+/// What the members can read in the mailbox of a server: as it was at the server's last look.
 #[derive(Clone, Debug, Default)]
 pub struct Area {
     pub epoch: u64,
@@ -31,7 +31,7 @@ pub struct Slot {
     pub incarnation: u64,
 }
 
-/// How a member stands with one head.
+/// How a member stands with one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// It has just started.
@@ -58,14 +58,14 @@ pub struct Member {
     booted_ms: u64,
     /// When it last heard of each peer, by its own clock.
     pub heard_ms: [u64; NAMES.len()],
-    pub heads: Vec<Standing>,
-    /// The real nodes, one a head; empty where the member is a simple one.
+    pub servers: Vec<Standing>,
+    /// The real nodes, one a server; empty where the member is a simple one.
     pub nodes: Vec<fencing::node::Node>,
 }
 
 impl Member {
     /// A machine that starts.
-    pub fn new(heads: usize) -> Self {
+    pub fn new(servers: usize) -> Self {
         Self {
             alive: true,
             incarnation: 1,
@@ -73,7 +73,7 @@ impl Member {
             clock_ms: 100_000,
             booted_ms: 100_000,
             heard_ms: [0; NAMES.len()],
-            heads: vec![Standing::Joining; heads],
+            servers: vec![Standing::Joining; servers],
             nodes: Vec::new(),
         }
     }
@@ -98,10 +98,10 @@ impl Member {
     }
 
     /// Whether it goes on writing, as far as it knows.
-    pub fn is_active(&self, head: usize) -> bool {
-        match self.nodes.get(head) {
+    pub fn is_active(&self, server: usize) -> bool {
+        match self.nodes.get(server) {
             Some(node) => node.has_access(),
-            None => self.heads[head] == Standing::Active,
+            None => self.servers[server] == Standing::Active,
         }
     }
 
@@ -112,6 +112,6 @@ impl Member {
         self.paused_until_ms = 0;
         self.booted_ms = self.local_ms(now_ms);
         self.heard_ms = [0; NAMES.len()];
-        self.heads.fill(Standing::Joining);
+        self.servers.fill(Standing::Joining);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The state is the real [`Coordinator`] with what is durable, who is denied at the volumes, what the quorum device remembers and
 //! what is on its way. Messages on their way end in any order, or fail; the quorum device's answers get lost before or after it
-//! has granted; the head crashes at any moment, with a commit of unknown fate durable or not.
+//! has granted; the server crashes at any moment, with a commit of unknown fate durable or not.
 //!
 //! The checker runs the real state machine, because a specification in another language would verify the specification and not
 //! the program.
@@ -27,7 +27,7 @@ pub struct Budget {
     pub claims: u8,
     /// Claims that are given once more.
     pub repeats: u8,
-    /// Crashes of the head.
+    /// Crashes of the server.
     pub crashes: u8,
     /// Failures of commits, surveys, revocations and messages.
     pub failures: u8,
@@ -58,7 +58,7 @@ pub struct State {
     pending: Vec<Action>,
     made: Vec<Claim>,
     claims: [u8; NAMES.len()],
-    /// Claims of this life of the head that are not answered.
+    /// Claims of this life of the server that are not answered.
     open: BTreeSet<(Uuid, String)>,
     oracle: Oracle,
     left: Budget,
@@ -85,7 +85,7 @@ pub enum Step {
     DoneUnheard(usize),
     /// The clock moves to what the coordinator waits for.
     Wake,
-    /// The head crashes; a commit of unknown fate is durable, or not.
+    /// The server crashes; a commit of unknown fate is durable, or not.
     Crash {
         /// It is.
         took: bool,

@@ -7,9 +7,9 @@ use fencing::node::{Heartbeat, MailboxRead, Node, Output, Settings};
 use fencing::{Claim, ClaimVerdict, SlotSet};
 use uuid::Uuid;
 
-use crate::domains::head::Head;
 use crate::domains::member::{Slot, Standing, Told};
 use crate::domains::plan::{NAMES, VOLUMES, number};
+use crate::domains::server::Server;
 use crate::domains::world::{Event, Storage, World};
 
 /// Between heartbeats, in milliseconds.
@@ -20,21 +20,21 @@ const INTERVAL_MS: u64 = 400;
 pub enum NodeEvent {
     Tick,
     Heard {
-        head: usize,
+        server: usize,
         heartbeat: Box<Heartbeat>,
     },
     Read {
-        head: usize,
+        server: usize,
         ticket: u64,
         read: Option<Box<MailboxRead>>,
     },
     Registered {
-        head: usize,
+        server: usize,
         fine: bool,
     },
 }
 
-/// A node that starts, for the mailbox of one head.
+/// A node that starts, for the mailbox of one server.
 pub fn start(domain: Uuid, slot: usize, incarnation: u64, seed: Uuid, now_ms: u64) -> Node {
     let settings = Settings {
         domain,
@@ -66,41 +66,45 @@ impl World {
         match event {
             NodeEvent::Tick => {
                 let mut wait_ms = INTERVAL_MS;
-                for head in 0..self.heads.len() {
-                    let Some(node) = self.members[at].nodes.get_mut(head) else {
+                for server in 0..self.servers.len() {
+                    let Some(node) = self.members[at].nodes.get_mut(server) else {
                         continue;
                     };
                     node.handle_tick(local_ms);
                     wait_ms = wait_ms.min(node.next_ms().saturating_sub(local_ms)).max(1);
                     if node.has_access() && self.random.permille(500) {
                         let volume = self.random.below(VOLUMES as u64) as usize;
-                        if self.reach[at][head] {
-                            self.send(at, head, Storage::Write { volume });
+                        if self.reach[at][server] {
+                            self.send(at, server, Storage::Write { volume });
                         }
                     }
-                    self.node_says(at, head);
+                    self.node_says(at, server);
                 }
                 self.push_node(wait_ms, at, NodeEvent::Tick);
             }
-            NodeEvent::Heard { head, heartbeat } => {
-                if let Some(node) = self.members[at].nodes.get_mut(head) {
+            NodeEvent::Heard { server, heartbeat } => {
+                if let Some(node) = self.members[at].nodes.get_mut(server) {
                     node.handle_heartbeat(local_ms, *heartbeat);
-                    self.node_says(at, head);
+                    self.node_says(at, server);
                 }
             }
-            NodeEvent::Read { head, ticket, read } => {
-                if let Some(node) = self.members[at].nodes.get_mut(head) {
+            NodeEvent::Read {
+                server,
+                ticket,
+                read,
+            } => {
+                if let Some(node) = self.members[at].nodes.get_mut(server) {
                     match read {
                         Some(read) => node.handle_mailbox(local_ms, ticket, *read),
                         None => node.handle_read_failed(local_ms, ticket),
                     }
-                    self.node_says(at, head);
+                    self.node_says(at, server);
                 }
             }
-            NodeEvent::Registered { head, fine } => {
-                if let Some(node) = self.members[at].nodes.get_mut(head) {
+            NodeEvent::Registered { server, fine } => {
+                if let Some(node) = self.members[at].nodes.get_mut(server) {
                     node.handle_registered(local_ms, fine);
-                    self.node_says(at, head);
+                    self.node_says(at, server);
                 }
             }
         }
@@ -121,7 +125,7 @@ impl World {
     fn node_says(&mut self, at: usize, to: usize) {
         while let Some(output) = self.members[at].nodes[to].poll_output() {
             self.steps += 1;
-            let reaches = self.reach[at][to] && self.heads[to].up;
+            let reaches = self.reach[at][to] && self.servers[to].up;
             match output {
                 Output::Send {
                     to: peer,
@@ -132,15 +136,15 @@ impl World {
                     if self.links[at][peer] && self.members[peer].alive && !lost {
                         let delay_ms = self.random.within(1..=20);
                         let heartbeat = Box::new(heartbeat);
-                        let head = to;
-                        self.push_node(delay_ms, peer, NodeEvent::Heard { head, heartbeat });
+                        let server = to;
+                        self.push_node(delay_ms, peer, NodeEvent::Heard { server, heartbeat });
                     }
                 }
                 Output::Read { ticket, slots } => {
                     let read = reaches.then(|| {
                         Box::new(MailboxRead {
-                            server: server_area(&self.heads[to], self.plan.members),
-                            slots: self.heads[to]
+                            server: server_area(&self.servers[to], self.plan.members),
+                            slots: self.servers[to]
                                 .said
                                 .iter()
                                 .filter(|(slot, _)| slots.contains(**slot))
@@ -153,12 +157,20 @@ impl World {
                     } else {
                         300
                     };
-                    let head = to;
-                    self.push_node(delay_ms, at, NodeEvent::Read { head, ticket, read });
+                    let server = to;
+                    self.push_node(
+                        delay_ms,
+                        at,
+                        NodeEvent::Read {
+                            server,
+                            ticket,
+                            read,
+                        },
+                    );
                 }
                 Output::Write(said) => {
                     if reaches {
-                        self.heads[to].slots[at] = Slot {
+                        self.servers[to].slots[at] = Slot {
                             claim: said.claim.map(|claim| Claim {
                                 id: claim.id,
                                 member: NAMES[at].to_owned(),
@@ -168,20 +180,20 @@ impl World {
                             wants_unfence: said.wants_unfence,
                             incarnation: said.incarnation.as_u128() as u64,
                         };
-                        self.heads[to].said.insert(at as u16, *said);
+                        self.servers[to].said.insert(at as u16, *said);
                     }
                 }
                 Output::Register { .. } => {
                     let fine = reaches && self.register(at, to);
                     let delay_ms = self.random.within(1..=40);
-                    self.push_node(delay_ms, at, NodeEvent::Registered { head: to, fine });
+                    self.push_node(delay_ms, at, NodeEvent::Registered { server: to, fine });
                 }
                 // What the guests are advised to do: reset.
                 Output::Hook(
                     fencing::node::Hook::Lost { .. } | fencing::node::Hook::Fenced { .. },
                 ) => {
                     self.trace(|| format!("{} has lost at head {to}", NAMES[at]));
-                    self.members[at].heads[to] = Standing::Lost;
+                    self.members[at].servers[to] = Standing::Lost;
                     let delay_ms = self.random.within(500..=8_000);
                     self.push(delay_ms, Event::Boot(at));
                 }
@@ -205,15 +217,15 @@ fn slots<'a>(members: impl IntoIterator<Item = &'a String>) -> SlotSet {
         .collect()
 }
 
-/// What the head has written into the mailbox.
-fn server_area(head: &Head, members: usize) -> ServerArea {
-    let domain = head.coordinator.domain();
+/// What the server has written into the mailbox.
+fn server_area(server: &Server, members: usize) -> ServerArea {
+    let domain = server.coordinator.domain();
     let member = |slot: usize| {
         let fenced = domain.state.fenced.get(NAMES[slot]);
         let member = MemberEntry {
             name: NAMES[slot].to_owned(),
             votes: domain.members[NAMES[slot]].votes,
-            registered: head.area.registered & (1 << slot) != 0,
+            registered: server.area.registered & (1 << slot) != 0,
             suspect: false,
             fenced: fenced.map(|fenced| fenced.epoch),
             unproven: fenced.is_some_and(|fenced| fenced.proven.is_none()),
@@ -222,7 +234,7 @@ fn server_area(head: &Head, members: usize) -> ServerArea {
     };
     let answer = |(slot, (id, told)): (usize, &(Uuid, Told))| {
         let answer = match told {
-            Told::Refused => Answer::refused(*id, head.area.epoch, "refused"),
+            Told::Refused => Answer::refused(*id, server.area.epoch, "refused"),
             Told::Answer(answer) => Answer {
                 claim: *id,
                 verdict: match answer.verdict {
@@ -238,11 +250,11 @@ fn server_area(head: &Head, members: usize) -> ServerArea {
         };
         (slot as u16, answer)
     };
-    let answers = head.area.answers.iter().enumerate();
+    let answers = server.area.answers.iter().enumerate();
     ServerArea {
         name: domain.name.clone(),
-        incarnation: Uuid::from_u128(u128::from(head.life)),
-        beat: head.beat,
+        incarnation: Uuid::from_u128(u128::from(server.life)),
+        beat: server.beat,
         epoch: domain.state.epoch,
         secret: domain.secret.clone(),
         directory_sequence: 1,

@@ -16,15 +16,15 @@ pub const VOLUMES: usize = 3;
 /// A defect that is built in on purpose: the checks must find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Plant {
-    /// The head says that access is gone before what was in flight has ended.
+    /// The server says that access is gone before what was in flight has ended.
     NoDrain,
-    /// The head says that access is gone when it is gone on all volumes but one.
+    /// The server says that access is gone when it is gone on all volumes but one.
     OneVolumeLeft,
     /// A commit is acknowledged and not durable.
     LyingCommit,
     /// The quorum device forgets what it has granted.
     ForgetfulQuorum,
-    /// A head that starts does not know who is fenced.
+    /// A server that starts does not know who is fenced.
     OpenAtStart,
 }
 
@@ -52,9 +52,9 @@ pub struct Faults {
 pub struct Plan {
     /// Members.
     pub members: usize,
-    /// The domain of each head, before anything happened.
+    /// The domain of each server, before anything happened.
     pub domains: Vec<Domain>,
-    /// Two heads ask for the votes of one register.
+    /// Two servers ask for the votes of one register.
     pub shared_register: bool,
     /// What goes wrong.
     pub faults: Faults,
@@ -78,7 +78,7 @@ impl Plan {
             8 => 5,
             _ => 6,
         };
-        let heads = if random.permille(250) { 2 } else { 1 };
+        let servers = if random.permille(250) { 2 } else { 1 };
         let device = random.permille(750);
         let votes = match random.below(3) {
             0 => Some(1),
@@ -94,11 +94,11 @@ impl Plan {
         let attempt_timeout_ms = random.within(1_000..=4_000) as u32;
         let attempts = random.within(1..=3) as u8;
         let methods: Vec<Vec<Method>> = (0..members).map(|_| methods(random)).collect();
-        let domains = (0..heads)
-            .map(|head| {
+        let domains = (0..servers)
+            .map(|server| {
                 let mut domain = plain_domain(members);
-                domain.uuid = Uuid::from_u128(0xd0 + head);
-                domain.name = format!("domain{head}");
+                domain.uuid = Uuid::from_u128(0xd0 + server);
+                domain.name = format!("domain{server}");
                 domain.volumes = (0..VOLUMES)
                     .map(|volume| Uuid::from_u128(volume as u128 + 1))
                     .collect();
@@ -139,7 +139,7 @@ impl Plan {
         Self {
             members,
             domains,
-            shared_register: heads == 2 && random.permille(500),
+            shared_register: servers == 2 && random.permille(500),
             faults,
             chaos_ms: random.within(5_000..=60_000),
             troubles: random.bits() | random.bits(),

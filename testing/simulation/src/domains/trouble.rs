@@ -19,7 +19,7 @@ impl World {
     fn make(&mut self, kind: u64) {
         let members = self.plan.members;
         let member = self.random.below(members as u64) as usize;
-        let head = self.random.below(self.heads.len() as u64) as usize;
+        let server = self.random.below(self.servers.len() as u64) as usize;
         match kind {
             0 | 1 => {
                 let side = self.random.below(1 << members) as u8;
@@ -46,7 +46,7 @@ impl World {
             4 | 5 => self.partition(&[u8::MAX]),
             6 => {
                 let up = self.random.permille(600);
-                self.reach[member][head] = up;
+                self.reach[member][server] = up;
             }
             7 => {
                 let pause_ms = self.random.within(500..=15_000);
@@ -55,11 +55,11 @@ impl World {
             8 => self.kill(member),
             9 => self.members[member].clock_ms += self.random.within(100..=20_000),
             10 | 11 => {
-                if self.heads[head].up {
-                    self.trace(|| format!("head {head} crashes"));
-                    self.crash_head(head);
+                if self.servers[server].up {
+                    self.trace(|| format!("head {server} crashes"));
+                    self.crash_server(server);
                     let delay_ms = self.random.within(100..=6_000);
-                    self.push(delay_ms, Event::Start { head });
+                    self.push(delay_ms, Event::Start { server });
                 }
             }
             12 => {
@@ -69,17 +69,17 @@ impl World {
             }
             13 => {
                 let volume = self.random.below(VOLUMES as u64) as usize;
-                self.lose_volume(head, volume);
-                self.heads[head].clock_ms += self.random.below(5_000);
+                self.lose_volume(server, volume);
+                self.servers[server].clock_ms += self.random.below(5_000);
             }
-            14 => self.operator(head, member),
-            _ => self.strange_claim(head, member),
+            14 => self.operator(server, member),
+            _ => self.strange_claim(server, member),
         }
     }
 
     /// A volume is not served for a while; what was on its way has ended before, or does not happen.
-    fn lose_volume(&mut self, head: usize, volume: usize) {
-        let state = &mut self.heads[head];
+    fn lose_volume(&mut self, server: usize, volume: usize) {
+        let state = &mut self.servers[server];
         state.served[volume] = false;
         state.ios.retain(|io| io.volume != volume);
         for drain in &mut state.drains {
@@ -89,14 +89,14 @@ impl World {
             }
         }
         if state.up {
-            self.drained(head);
+            self.drained(server);
         }
         let delay_ms = self.random.within(100..=10_000);
-        self.push(delay_ms, Event::Serve { head, volume });
+        self.push(delay_ms, Event::Serve { server, volume });
     }
 
-    fn operator(&mut self, head: usize, member: usize) {
-        if !self.heads[head].up {
+    fn operator(&mut self, server: usize, member: usize) {
+        if !self.servers[server].up {
             return;
         }
         let id = self.fresh_id();
@@ -110,7 +110,7 @@ impl World {
                 };
                 let member = name;
                 self.give(
-                    head,
+                    server,
                     Input::Fence {
                         id,
                         member,
@@ -119,21 +119,21 @@ impl World {
                     },
                 );
             }
-            2 | 3 => self.ask_unfence(head, member),
+            2 | 3 => self.ask_unfence(server, member),
             _ => {
                 let prefer =
                     *self
                         .random
                         .one_of(&[Prefer::Largest, Prefer::Weight, Prefer::Holder]);
                 let change = fencing::coordinator::Change::Prefer(prefer);
-                self.give(head, Input::Change { id, change });
+                self.give(server, Input::Change { id, change });
             }
         }
     }
 
     /// A claim that was made long ago, or by nobody, or for strangers, or for an epoch to come.
-    fn strange_claim(&mut self, head: usize, member: usize) {
-        if !self.heads[head].up {
+    fn strange_claim(&mut self, server: usize, member: usize) {
+        if !self.servers[server].up {
             return;
         }
         let mut claim = if self.old_claims.is_empty() || self.random.permille(300) {
@@ -141,7 +141,7 @@ impl World {
                 id: self.fresh_id(),
                 member: NAMES[member].to_owned(),
                 group: names(self.random.bits() as u8 & ((1 << self.plan.members) - 1)),
-                epoch: self.heads[head].area.epoch,
+                epoch: self.servers[server].area.epoch,
             }
         } else {
             self.random.one_of(&self.old_claims).clone()
@@ -155,7 +155,7 @@ impl World {
             3 => claim.group.clear(),
             _ => {}
         }
-        self.give(head, Input::Claim(claim));
+        self.give(server, Input::Claim(claim));
     }
 
     /// Who is in one of the sets together hears each other, and nobody else.

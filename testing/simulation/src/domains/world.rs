@@ -1,4 +1,4 @@
-//! A cluster, its heads and a quorum server, event by event.
+//! A cluster, its servers and a quorum server, event by event.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -6,11 +6,11 @@ use std::collections::BinaryHeap;
 use fencing::{Claim, Input, QuorumRegister, QuorumReply, QuorumRequest};
 use uuid::Uuid;
 
-use crate::domains::head::{Head, Io};
 use crate::domains::member::Member;
 use crate::domains::node::NodeEvent;
 use crate::domains::oracle::{QuorumOracle, demand};
 use crate::domains::plan::{Plan, Plant, VOLUMES};
+use crate::domains::server::{Io, Server};
 use random::Random;
 
 /// Something that happens.
@@ -24,49 +24,49 @@ pub enum Event {
     Boot(usize),
     /// A member's machine is off.
     Kill(usize),
-    /// A storage request arrives at a head.
+    /// A storage request arrives at a server.
     Arrive {
         member: usize,
-        head: usize,
+        server: usize,
         request: Storage,
     },
     /// A write reaches the disk.
-    Land { head: usize, life: u64, io: u64 },
-    /// A head looks at the mailbox.
-    Poll { head: usize, life: u64 },
-    /// A head's coordinator has to be told the time.
-    Wake { head: usize, life: u64 },
+    Land { server: usize, life: u64, io: u64 },
+    /// A server looks at the mailbox.
+    Poll { server: usize, life: u64 },
+    /// A server's coordinator has to be told the time.
+    Wake { server: usize, life: u64 },
     /// An action of a coordinator has ended.
     Input {
-        head: usize,
+        server: usize,
         life: u64,
         input: Box<Input>,
     },
     /// A volume's gate closes.
     RevokeVolume {
-        head: usize,
+        server: usize,
         life: u64,
         ticket: u64,
         volume: usize,
     },
     /// A volume's gate opens.
     RestoreVolume {
-        head: usize,
+        server: usize,
         life: u64,
         member: usize,
         volume: usize,
     },
     /// A volume is served again.
-    Serve { head: usize, volume: usize },
+    Serve { server: usize, volume: usize },
     /// A request arrives at the quorum device.
     Quorum {
-        head: usize,
+        server: usize,
         life: u64,
         ticket: Option<u64>,
         request: Box<QuorumRequest>,
     },
-    /// A head starts.
-    Start { head: usize },
+    /// A server starts.
+    Start { server: usize },
     /// The quorum device is back.
     QuorumBack,
     /// Something happens around a real node.
@@ -122,7 +122,7 @@ pub struct World {
     /// Events and actions so far.
     pub steps: u64,
     pub members: Vec<Member>,
-    pub heads: Vec<Head>,
+    pub servers: Vec<Server>,
     pub registers: Vec<QuorumRegister>,
     pub quorum_oracles: Vec<QuorumOracle>,
     pub quorum_up: bool,
@@ -145,19 +145,19 @@ impl World {
     /// The beginning of a history.
     pub fn new(plan: Plan, random: Random, tracing: bool) -> Self {
         let members = plan.members;
-        let heads = plan.domains.len();
-        let registers = if plan.shared_register { 1 } else { heads };
+        let servers = plan.domains.len();
+        let registers = if plan.shared_register { 1 } else { servers };
         let mut world = Self {
             random,
             now_ms: 0,
             steps: 0,
-            members: vec![Member::new(heads); members],
-            heads: plan.domains.iter().cloned().map(Head::new).collect(),
+            members: vec![Member::new(servers); members],
+            servers: plan.domains.iter().cloned().map(Server::new).collect(),
             registers: vec![QuorumRegister::default(); registers],
             quorum_oracles: vec![QuorumOracle::default(); registers],
             quorum_up: true,
             links: vec![vec![true; members]; members],
-            reach: vec![vec![true; heads]; members],
+            reach: vec![vec![true; servers]; members],
             chaos: true,
             old_claims: Vec::new(),
             tracing,
@@ -167,9 +167,9 @@ impl World {
             ios: 0,
             plan,
         };
-        for head in 0..heads {
-            world.heads[head].holder = world.random.below(members as u64) as usize;
-            world.start_head(head);
+        for server in 0..servers {
+            world.servers[server].holder = world.random.below(members as u64) as usize;
+            world.start_server(server);
         }
         for member in 0..members {
             let incarnation = 1;
@@ -226,8 +226,8 @@ impl World {
         self.happen(next.event);
     }
 
-    fn lives(&self, head: usize, life: u64) -> bool {
-        self.heads[head].up && self.heads[head].life == life
+    fn lives(&self, server: usize, life: u64) -> bool {
+        self.servers[server].up && self.servers[server].life == life
     }
 
     fn happen(&mut self, event: Event) {
@@ -249,11 +249,11 @@ impl World {
             Event::Kill(member) => self.kill(member),
             Event::Arrive {
                 member,
-                head,
+                server,
                 request,
-            } => self.arrive(member, head, request),
-            Event::Land { head, life, io } if self.lives(head, life) => {
-                let state = &mut self.heads[head];
+            } => self.arrive(member, server, request),
+            Event::Land { server, life, io } if self.lives(server, life) => {
+                let state = &mut self.servers[server];
                 if let Some(place) = state
                     .ios
                     .iter()
@@ -262,33 +262,37 @@ impl World {
                     let io = state.ios.swap_remove(place);
                     demand(state.oracle.landed(io.member, self.now_ms));
                     if !state.drains.is_empty() {
-                        self.drained(head);
+                        self.drained(server);
                     }
                 }
             }
-            Event::Poll { head, life } if self.lives(head, life) => self.poll_mailbox(head),
-            Event::Wake { head, life } if self.lives(head, life) => {
-                self.heads[head].wake_ms = u64::MAX;
-                self.give(head, Input::Time);
+            Event::Poll { server, life } if self.lives(server, life) => self.poll_mailbox(server),
+            Event::Wake { server, life } if self.lives(server, life) => {
+                self.servers[server].wake_ms = u64::MAX;
+                self.give(server, Input::Time);
             }
-            Event::Input { head, life, input } if self.lives(head, life) => {
-                self.trace(|| format!("head {head} hears {input:?}"));
-                self.give(head, *input);
+            Event::Input {
+                server,
+                life,
+                input,
+            } if self.lives(server, life) => {
+                self.trace(|| format!("head {server} hears {input:?}"));
+                self.give(server, *input);
             }
             Event::RevokeVolume {
-                head,
+                server,
                 life,
                 ticket,
                 volume,
-            } if self.lives(head, life) => self.close_gate(head, ticket, volume),
+            } if self.lives(server, life) => self.close_gate(server, ticket, volume),
             Event::RestoreVolume {
-                head,
+                server,
                 life,
                 member,
                 volume,
-            } if self.lives(head, life) => self.heads[head].gate[volume] &= !(1 << member),
-            Event::Serve { head, volume } => {
-                let state = &mut self.heads[head];
+            } if self.lives(server, life) => self.servers[server].gate[volume] &= !(1 << member),
+            Event::Serve { server, volume } => {
+                let state = &mut self.servers[server];
                 if !state.served[volume] {
                     state.served[volume] = true;
                     state.gate[volume] =
@@ -296,12 +300,12 @@ impl World {
                 }
             }
             Event::Quorum {
-                head,
+                server,
                 life,
                 ticket,
                 request,
-            } => self.quorum(head, life, ticket, &request),
-            Event::Start { head } if !self.heads[head].up => self.start_head(head),
+            } => self.quorum(server, life, ticket, &request),
+            Event::Start { server } if !self.servers[server].up => self.start_server(server),
             Event::QuorumBack => self.quorum_up = true,
             Event::Trouble if self.chaos => self.trouble(),
             // Of an earlier life, or too late.
@@ -318,8 +322,8 @@ impl World {
 
     fn arrive(&mut self, member: usize, at: usize, request: Storage) {
         let slow = self.random.permille(self.now(self.plan.faults.slow));
-        let head = &mut self.heads[at];
-        if !head.up {
+        let server = &mut self.servers[at];
+        if !server.up {
             return;
         }
         let bit = 1 << member;
@@ -328,43 +332,50 @@ impl World {
                 self.register(member, at);
             }
             Storage::Write { volume } => {
-                if !head.served[volume] || head.gate[volume] & bit != 0 {
+                if !server.served[volume] || server.gate[volume] & bit != 0 {
                     return;
                 }
                 self.ios += 1;
                 let io = self.ios;
-                head.ios.push(Io {
+                server.ios.push(Io {
                     number: io,
                     member,
                     volume,
                 });
-                let life = head.life;
+                let life = server.life;
                 let delay_ms = if slow {
                     self.random.within(100..=3_000)
                 } else {
                     self.random.within(0..=15)
                 };
-                self.push(delay_ms, Event::Land { head: at, life, io });
+                self.push(
+                    delay_ms,
+                    Event::Land {
+                        server: at,
+                        life,
+                        io,
+                    },
+                );
             }
         }
     }
 
     /// A member registers its key, if it is not fenced.
     pub fn register(&mut self, member: usize, at: usize) -> bool {
-        let head = &mut self.heads[at];
+        let server = &mut self.servers[at];
         let bit = 1 << member;
-        let denied = (0..VOLUMES).any(|volume| head.gate[volume] & bit != 0);
-        let domain = head.coordinator.domain();
+        let denied = (0..VOLUMES).any(|volume| server.gate[volume] & bit != 0);
+        let domain = server.coordinator.domain();
         let fine = !denied && !domain.is_fenced(crate::domains::plan::NAMES[member]);
         if fine {
-            head.registered |= bit;
+            server.registered |= bit;
         }
         fine
     }
 
     /// Sends a request to the quorum device, which may lose it, hold it up or repeat it.
-    pub fn send_to_quorum(&mut self, head: usize, ticket: Option<u64>, request: QuorumRequest) {
-        let life = self.heads[head].life;
+    pub fn send_to_quorum(&mut self, server: usize, ticket: Option<u64>, request: QuorumRequest) {
+        let life = self.servers[server].life;
         let faults = self.now(self.plan.faults.quorum);
         let copies = match self.random.permille(faults) {
             true => self.random.below(3),
@@ -380,7 +391,7 @@ impl World {
             self.push(
                 delay_ms,
                 Event::Quorum {
-                    head,
+                    server,
                     life,
                     ticket,
                     request,
@@ -389,13 +400,13 @@ impl World {
         }
     }
 
-    fn quorum(&mut self, head: usize, life: u64, ticket: Option<u64>, request: &QuorumRequest) {
+    fn quorum(&mut self, server: usize, life: u64, ticket: Option<u64>, request: &QuorumRequest) {
         if !self.quorum_up {
             return;
         }
-        let at = if self.plan.shared_register { 0 } else { head };
+        let at = if self.plan.shared_register { 0 } else { server };
         let (reply, next) = self.registers[at].apply(request);
-        self.trace(|| format!("quorum: {head} asks {request:?}: {reply:?}"));
+        self.trace(|| format!("quorum: {server} asks {request:?}: {reply:?}"));
         let forget = self.plan.plant == Some(Plant::ForgetfulQuorum) && self.random.permille(300);
         if !forget {
             self.quorum_oracles[at].changed(&self.registers[at], &next);
@@ -430,7 +441,7 @@ impl World {
         self.push(
             delay_ms,
             Event::Input {
-                head,
+                server,
                 life,
                 input: Box::new(input),
             },

@@ -58,7 +58,7 @@ fn long_run_finds_the_planted_defects() {
     ] {
         assert_found(&histories(Full, Some(plant)), 1, &[words]);
     }
-    for plant in [Plant::HiddenLateWrite, Plant::UnfencedHead] {
+    for plant in [Plant::HiddenLateWrite, Plant::UnfencedServer] {
         assert_found(&histories(Full, Some(plant)), 1, &["reads as", "differ"]);
     }
 }

@@ -23,8 +23,8 @@ pub enum Plant {
     UncheckedReconnect,
     /// A disk does not tell of a write that was given up and may still land.
     HiddenLateWrite,
-    /// A head takes over without taking the disks from the one before.
-    UnfencedHead,
+    /// A server takes over without taking the disks from the one before.
+    UnfencedServer,
     /// An extent leaves the log before what a copy has missed in it is durable.
     MissedBeforeClean,
     /// After a crash, nothing of an active extent counts as written.
@@ -112,7 +112,7 @@ impl Plan {
                     Plant::NoCounters
                         | Plant::UncheckedReconnect
                         | Plant::HiddenLateWrite
-                        | Plant::UnfencedHead
+                        | Plant::UnfencedServer
                 )
             ),
             plant,

@@ -12,7 +12,7 @@ use volume_manager::config::Writes;
 use volume_manager::counter::{DIVERGED, ROLLED_BACK};
 use volume_manager::pool::keeper::{PoolEvent, PoolEvents};
 use volume_manager::pool::{devices, filling};
-use volume_manager::{DeviceSource, Head, Pool, Server, Volume};
+use volume_manager::{DeviceSource, Pool, Server, ServerClaim, Volume};
 
 use crate::volumes::between;
 use crate::volumes::health::compare_plexes_outside;
@@ -59,8 +59,8 @@ pub struct Opening {
     pub machine: &'static str,
     /// Disks that are not there.
     pub away: BTreeSet<usize>,
-    /// It takes the disks from another head.
-    pub head: Option<Head>,
+    /// It takes the disks from another server.
+    pub claim: Option<ServerClaim>,
 }
 
 /// Notes a violation when the pool says that a disk has changed: no crash and no other trouble may look like that.
@@ -95,7 +95,7 @@ pub async fn open_where(
         boot,
         machine,
         away,
-        head,
+        claim,
     } = opening;
     let members = model.devices.len();
     let mut disks: BTreeSet<usize> = model.devices.values().copied().collect();
@@ -116,15 +116,15 @@ pub async fn open_where(
             device: world.device(*disk),
         })
         .collect();
-    let opened = match head {
+    let opened = match claim {
         None => Pool::open(sources, boot_id(*boot), world.clock()).await,
-        Some(head) => {
+        Some(claim) => {
             let server = Server {
                 machine: "head".into(),
                 boot: boot_id(*boot),
                 daemon: Uuid::nil(),
             };
-            Pool::open_as_head(sources, server, head.clone(), world.clock()).await
+            Pool::open_as_server(sources, server, claim.clone(), world.clock()).await
         }
     };
     let pool = match opened {

@@ -135,7 +135,7 @@ impl Session<'_> {
             let facts = examine::facts(self).await.map_err(End::of_command)?;
             self.task.recognize(&facts).map_err(End::Changed)?;
             self.check_reservation().await.map_err(End::of_command)?;
-            // A head that was fenced resets nothing: that would abort the commands of its successor.
+            // A server that was fenced resets nothing: that would abort the commands of its successor.
             let writes = |request: &_| !self.task.taking.forbids(request) && request.changes_data();
             let wants_to_write = self.waiting.borrow().iter().any(writes);
             if wants_to_write && self.task.is_reset_due() {
@@ -150,7 +150,7 @@ impl Session<'_> {
         }
     }
 
-    /// A target may lose its reservations when it restarts, and another head may have taken the disk.
+    /// A target may lose its reservations when it restarts, and another server may have taken the disk.
     async fn check_reservation(&self) -> io::Result<()> {
         let Some(key) = self.task.taking.key() else {
             return Ok(());

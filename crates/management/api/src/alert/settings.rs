@@ -208,7 +208,7 @@ impl Alert {
         let forgotten = self.told.extract_if(.., |id, _| id != NOT_STARTED);
         let forgotten: Vec<Problem> = forgotten.map(|(_, problem)| problem).collect();
         let any = !forgotten.is_empty();
-        // In Alertmanager they are alerts of this machine, which no other head can resolve.
+        // In Alertmanager they are alerts of this machine, which no other server can resolve.
         if self.format() == Format::Alertmanager {
             for problem in forgotten {
                 let ended = now;

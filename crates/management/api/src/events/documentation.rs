@@ -22,7 +22,7 @@ const DEFINITIONS: [&str; 14] = [
     "management/api/src/events/encryption.rs",
     "management/api/src/events/domain.rs",
     "management/api/src/events/service.rs",
-    "management/api/src/events/head.rs",
+    "management/api/src/events/server.rs",
     "core/pool_model/src/events.rs",
     "core/fencing/src/coordinator/event.rs",
 ];

@@ -81,10 +81,10 @@ impl Event {
                             | DeviceEvent::DeviceAutoEvacuated { .. }
                             | DeviceEvent::DeviceErrorsCleared { .. }
                     )
-                    | Self::Head(
-                        super::HeadEvent::MaintenanceBegun { .. }
-                            | super::HeadEvent::MaintenanceReady { .. }
-                            | super::HeadEvent::MaintenanceEnded { .. }
+                    | Self::Server(
+                        super::ServerEvent::MaintenanceBegun { .. }
+                            | super::ServerEvent::MaintenanceReady { .. }
+                            | super::ServerEvent::MaintenanceEnded { .. }
                     )
                     | Self::Space(_)
                     | Self::Checksums(_)

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::attributed::Attributed;
 use super::device::DeviceEvent;
 use super::domain::DomainEvent;
-use super::head::HeadEvent;
+use super::server::ServerEvent;
 use super::service::{Crash, ServiceEvent};
 use super::text::{after, by_other, differences, holder_name, lost_until, when};
 use super::{Actor, FencingEvent, Operator, Party};
@@ -546,5 +546,6 @@ pub enum Event {
     Replica(super::replica::ReplicaEvent),
     /// Events of servers that share the pool.
     #[serde(untagged)]
-    Head(HeadEvent),
+    #[serde(rename = "head")]
+    Server(ServerEvent),
 }

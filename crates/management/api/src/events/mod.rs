@@ -12,10 +12,10 @@ mod event;
 #[cfg(test)]
 mod every_kind;
 pub mod filter;
-pub mod head;
 pub mod repair;
 pub mod replica;
 pub mod schedule;
+pub mod server;
 pub mod service;
 mod session;
 pub mod space;
@@ -26,9 +26,9 @@ pub use attributed::Attributed;
 pub use event::Event;
 /// What the coordinators of fence domains tell.
 pub use fencing::coordinator::Event as FencingEvent;
-pub use head::HeadEvent;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+pub use server::ServerEvent;
 pub use service::{Crash, ServiceEvent};
 pub use session::SessionEvent;
 
@@ -56,7 +56,8 @@ pub struct LogEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiedFrom {
     /// The name of the server.
-    pub head: String,
+    #[serde(rename = "head")]
+    pub server: String,
     /// The event's sequence number in the log of that server.
     pub sequence: u64,
 }
@@ -87,9 +88,10 @@ pub enum Operator {
         peer: String,
     },
     /// At another server of the pool, or that server by itself.
-    Head {
+    Server {
         /// Its name.
-        head: String,
+        #[serde(rename = "head")]
+        server: String,
     },
     /// A schedule of snapshots. For scheduled verification it is `verify-every` or `pool-verify-every`.
     Schedule {

@@ -18,7 +18,7 @@ impl fmt::Display for Operator {
                 peer,
             }
             | Self::Token { token: name, peer } => write!(f, "{name} ({peer})"),
-            Self::Head { head } => write!(f, "server {head}"),
+            Self::Server { server } => write!(f, "server {server}"),
             Self::Schedule { schedule } => write!(f, "schedule {schedule}"),
         }
     }
@@ -69,7 +69,7 @@ impl fmt::Display for LogEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Names, reasons and addresses come from outside: none of them may end the line, or look like another one.
         let words = match &self.copied_from {
-            Some(from) => format!("on {}: {}", from.head, self.event),
+            Some(from) => format!("on {}: {}", from.server, self.event),
             None => self.event.to_string(),
         };
         write!(f, "{:.3}  {}", self.time, plain(&for_people(&words)))

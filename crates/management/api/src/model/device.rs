@@ -47,7 +47,8 @@ pub struct Device {
     pub path: PathBuf,
     /// The server or witness that it is in, if the pool is made of the local disks of several. `path` is a path there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub head: Option<String>,
+    #[serde(rename = "head")]
+    pub server: Option<String>,
     /// UUID in its label.
     pub uuid: String,
     /// The state of the device.

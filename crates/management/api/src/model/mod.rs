@@ -11,8 +11,8 @@ mod device;
 mod disk;
 mod domain;
 mod encryption;
+mod failover;
 pub mod grant;
-mod head;
 mod https;
 mod job;
 mod keys;
@@ -54,8 +54,8 @@ pub use domain::{
     FenceCause, MemberFence, MemberState, Prefer, QuorumState, RaceOutcome, RaceVerdict,
 };
 pub use encryption::Encryption;
+pub use failover::{FailoverState, Maintenance, MaintenanceState, ServerCause, ServerStatus};
 pub use grant::{Alias, Grant, GrantInForce, Grants, KeyLeft};
-pub use head::{Head, HeadCause, HeadState, Maintenance, MaintenanceState};
 pub use https::{ClientKind, ClientSetup, Https, HttpsOptions, HttpsServer};
 use jiff::Timestamp;
 pub use job::{Job, JobEnd, JobKind, JobOutcome, JobStatus, Progress};
@@ -161,7 +161,8 @@ pub struct Status {
     pub health: Option<Health>,
     /// The servers that share the pool, sorted by name. Empty if the pool is not shared.
     #[serde(default)]
-    pub heads: Vec<Head>,
+    #[serde(rename = "heads")]
+    pub servers: Vec<ServerStatus>,
     /// The servers and the witness, if the pool is made of the local disks of several servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub machines: Vec<Machine>,

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Device, Domain, Head, Job, Machine, Pool, ReservationType, Session, VolumeHealth};
+use super::{
+    Device, Domain, Job, Machine, Pool, ReservationType, ServerStatus, Session, VolumeHealth,
+};
 use crate::health::Health;
 
 /// The objects that have changed since a cursor.
@@ -47,7 +49,8 @@ pub struct Summary {
     #[serde(default)]
     pub combined_jobs: Vec<Job>,
     /// The servers, without the times that they were last seen.
-    pub heads: Vec<Head>,
+    #[serde(rename = "heads")]
+    pub servers: Vec<ServerStatus>,
     /// The servers and the witness, if the pool is made of local disks.
     pub machines: Vec<Machine>,
 }

@@ -59,7 +59,7 @@ impl From<RepairStatus> for Repair {
             RepairAfter::Unset => RepairMode::Unset,
             RepairAfter::Never => RepairMode::Off,
             RepairAfter::Seconds(_) if status.suspended_at_s.is_some() => RepairMode::Suspended,
-            RepairAfter::Seconds(_) if !status.is_understood => RepairMode::OldHead,
+            RepairAfter::Seconds(_) if !status.is_understood => RepairMode::OldServer,
             RepairAfter::Seconds(_) => RepairMode::On,
         };
         let volumes = status.volumes.into_iter().map(|volume| VolumeRepair {
@@ -107,7 +107,7 @@ words! {
         /// An older version created the pool. Automatic repair is disabled until an operator chooses a setting.
         Unset => "unset",
         /// Automatic repair is enabled, but waits until every server is upgraded.
-        OldHead => "old-head",
+        OldServer => "old-head",
     }
 }
 
@@ -131,7 +131,7 @@ words! {
         /// An operator cancelled the repair job.
         Cancelled => "cancelled",
         /// A server of the pool runs a version that does not support repair.
-        OldHead => "old-head",
+        OldServer => "old-head",
         /// Too few devices are left to record a job.
         NoQuorum => "no-quorum",
         /// Another job is running on the volume.
@@ -160,7 +160,7 @@ impl From<RepairState> for VolumeRepairState {
             RepairState::Off => Self::Off,
             RepairState::Suspended => Self::Suspended,
             RepairState::Cancelled => Self::Cancelled,
-            RepairState::OldHead => Self::OldHead,
+            RepairState::OldServer => Self::OldServer,
             RepairState::NoQuorum => Self::NoQuorum,
             RepairState::Busy => Self::Busy,
             RepairState::BlockedByJob => Self::BlockedByJob,

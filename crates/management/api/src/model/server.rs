@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::words::words;
-use super::{Head, HeadState, Link, Machine, MachineRole, Reachability};
+use super::{FailoverState, Link, Machine, MachineRole, Reachability, ServerStatus};
 
 words! {
     /// The state of a server or a witness.
@@ -50,21 +50,21 @@ pub struct Server {
 /// Whether a server would take over, and how it is fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Failover {
-    /// See [`Head::automatic`].
+    /// See [`ServerStatus::automatic`].
     pub automatic: bool,
-    /// See [`Head::problems`].
+    /// See [`ServerStatus::problems`].
     pub problems: Vec<String>,
-    /// See [`Head::seen_ms`].
+    /// See [`ServerStatus::seen_ms`].
     pub seen_ms: Option<u64>,
-    /// See [`Head::methods`].
+    /// See [`ServerStatus::methods`].
     pub methods: Vec<String>,
-    /// See [`Head::tried_ms`].
+    /// See [`ServerStatus::tried_ms`].
     pub tried_ms: Option<u64>,
-    /// See [`Head::addresses`].
+    /// See [`ServerStatus::addresses`].
     pub addresses: Vec<IpAddr>,
-    /// See [`Head::features`].
+    /// See [`ServerStatus::features`].
     pub features: Vec<String>,
-    /// See [`Head::guests_at_risk`].
+    /// See [`ServerStatus::guests_at_risk`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guests_at_risk: Option<String>,
 }
@@ -92,35 +92,35 @@ pub struct LocalDisks {
 
 impl Server {
     /// One entry for each name in either list, sorted by name.
-    pub fn list(heads: &[Head], machines: &[Machine]) -> Vec<Self> {
-        let mut both: BTreeMap<&str, (Option<&Head>, Option<&Machine>)> = BTreeMap::new();
-        for head in heads {
-            both.entry(&head.head).or_default().0 = Some(head);
+    pub fn list(servers: &[ServerStatus], machines: &[Machine]) -> Vec<Self> {
+        let mut both: BTreeMap<&str, (Option<&ServerStatus>, Option<&Machine>)> = BTreeMap::new();
+        for server in servers {
+            both.entry(&server.name).or_default().0 = Some(server);
         }
         for machine in machines {
             both.entry(&machine.name).or_default().1 = Some(machine);
         }
-        let servers = both.into_iter().map(|(name, (head, machine))| Self {
+        let all = both.into_iter().map(|(name, (server, machine))| Self {
             name: name.to_owned(),
             role: machine.map_or(MachineRole::Server, |it| it.role),
-            state: state(head, machine),
-            maintenance: head
+            state: state(server, machine),
+            maintenance: server
                 .and_then(|it| it.maintenance)
                 .or(machine.and_then(|it| it.maintenance)),
-            failover: head.cloned().map(Failover::from),
+            failover: server.cloned().map(Failover::from),
             local_disks: machine.cloned().map(LocalDisks::from),
         });
-        servers.collect()
+        all.collect()
     }
 }
 
-fn state(head: Option<&Head>, machine: Option<&Machine>) -> ServerState {
-    match (head.map(|it| it.state), machine.map(|it| it.state)) {
+fn state(server: Option<&ServerStatus>, machine: Option<&Machine>) -> ServerState {
+    match (server.map(|it| it.state), machine.map(|it| it.state)) {
         (_, Some(Reachability::Unreachable)) => ServerState::Unreachable,
-        (Some(HeadState::Active), _) => ServerState::Active,
-        (Some(HeadState::Standby), _) => ServerState::Standby,
-        (Some(HeadState::Silent), _) => ServerState::Silent,
-        (Some(HeadState::Fenced), _) => ServerState::Fenced,
+        (Some(FailoverState::Active), _) => ServerState::Active,
+        (Some(FailoverState::Standby), _) => ServerState::Standby,
+        (Some(FailoverState::Silent), _) => ServerState::Silent,
+        (Some(FailoverState::Fenced), _) => ServerState::Fenced,
         (None, _) if machine.is_some_and(|it| it.serving) => ServerState::Active,
         (None, Some(Reachability::Online)) => ServerState::Online,
         (None, Some(Reachability::Unknown) | None) => ServerState::Unknown,
@@ -135,17 +135,17 @@ impl Failover {
     }
 }
 
-impl From<Head> for Failover {
-    fn from(head: Head) -> Self {
+impl From<ServerStatus> for Failover {
+    fn from(server: ServerStatus) -> Self {
         Self {
-            automatic: head.automatic,
-            problems: head.problems,
-            seen_ms: head.seen_ms,
-            methods: head.methods,
-            tried_ms: head.tried_ms,
-            addresses: head.addresses,
-            features: head.features,
-            guests_at_risk: head.guests_at_risk,
+            automatic: server.automatic,
+            problems: server.problems,
+            seen_ms: server.seen_ms,
+            methods: server.methods,
+            tried_ms: server.tried_ms,
+            addresses: server.addresses,
+            features: server.features,
+            guests_at_risk: server.guests_at_risk,
         }
     }
 }

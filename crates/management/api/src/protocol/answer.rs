@@ -11,9 +11,9 @@ use crate::failure::Failure;
 use crate::health::Health;
 use crate::model::{
     AvailableDisk, CertificateInfo, Device, Domain, DomainMember, Fence, Grant, GrantInForce,
-    Grants, Head, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Machine, Pool, PoolAddress,
-    RaceVerdict, Restore, Schedule, Session, Snapshot, SnapshotChanges, SnapshotData, Status,
-    Token, Transfer, Verified, VerifiedAll, Volume, VolumeMap,
+    Grants, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Machine, Pool, PoolAddress,
+    RaceVerdict, Restore, Schedule, ServerStatus, Session, Snapshot, SnapshotChanges, SnapshotData,
+    Status, Token, Transfer, Verified, VerifiedAll, Volume, VolumeMap,
 };
 
 /// The result of a command, which travels as one kind of [`Answer`].
@@ -144,7 +144,7 @@ answers! {
     /// Addresses of the pool.
     Addresses(Vec<PoolAddress>),
     /// The servers that share the pool, by name.
-    Heads(Vec<Head>),
+    Servers(Vec<ServerStatus>),
     /// The servers and the witness of the pool, by name.
     Machines(Vec<Machine>),
     /// Whether a server can be stopped.

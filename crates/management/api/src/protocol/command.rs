@@ -23,7 +23,7 @@ use crate::failure::Failure;
 pub trait Command: Into<Request> {
     /// What the daemon answers.
     type Reply: Reply;
-    /// [`Serving`], [`AnyHead`] or [`ThisHead`].
+    /// [`Serving`], [`AnyServer`] or [`ThisServer`].
     type RunsOn: RunsOn;
     /// The part of the definition that does not depend on arguments.
     const DEFINITION: Definition;
@@ -186,17 +186,17 @@ pub enum Serving {}
 
 /// The active server and the standbys.
 #[derive(Debug)]
-pub enum AnyHead {}
+pub enum AnyServer {}
 
 /// Any server, about itself. The answer is true even if the server has lost the pool.
 #[derive(Debug)]
-pub enum ThisHead {}
+pub enum ThisServer {}
 
 impl RunsOn for Serving {}
 
-impl RunsOn for AnyHead {}
+impl RunsOn for AnyServer {}
 
-impl RunsOn for ThisHead {
+impl RunsOn for ThisServer {
     const NEEDS_LEASE: bool = false;
 }
 
@@ -329,17 +329,17 @@ macro_rules! requests {
             }
 
             /// Has the active server carry it out. That server must handle every command.
-            pub fn dispatch<H: $(Handle<$name> +)* Sized>(self, head: &H, call: Call<'_>) -> Result<Answer, Failure> {
-                match self { $(Self::$name(command) => head.carry_out(command, call).map(Reply::into_answer),)* }
+            pub fn dispatch<H: $(Handle<$name> +)* Sized>(self, server: &H, call: Call<'_>) -> Result<Answer, Failure> {
+                match self { $(Self::$name(command) => server.carry_out(command, call).map(Reply::into_answer),)* }
             }
 
             /// Has a standby carry it out; `None` if the command runs only on the active server. The standby must handle all
             /// others.
-            pub fn dispatch_on_standby<H>(self, head: &H, call: Call<'_>) -> Option<Result<Answer, Failure>>
+            pub fn dispatch_on_standby<H>(self, server: &H, call: Call<'_>) -> Option<Result<Answer, Failure>>
             where
                 $(<$name as Command>::RunsOn: OnStandby<H, $name>,)*
             {
-                match self { $(Self::$name(command) => <$name as Command>::RunsOn::on_standby(head, command, call),)* }
+                match self { $(Self::$name(command) => <$name as Command>::RunsOn::on_standby(server, command, call),)* }
             }
         }
     };

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::command::{AnyHead, Serving, ThisHead};
+use super::command::{AnyServer, Serving, ThisServer};
 use super::{Answer, Command, Frame, Reply, Request, WantedPool};
 use crate::events::Operator;
 use crate::failure::Failure;
@@ -58,7 +58,7 @@ pub trait Handle<C: Command> {
 /// What a standby `H` does with a command `C`. It follows from [`Command::RunsOn`].
 pub trait OnStandby<H, C> {
     /// `None` if the command is not for a standby.
-    fn on_standby(head: &H, command: C, call: Call<'_>) -> Option<Result<Answer, Failure>>;
+    fn on_standby(server: &H, command: C, call: Call<'_>) -> Option<Result<Answer, Failure>>;
 }
 
 impl<H, C> OnStandby<H, C> for Serving {
@@ -67,15 +67,15 @@ impl<H, C> OnStandby<H, C> for Serving {
     }
 }
 
-impl<H: Handle<C>, C: Command> OnStandby<H, C> for AnyHead {
-    fn on_standby(head: &H, command: C, call: Call<'_>) -> Option<Result<Answer, Failure>> {
-        Some(head.carry_out(command, call).map(Reply::into_answer))
+impl<H: Handle<C>, C: Command> OnStandby<H, C> for AnyServer {
+    fn on_standby(server: &H, command: C, call: Call<'_>) -> Option<Result<Answer, Failure>> {
+        Some(server.carry_out(command, call).map(Reply::into_answer))
     }
 }
 
-impl<H: Handle<C>, C: Command> OnStandby<H, C> for ThisHead {
-    fn on_standby(head: &H, command: C, call: Call<'_>) -> Option<Result<Answer, Failure>> {
-        AnyHead::on_standby(head, command, call)
+impl<H: Handle<C>, C: Command> OnStandby<H, C> for ThisServer {
+    fn on_standby(server: &H, command: C, call: Call<'_>) -> Option<Result<Answer, Failure>> {
+        AnyServer::on_standby(server, command, call)
     }
 }
 
@@ -91,11 +91,11 @@ impl<H: Handle<C>, C: Command> OnStandby<H, C> for ThisHead {
 macro_rules! handles {
     (@pattern $name:ident ($whole:pat)) => { $whole };
     (@pattern $name:ident { $($fields:tt)* }) => { $crate::commands::$name { $($fields)* } };
-    ($head:ident$(<$life:lifetime>)? ($this:ident, $operator:ident, $sink:ident): $($arms:tt)*) => {
-        $crate::handles! { @arms ($head$(<$life>)?) ($this, $operator, $sink) $($arms)* }
+    ($server:ident$(<$life:lifetime>)? ($this:ident, $operator:ident, $sink:ident): $($arms:tt)*) => {
+        $crate::handles! { @arms ($server$(<$life>)?) ($this, $operator, $sink) $($arms)* }
     };
-    (@arms ($head:ty) ($this:ident, $operator:ident, $sink:ident) $($name:ident $fields:tt => $work:expr,)*) => {$(
-        impl $crate::protocol::Handle<$crate::commands::$name> for $head {
+    (@arms ($server:ty) ($this:ident, $operator:ident, $sink:ident) $($name:ident $fields:tt => $work:expr,)*) => {$(
+        impl $crate::protocol::Handle<$crate::commands::$name> for $server {
             fn carry_out(
                 &$this,
                 $crate::handles!(@pattern $name $fields): $crate::commands::$name,

@@ -251,13 +251,13 @@ mod tests {
         let standby = serde_json::from_value(json!({
             "head": "b", "state": "standby", "methods": [], "serving": false, "automatic": true, "unusable_devices": ["d1"],
         }));
-        let heads: [api::model::Head; 1] = [standby.unwrap()];
+        let servers: [api::model::ServerStatus; 1] = [standby.unwrap()];
         let mut causes = Causes::default();
         let mut alert = Alert::new("a".into(), Destination::Command("/p".into()), Warning, None);
         let mut sent = Vec::new();
         for (second, problems) in looks {
             let problems = problems.concat();
-            let known = crate::health::causes(&problems, &heads, &[], &volumes);
+            let known = crate::health::causes(&problems, &servers, &[], &volumes);
             let health = Health::with_causes(problems, &known, "");
             alert.follow(&causes.group(&health, &volumes, at(*second)), at(*second));
             sent.extend(alert.queue.drain(..).map(|message| match message {

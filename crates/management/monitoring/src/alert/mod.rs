@@ -171,7 +171,7 @@ impl Alerts {
         })
     }
 
-    /// Forgets the problems that were reported: another head reports them from now on.
+    /// Forgets the problems that were reported: another server reports them from now on.
     pub fn forget(&self) {
         let now = Timestamp::now();
         self.change(&mut self.state.lock(), |alert| alert.forget(now));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::health::Problem;
 use api::health::incident::{Causes, is_device_fault, is_volume_effect, kind_and_object};
-use api::model::{Head, HeadCause, Machine, MachineRole, RiskCause, Volume};
+use api::model::{Machine, MachineRole, RiskCause, ServerCause, ServerStatus, Volume};
 use jiff::SignedDuration;
 
 /// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
@@ -45,7 +45,7 @@ impl Failure<'_> {
     fn explains(
         &self,
         problem: &Problem,
-        heads: &[Head],
+        servers: &[ServerStatus],
         machines: &[Machine],
         volumes: &BTreeMap<&str, &Volume>,
     ) -> bool {
@@ -67,14 +67,14 @@ impl Failure<'_> {
             "head-silent" | "head-fenced" => self.machines.contains(&object),
             "machine" | "machine-link" => is_link && self.machines.contains(&object),
             "head-standby" => {
-                let standby = heads.iter().filter(|head| head.head == object);
-                let mut unusable = standby.flat_map(|head| &head.unusable_devices);
+                let standby = servers.iter().filter(|server| server.name == object);
+                let mut unusable = standby.flat_map(|server| &server.unusable_devices);
                 let mut own = machines.iter().filter(|it| it.name == object);
                 // The witness's file may be readable, and only lack the latest commits.
                 let lacks_vote = kind_and_object(&self.problem.id).0 == "state-directory"
-                    && heads
+                    && servers
                         .iter()
-                        .any(|it| it.head == object && it.cause == Some(HeadCause::NoMajority));
+                        .any(|it| it.name == object && it.cause == Some(ServerCause::NoMajority));
                 let lacks_it = unusable.any(|device| self.takes(device))
                     || own.any(|it| it.devices.iter().any(|device| self.takes(device)));
                 self.machines.contains(&object) || is_new && lacks_it || lacks_vote
@@ -87,7 +87,7 @@ impl Failure<'_> {
 /// The causes of `problems`. `volumes` must include those that have a problem.
 pub fn causes(
     problems: &[Problem],
-    heads: &[Head],
+    servers: &[ServerStatus],
     machines: &[Machine],
     volumes: &[Volume],
 ) -> Causes {
@@ -95,7 +95,7 @@ pub fn causes(
     let is_explained = |problem: &Problem, failures: &[Failure]| {
         failures
             .iter()
-            .any(|it| it.explains(problem, heads, machines, &volumes))
+            .any(|it| it.explains(problem, servers, machines, &volumes))
     };
     // A bad link can make a computer unreachable, so it comes first.
     let (links, others): (Vec<_>, Vec<_>) = problems
@@ -108,7 +108,7 @@ pub fn causes(
         let lost = match kind {
             "link-bad" => Vec::from_iter(behind_link_of(name, machines).map(|it| it.name.as_str())),
             "machine" if !is_explained(problem, &failures) => vec![name],
-            "state-directory" if has_sick_witness_file(machine, problems, heads) => vec![name],
+            "state-directory" if has_sick_witness_file(machine, problems, servers) => vec![name],
             _ => continue,
         };
         let own = machines
@@ -135,14 +135,14 @@ pub fn causes(
     let cause_of = |problem: &Problem| {
         let possible = failures
             .iter()
-            .filter(|it| it.explains(problem, heads, machines, &volumes));
+            .filter(|it| it.explains(problem, servers, machines, &volumes));
         // Of two failures, the later one made it worse.
         let cause = possible.max_by_key(|it| it.problem.since)?;
         Some((problem.id.clone(), cause.problem.id.clone()))
     };
     let mut causes: Causes = problems.iter().filter_map(cause_of).collect();
     for problem in problems {
-        let state = explaining_state(problem, heads)
+        let state = explaining_state(problem, servers)
             .or_else(|| explaining_directory(problem, problems, machines));
         if let Some(state) = state
             && problems.iter().any(|it| it.id == state)
@@ -168,10 +168,14 @@ pub(super) fn behind_link_of<'a>(
 }
 
 /// The file of a witness is in its state directory. While nothing is committed, only the standby's proof shows that it is sick.
-fn has_sick_witness_file(machine: Option<&Machine>, problems: &[Problem], heads: &[Head]) -> bool {
+fn has_sick_witness_file(
+    machine: Option<&Machine>,
+    problems: &[Problem],
+    servers: &[ServerStatus],
+) -> bool {
     let witness = machine.filter(|it| it.role == MachineRole::Witness);
     let faults = problems.iter().filter(|it| is_device_fault(&it.id));
-    let unusable = heads.iter().flat_map(|it| &it.unusable_devices);
+    let unusable = servers.iter().flat_map(|it| &it.unusable_devices);
     let mut devices = faults
         .map(|it| kind_and_object(&it.id).1)
         .chain(unusable.map(String::as_str));
@@ -203,11 +207,11 @@ fn explaining_directory<'a>(
 }
 
 /// The id of the problem of the whole pool that would explain `problem`, although nothing has failed.
-fn explaining_state(problem: &Problem, heads: &[Head]) -> Option<&'static str> {
+fn explaining_state(problem: &Problem, servers: &[ServerStatus]) -> Option<&'static str> {
     let lacks_majority = |name: &str| {
-        heads
+        servers
             .iter()
-            .any(|it| it.head == name && it.cause == Some(HeadCause::NoMajority))
+            .any(|it| it.name == name && it.cause == Some(ServerCause::NoMajority))
     };
     match kind_and_object(&problem.id) {
         ("head-standby", name) if lacks_majority(name) => Some("machines-votes"),
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_explains_its_head_and_its_devices_and_takes_the_worst_level() {
+    fn a_machine_explains_its_server_and_its_devices_and_takes_the_worst_level() {
         let problems = vec![
             problem("machine:b", Warning, 100),
             problem("device-missing:b1", Warning, 99),

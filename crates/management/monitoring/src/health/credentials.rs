@@ -17,7 +17,7 @@ pub struct CredentialFacts {
     pub damaged: Vec<Damaged>,
     /// Since when and why the files cannot be written.
     pub unsaved: Option<(Timestamp, String)>,
-    /// Since when and why this head and the pool differ.
+    /// Since when and why this server and the pool differ.
     pub unshared: Option<(Timestamp, String)>,
     /// Since when the pool has a document that this version does not understand.
     pub unreadable: Option<Timestamp>,

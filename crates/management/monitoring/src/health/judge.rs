@@ -22,8 +22,8 @@ use std::time::Duration;
 use api::events::Crash;
 use api::health::Level;
 use api::model::{
-    CertificateInfo, Device, DeviceCause, DeviceRole, DeviceStatus, Domain, Head, Machine,
-    MemberState, Pool, QuorumState, Volume, VolumeHealth,
+    CertificateInfo, Device, DeviceCause, DeviceRole, DeviceStatus, Domain, Machine, MemberState,
+    Pool, QuorumState, ServerStatus, Volume, VolumeHealth,
 };
 use api::names::{Grantee, first_few};
 use api::server_path::for_people;
@@ -87,7 +87,7 @@ pub struct Facts {
     /// Why the schedules cannot be read.
     pub without_schedules: Option<String>,
     /// The machines that share the pool.
-    pub heads: Vec<Head>,
+    pub servers: Vec<ServerStatus>,
     /// The machines, if the pool is made of local disks.
     pub machines: Vec<Machine>,
     /// The other servers and witnesses whose state directories are not well, by name.
@@ -213,7 +213,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
             .advise("no schedule runs; a newer version of ringfence may have written them")
     }));
     found.extend(local_disks::machines(facts));
-    found.extend(servers::heads(facts));
+    found.extend(servers::servers(facts));
     local_disks::advise_behind_bad_links(&mut found, facts);
     found.extend(state_directories::of_others(facts));
     found.extend(servers::sharing(&facts.sharing));
@@ -406,10 +406,10 @@ fn device(device: &Device) -> Vec<Finding> {
     let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
     found.extend(match device.state {
         // The file of a witness or a tiebreaker is in a state directory, and has no data.
-        DeviceStatus::Failed if device.role == DeviceRole::Witness && device.head.is_some() => {
+        DeviceStatus::Failed if device.role == DeviceRole::Witness && device.server.is_some() => {
             Some(one("device-failed", Level::Warning, said("has failed")).advise(format!(
                 "its file is in the state directory of {}; run '{}' when that works again",
-                device.head.as_deref().unwrap_or_default(),
+                device.server.as_deref().unwrap_or_default(),
                 advice::command!("device online {}", name)
             )))
         }
@@ -437,7 +437,7 @@ fn device(device: &Device) -> Vec<Finding> {
                 .advise(format!(
                     "check the disk and its path; '{}' continues without it{}",
                     advice::command!("device fail {}", name),
-                    if device.head.is_some() { "" } else { "; in a shared pool, another server may still reach it" }
+                    if device.server.is_some() { "" } else { "; in a shared pool, another server may still reach it" }
                 ))
                 .after(Duration::from_secs(10)),
         ),
@@ -673,7 +673,7 @@ fn certificate(certificate: &CertificateInfo) -> Option<Finding> {
 
 /// What an administrator needs to pull the right disk, in parentheses.
 fn whereabouts(device: &Device) -> String {
-    let server = device.head.as_ref().map(|it| format!(" on {it}"));
+    let server = device.server.as_ref().map(|it| format!(" on {it}"));
     let mut parts = vec![format!(
         "{}{}",
         device.path.display(),
@@ -688,7 +688,7 @@ fn whereabouts(device: &Device) -> String {
 fn missing_advice(device: &Device) -> String {
     let is_witness = device.role == DeviceRole::Witness && device.path == Path::new("/witness");
     let is_cut_off = device.cause == Some(DeviceCause::Disconnected);
-    let repair = match &device.head {
+    let repair = match &device.server {
         _ if device.cause == Some(DeviceCause::LeftOut) => format!(
             "if it belongs to this copy of the pool, run '{}'",
             advice::command!("device online {} --path PATH", device.name)

@@ -82,14 +82,14 @@ fn who_has_a_certificate_may_do_what_it_is_for() {
     let directory = tempfile::tempdir().unwrap();
     let at = directory.path();
     init(at, 30).unwrap();
-    let head = issue(
+    let own = issue(
         at,
         "head",
-        &Purpose::Head(vec!["127.0.0.1".into(), "head.example".into()]),
+        &Purpose::Server(vec!["127.0.0.1".into(), "head.example".into()]),
         30,
     )
     .unwrap();
-    let (server, address) = serve(&head);
+    let (server, address) = serve(&own);
     let ask = |name: &str, purpose: &Purpose, request: Request| {
         let identity = issue(at, name, purpose, 30).unwrap();
         RemoteClient::new(&identity)
@@ -125,9 +125,9 @@ fn strangers_stay_outside() {
     for directory in [&ours, &theirs] {
         init(directory.path(), 30).unwrap();
     }
-    let here = Purpose::Head(vec!["127.0.0.1".into()]);
-    let head = issue(ours.path(), "head", &here, 30).unwrap();
-    let (_server, address) = serve(&head);
+    let here = Purpose::Server(vec!["127.0.0.1".into()]);
+    let own = issue(ours.path(), "head", &here, 30).unwrap();
+    let (_server, address) = serve(&own);
     let friend = issue(ours.path(), "friend", &client(Role::Fence, None), 30).unwrap();
     let stranger = issue(theirs.path(), "stranger", &client(Role::Fence, None), 30).unwrap();
     let ask = |identity: &Identity, address: &str| {
@@ -153,17 +153,17 @@ fn strangers_stay_outside() {
     };
     unreachable(ask(&fooled, &address));
 
-    // A head's certificate names it, and is one of another head's clients.
+    // A server's certificate names it, and is one of another server's clients.
     let elsewhere = issue(
         ours.path(),
         "elsewhere",
-        &Purpose::Head(vec!["192.0.2.1".into()]),
+        &Purpose::Server(vec!["192.0.2.1".into()]),
         30,
     )
     .unwrap();
     let (_other, other) = serve(&elsewhere);
     unreachable(ask(&friend, &other));
-    assert_eq!(ask(&head, &address).unwrap_err().kind, FailureKind::Refused);
+    assert_eq!(ask(&own, &address).unwrap_err().kind, FailureKind::Refused);
     // A client that may not be a server.
     let (_fake, fake) = serve(&friend);
     unreachable(ask(&friend, &fake));
@@ -175,15 +175,15 @@ fn one_that_is_refused_asks_in_vain_and_one_of_strangers_is_heard_of() {
     for directory in [&ours, &theirs] {
         init(directory.path(), 30).unwrap();
     }
-    let here = Purpose::Head(vec!["127.0.0.1".into()]);
-    let head = issue(ours.path(), "head", &here, 30).unwrap();
+    let here = Purpose::Server(vec!["127.0.0.1".into()]);
+    let own = issue(ours.path(), "head", &here, 30).unwrap();
     let doorman = Arc::<Doorman>::default();
     let any = "127.0.0.1:0".parse().unwrap();
     let guard = Arc::clone(&doorman) as Arc<dyn Guard>;
     let server = Server::start(
         any,
         host::listen::IfAbsent::Fail,
-        head.server().unwrap(),
+        own.server().unwrap(),
         Arc::new(Fake),
         guard,
     )
@@ -191,7 +191,7 @@ fn one_that_is_refused_asks_in_vain_and_one_of_strangers_is_heard_of() {
     let ask = |directory: &tempfile::TempDir, name: &str| {
         let identity = issue(directory.path(), name, &client(Role::Fence, None), 30).unwrap();
         let fooled = Identity {
-            authority: head.authority.clone(),
+            authority: own.authority.clone(),
             ..identity
         };
         let address = server.address().to_string();
@@ -223,7 +223,7 @@ fn one_that_is_refused_asks_in_vain_and_one_of_strangers_is_heard_of() {
     let renewed = RemoteClient::new(&renewed).unwrap();
     assert!(renewed.ask(&address, members(), LONG).is_ok());
     renew(ours.path(), "head", 300).unwrap();
-    server.replace(head.server().unwrap());
+    server.replace(own.server().unwrap());
     assert!(renewed.ask(&address, members(), LONG).is_ok());
 }
 
@@ -248,7 +248,7 @@ fn files_are_kept_and_errors_say_which() {
             .message
             .contains("private key")
     );
-    assert!(issue(at, "y", &Purpose::Head(vec!["not a name".into()]), 30).is_err());
+    assert!(issue(at, "y", &Purpose::Server(vec!["not a name".into()]), 30).is_err());
 }
 
 #[test]
@@ -275,9 +275,9 @@ fn connections_without_a_handshake_keep_no_agent_out() {
     let directory = tempfile::tempdir().unwrap();
     let at = directory.path();
     init(at, 30).unwrap();
-    let head = issue(at, "head", &Purpose::Head(vec!["127.0.0.1".into()]), 30).unwrap();
+    let own = issue(at, "head", &Purpose::Server(vec!["127.0.0.1".into()]), 30).unwrap();
     let agent = issue(at, "agent", &client(Role::Fence, None), 30).unwrap();
-    let (_server, address) = serve(&head);
+    let (_server, address) = serve(&own);
     let connect = |_| std::net::TcpStream::connect(&address).unwrap();
     let _silent: Vec<_> = (0..130).map(connect).collect();
     let agent = RemoteClient::new(&agent).unwrap();

@@ -87,7 +87,7 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
         .advise("'ringfence health' says what to do about it"));
     }
     let path = beside(&old, path)?;
-    if old.head.is_some() && path.is_relative() {
+    if old.server.is_some() && path.is_relative() {
         return Err(Failure::usage(
             "in a pool of several servers, the path must be absolute",
         ));
@@ -97,7 +97,7 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
         context.ask(commands::DeviceList {})?,
     );
     let is_added = |it: &&Device| {
-        (&it.head, &it.path, it.state) == (&old.head, &path, DeviceStatus::Online)
+        (&it.server, &it.path, it.state) == (&old.server, &path, DeviceStatus::Online)
             && it.name != old.name
             && args.new.as_ref().is_none_or(|new| *new == it.name)
     };
@@ -139,9 +139,9 @@ fn by_path(context: &Context, args: &ReplaceArgs, path: &Path) -> Result<Vec<Job
             .clone()
             .unwrap_or_else(|| next_name(&old.name, &taken)),
         // A network disk has no page cache.
-        direct: old.direct && old.head.is_none() && path.is_absolute(),
+        direct: old.direct && old.server.is_none() && path.is_absolute(),
         page_cache: false,
-        head: old.head,
+        server: old.server,
         path,
         size_bytes: args.size,
         preallocate: false,
@@ -180,10 +180,10 @@ fn check_size(
     size_bytes: Option<u64>,
 ) -> Result<(), Failure> {
     let size_bytes = size_bytes.or_else(|| {
-        let head = old.head.clone();
+        let server = old.server.clone();
         let disks = path
             .starts_with("/dev")
-            .then(|| context.ask(commands::DeviceAvailable { head }))?
+            .then(|| context.ask(commands::DeviceAvailable { server }))?
             .ok()?;
         let disk = disks
             .iter()

@@ -53,7 +53,7 @@ pub fn rows(repair: &Repair) -> Vec<(&'static str, String)> {
         setting = format!(
             "{setting}; SUSPENDED since {since}; resume with: ringfence pool repair resume"
         );
-    } else if repair.state == RepairMode::OldHead {
+    } else if repair.state == RepairMode::OldServer {
         setting.push_str(", once every server is upgraded");
     }
     let mut rows = vec![("Automatic repair", setting)];

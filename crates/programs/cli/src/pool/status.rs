@@ -42,7 +42,7 @@ pub fn run(context: &Context) -> Result<(), Failure> {
     let all = json!({
         "pool": summary.pool,
         "health": summary.health,
-        "servers": Server::list(&summary.heads, &summary.machines),
+        "servers": Server::list(&summary.servers, &summary.machines),
         "devices": summary.devices,
         "redundancy": Vec::from_iter(redundancy),
         "jobs": summary.combined_jobs,
@@ -110,7 +110,7 @@ fn describe(
     // A tenant sees no devices.
     if !summary.devices.is_empty() {
         parts.push(hardware(
-            &Server::list(&summary.heads, &summary.machines),
+            &Server::list(&summary.servers, &summary.machines),
             &summary.devices,
         ));
     }
@@ -220,13 +220,13 @@ fn hardware(servers: &[Server], devices: &[Device]) -> String {
         );
         let own = devices
             .iter()
-            .filter(|it| it.head.as_ref() == Some(&server.name));
+            .filter(|it| it.server.as_ref() == Some(&server.name));
         rows.extend(device_rows(own.collect(), "  ", is_short));
     }
     let others = devices.iter().filter(|device| {
         servers
             .iter()
-            .all(|it| device.head.as_ref() != Some(&it.name))
+            .all(|it| device.server.as_ref() != Some(&it.name))
     });
     rows.extend(device_rows(others.collect(), "", is_short));
     table(
@@ -359,7 +359,7 @@ mod tests {
                 .collect(),
             jobs: Vec::new(),
             more_jobs: Vec::new(),
-            heads: Vec::new(),
+            servers: Vec::new(),
             machines: Vec::new(),
         };
         let volume = json!({

@@ -179,7 +179,7 @@ pub(super) fn remove_mirror(context: &Context, args: RemoveMirrorArgs) -> Result
     let has_servers = || {
         context
             .ask(commands::HeadList {})
-            .is_ok_and(|heads| heads.len() > 1 && has_local_disks(&heads))
+            .is_ok_and(|servers| servers.len() > 1 && has_local_disks(&servers))
     };
     if volume.mirrors == 1 && !context.output.json && has_servers() {
         eprintln!(

@@ -189,7 +189,7 @@ fn continue_at(narrator: &Narrator, b: &Daemon<'_>) -> Result<(), Failure> {
     vm1.log_out().and(vm2.log_out())
 }
 
-fn wait_until_protected(head: &Daemon<'_>) -> Result<(), Failure> {
+fn wait_until_protected(server: &Daemon<'_>) -> Result<(), Failure> {
     let is_protected = |it: &Value| {
         let local = &it["local_disks"];
         let is_there = ["active", "standby", "online"]
@@ -198,7 +198,7 @@ fn wait_until_protected(head: &Daemon<'_>) -> Result<(), Failure> {
         is_there && local["votes"] == true && local["survives_loss"] == true
     };
     wait_until(
-        head,
+        server,
         "the pool to survive the loss of any server or the witness",
         |all| all.iter().all(is_protected),
     )
@@ -206,13 +206,13 @@ fn wait_until_protected(head: &Daemon<'_>) -> Result<(), Failure> {
 
 /// Waits until the list of machines is as wanted.
 fn wait_until(
-    head: &Daemon<'_>,
+    server: &Daemon<'_>,
     what: &str,
     is_so: impl Fn(&[Value]) -> bool,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        match head.json(&["server", "list"]) {
+        match server.json(&["server", "list"]) {
             Ok(Value::Array(machines)) if is_so(&machines) => return Ok(()),
             last if Instant::now() > deadline => {
                 return Err(Failure::failed(format!(

@@ -1,4 +1,4 @@
-//! Tokens, webhooks and CHAP accounts follow the pool: to other heads, to other machines, and over damaged files.
+//! Tokens, webhooks and CHAP accounts follow the pool: to other servers, to other machines, and over damaged files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -198,24 +198,24 @@ fn a_backup_has_secrets_only_on_request_and_never_a_token() {
     assert!(names(&new, "alert").is_empty());
 }
 
-/// A head keeps its addresses when it starts again.
-struct Head {
+/// A server keeps its addresses when it starts again.
+struct Server {
     name: &'static str,
     portal: String,
     http: String,
     daemon: Daemon,
 }
 
-impl Head {
+impl Server {
     fn start(name: &'static str, number: u8) -> Self {
-        let mut head = Head {
+        let mut server = Server {
             name,
             portal: held_address(number),
             http: held_address(number),
             daemon: Daemon::without_process(),
         };
-        head.restart();
-        head
+        server.restart();
+        server
     }
 
     fn restart(&mut self) {
@@ -231,20 +231,20 @@ impl Head {
 
     fn await_standby(&self) {
         wait_until("a standby that would take over", || {
-            let heads: Value =
+            let servers: Value =
                 serde_json::from_slice(&self.daemon.run(&["head", "list", "--json"]).stdout)
                     .unwrap_or_default();
-            let mut heads = heads.as_array().into_iter().flatten();
-            heads.any(|head| head["serving"] == false && head["automatic"] == true)
+            let mut servers = servers.as_array().into_iter().flatten();
+            servers.any(|server| server["serving"] == false && server["automatic"] == true)
         });
     }
 }
 
 #[test]
-fn they_work_on_every_head_and_a_removed_token_on_none() {
+fn they_work_on_every_server_and_a_removed_token_on_none() {
     let storage = Daemon::start();
     storage.add_device("d1", "1G");
-    let mut a = Head::start("a", 201);
+    let mut a = Server::start("a", 201);
     let disks = [0, 1, 2].map(|number| {
         let name = format!("disk{number}");
         storage.json(&["volume", "create", &name, "--size", "128M"]);
@@ -254,7 +254,7 @@ fn they_work_on_every_head_and_a_removed_token_on_none() {
         disk
     });
     let removed = add_token(&a.daemon, "removed");
-    let b = Head::start("b", 202);
+    let b = Server::start("b", 202);
     b.daemon
         .json(&["pool", "join", &disks[0], &disks[1], &disks[2]]);
     a.await_standby();
@@ -262,9 +262,12 @@ fn they_work_on_every_head_and_a_removed_token_on_none() {
         status(&b.http, &removed) == 200
     });
 
-    // Given on the standby, they are in force on the serving head when the command returns.
+    // Given on the standby, they are in force on the serving server when the command returns.
     let kept = add_token(&b.daemon, "kept");
-    assert_eq!([&a, &b].map(|head| status(&head.http, &kept)), [200, 200]);
+    assert_eq!(
+        [&a, &b].map(|server| status(&server.http, &kept)),
+        [200, 200]
+    );
     assert_eq!(events(&a.daemon, "token-added")[1]["by"]["head"], "b");
     b.daemon
         .fails(6, &["token", "add", "removed", "--role", "read"]);
@@ -286,7 +289,7 @@ fn they_work_on_every_head_and_a_removed_token_on_none() {
     assert_eq!(logins(&b.portal), [false, true, false]);
     b.daemon.json(&["alert", "test", "hook"]);
 
-    // The first head returns with files that still have the token.
+    // The first server returns with files that still have the token.
     b.daemon.json(&["token", "remove", "removed"]);
     a.restart();
     wait_until("the returned head accepts tokens", || {
@@ -294,7 +297,7 @@ fn they_work_on_every_head_and_a_removed_token_on_none() {
         status(&a.http, &kept) == 200
     });
     assert_eq!(
-        [&a, &b].map(|head| status(&head.http, &removed)),
+        [&a, &b].map(|server| status(&server.http, &removed)),
         [401, 401]
     );
     a.daemon.json(&["token", "remove", "kept"]);

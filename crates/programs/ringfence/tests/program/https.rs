@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tls::Identity;
 
 use crate::common::{Daemon, await_events, held_address, text, wait_until};
-use crate::heads::{Head, storage};
+use crate::shared_disks::{Server, storage};
 
 pub fn run(daemon: &Daemon, command: &str) -> Value {
     daemon.json(&Vec::from_iter(command.split(' ')))
@@ -219,13 +219,13 @@ fn health_reports_a_busy_port_until_it_is_free() {
 #[test]
 fn the_key_travels_between_servers_on_shared_disks_in_both_directions() {
     let (_storage, disks) = storage();
-    let (mut a, mut b) = (Head::start("a", 1), Head::start("b", 2));
+    let (mut a, mut b) = (Server::start("a", 1), Server::start("b", 2));
     for (number, disk) in disks.iter().enumerate() {
         a.daemon
             .json(&["device", "add", &format!("san{number}"), disk]);
     }
-    let keys = |head: &Head| {
-        let file = std::fs::read(head.daemon.state().join("https.json")).ok()?;
+    let keys = |server: &Server| {
+        let file = std::fs::read(server.daemon.state().join("https.json")).ok()?;
         serde_json::from_slice::<Value>(&file).unwrap()["keys"]
             .get(0)
             .cloned()
@@ -248,8 +248,8 @@ fn the_key_travels_between_servers_on_shared_disks_in_both_directions() {
         keys(&a).as_ref() == Some(&key)
     });
 
-    for head in [&mut a, &mut b] {
-        head.daemon.terminate();
+    for server in [&mut a, &mut b] {
+        server.daemon.terminate();
     }
     std::fs::remove_file(b.daemon.state().join("https.json")).unwrap();
     b.restart();

@@ -70,8 +70,8 @@ fn a_single_server_reports_it_and_does_not_overwrite_it() {
 
 #[test]
 fn no_server_takes_a_shared_pool_over() {
-    let (_storage, disks) = crate::heads::storage();
-    let [mut a, mut b] = crate::heads::heads(&disks, [42, 43]);
+    let (_storage, disks) = crate::shared_disks::storage();
+    let [mut a, mut b] = crate::shared_disks::servers(&disks, [42, 43]);
     assert_eq!((b.daemon.terminate(), a.daemon.terminate()), (0, 0));
     let damaging = async move {
         let mut sources = Vec::new();

@@ -136,7 +136,9 @@ impl ActiveServer {
         record_changes(
             &self.parts.log,
             &changes,
-            &Operator::Head { head: server.name },
+            &Operator::Server {
+                server: server.name,
+            },
         );
         self.share_and_tell()?;
         Ok(self.parts.credentials.document())
@@ -173,7 +175,7 @@ impl ActiveServer {
 /// The failure while credentials cannot be stored in the pool.
 pub fn older_server() -> Failure {
     Failure::refused("a server of the pool runs a version that does not share credentials")
-        .with_code(api::failure::Code::HeadTooOld)
+        .with_code(api::failure::Code::ServerTooOld)
         .advise("upgrade all servers ('ringfence server list')")
 }
 

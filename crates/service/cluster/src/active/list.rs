@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::Failure;
-use api::model::{Head, HeadCause, HeadState, Machine};
+use api::model::{FailoverState, Machine, ServerCause, ServerStatus};
 use disks::disk::lent;
 use fencing::Method;
 use monitoring::health::Sharing;
@@ -110,7 +110,7 @@ impl ActiveServer {
             });
         }
         Ok(Sharing {
-            heads: self.known_servers().len(),
+            servers: self.known_servers().len(),
             devices: if self.parts.links.is_in_pool() {
                 0
             } else {
@@ -123,13 +123,13 @@ impl ActiveServer {
     }
 
     /// All servers by name; none when the pool is not shared.
-    pub fn server_list(&self) -> Result<Vec<Head>, Failure> {
+    pub fn server_list(&self) -> Result<Vec<ServerStatus>, Failure> {
         self.server_list_except(&[])
     }
 
     /// The same for a fence agent, which does not wait for a silent address of this pool. The active server also answers for the
     /// addresses of removed servers.
-    pub fn server_list_for_agents(&self) -> Result<Vec<Head>, Failure> {
+    pub fn server_list_for_agents(&self) -> Result<Vec<ServerStatus>, Failure> {
         let removed = self.record.lock().removed_addresses.clone();
         let mut servers = self.server_list()?;
         for server in servers.iter_mut().filter(|it| it.serving) {
@@ -139,7 +139,10 @@ impl ActiveServer {
     }
 
     /// The same, if the volumes with the names `paused` need not be served.
-    pub(super) fn server_list_except(&self, paused: &[String]) -> Result<Vec<Head>, Failure> {
+    pub(super) fn server_list_except(
+        &self,
+        paused: &[String],
+    ) -> Result<Vec<ServerStatus>, Failure> {
         if !self.is_shared() {
             return Ok(Vec::new());
         }
@@ -166,15 +169,15 @@ impl ActiveServer {
                 }
                 None => Verdict::default(),
             };
-            servers.push(Head {
+            servers.push(ServerStatus {
                 methods: by_disks.public_methods(&server),
                 maintenance: self.maintenance_of(&server.name),
                 guests_at_risk: self.risk_to_guests(&server.name).map(|it| it.1),
-                head: server.name,
+                name: server.name,
                 state: match is_there {
-                    Some(_) => HeadState::Standby,
-                    None if was_fenced && heard.is_none() => HeadState::Fenced,
-                    None => HeadState::Silent,
+                    Some(_) => FailoverState::Standby,
+                    None if was_fenced && heard.is_none() => FailoverState::Fenced,
+                    None => FailoverState::Silent,
                 },
                 seen_ms: heard.map(|heard| heard.at.elapsed().as_millis() as u64), // of a run
                 tried_ms: None,
@@ -199,14 +202,14 @@ impl ActiveServer {
         let lacks_network = serving
             && !problems.is_empty()
             && crate::addresses::lacks_network(&self.address_list());
-        servers.push(Head {
+        servers.push(ServerStatus {
             methods: by_disks.public_methods(&me),
             maintenance: self.maintenance_of(&me.name),
             guests_at_risk: self.risk_to_guests(&me.name).map(|it| it.1),
-            head: me.name,
+            name: me.name,
             state: match serving {
-                true => HeadState::Active,
-                false => HeadState::Silent,
+                true => FailoverState::Active,
+                false => FailoverState::Silent,
             },
             seen_ms: Some(0),
             tried_ms: tried.min(),
@@ -215,10 +218,10 @@ impl ActiveServer {
             addresses: me.addresses,
             features: me.features,
             problems,
-            cause: lacks_network.then_some(HeadCause::NoInterface),
+            cause: lacks_network.then_some(ServerCause::NoInterface),
             unusable_devices: Vec::new(),
         });
-        servers.sort_by(|a, b| a.head.cmp(&b.head));
+        servers.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(servers)
     }
 
@@ -252,7 +255,7 @@ impl ActiveServer {
         name: &str,
         methods: Vec<Method>,
         operator: &Operator,
-    ) -> Result<Vec<Head>, Failure> {
+    ) -> Result<Vec<ServerStatus>, Failure> {
         let mut servers = self.known_servers();
         let Some(server) = servers.iter_mut().find(|server| server.name == name) else {
             return Err(unknown(name));
@@ -270,8 +273,8 @@ impl ActiveServer {
         self.know(server)?;
         self.parts
             .log
-            .record(Event::Head(HeadEvent::HeadMethodsSet {
-                head: name.to_owned(),
+            .record(Event::Server(ServerEvent::ServerMethodsSet {
+                server: name.to_owned(),
                 methods: public,
                 by: operator.clone(),
             }));

@@ -5,7 +5,7 @@ mod plan;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::{Code, Failure};
 use api::health::Level;
 use api::model::{Maintenance, MaintenanceState};
@@ -196,7 +196,7 @@ impl ActiveServer {
                         advice::command!("server maintenance {} --cancel", name)
                     )));
             }
-            Some(it) if it == new => self.record_maintenance(HeadEvent::MaintenanceBegun {
+            Some(it) if it == new => self.record_maintenance(ServerEvent::MaintenanceBegun {
                 server: it.server,
                 by,
             }),
@@ -223,15 +223,15 @@ impl ActiveServer {
         self.change_record(|record| {
             drop(record.maintenance.take_if(|it| it.since == stored.since))
         })?;
-        self.record_maintenance(HeadEvent::MaintenanceEnded {
+        self.record_maintenance(ServerEvent::MaintenanceEnded {
             server: stored.server,
             by,
         });
         Ok(())
     }
 
-    fn record_maintenance(&self, event: HeadEvent) {
-        self.parts.log.record(Event::Head(event));
+    fn record_maintenance(&self, event: ServerEvent) {
+        self.parts.log.record(Event::Server(event));
         self.parts.timer.wake(Task::Health);
         self.parts.timer.wake(Task::Maintenance);
     }
@@ -329,7 +329,7 @@ impl ActiveServer {
                     ..stored.clone()
                 };
                 if self.replace_maintenance(&stored, new)? && is_ready {
-                    self.record_maintenance(HeadEvent::MaintenanceReady {
+                    self.record_maintenance(ServerEvent::MaintenanceReady {
                         server: server.to_owned(),
                     });
                 }
@@ -344,8 +344,8 @@ impl ActiveServer {
                 {
                     self.switch_to(
                         &successor,
-                        &Operator::Head {
-                            head: server.to_owned(),
+                        &Operator::Server {
+                            server: server.to_owned(),
                         },
                     )?;
                     return Ok(Next::Never);

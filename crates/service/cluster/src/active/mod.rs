@@ -226,7 +226,7 @@ impl ActiveServer {
         };
         let pool = Arc::clone(&self.parts.pool);
         // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.
-        let telling = move || async move { servers::tell_heads(&pool, notice.encode()).await };
+        let telling = move || async move { servers::tell_servers(&pool, notice.encode()).await };
         let told = on_reactor(&self.parts.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
     }
@@ -259,7 +259,7 @@ impl ActiveServer {
             .iter()
             .find(|server| !server.serving && server.automatic);
         let known = self.known_servers();
-        let next = next.and_then(|next| known.iter().find(|server| server.name == next.head));
+        let next = next.and_then(|next| known.iter().find(|server| server.name == next.name));
         next.map_or_else(|| self.key(), |next| next.key)
     }
 

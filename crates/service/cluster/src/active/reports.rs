@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use api::failure::Failure;
-use api::head_line::VALID;
+use api::peer_line::VALID;
 use event_log::copies::{Copies, Message};
 use host::state_file::probe::Fault;
 use host::state_file::worker;

@@ -3,9 +3,9 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::{Code, Failure};
-use api::model::{Head, HeadState};
+use api::model::{FailoverState, ServerStatus};
 use volume_manager::pool::{devices, opening, servers};
 
 use super::LOOK_AGAIN;
@@ -25,9 +25,9 @@ const FAULT_PATIENCE: Duration = Duration::from_secs(3);
 
 impl ActiveServer {
     /// Hands the pool over to another server, once that has proven that it can take over.
-    pub fn switch_to(&self, to: &str, operator: &Operator) -> Result<Vec<Head>, Failure> {
+    pub fn switch_to(&self, to: &str, operator: &Operator) -> Result<Vec<ServerStatus>, Failure> {
         let servers = self.server_list()?;
-        let Some(server) = servers.iter().find(|server| server.head == to) else {
+        let Some(server) = servers.iter().find(|server| server.name == to) else {
             return Err(unknown(to));
         };
         if server.serving {
@@ -42,7 +42,7 @@ impl ActiveServer {
             );
         }
         // Just after a switch, the former server has not reported yet.
-        let proven = if server.state == HeadState::Standby
+        let proven = if server.state == FailoverState::Standby
             || self.reports_since().elapsed() < FAULT_PATIENCE
         {
             self.prepare_to_leave()?;
@@ -58,10 +58,12 @@ impl ActiveServer {
         if let Err(failure) = self.record_local_guests() {
             tracing::warn!(%failure, "the next server may not report the guests that lose their disks");
         }
-        self.parts.log.record(Event::Head(HeadEvent::HeadSwitched {
-            head: to.to_owned(),
-            by: operator.clone(),
-        }));
+        self.parts
+            .log
+            .record(Event::Server(ServerEvent::ServerSwitched {
+                server: to.to_owned(),
+                by: operator.clone(),
+            }));
         self.hand_over(to, heir);
         Ok(servers)
     }

@@ -8,8 +8,8 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use api::head_line::TLS_OPENING;
 use api::model::PoolAddress;
+use api::peer_line::TLS_OPENING;
 use parking_lot::Mutex;
 
 use super::netlink::Interface;

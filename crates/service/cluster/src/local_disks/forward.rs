@@ -43,8 +43,8 @@ pub fn send(
 ) -> Result<Answer, Failure> {
     // A path is one of the computer at which it was typed.
     let named = match request.without_key_mut() {
-        Request::DeviceAdd(add) => Some(&mut add.head),
-        Request::DeviceAvailable(available) => Some(&mut available.head),
+        Request::DeviceAdd(add) => Some(&mut add.server),
+        Request::DeviceAvailable(available) => Some(&mut available.server),
         _ => None,
     };
     if let Some(named @ None) = named {
@@ -61,7 +61,7 @@ pub fn send(
         return Err(Failure::refused(format!(
             "{server} runs an older version, which does not know this request"
         ))
-        .with_code(api::failure::Code::HeadTooOld)
+        .with_code(api::failure::Code::ServerTooOld)
         .advise("nothing was changed; upgrade that server"));
     }
     let encoding = match request.moves_data() && channel.version() >= Version::Three {

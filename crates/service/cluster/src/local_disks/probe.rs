@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::events::{Event, HeadEvent};
+use api::events::{Event, ServerEvent};
 use api::failure::{Failure, FailureKind};
 use api::model::{Link, Reachability};
 use diagnosis::link;
@@ -89,7 +89,7 @@ impl Found {
         &mut self,
         peer: &Peer,
         results: Vec<(Option<SocketAddr>, Result<bool, Failure>)>,
-    ) -> Vec<HeadEvent> {
+    ) -> Vec<ServerEvent> {
         let (before, computer) = (self.clone(), || peer.name.clone());
         self.links
             .retain(|link, _| results.iter().any(|(checked, _)| *checked == Some(*link)));
@@ -128,11 +128,11 @@ impl Found {
             self.served = Some(Instant::now());
         }
         match (before.unreachable(), self.unreachable()) {
-            (None, Some(reason)) => vec![HeadEvent::MachineUnreachable {
+            (None, Some(reason)) => vec![ServerEvent::MachineUnreachable {
                 machine: computer(),
                 reason: reason.to_owned(),
             }],
-            (Some(_), None) => vec![HeadEvent::MachineBack {
+            (Some(_), None) => vec![ServerEvent::MachineBack {
                 machine: computer(),
             }],
             (Some(_), Some(_)) => Vec::new(),
@@ -143,11 +143,11 @@ impl Found {
                         before.link_works(link).unwrap_or(true),
                         self.link_works(link)?,
                     ) {
-                        (true, false) => Some(HeadEvent::LinkDown {
+                        (true, false) => Some(ServerEvent::LinkDown {
                             machine: computer,
                             address,
                         }),
-                        (false, true) => Some(HeadEvent::LinkUp {
+                        (false, true) => Some(ServerEvent::LinkUp {
                             machine: computer,
                             address,
                         }),
@@ -317,7 +317,7 @@ impl Probes {
                         .note(peer, results);
                     events
                         .into_iter()
-                        .for_each(|event| self.log.record(Event::Head(event)));
+                        .for_each(|event| self.log.record(Event::Server(event)));
                     self.choose_link(peer);
                 });
                 of_servers.extend((!peer.is_witness).then_some(check));

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::events::{Event, HeadEvent};
+use api::events::{Event, ServerEvent};
 use api::failure::Failure;
 use api::model::Machine;
 use daemon_process::notify::notify;
@@ -34,7 +34,7 @@ pub fn wait_for_resync(
     if !is_source() {
         return;
     }
-    let event = HeadEvent::ShutdownWaits {
+    let event = ServerEvent::ShutdownWaits {
         machine: name.to_owned(),
     };
     tracing::warn!(
@@ -44,7 +44,7 @@ pub fn wait_for_resync(
         "STATUS={event}\nEXTEND_TIMEOUT_USEC={}",
         EXTENSION.as_micros()
     );
-    log.record(Event::Head(event));
+    log.record(Event::Server(event));
     let deadline = began + PATIENCE;
     while Instant::now() < deadline {
         notify(&status);

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use api::defaults::DEFAULT_PORT;
 use api::failure::Failure;
-use api::head_line::VALID;
+use api::peer_line::VALID;
 use diagnosis::server::Symptom;
 
 use super::handover::Suspicion;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use api::events::{Event, HeadEvent};
+use api::events::{Event, ServerEvent};
 use api::failure::Failure;
 use daemon_process::timer::{Next, Task};
 use diagnosis::packets::Quality;
@@ -76,8 +76,8 @@ impl keeper::Connections for Connections {
             to,
             "the links of this server lose packets, so it offers the pool"
         );
-        self.log.record(Event::Head(HeadEvent::HeadHandsOver {
-            head: self.name.clone(),
+        self.log.record(Event::Server(ServerEvent::ServerHandsOver {
+            server: self.name.clone(),
             to: to.to_owned(),
             reason:
                 "its links to all other computers lose packets; it continues if nobody takes over"
@@ -144,8 +144,8 @@ impl Members {
             self.active
                 .change_record(|record| record.moved_for_network = true)?;
         }
-        self.log.record(Event::Head(HeadEvent::HeadHandsOver {
-            head: self.active.name().to_owned(),
+        self.log.record(Event::Server(ServerEvent::ServerHandsOver {
+            server: self.active.name().to_owned(),
             to: to.clone(),
             reason: suspicion.reason,
         }));

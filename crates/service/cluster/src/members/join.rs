@@ -9,7 +9,7 @@ mod shared_disks;
 use std::path::PathBuf;
 
 use api::failure::Failure;
-use api::model::{Head, Machine};
+use api::model::{Machine, ServerStatus};
 
 use super::Members;
 use crate::addresses;
@@ -34,7 +34,7 @@ pub enum Joining {
 #[derive(Default)]
 pub struct Welcome {
     /// On shared disks: the servers. It is empty if none is active.
-    pub servers: Vec<Head>,
+    pub servers: Vec<ServerStatus>,
     /// On local disks: the servers and witnesses.
     pub computers: Vec<Machine>,
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::events::{Event, HeadEvent};
+use api::events::{Event, ServerEvent};
 use api::failure::Failure;
 use daemon_process::timer::Timer;
 use disks::disk::Disk;
@@ -92,8 +92,8 @@ impl Members {
             if let Err(failure) = self.active.follow_paths() {
                 tracing::warn!(%failure, "the portals of the standbys are served later");
             }
-            self.log.record(Event::Head(HeadEvent::HeadServes {
-                head: self.active.name().to_owned(),
+            self.log.record(Event::Server(ServerEvent::ServerServes {
+                server: self.active.name().to_owned(),
                 before: self.active.predecessor(),
             }));
         }

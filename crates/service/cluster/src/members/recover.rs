@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::commands::ServerRecover;
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::Failure;
 use api::model::ServerRecovery;
 
@@ -147,7 +147,7 @@ impl Members {
         self.change_roster(roster)?;
         for computer in std::mem::take(&mut decision.lost) {
             let by = decision.by.clone();
-            self.log.record(Event::Head(HeadEvent::MachineRemoved {
+            self.log.record(Event::Server(ServerEvent::MachineRemoved {
                 machine: computer,
                 by,
             }));

@@ -6,9 +6,9 @@
 mod local_disks;
 mod shared_disks;
 
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::Failure;
-use api::model::Head;
+use api::model::ServerStatus;
 
 use super::Members;
 use crate::active::still_serves;
@@ -19,7 +19,12 @@ const REMEMBERED: usize = 64;
 
 impl Members {
     /// Removes a server or a witness. A server on shared disks is fenced first, unless the operator knows that it is `dead`.
-    pub fn remove(&self, name: &str, dead: bool, by: &Operator) -> Result<Vec<Head>, Failure> {
+    pub fn remove(
+        &self,
+        name: &str,
+        dead: bool,
+        by: &Operator,
+    ) -> Result<Vec<ServerStatus>, Failure> {
         still_serves(&self.pool)?;
         let has_local_disks = self.links.is_in_pool();
         let _turn = has_local_disks.then(|| self.turn.lock());
@@ -38,15 +43,15 @@ impl Members {
         let event = match peer {
             Some(peer) => {
                 self.remove_from_roster(&peer)?;
-                HeadEvent::MachineRemoved { machine: name, by }
+                ServerEvent::MachineRemoved { machine: name, by }
             }
-            None => HeadEvent::HeadRemoved {
-                head: name,
+            None => ServerEvent::ServerRemoved {
+                server: name,
                 declared_dead: dead,
                 by,
             },
         };
-        self.log.record(Event::Head(event));
+        self.log.record(Event::Server(event));
         self.active.server_list()
     }
 

@@ -5,9 +5,9 @@ mod over_links;
 
 use std::sync::Arc;
 
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::{Failure, FailureKind};
-use portals::{HeadConnection, HeadRequests};
+use portals::{ServerConnection, ServerRequests};
 use serde_json::Value;
 use volume_manager::pool::servers;
 
@@ -65,14 +65,17 @@ impl Members {
                 self.active
                     .change_record(|record| record.forget_server(server.key))?;
                 self.active.forget_report(&server.name);
-                self.log.record(Event::Head(HeadEvent::HeadLeft {
-                    head: server.name.clone(),
+                self.log.record(Event::Server(ServerEvent::ServerLeft {
+                    server: server.name.clone(),
                 }));
             }
             Ask::Switch(to) => {
-                return self
-                    .active
-                    .switch_to(&to, &Operator::Head { head: server.name });
+                return self.active.switch_to(
+                    &to,
+                    &Operator::Server {
+                        server: server.name,
+                    },
+                );
             }
         }
         self.active.server_list()
@@ -124,8 +127,8 @@ impl Handler for AtPortal {
     }
 }
 
-impl HeadRequests for Members {
-    fn accept(self: Arc<Self>) -> HeadConnection {
+impl ServerRequests for Members {
+    fn accept(self: Arc<Self>) -> ServerConnection {
         let (mut connection, handler) = (Connection::default(), AtPortal(self));
         Box::new(move |bytes| connection.receive(bytes, handler.0.active.responder(), &handler))
     }

@@ -4,8 +4,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::failure::{Failure, FailureKind};
-use api::head_line::VALID;
-use api::model::Head;
+use api::model::ServerStatus;
+use api::peer_line::VALID;
 use host::state_file::probe::Condition;
 use host::state_file::worker::{self, Reading};
 use volume_manager::standby::STILL;
@@ -41,7 +41,7 @@ pub(super) struct Prover {
     /// What the latest proof found wrong.
     problems: Vec<String>,
     /// The latest list of servers, and when the proof was made that it answers.
-    servers: Option<(Vec<Head>, Instant)>,
+    servers: Option<(Vec<ServerStatus>, Instant)>,
     /// When the active server last answered, even with a refusal.
     answered: Option<Instant>,
     /// Why the latest proof was not accepted.
@@ -56,7 +56,7 @@ impl Prover {
     }
 
     /// The servers, if the active one has listed them within `limit`.
-    pub(super) fn servers_within(&self, limit: Duration) -> Option<&[Head]> {
+    pub(super) fn servers_within(&self, limit: Duration) -> Option<&[ServerStatus]> {
         let (servers, at) = self.servers.as_ref()?;
         (at.elapsed() < limit).then_some(servers)
     }

@@ -12,7 +12,7 @@ use host::state_file::worker;
 use volume_manager::lease::LEASE;
 use volume_manager::mark::Mark;
 use volume_manager::pool::servers;
-use volume_manager::{DeviceSource, Head as PoolHead, Pool};
+use volume_manager::{DeviceSource, Pool, ServerClaim};
 
 use crate::fences::{Fences, Progress};
 use crate::notice::KnownServer;
@@ -90,7 +90,7 @@ impl Standby {
             alone,
             lacks_notice: self.devices.notice().is_none()
                 && last.is_some_and(|mark| mark.notice != 0),
-            has_better_standby: fit().count() > 0 && fit().all(|it| it.head != self.me.name),
+            has_better_standby: fit().count() > 0 && fit().all(|it| it.name != self.me.name),
             standby_knows_more: last.is_some_and(has_crashed)
                 && self.devices.notice().is_some_and(|it| it.relies_on_standby),
             rivals: match reserved {
@@ -107,7 +107,7 @@ impl Standby {
         let dead = self.status.declared_dead();
         let progress = self.takeover.fences.go_on(&others, reserved, &dead);
         for event in self.takeover.fences.events() {
-            self.log.record(Event::Head(event));
+            self.log.record(Event::Server(event));
         }
         match progress {
             Progress::Done { alone } => {
@@ -148,7 +148,7 @@ impl Standby {
         // From here on this server writes, so it must stop when another one takes the devices.
         role::handle(Input::Shared(true));
         let key = self.me.key;
-        let claim = PoolHead { key, still, alone };
+        let claim = ServerClaim { key, still, alone };
         let (server, counters) = (self.me.server.clone(), self.devices.counters());
         let opened = on_reactor(&self.devices.opener.control, move || async move {
             let opened =

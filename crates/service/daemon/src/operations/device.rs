@@ -94,8 +94,8 @@ impl NewFile {
 }
 
 api::handles! { Operations (self, operator, sink):
-    DeviceAdd { name, path, size_bytes, preallocate, direct, page_cache, force, secret_file, head } => {
-        let path = self.devices.place_on(head.as_deref(), kept_form(path)?)?;
+    DeviceAdd { name, path, size_bytes, preallocate, direct, page_cache, force, secret_file, server } => {
+        let path = self.devices.place_on(server.as_deref(), kept_form(path)?)?;
         if page_cache && self.servers.is_shared() {
             return Err(Failure::usage("the disks of a pool of several servers have no page cache").advise("omit --page-cache"));
         }
@@ -108,9 +108,9 @@ api::handles! { Operations (self, operator, sink):
         let new = NewFile::of(size_bytes, preallocate)?;
         self.devices.device_add(&name, path, new, how, operator, sink)
     },
-    DeviceAvailable { head } => {
-        let head = head.filter(|head| self.links.is_in_pool() || head != self.servers.name());
-        cluster::local_disks::files::available(&self.links, head.as_deref())
+    DeviceAvailable { server } => {
+        let server = server.filter(|server| self.links.is_in_pool() || server != self.servers.name());
+        cluster::local_disks::files::available(&self.links, server.as_deref())
     },
     DeviceList {} => self.devices.device_list(),
     DeviceShow { name } => self.devices.device_show(&name),

@@ -98,8 +98,8 @@ impl Storage for PoolStorage {
             bytes_per_second: None,
             iops: None,
         };
-        let operator = Operator::Head {
-            head: server.to_owned(),
+        let operator = Operator::Server {
+            server: server.to_owned(),
         };
         for volume in self.pool.volumes() {
             let record = volume.record();

@@ -286,7 +286,7 @@ impl HealthOps {
         findings.extend(self.access.stuck_io(now).iter().map(guests::stuck));
         let problems = lock(&self.watch.memory).note(findings, now);
         let causes =
-            monitoring::health::causes(&problems, &facts.heads, &facts.machines, &facts.volumes);
+            monitoring::health::causes(&problems, &facts.servers, &facts.machines, &facts.volumes);
         Ok((Health::with_causes(problems, &causes, &well), facts))
     }
 
@@ -443,7 +443,7 @@ impl HealthOps {
                 .err()
                 .map(|failure| failure.message.clone()),
             schedules: schedules.unwrap_or_default(),
-            heads: self.servers.server_list()?,
+            servers: self.servers.server_list()?,
             machines: self.servers.computer_list()?,
             state_directories: self.servers.sick_state_directories(),
             sharing: self.servers.sharing()?,

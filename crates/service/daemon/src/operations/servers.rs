@@ -28,11 +28,11 @@ api::handles! { Operations (self, operator, sink):
         api::events::Operator::Remote { .. } => self.servers.server_list_for_agents(),
         _ => self.servers.server_list(),
     },
-    HeadFenceBy { head, methods } => self.servers.set_fence_methods(&head, methods, operator),
+    HeadFenceBy { server, methods } => self.servers.set_fence_methods(&server, methods, operator),
     MaintenanceShow { server, accept_pause } => self.servers.maintain(server, Action::Show, names_in(accept_pause.as_deref()), None, operator),
     MaintenanceBegin { server, accept_pause, timeout_ms } => self.servers.maintain(server, Action::Begin, accept_pause, timeout_ms, operator),
     MaintenanceCancel { server } => self.servers.maintain(server, Action::Cancel, Vec::new(), None, operator),
-    HeadSwitch { head } => self.servers.switch_to(&head, operator),
+    HeadSwitch { server } => self.servers.switch_to(&server, operator),
     HeadTakeOver { .. } => Err(Failure::refused("this server serves the pool")),
     HeadInvite { witness, valid_seconds, unencrypted, replaces } => {
         self.members.invite(witness, valid_seconds, !unencrypted, replaces.as_deref(), operator)
@@ -42,6 +42,6 @@ api::handles! { Operations (self, operator, sink):
     PoolLeave {} => self.members.leave(&|| self.stop_chores()),
     ServerRecover(request) => self.members.server_recover(request, operator),
     MachineAddress { machine, links } => cluster::local_disks::moved::name_address(&self.links, &machine, links),
-    HeadRemove { head, dead } => self.members.remove(&head, dead, operator),
+    HeadRemove { server, dead } => self.members.remove(&server, dead, operator),
     MachineList {} => self.servers.computer_list(),
 }

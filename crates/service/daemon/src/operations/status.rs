@@ -104,7 +104,7 @@ impl StatusOps {
             certificates: self.certificates.list(),
             writes: self.volumes.status_writes(),
             health: Some(health),
-            heads: self.servers.server_list()?,
+            servers: self.servers.server_list()?,
             machines: self.servers.computer_list()?,
             web: self.web.get().cloned(),
         })

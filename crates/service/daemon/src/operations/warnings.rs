@@ -86,7 +86,7 @@ impl Operations {
             }
             Request::PoolAddressRemove(it) => self.about_address(it.address),
             Request::HeadSwitch(_) => self.servers.switch_warnings(),
-            Request::HeadRemove(it) => self.about_server(&it.head)?,
+            Request::HeadRemove(it) => self.about_server(&it.server)?,
             _ => Vec::new(),
         })
     }
@@ -235,7 +235,7 @@ impl Operations {
                 "without {name}, there is no failover until another witness joins; if it has a replacement, let that join first"
             )]);
         }
-        let Some(server) = servers.iter().find(|it| it.head == name && !it.serving) else {
+        let Some(server) = servers.iter().find(|it| it.name == name && !it.serving) else {
             return Ok(Vec::new());
         };
         let guests = server.guests_at_risk.as_ref();

@@ -137,7 +137,7 @@ pub async fn paths_of(device: &FileDevice) -> io::Result<Vec<DiskPath>> {
 /// Asks all paths at once, and leaves out those that fail or are late.
 ///
 /// A late path has been sent INQUIRY at most. If a registration waited in its error recovery instead, that could reach the disk
-/// after another head has taken it.
+/// after another server has taken it.
 async fn answering<N: Node>(
     names: &[PathBuf],
     open: impl Fn(&Path) -> io::Result<N> + Clone + Send + 'static,

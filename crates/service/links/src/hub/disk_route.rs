@@ -56,7 +56,7 @@ impl DiskRoute {
         };
         let links = self.links.in_order(&peer.links, &peer.fingerprint);
         let others = Vec::from_iter(links.iter().copied().filter(|link| Some(*link) != silent));
-        // A head start is not enough, because the silent link may have the faster handshake.
+        // A server start is not enough, because the silent link may have the faster handshake.
         let dialled = match others.len() < links.len() {
             true => dial(&others).or_else(|_| dial(&links)),
             false => dial(&links),

@@ -1,8 +1,8 @@
 //! `STATE/new-addresses.json`: where machines answer that have left the links in the roster.
 //!
-//! Only a serving head changes the roster, and no head serves while the machines cannot find each other. So each machine keeps
-//! these addresses itself, until the roster has new links for that machine. A wrong address does no harm, because the certificate
-//! of the other end is checked.
+//! Only a serving server changes the roster, and no server serves while the machines cannot find each other. So each machine
+//! keeps these addresses itself, until the roster has new links for that machine. A wrong address does no harm, because the
+//! certificate of the other end is checked.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

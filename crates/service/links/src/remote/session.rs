@@ -8,7 +8,7 @@
 //! A disk that was taken is also disconnected if the lender has opened it again: writes that were not flushed may be lost.
 //!
 //! It also opens and closes the [lanes](super::lane). Invariants:
-//! - All lanes are closed before a take is sent. So no caller sees a write refused because of its own head's take.
+//! - All lanes are closed before a take is sent. So no caller sees a write refused because of its own server's take.
 //! - A request of a closed lane is repeated only after a take has succeeded. So its first copy has landed or never will.
 
 use std::cell::Cell;
@@ -129,7 +129,7 @@ impl Session {
         End::Disconnected(format!("{} {what}", self.machine))
     }
 
-    /// The ballot with which the disk was taken, if this head still serves with it.
+    /// The ballot with which the disk was taken, if this server still serves with it.
     fn held(&self) -> Option<Ballot> {
         self.remote
             .taken()

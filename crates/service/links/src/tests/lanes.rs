@@ -133,7 +133,7 @@ fn a_broken_main_connection_shuts_out_all_lanes() {
 }
 
 #[test]
-fn a_take_by_the_same_head_fails_no_write_and_the_lanes_return() {
+fn a_take_by_the_same_server_fails_no_write_and_the_lanes_return() {
     let mut spread = Spread::new();
     spread.hold_lanes();
     let held = spread.begin_writes(2, 1);

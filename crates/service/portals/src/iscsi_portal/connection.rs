@@ -22,7 +22,7 @@ use iscsi::target::{
 use logical_unit::{Ask, Batch, DetachReason, NexusSession, Task};
 use reactor::spawn_local;
 
-use super::{heads, login};
+use super::{login, peers};
 use crate::leased::{Incoming, LeasedStream};
 use crate::paths::Path;
 use crate::registry::Entry;
@@ -76,7 +76,7 @@ enum End {
     #[error("replaced by a new session, or the target was reset")]
     Stopped,
     #[error("another server has asked")]
-    OfHead,
+    OfServer,
     #[error("it has become a tunnel")]
     Tunnel,
 }
@@ -121,8 +121,8 @@ struct Connection<D: BlockDevice> {
     withheld: RefCell<HashSet<Withheld>>,
     /// The login was refused by the service, which has recorded it.
     turned_away: Cell<bool>,
-    /// Another head is at the other end.
-    of_head: Cell<bool>,
+    /// Another server is at the other end.
+    of_server: Cell<bool>,
     /// Commands whose data has not come yet, by ITT.
     waiting: RefCell<ByTag<Task<D>>>,
     /// Commands that are about to run. Empty whenever anything is waited for.
@@ -198,7 +198,7 @@ pub(crate) async fn serve<D: BlockDevice>(
         place: RefCell::new(Some(place)),
         withheld: RefCell::default(),
         turned_away: Cell::new(false),
-        of_head: Cell::new(false),
+        of_server: Cell::new(false),
         waiting: RefCell::default(),
         batch: RefCell::default(),
         running: RefCell::default(),
@@ -256,15 +256,15 @@ impl<D: BlockDevice> Connection<D> {
                 Ok(_) => {}
                 Err(error) => return End::Socket(error),
             }
-            if std::mem::take(&mut begins) && heads::is_head(&buf) {
-                self.of_head.set(true);
+            if std::mem::take(&mut begins) && peers::is_server(&buf) {
+                self.of_server.set(true);
                 self.watched.call();
-                if buf == api::head_line::TUNNEL_OPENING {
-                    heads::pass_on_tunnel(&self.service, &self.stream);
+                if buf == api::peer_line::TUNNEL_OPENING {
+                    peers::pass_on_tunnel(&self.service, &self.stream);
                     return End::Tunnel;
                 }
-                heads::answer(&self.service, &self.stream, &buf).await;
-                return End::OfHead;
+                peers::answer(&self.service, &self.stream, &buf).await;
+                return End::OfServer;
             }
             self.received.set(Instant::now());
             let fatal = self.machine.borrow_mut().receive(&buf, self.received.get());
@@ -362,7 +362,7 @@ impl<D: BlockDevice> Connection<D> {
                 self.send_ping(session);
             }
             // Who is no initiator logs in never.
-            let deadline = match self.of_head.get() {
+            let deadline = match self.of_server.get() {
                 true => None,
                 false => self.machine.borrow().next_timeout(),
             };

@@ -3,5 +3,5 @@
 
 pub(crate) mod connection;
 mod convert;
-pub(crate) mod heads;
 mod login;
+pub(crate) mod peers;

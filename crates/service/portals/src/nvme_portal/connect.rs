@@ -222,7 +222,8 @@ impl<D: BlockDevice> Connection<D> {
                 &format!("the subsystem is named {}", subsystem.nqn),
             ));
         }
-        // Linux does not reconnect after a failed authentication. Another head may have the account, or the operator may add it.
+        // Linux does not reconnect after a failed authentication. Another server may have the account, or the operator may add
+        // it.
         let is_of_tenant = tenant.is_some()
             || is_discovery && tenants.at(self.stream.peer_addr().ip()).next().is_some();
         if !is_of_tenant

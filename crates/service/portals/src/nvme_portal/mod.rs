@@ -48,7 +48,7 @@ pub struct NvmeConfig {
     pub queues_max: u16,
     /// The longest keep-alive time that a host may choose.
     pub keep_alive_max_ms: u32,
-    /// Whether every head of the pool can read the registration of an NVMe host. Until then, no host can connect.
+    /// Whether every server of the pool can read the registration of an NVMe host. Until then, no host can connect.
     pub is_understood: Box<dyn Fn() -> bool + Send + Sync>,
 }
 

@@ -239,7 +239,7 @@ pub(super) fn failure(name: &str, mut failure: Failure) -> Failure {
             Some("there is no room for it in the pool, or the volume has too many snapshots")
         }
         (_, Code::TooFewDevices) => Some("the pool cannot keep so many copies"),
-        (_, Code::HeadTooOld) => Some("the storage is being upgraded"),
+        (_, Code::ServerTooOld) => Some("the storage is being upgraded"),
         (FailureKind::Failed | FailureKind::Busy | FailureKind::Unreachable, _) => Some(
             "the storage has failed to finish the request, which may have taken effect in part",
         ),

@@ -95,7 +95,7 @@ impl View<'_> {
                 .filter_map(|volume| volume.job)
                 .collect(),
             devices: Vec::new(),
-            heads: Vec::new(),
+            servers: Vec::new(),
             machines: Vec::new(),
         })
     }

@@ -66,7 +66,7 @@ impl View<'_> {
                 cached: volumes.len() - durable,
             },
             health: Some(health),
-            heads: Vec::new(),
+            servers: Vec::new(),
             machines: Vec::new(),
             web: None,
         })

@@ -24,7 +24,11 @@ pub enum Histories {
 }
 
 /// Judges the counters that were `found` on the devices. With `is_head`, other servers serve the pool too.
-pub fn histories(remembered: &Counters, found: &BTreeMap<Uuid, Slots>, is_head: bool) -> Histories {
+pub fn histories(
+    remembered: &Counters,
+    found: &BTreeMap<Uuid, Slots>,
+    is_server: bool,
+) -> Histories {
     let is_foreign = |(device, _): &(&Uuid, &Slots)| found[*device].contradicts(remembered);
     let found: BTreeMap<Uuid, Slots> = found
         .iter()
@@ -38,7 +42,7 @@ pub fn histories(remembered: &Counters, found: &BTreeMap<Uuid, Slots>, is_head: 
     };
     match (all.len(), foreign.is_empty()) {
         (0 | 1, true) => Histories::One,
-        (1, false) if is_head && 2 * found.iter().filter(has_leapt).count() > found.len() => {
+        (1, false) if is_server && 2 * found.iter().filter(has_leapt).count() > found.len() => {
             Histories::Outdated
         }
         (1, false) if own.is_empty() => Histories::Replaced,
@@ -182,8 +186,8 @@ mod tests {
             (BEFORE, [THEIRS, OURS, OURS], undecided.clone()),
             (&[1, 4], [THEIRS, OURS, OURS], undecided),
         ] {
-            for is_head in [false, true] {
-                let judged = histories(&counters(remembered), &found(of), is_head);
+            for is_server in [false, true] {
+                let judged = histories(&counters(remembered), &found(of), is_server);
                 assert_eq!(judged, expected, "{remembered:?}, {of:?}");
             }
         }

@@ -2,10 +2,10 @@
 
 mod ancestry;
 
-use super::heads::machine;
 use super::rolled_back::{
     RECORDED, Site, generation, is_current, landings, live, rollbacks, site, start, waits,
 };
+use super::shared_disks::machine;
 use super::*;
 use block::simulation::{Image, Stop};
 use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, DIVERGED, MAX_SPANS, ROLLED_BACK};
@@ -66,11 +66,11 @@ fn sources(world: &SimWorld, disks: &[usize]) -> Vec<DeviceSource<SimDevice>> {
     disks.iter().map(|disk| source(world, *disk)).collect()
 }
 
-/// Opens the pool on machine `number`, as a head or alone, and serves it.
+/// Opens the pool on machine `number`, as a server or alone, and serves it.
 async fn serve(
     world: &SimWorld,
     disks: &[usize],
-    head: Option<u64>,
+    claim: Option<u64>,
     known: Counters,
 ) -> Result<(TestPool, Arc<EventList>), PoolError> {
     let mut still = Vec::new();
@@ -83,14 +83,14 @@ async fn serve(
     }
     let server = Server {
         boot: BOOT,
-        ..machine(head.unwrap_or(1))
+        ..machine(claim.unwrap_or(1))
     };
-    let head = head.map(|key| Head {
+    let claim = claim.map(|key| ServerClaim {
         key,
         still,
         alone: false,
     });
-    let opening = Pool::open_knowing(sources(world, disks), server, head, known, world.clock());
+    let opening = Pool::open_knowing(sources(world, disks), server, claim, known, world.clock());
     let pool = Arc::new(opening.await?);
     pool.withhold(BTreeSet::new());
     live(&pool);
@@ -132,11 +132,11 @@ fn a_device_of_a_served_copy_is_failed_at_a_start_and_at_a_takeover() {
     // For a shorter and a longer time than the original, and with many restarts.
     for (openings, rounds) in [(1, 0), (1, 12), (MAX_SPANS as u64 - 2, 0)] {
         let copy = drill(&site.snapshots, openings, rounds);
-        for head in [None, Some(2)] {
+        for claim in [None, Some(2)] {
             let next = mixed(&world, &copy, &[0]);
             next.run(async {
                 let written = landings(&next, 0, COUNTER_OFFSET_BYTES);
-                let (pool, events) = serve(&next, &ALL, head, known.clone()).await.unwrap();
+                let (pool, events) = serve(&next, &ALL, claim, known.clone()).await.unwrap();
                 assert_eq!(written.load(Ordering::SeqCst), 0);
                 d0_is_refused(&next, &pool, &events, &site.client).await;
                 next.swap(0, own.clone());
@@ -318,9 +318,9 @@ fn no_crash_absence_or_change_of_machine_looks_like_another_history() {
 }
 
 #[test]
-fn a_head_that_missed_a_restore_and_its_acceptance_raises_no_alarm() {
+fn a_server_that_missed_a_restore_and_its_acceptance_raises_no_alarm() {
     let (world, site) = original(1070);
-    // The first head alone knows one more opening.
+    // The first server alone knows one more opening.
     let next = world.after(Stop::Kill, 4);
     let of_first = next.run(async {
         let (pool, _) = serve(&next, &ALL, Some(1), Counters::new()).await.unwrap();

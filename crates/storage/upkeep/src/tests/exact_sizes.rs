@@ -43,7 +43,7 @@ fn a_volume_keeps_its_exact_size_while_it_grows_and_across_a_restart() {
 }
 
 #[test]
-fn an_exact_size_is_refused_while_a_head_could_not_serve_it() {
+fn an_exact_size_is_refused_while_a_server_could_not_serve_it() {
     let world = SimWorld::seeded(2);
     world.run(async {
         let (pool, _) = pool(&world, &[64; 3]).await;

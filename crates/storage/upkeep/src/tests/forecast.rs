@@ -52,15 +52,16 @@ async fn crowded(world: &SimWorld) -> TestPool {
 /// Takes the pool over with these disks. Returns the volumes and stores that cannot be read, or `None` if nothing is served.
 async fn unserved_by_takeover(world: &SimWorld, disks: &[usize]) -> Option<Vec<String>> {
     let sources = disks.iter().map(|disk| source(world, *disk)).collect();
-    let (head, clock) = (
-        Head {
+    let (claim, clock) = (
+        ServerClaim {
             key: 2,
             still: Vec::new(),
             alone: false,
         },
         world.clock(),
     );
-    let opened = Pool::open_as_head(sources, heads::machine(2), head, clock.clone()).await;
+    let opened =
+        Pool::open_as_server(sources, shared_disks::machine(2), claim, clock.clone()).await;
     let pool = Arc::new(opened.ok()?);
     pool.withhold(BTreeSet::new());
     let beating = pool.clone();
@@ -146,7 +147,7 @@ fn a_forecast_judges_only_what_may_have_changed() {
         assert!(Client::new(&volumes[3]).write(0).await);
         world.clock().sleep(2 * TICK).await;
         assert_eq!(testing::forecast(&pool, &reached).await.1, 1);
-        // The only copy that the other head reaches goes away.
+        // The only copy that the other server reaches goes away.
         let record = volumes[3].record();
         let d1 = uuids(&pool, &[1]).await.pop_first().unwrap();
         assert!(record.plexes.iter().any(|plex| plex.is_on(d1)));
@@ -196,7 +197,7 @@ fn a_device_that_leaves_a_shared_pool_is_released() {
 }
 
 #[test]
-fn a_head_writes_no_feature_until_it_knows_the_other_heads() {
+fn a_server_writes_no_feature_until_it_knows_the_other_servers() {
     let world = SimWorld::seeded(43);
     world.run(async {
         let (pool, _) = pool(&world, &[64]).await;

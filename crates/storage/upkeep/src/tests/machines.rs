@@ -24,7 +24,7 @@ mod wide;
 mod witness_down;
 
 use net::{Lent, Net};
-use site::{Head, Site};
+use site::{Server, Site};
 
 type LentPool = Arc<Pool<Lent>>;
 

@@ -24,13 +24,13 @@ fn a_stored_name_with_a_star_stays_literal_until_it_is_granted_again() {
 
         pool.withhold([Feature::PrefixGrants].into());
         let refused = pool.grant("v", "iqn.x:vm*", Access::Ro).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         let new = CreateVolume {
             prefix_grants: [("iqn.x:vm*".to_owned(), Access::Rw)].into(),
             ..request("w", 1, 1, &[])
         };
         let refused = pool.volume_create(new).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         pool.withhold(BTreeSet::new());
 
         pool.grant("v", "IQN.x:VM*", Access::Ro).await.unwrap();
@@ -113,7 +113,7 @@ fn a_commit_may_keep_a_withheld_feature_and_may_not_begin_one() {
         let refused = pool.change_settings(&v, label).await;
         assert!(matches!(
             refused,
-            Err(PoolError::HeadTooOld { feature: "labels" })
+            Err(PoolError::ServerTooOld { feature: "labels" })
         ));
         assert!(v.record().labels.is_empty());
 

@@ -438,7 +438,7 @@ fn a_cancellation_ends_with_the_failure() {
 }
 
 #[test]
-fn nothing_starts_while_suspended_off_or_beside_an_old_head_or_another_job() {
+fn nothing_starts_while_suspended_off_or_beside_an_old_server_or_another_job() {
     let world = SimWorld::seeded(14);
     world.run(async {
         let (pool, events, volume, client) = mirrored(&world, &[32; 5], &[]).await;
@@ -459,10 +459,10 @@ fn nothing_starts_while_suspended_off_or_beside_an_old_head_or_another_job() {
         repair::resume(&pool).await.unwrap();
         stays(RepairState::Off).await;
 
-        // The setting was made before the old head joined.
+        // The setting was made before the old server joined.
         pool.withhold([Feature::AutomaticRepair].into());
         let refused = repair::set_after(&pool, RepairAfter::Seconds(5)).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         let mut inner = pool.lock().await;
         let record = RepairRecord {
             after: RepairAfter::Seconds(5),
@@ -475,7 +475,7 @@ fn nothing_starts_while_suspended_off_or_beside_an_old_head_or_another_job() {
             .unwrap();
         drop(inner);
         let sequence = pool.info().await.unwrap().config_sequence;
-        stays(RepairState::OldHead).await;
+        stays(RepairState::OldServer).await;
         assert_eq!(pool.info().await.unwrap().config_sequence, sequence);
         pool.withhold(BTreeSet::new());
         ends_whole(&world, &pool, &volume, &client).await;

@@ -390,7 +390,7 @@ fn no_power_cut_looks_like_a_rollback() {
 }
 
 #[test]
-fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_head() {
+fn an_idle_pool_writes_no_counter_and_neither_does_one_with_an_older_server() {
     let world = SimWorld::seeded(990);
     world.run(async {
         let Site { pool, client, .. } = site(&world, 3, &["d0"]).await;

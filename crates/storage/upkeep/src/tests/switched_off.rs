@@ -1,8 +1,10 @@
-//! Heads on disks that know no reservations: whoever takes over switches the others off first.
+//! Servers on disks that know no reservations: whoever takes over switches the others off first.
 
 use futures_lite::future::or;
 
-use super::heads::{DISKS, Serving, Truth, machine, prepare, something_happens, sources, turn};
+use super::shared_disks::{
+    DISKS, Serving, Truth, machine, prepare, something_happens, sources, turn,
+};
 use super::*;
 use pool_device::mark::Server;
 use volume_manager::pool::{devices, servers};
@@ -53,8 +55,8 @@ impl Machine {
         if let Some(serving) = self.serving.take() {
             serving.end();
         }
-        let heads = &self.truth.heads;
-        heads.borrow_mut().retain(|head| !head.over.get());
+        let servers = &self.truth.servers;
+        servers.borrow_mut().retain(|server| !server.over.get());
     }
 
     fn switch_off(&self) {
@@ -105,28 +107,28 @@ impl Machine {
                 device: self.device(boot, disk),
             };
             let (key, sources) = (self.number, (0..DISKS).map(source).collect());
-            let head = Head { key, still, alone };
-            match Pool::open_as_head(sources, server.clone(), head, self.world.clock()).await {
+            let claim = ServerClaim { key, still, alone };
+            match Pool::open_as_server(sources, server.clone(), claim, self.world.clock()).await {
                 Ok(pool) => break Arc::new(pool),
                 Err(_) => watch.failed(self.world.time(), Duration::from_secs(1)),
             }
         };
         self.truth.takeovers.set(self.truth.takeovers.get() + 1);
-        let head = Serving::start(self.number, &self.world, pool);
-        self.serving.replace(Some(head.clone()));
-        self.truth.heads.borrow_mut().push(head.clone());
-        while !head.over.get() {
+        let serving = Serving::start(self.number, &self.world, pool);
+        self.serving.replace(Some(serving.clone()));
+        self.truth.servers.borrow_mut().push(serving.clone());
+        while !serving.over.get() {
             self.pause(50..150).await;
             if self.world.chance(0..300) == 0 {
                 let heir = self.world.chance(0..4);
-                servers::leave_to(&head.pool, heir);
+                servers::leave_to(&serving.pool, heir);
                 let leaving = async {
-                    if head.pool.close().await.is_ok() {
-                        servers::leave(&head.pool).await;
+                    if serving.pool.close().await.is_ok() {
+                        servers::leave(&serving.pool).await;
                     }
                 };
                 or(leaving, self.pause(3000..3001)).await;
-                head.end();
+                serving.end();
             }
         }
     }
@@ -195,12 +197,13 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
         prepare(&world).await;
         world.without_reservations(0);
         let open = async |alone| {
-            let head = Head {
+            let server = ServerClaim {
                 key: 1,
                 alone,
-                ..Head::default()
+                ..ServerClaim::default()
             };
-            let opened = Pool::open_as_head(sources(&world), machine(1), head, world.clock()).await;
+            let opened =
+                Pool::open_as_server(sources(&world), machine(1), server, world.clock()).await;
             opened.unwrap()
         };
         let pool = open(false).await;

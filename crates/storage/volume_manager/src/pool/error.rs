@@ -64,7 +64,7 @@ pub enum PoolError {
     #[error(
         "not every server of this pool understands {feature}: upgrade all servers first (`ringfence server list`)"
     )]
-    HeadTooOld {
+    ServerTooOld {
         /// The feature, in words.
         feature: &'static str,
     },
@@ -570,7 +570,7 @@ impl PoolError {
             | PoolError::InvalidIdentity { .. }
             | PoolError::KeysTwice { .. } => PoolErrorKind::Usage,
             PoolError::NameTaken { .. }
-            | PoolError::HeadTooOld { .. }
+            | PoolError::ServerTooOld { .. }
             | PoolError::NotLarger { .. }
             | PoolError::DeviceTooSmall { .. }
             | PoolError::Label { .. }

@@ -146,18 +146,18 @@ impl<D: BlockDevice> Pool<D> {
     pub fn may_write(&self, feature: Feature) -> bool {
         match &*self.features.withheld.lock() {
             Some(withheld) => !withheld.contains(&feature),
-            None => !self.life.is_head(),
+            None => !self.life.is_server(),
         }
     }
 
     /// Refuses a feature that some server does not understand. `in_words` names it for the operator.
     ///
     /// # Errors
-    /// [`PoolError::HeadTooOld`].
+    /// [`PoolError::ServerTooOld`].
     pub fn require(&self, feature: Feature, in_words: &'static str) -> Result<(), PoolError> {
         match self.may_write(feature) {
             true => Ok(()),
-            false => Err(PoolError::HeadTooOld { feature: in_words }),
+            false => Err(PoolError::ServerTooOld { feature: in_words }),
         }
     }
 
@@ -192,7 +192,7 @@ impl<D: BlockDevice> Pool<D> {
                 && !self.may_write(feature)
                 && !config.needs().contains(feature.need())
             {
-                return Err(PoolError::HeadTooOld {
+                return Err(PoolError::ServerTooOld {
                     feature: feature.in_words(),
                 });
             }

@@ -234,7 +234,7 @@ impl<D: BlockDevice> Pool<D> {
         let (read, errors) = read_all(pool, labelled).await;
         let mut found = Found::default();
         let (_, remembered) = self.recorded.all();
-        match histories(&remembered, &read, self.life.is_head()) {
+        match histories(&remembered, &read, self.life.is_server()) {
             Histories::One => {}
             Histories::Foreign(devices) => found.foreign = devices,
             Histories::Replaced => {

@@ -23,7 +23,7 @@ use super::devices::{self, not_served};
 use super::keeper::{self, PendingFree};
 use super::labels::{Labelled, config_replica, read_label};
 use super::recover_pool::doubtful;
-use super::servers::{self, Head, Life, relocations};
+use super::servers::{self, Life, ServerClaim, relocations};
 use super::table::VolumeTable;
 use super::verdict::{OfferedDevice, Standing, pool_of, standings, unusable};
 use super::{DeviceSource, Inner, Pool, PoolError, block_checksums, region_logs, thin};
@@ -86,16 +86,16 @@ impl<D: BlockDevice> Pool<D> {
     ///
     /// # Errors
     /// As for [`Pool::open_as`]; [`PoolError::NotTaken`] when another server came first.
-    pub async fn open_as_head(
+    pub async fn open_as_server(
         devices: Vec<DeviceSource<D>>,
         server: Server,
-        head: Head,
+        claim: ServerClaim,
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
-        Self::open_knowing(devices, server, Some(head), Counters::new(), clock).await
+        Self::open_knowing(devices, server, Some(claim), Counters::new(), clock).await
     }
 
-    /// As [`Pool::open_as`] or [`Pool::open_as_head`], with `counters` that were kept outside the pool
+    /// As [`Pool::open_as`] or [`Pool::open_as_server`], with `counters` that were kept outside the pool
     /// (`counters`).
     ///
     /// # Errors
@@ -103,7 +103,7 @@ impl<D: BlockDevice> Pool<D> {
     pub async fn open_knowing(
         devices: Vec<DeviceSource<D>>,
         server: Server,
-        head: Option<Head>,
+        claim: Option<ServerClaim>,
         counters: Counters,
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
@@ -111,7 +111,7 @@ impl<D: BlockDevice> Pool<D> {
             devices,
             server.boot,
             Some(server),
-            head,
+            claim,
             counters,
             clock,
             Volumes::Now,
@@ -126,7 +126,7 @@ impl<D: BlockDevice> Pool<D> {
     pub async fn open_lazily(
         devices: Vec<DeviceSource<D>>,
         server: Server,
-        head: Option<Head>,
+        claim: Option<ServerClaim>,
         counters: Counters,
         clock: Clock,
     ) -> Result<Pool<D>, PoolError> {
@@ -134,7 +134,7 @@ impl<D: BlockDevice> Pool<D> {
             devices,
             server.boot,
             Some(server),
-            head,
+            claim,
             counters,
             clock,
             Volumes::Later,
@@ -146,7 +146,7 @@ impl<D: BlockDevice> Pool<D> {
         devices: Vec<DeviceSource<D>>,
         boot_id: Uuid,
         server: Option<Server>,
-        head: Option<Head>,
+        claim: Option<ServerClaim>,
         counters: Counters,
         clock: Clock,
         when: Volumes,
@@ -156,7 +156,7 @@ impl<D: BlockDevice> Pool<D> {
         let pool = Pool {
             engine: job_engine::Engine::new(clock.clone(), keeper.event_sink()),
             boot_id,
-            life: Life::new(server, head, clock.clone()),
+            life: Life::new(server, claim, clock.clone()),
             thin: super::thin::ThinState::new(clock.clone()),
             clock,
             inner: Default::default(),
@@ -348,7 +348,7 @@ impl<D: BlockDevice> Pool<D> {
     /// How volumes that are opened now treat a changed boot id. The servers of a shared pool open it in turn, and the
     /// initiators see no power cycle.
     pub(super) fn restart(&self) -> Restart {
-        match self.life.is_head() {
+        match self.life.is_server() {
             true => Restart::Handover,
             false => Restart::PowerOn,
         }

@@ -22,7 +22,7 @@ pub use pool_model::repair::{RepairAfter, RepairState, RepairStatus, VolumeRepai
 /// Sets when copies are rebuilt. Jobs that run continue.
 ///
 /// # Errors
-/// [`PoolError::HeadTooOld`], or the error of the commit.
+/// [`PoolError::ServerTooOld`], or the error of the commit.
 pub async fn set_after<D: BlockDevice>(
     pool: &Pool<D>,
     after: RepairAfter,
@@ -68,7 +68,7 @@ pub(super) async fn change<D: BlockDevice>(
         return Ok(());
     }
     if !pool.may_write(Feature::AutomaticRepair) {
-        return Err(PoolError::HeadTooOld {
+        return Err(PoolError::ServerTooOld {
             feature: "automatic repair",
         });
     }

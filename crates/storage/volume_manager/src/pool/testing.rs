@@ -66,7 +66,7 @@ impl<D: BlockDevice> Pool<D> {
 
     /// Whether this server has taken the devices, as it does in a pool of several servers.
     pub fn is_shared(&self) -> bool {
-        self.life.is_head()
+        self.life.is_server()
     }
 
     /// Keeps the keeper from starting work, as while the pool closes.

@@ -19,8 +19,8 @@ use self::page::{DISK_MIB, GUESTS, SERVERS, Step, WORKSTATION, disk_of};
 use self::reader::{Computers, Reader};
 use super::lab::Lab;
 use crate::context::Context;
-use crate::heads::network::HUB;
 use crate::page::browser::Browser;
+use crate::shared_disks::network::HUB;
 use crate::vm::network::enter;
 use crate::wait::{QUICKLY, poll};
 use tools::loops::LoopDevice;
@@ -105,7 +105,7 @@ impl Namespaces {
 
     /// The browser runs in the network of `a`, where the page's tunnel ends.
     fn start_browser(&self, context: &Context) -> Result<Browser> {
-        let namespace = self.lab.network.of_head(SERVERS[0]);
+        let namespace = self.lab.network.of_server(SERVERS[0]);
         enter(&File::open(format!("/run/netns/{namespace}"))?)?;
         let limit = Duration::from_secs(30);
         poll("the IPv6 addresses", limit, QUICKLY, addresses_are_final)?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use initiator::{Config, Error, ReservationType, Session};
 use scsi::Lun;
 
-use crate::heads::guest::{BLOCK, TARGET, block_with, number_in};
+use crate::shared_disks::guest::{BLOCK, TARGET, block_with, number_in};
 use crate::vm::network::enter;
 
 const KIND: ReservationType = ReservationType::WriteExclusiveRegistrantsOnly;

@@ -74,8 +74,8 @@ fn join_cluster(lab: &Lab, guest: &mut Guest, key: u8) -> Result<String> {
     let path = |server| {
         format!(
             "/dev/disk/by-path/ip-{}-iscsi-{}-lun-0",
-            lab.network.head_portal(server),
-            crate::heads::guest::TARGET
+            lab.network.server_portal(server),
+            crate::shared_disks::guest::TARGET
         )
     };
     (0..2).try_for_each(|server| guest.wait_for_path(&path(server)))?;
@@ -88,7 +88,7 @@ fn join_cluster(lab: &Lab, guest: &mut Guest, key: u8) -> Result<String> {
 fn prefers(lab: &Lab, [scsi, nvme]: &mut [Guest; 2], map: &str, server: usize) -> Result<()> {
     let (name, address) = (
         map.trim_start_matches("/dev/mapper/"),
-        lab.network.head_address(server, "front"),
+        lab.network.server_address(server, "front"),
     );
     let paths = format!("multipathd show paths format '%w %a %n %p %T %d' | grep {name}");
     let disk = format!("$(basename $(readlink /dev/disk/by-path/ip-{address}:*-lun-0))");
@@ -141,7 +141,7 @@ pub fn run(context: &Context) -> Result<String> {
     let (before, mut pauses) = (keys(&lab)?, [Pauses::default(), Pauses::default()]);
     for (role, blow) in super::faults().repeat(context.rounds.unwrap_or(1) as usize) {
         let mut one = || {
-            prefers(&lab, &mut guests, &map, lab.wait_until_well()?.head)?;
+            prefers(&lab, &mut guests, &map, lab.wait_until_well()?.active)?;
             let mut ask = || {
                 anyhow::Ok([
                     writers[0].longest_pause(&mut guests[0])?,

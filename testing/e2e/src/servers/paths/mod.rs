@@ -18,7 +18,7 @@ pub use self::linux::run as run_linux;
 use super::lab::{Lab, NAMES, Role, eventually, items};
 use super::seconds;
 use crate::context::Context;
-use crate::heads::network::NETWORKS;
+use crate::shared_disks::network::NETWORKS;
 
 const ROUNDS: u32 = 300;
 
@@ -49,7 +49,7 @@ fn faults() -> Vec<(Role, Blow)> {
     let mut all = Vec::from_iter(
         blows
             .into_iter()
-            .flat_map(|blow| [(Role::Head, blow), (Role::Standby, blow)]),
+            .flat_map(|blow| [(Role::Active, blow), (Role::Standby, blow)]),
     );
     all.extend([
         (Role::Standby, Blow::LinkCut),
@@ -78,10 +78,10 @@ impl Lab {
         let roles = self.wait_until_well()?;
         let (lost, serving) = (
             roles.of(role),
-            if role == Role::Head {
+            if role == Role::Active {
                 roles.standby
             } else {
-                roles.head
+                roles.active
             },
         );
         match blow {
@@ -129,7 +129,7 @@ impl Lab {
 
     /// The registrations and the reservation of a volume, without the state of their sessions.
     pub(super) fn keys_of(&self, volume: &str) -> Result<String> {
-        let keys = self.machines[self.wait_until_well()?.head].cli_json(&["keys", volume])?;
+        let keys = self.machines[self.wait_until_well()?.active].cli_json(&["keys", volume])?;
         let registered = items(&keys["registrations"])
             .map(|it| format!("{} {} {}", it["initiator"], it["target_port"], it["key"]));
         Ok(format!(
@@ -146,7 +146,7 @@ impl Lab {
 /// The client had an error or read old data, a key is lost, or a fence has left a path open.
 pub fn run(context: &Context) -> Result<String> {
     let mut lab = Lab::with_paths(context, &format!("paths{}", context.seed % 100))?;
-    let portals = [0, 1].map(|server| lab.network.head_portal(server));
+    let portals = [0, 1].map(|server| lab.network.server_portal(server));
     let mut client = Client::start(lab.network.hub().hub()?, portals)?;
     client.check()?;
     let (mut random, mut deck, keys) = (
@@ -187,7 +187,7 @@ pub fn run(context: &Context) -> Result<String> {
         *known = pause.max(*known);
     }
     let written = client.end()?;
-    lab.verify(lab.wait_until_well()?.head)?;
+    lab.verify(lab.wait_until_well()?.active)?;
     let worst = Vec::from_iter(
         worst
             .iter()

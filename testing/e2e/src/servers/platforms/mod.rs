@@ -14,7 +14,7 @@ use super::first_page::page::{self, POOL_ADDRESS, SERVERS, disk_of};
 use super::first_page::reader::{Computers, Reader};
 use super::lab::{Lab, NAMES};
 use crate::context::Context;
-use crate::heads::network::HUB;
+use crate::shared_disks::network::HUB;
 use crate::targets::ringfence::Ringfence;
 
 /// The number and the address of the second site's only server. The pool knows it as the site `far`, and is its site `near`.
@@ -177,7 +177,7 @@ impl Rig {
         self.lab.network.plug(NAMES[server], &NETWORKS, true)?;
         self.lab.machines[server].reboot()?;
         self.start(server)?;
-        self.active = self.lab.wait_until_well()?.head;
+        self.active = self.lab.wait_until_well()?.active;
         Ok(())
     }
 }

@@ -15,13 +15,13 @@ const FIO: &str = "fio --output-format=json --thread --direct=1 --ioengine=libai
 /// Reports what fio has verified.
 pub fn run(context: &Context) -> Result<String> {
     Scene::run(context, "check", 1, |scene| {
-        let (head, guest) = (scene.head()?, &scene.guests[0]);
+        let (active, guest) = (scene.active()?, &scene.guests[0]);
         for (volume, name) in [
             ("scsi", &guest.initiator),
             ("nvme", &super::lab::nqn(guest)),
         ] {
-            head.cli_ok(&["volume", "create", volume, "--size", "32M"])?;
-            head.cli_ok(&["grant", volume, name, "rw"])?;
+            active.cli_ok(&["volume", "create", volume, "--size", "32M"])?;
+            active.cli_ok(&["grant", volume, name, "rw"])?;
         }
         correct_iscsi(scene)?;
         correct_nvme(scene)?;
@@ -122,7 +122,7 @@ fn correct_nvme(scene: &mut Scene) -> Result<()> {
     let correction = scene.correction(0, 0, "keys-not-persistent")?;
     let command = String::from_iter(quoted(&correction)).replace("VOLUME", "nvme");
     scene
-        .head()?
+        .active()?
         .cli_ok(&Vec::from_iter(command.split(' ').skip(1)))
         .map(drop)
 }
@@ -130,7 +130,7 @@ fn correct_nvme(scene: &mut Scene) -> Result<()> {
 /// The guest also reaches its iSCSI volume over NVMe, first with another key and then with the same.
 fn use_both_protocols(scene: &mut Scene) -> Result<()> {
     let (nqn, namespace) = (super::lab::nqn(&scene.guests[0]), scene.namespace("scsi")?);
-    scene.head()?.cli_ok(&["grant", "scsi", &nqn, "rw"])?;
+    scene.active()?.cli_ok(&["grant", "scsi", &nqn, "rw"])?;
     scene.guests[0].wait_for_path(&namespace)?;
     scene.guests[0].ok(&format!(
         "nvme resv-register {namespace} --nrkey=2 --rrega=0"

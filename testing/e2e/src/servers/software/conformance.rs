@@ -7,9 +7,9 @@ use tools::guest_image::Image;
 use tools::process::command;
 
 use crate::context::{Context, SANITIZE_RATE};
-use crate::heads::guest::TARGET;
 use crate::libiscsi;
 use crate::servers::lab::Lab;
+use crate::shared_disks::guest::TARGET;
 
 const SECRET: &str = "correct-horse-battery";
 /// Its arguments are the image, an empty folder, and a command.
@@ -26,20 +26,20 @@ pub fn run(context: &Context) -> Result<String> {
     );
     (0..3).try_for_each(|machine| lab.start_machine(machine))?;
     lab.set_up_without_address()?;
-    let head = &lab.machines[0];
-    let volume = head.cli_json(&[
+    let active = &lab.machines[0];
+    let volume = active.cli_json(&[
         "volume",
         "create",
         "suite",
         "--size",
         &format!("{}M", libiscsi::SIZE_MIB),
     ])?;
-    head.cli_ok(&["grant", "suite", "*", "rw"])?;
+    active.cli_ok(&["grant", "suite", "*", "rw"])?;
     lab.wait_until_well()?;
     let folder = context.folder("log")?;
     let mut secret = tempfile::NamedTempFile::new_in(&folder)?;
     write!(secret, "{SECRET}")?;
-    head.cli_ok(&[
+    active.cli_ok(&[
         "chap",
         "add",
         "suite",
@@ -49,7 +49,7 @@ pub fn run(context: &Context) -> Result<String> {
     let urls = lab.servers.map(|it| {
         format!(
             "iscsi://suite%{SECRET}@{}/{TARGET}/{}",
-            lab.network.head_portal(it),
+            lab.network.server_portal(it),
             volume["lun"]
         )
     });
@@ -61,7 +61,7 @@ pub fn run(context: &Context) -> Result<String> {
     };
     // With two paths, this test is one of the listed faults of the suite.
     libiscsi::passes_alone(program(), &urls[0], &folder, "Sanitize.Reset")?;
-    let protect = || head.cli_ok(&["grant", "suite", "*", "ro"]).map(drop);
+    let protect = || active.cli_ok(&["grant", "suite", "*", "ro"]).map(drop);
     let report = libiscsi::run_whole(&program, &urls, 512, &folder, protect)?;
     lab.verify(0)?;
     Ok(report)

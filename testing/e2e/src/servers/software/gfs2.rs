@@ -37,11 +37,11 @@ pub fn run(context: &Context) -> Result<String> {
 /// Returns the device of the file system.
 fn set_up(context: &Context, scene: &mut Scene) -> Result<String> {
     let servers = pacemaker::open_agent_ports(context, scene)?;
-    let head = scene.head()?;
-    head.cli_ok(&["volume", "create", "files", "--size", "192M"])?;
-    head.cli_ok(&["domain", "create", "shared", "--volumes", "files"])?;
+    let active = scene.active()?;
+    active.cli_ok(&["volume", "create", "files", "--size", "192M"])?;
+    active.cli_ok(&["domain", "create", "shared", "--volumes", "files"])?;
     for (member, guest) in ["vm1", "vm2"].into_iter().zip(&scene.guests) {
-        head.cli_ok(&[
+        active.cli_ok(&[
             "domain",
             "member",
             "add",
@@ -51,7 +51,7 @@ fn set_up(context: &Context, scene: &mut Scene) -> Result<String> {
             &nqn(guest),
         ])?;
     }
-    head.cli_ok(&["grant", "files", "domain:shared", "rw"])?;
+    active.cli_ok(&["grant", "files", "domain:shared", "rw"])?;
     for index in 0..2 {
         scene.connect_nvme(index, &["files"])?;
         scene.passes_check(index)?;

@@ -68,7 +68,7 @@ impl Block<'_> {
             "guest1 and guest2" | "every node" => {
                 return self.run_in_guests(scene, scene.guests.len());
             }
-            "a" | "a server" => scene.head()?,
+            "a" | "a server" => scene.active()?,
             "remote" => &scene.pool.machines[scene.pool.spare()?],
             other => bail!("unknown computer {other}"),
         };

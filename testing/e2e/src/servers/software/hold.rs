@@ -48,7 +48,7 @@ fn answer(scene: &mut Scene, request: &str) -> Result<String> {
         "on" => scene.pool.power_on(server()?)?,
         "pool" => {
             return Ok(scene
-                .head()?
+                .active()?
                 .cli_finish(&Vec::from_iter(rest.split(' ')))?
                 .text());
         }

@@ -10,10 +10,10 @@ use tools::guest_image::Image;
 use tools::process::{command, run, write_program};
 
 use crate::context::Context;
-use crate::heads::guest::TARGET;
 use crate::servers::disks::{Disks, UNFLUSHED_MS};
 use crate::servers::lab::{Lab, NAMES, PATIENCE, eventually, items};
 use crate::servers::paths::linux::{commands, file_of_guide};
+use crate::shared_disks::guest::TARGET;
 use crate::targets::ringfence::Ringfence;
 use crate::vm::accelerator;
 use crate::vm::guest::{Guest, GuestDisk};
@@ -155,7 +155,7 @@ impl Scene {
     }
 
     /// The active server.
-    pub fn head(&self) -> Result<&Ringfence> {
+    pub fn active(&self) -> Result<&Ringfence> {
         eventually("an active server", || {
             let mut servers = self.pool.servers.into_iter();
             let active = servers.find(|it| matches!(self.pool.serves(*it), Ok(true)));
@@ -165,11 +165,11 @@ impl Scene {
 
     /// Creates a volume, and grants it to both names of each guest.
     pub fn volume(&self, name: &str, size: &str) -> Result<()> {
-        let head = self.head()?;
-        head.cli_ok(&["volume", "create", name, "--size", size])?;
+        let active = self.active()?;
+        active.cli_ok(&["volume", "create", name, "--size", size])?;
         for guest in &self.guests {
-            head.cli_ok(&["grant", name, &guest.initiator, "rw"])?;
-            head.cli_ok(&["grant", name, &nqn(guest), "rw"])?;
+            active.cli_ok(&["grant", name, &guest.initiator, "rw"])?;
+            active.cli_ok(&["grant", name, &nqn(guest), "rw"])?;
         }
         Ok(())
     }
@@ -185,7 +185,7 @@ impl Scene {
     }
 
     fn device(&self, volume: &str, pointer: &str) -> Result<String> {
-        let connection = self.head()?.cli_json(&["volume", "connection", volume])?;
+        let connection = self.active()?.cli_json(&["volume", "connection", volume])?;
         let device = connection.pointer(pointer).and_then(Value::as_str);
         Ok(device
             .with_context(|| format!("{pointer} in {connection}"))?
@@ -267,11 +267,11 @@ impl Scene {
 
     /// Writes the first block of a volume through each server. Returns how many of the two writes had no reservation conflict.
     pub fn writable_paths(&mut self, index: usize, volume: &str) -> Result<usize> {
-        let connection = self.head()?.cli_json(&["volume", "connection", volume])?;
+        let connection = self.active()?.cli_json(&["volume", "connection", volume])?;
         let mut writable = 0;
         for server in self.pool.servers {
             let (portal, lun) = (
-                self.pool.network.head_portal(server),
+                self.pool.network.server_portal(server),
                 &connection["iscsi"]["lun"],
             );
             let path = format!("/dev/disk/by-path/ip-{portal}-iscsi-{TARGET}-lun-{lun}");
@@ -319,12 +319,12 @@ impl Scene {
     /// the standby, and the pool becomes healthy.
     pub fn fail_over<T>(&mut self, meanwhile: impl FnOnce(&mut Scene) -> Result<T>) -> Result<T> {
         let roles = self.pool.wait_until_well()?;
-        self.pool.lose_power(&[roles.head], || UNFLUSHED_MS)?;
-        self.say(&format!("server {} has lost power", NAMES[roles.head]));
+        self.pool.lose_power(&[roles.active], || UNFLUSHED_MS)?;
+        self.say(&format!("server {} has lost power", NAMES[roles.active]));
         self.pool.wait_until_serving(roles.standby)?;
         self.say(&format!("server {} is active", NAMES[roles.standby]));
         let result = meanwhile(self)?;
-        self.pool.power_on(roles.head)?;
+        self.pool.power_on(roles.active)?;
         self.pool.wait_until_well()?;
         self.say("the pool is healthy again");
         Ok(result)

@@ -69,11 +69,11 @@ pub fn run(context: &Context) -> Result<String> {
 
 /// The first commands of `fence-domains.md`.
 fn create_domain(scene: &Scene) -> Result<()> {
-    let head = scene.head()?;
+    let active = scene.active()?;
     for volume in &VOLUMES[..2] {
-        head.cli_ok(&["volume", "create", volume, "--size", "8M"])?;
+        active.cli_ok(&["volume", "create", volume, "--size", "8M"])?;
     }
-    head.cli_ok(&[
+    active.cli_ok(&[
         "domain",
         "create",
         "web",
@@ -83,7 +83,7 @@ fn create_domain(scene: &Scene) -> Result<()> {
         "witness",
     ])?;
     for (guest, volume) in scene.guests.iter().zip(VOLUMES) {
-        head.cli_ok(&[
+        active.cli_ok(&[
             "domain",
             "member",
             "add",
@@ -92,7 +92,7 @@ fn create_domain(scene: &Scene) -> Result<()> {
             "--initiator",
             &guest.initiator,
         ])?;
-        head.cli_ok(&["grant", volume, "domain:web", "rw"])?;
+        active.cli_ok(&["grant", volume, "domain:web", "rw"])?;
     }
     Ok(())
 }
@@ -111,6 +111,6 @@ fn start(scene: &mut Scene, index: usize) -> Result<()> {
 
 /// The index of the guest that is fenced.
 fn fenced(scene: &Scene) -> Result<Option<usize>> {
-    let domain = scene.head()?.cli_json(&["domain", "show", "web"])?;
+    let domain = scene.active()?.cli_json(&["domain", "show", "web"])?;
     Ok(items(&domain["members"]).position(|it| it["state"] == "fenced"))
 }

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use tools::process::{command, run_within};
 
 use crate::context::Context;
-use crate::heads::guest::TARGET;
 use crate::servers::lab::{Lab, NAMES, eventually, items};
+use crate::shared_disks::guest::TARGET;
 
 const GUESTS: usize = 32;
 /// Each guest makes 128 writes of 4 KiB at depth 32.
@@ -22,12 +22,12 @@ pub fn run(context: &Context) -> Result<String> {
     let mut lab = super::lab::pool(context, "load")?;
     let (roles, mut guests) = (lab.wait_until_well()?, Vec::new());
     for number in 0..GUESTS {
-        let (head, name) = (&lab.machines[roles.head], format!("v{number}"));
-        let volume = head.cli_json(&["volume", "create", &name, "--size", "16M"])?;
-        head.cli_ok(&["grant", &name, "*", "rw"])?;
+        let (active, name) = (&lab.machines[roles.active], format!("v{number}"));
+        let volume = active.cli_json(&["volume", "create", &name, "--size", "16M"])?;
+        active.cli_ok(&["grant", &name, "*", "rw"])?;
         let url = format!(
             "iscsi://{}/{TARGET}/{}",
-            lab.network.head_portal(roles.head),
+            lab.network.server_portal(roles.active),
             volume["lun"]
         );
         guests.push(
@@ -61,9 +61,10 @@ pub fn run(context: &Context) -> Result<String> {
         })?;
         lab.shut_down(roles.witness)?;
         while !guests.iter().all(|it| it.is_finished()) {
-            let servers = lab.machines[roles.head].cli_json(&["head", "list"])?;
+            let servers = lab.machines[roles.active].cli_json(&["head", "list"])?;
             ensure!(
-                items(&servers).any(|it| it["head"] == NAMES[roles.head] && it["serving"] == true),
+                items(&servers)
+                    .any(|it| it["head"] == NAMES[roles.active] && it["serving"] == true),
                 "the lease has lapsed: {servers:#}"
             );
             std::thread::sleep(Duration::from_millis(100));

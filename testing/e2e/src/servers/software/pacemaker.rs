@@ -100,7 +100,7 @@ pub fn open_agent_ports(context: &Context, scene: &mut Scene) -> Result<String> 
     let (folder, pool) = (context.folder("tls")?, &mut scene.pool);
     let addresses = pool
         .servers
-        .map(|it| pool.network.head_address(it, "front").into());
+        .map(|it| pool.network.server_address(it, "front").into());
     certificates::issue(context.ringfence()?, &folder, &addresses)?;
     pool.more_options = certificates::serve_arguments(&folder);
     // Health warns while only one server has these options.

@@ -63,7 +63,7 @@ fn set_up(scene: &mut Scene, guide: &Guide) -> Result<()> {
 
 /// The guest is off, or has rebooted.
 fn unfence(scene: &Scene, member: &str) -> Result<()> {
-    scene.head()?.cli_ok(&["unfence", "db", member]).map(drop)
+    scene.active()?.cli_ok(&["unfence", "db", member]).map(drop)
 }
 
 /// Neither the clients nor Pacemaker see an error.
@@ -82,7 +82,7 @@ fn split(scene: &mut Scene, bench: &mut Bench) -> Result<()> {
     bench.connect(scene)?;
     scene.guests[1].ok("dmesg | grep 'reservation conflict'")?;
     for volume in VOLUMES {
-        let keys = scene.head()?.cli_ok(&["keys", volume])?;
+        let keys = scene.active()?.cli_ok(&["keys", volume])?;
         ensure!(!keys.contains("guest2"), "the loser has a key:\n{keys}");
     }
     scene.reboot(1)?;
@@ -120,7 +120,7 @@ fn start_clone(scene: &mut Scene, guide: &Guide, bench: &Bench) -> Result<()> {
     guide.follow(scene, "Snapshots")?;
     for clone in CLONES {
         scene
-            .head()?
+            .active()?
             .cli_ok(&["grant", clone, &scene.guests[0].initiator, "rw"])?;
     }
     scene.reboot(0)?;
@@ -150,8 +150,8 @@ fn replicate(scene: &mut Scene, guide: &Guide) -> Result<()> {
     let servers = scene
         .pool
         .servers
-        .map(|it| format!("{}:3265", scene.pool.network.head_address(it, "front")));
-    scene.head()?.cli_ok(&[
+        .map(|it| format!("{}:3265", scene.pool.network.server_address(it, "front")));
+    scene.active()?.cli_ok(&[
         "site",
         "add",
         "remote",
@@ -165,7 +165,7 @@ fn replicate(scene: &mut Scene, guide: &Guide) -> Result<()> {
 }
 
 fn sync(scene: &Scene) -> Result<()> {
-    let mut sync = scene.head()?.cli(&["replica", "sync", "db"]);
+    let mut sync = scene.active()?.cli(&["replica", "sync", "db"]);
     tools::process::run_within(&mut sync, std::time::Duration::from_secs(600)).map(drop)
 }
 
@@ -178,7 +178,7 @@ fn lose_site(scene: &mut Scene, guide: &Guide, bench: &mut Bench) -> Result<Stri
     scene.pool.lose_power(&servers, || 0)?;
     scene.guests[1].kill()?;
     guide.follow(scene, "Take over")?;
-    let portal = scene.pool.network.head_portal(scene.pool.spare()?);
+    let portal = scene.pool.network.server_portal(scene.pool.spare()?);
     scene.guests[0].ok(&format!(
         "iscsiadm -m discovery -t sendtargets -p {portal} && iscsiadm -m node --login"
     ))?;

@@ -50,7 +50,7 @@ pub fn run(context: &Context) -> Result<String> {
 
         let setting = block_of_guide(GUIDE, "ringfence volume set")?;
         scene
-            .head()?
+            .active()?
             .cli_ok(&Vec::from_iter(setting.split_whitespace().skip(1)))?;
         for index in 0..2 {
             scene.passes_check(index)?;

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::guide::{block_of_guide, command_of_guide};
 use super::lab::Scene;
 use crate::context::Context;
-use crate::heads::network::HUB;
+use crate::shared_disks::network::HUB;
 use crate::vm::guest::Guest;
 use crate::vm::writer::Writer;
 

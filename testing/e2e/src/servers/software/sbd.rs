@@ -35,7 +35,7 @@ pub fn run(context: &Context) -> Result<String> {
         // The two sessions of the reset guest time out one after the other. A failover between them would leave a warning
         // that it has only one path.
         eventually("the sessions of the reset guest to end", || {
-            let sessions = scene.head()?.cli_ok(&["sessions"])?;
+            let sessions = scene.active()?.cli_ok(&["sessions"])?;
             ensure!(!sessions.contains("guest2"), "{sessions}");
             Ok(())
         })?;
@@ -54,7 +54,7 @@ fn set_up(scene: &mut Scene) -> Result<String> {
     for index in 0..2 {
         cache_metadata(&mut scene.guests[index], "fence_sbd")?;
         scene
-            .head()?
+            .active()?
             .cli_ok(&["grant", "sbd", &scene.guests[index].initiator, "rw"])?;
         scene.connect(index, &["sbd"])?;
         scene.passes_check(index)?;

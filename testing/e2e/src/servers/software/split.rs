@@ -86,7 +86,7 @@ fn run(context: &Context, agent: &str) -> Result<String> {
             );
             scene.guests[winner].kill()?;
             scene
-                .head()?
+                .active()?
                 .cli_ok(&["unfence", "shared", &scene.guests[winner].name])
         };
         if agent == "fence_mpath" {
@@ -193,7 +193,7 @@ fn split(scene: &mut Scene, writers: &mut [Writer; 2]) -> Result<usize> {
 
 /// The indexes of the fenced guests.
 fn fenced(scene: &Scene) -> Result<Vec<usize>> {
-    let domain: Value = scene.head()?.cli_json(&["domain", "show", "shared"])?;
+    let domain: Value = scene.active()?.cli_json(&["domain", "show", "shared"])?;
     Ok((0..2)
         .filter(|it| domain["members"][it]["fence"].is_object())
         .collect())

@@ -35,7 +35,7 @@ pub fn run(context: &Context) -> Result<String> {
 
         let (initiator, fenced) = (&scene.guests[0].initiator, Instant::now());
         scene
-            .head()?
+            .active()?
             .cli_ok(&["keys", "remove", "data", initiator, "--yes"])?;
         scene.guests[0].wait_reset(WATCHED)?;
         Ok(format!(

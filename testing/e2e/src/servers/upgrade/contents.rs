@@ -4,10 +4,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::raw_image;
-use crate::heads::guest::TARGET;
-use crate::heads::network::POOL_ADDRESS;
 use crate::qemu::qemu_io;
 use crate::servers::lab::{Lab, NAMES, items};
+use crate::shared_disks::guest::TARGET;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 const SMALL_MIB: u64 = 8;
 /// The regions of such a volume are larger than an extent, so its log has lists.
@@ -58,7 +58,7 @@ pub struct Contents {
 
 /// Runs a command on the active server.
 fn command(lab: &Lab, line: &str) -> Result<Value> {
-    let active = &lab.machines[lab.wait_until_well()?.head];
+    let active = &lab.machines[lab.wait_until_well()?.active];
     active.cli_json(&Vec::from_iter(line.split_whitespace()))
 }
 
@@ -68,7 +68,7 @@ impl Contents {
         lab.loops.get_or_insert_default();
         for server in lab.servers {
             let (active, name) = (
-                lab.wait_until_well()?.head,
+                lab.wait_until_well()?.active,
                 format!("{}-large", NAMES[server]),
             );
             lab.add_disk(active, server, &name, 3 * LARGE_MIB)?;
@@ -148,7 +148,7 @@ impl Contents {
 
     /// Every volume and snapshot has its data, and the block after each write is still empty.
     pub fn check(&self, lab: &Lab) -> Result<()> {
-        let active = &lab.machines[lab.wait_until_well()?.head];
+        let active = &lab.machines[lab.wait_until_well()?.active];
         for volume in &self.volumes {
             let beside = volume.writes.iter().map(|(at, _)| (at + WRITE_BYTES, 0));
             let expected = Vec::from_iter(beside.chain(volume.writes.iter().copied()));

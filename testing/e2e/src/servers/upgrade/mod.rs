@@ -13,7 +13,7 @@ use super::lab::{Lab, NAMES, Role, Roles};
 use super::round::Trial;
 use super::with_qemu;
 use crate::context::Context;
-use crate::heads::network::POOL_ADDRESS;
+use crate::shared_disks::network::POOL_ADDRESS;
 
 /// The versions with pools of local disks. `RINGFENCE_FAULTS` selects among them.
 const RELEASED: [&str; 4] = ["9d59cc4c", "ac2e18be", "6677d630", "00fb285"];
@@ -88,8 +88,11 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
         upgraded_servers += usize::from(role != Role::Witness);
         trial.lab.has_mixed_versions |= role != Role::Witness;
         if role != Role::Witness && upgraded_servers == 1 {
-            // Each of them once with the old version as the serving head, and once with the new one.
-            let mixed = [Fault::CommandsOnStandby, Fault::Down(Role::Head, How::Kill)];
+            // Each of them once with the old version as the serving server, and once with the new one.
+            let mixed = [
+                Fault::CommandsOnStandby,
+                Fault::Down(Role::Active, How::Kill),
+            ];
             faults.extend(mixed.into_iter().chain(mixed).chain([Fault::Switch; 2]));
         }
         for fault in faults {
@@ -115,12 +118,12 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
         has_transferred,
         "the upgraded server was never the standby of the released one"
     );
-    trial.lab.verify(trial.lab.wait_until_well()?.head)
+    trial.lab.verify(trial.lab.wait_until_well()?.active)
 }
 
 /// Sends a snapshot and receives it as a new volume, with commands that the new standby passes to the released server.
 fn transfer_through_standby(lab: &Lab, roles: Roles) -> Result<()> {
-    let (active, standby) = (&lab.machines[roles.head], &lab.machines[roles.standby]);
+    let (active, standby) = (&lab.machines[roles.active], &lab.machines[roles.standby]);
     let image = standby.path("sent.qcow2").to_string_lossy().into_owned();
     standby.cli_ok(&["snapshot", "create", "fenced@sent"])?;
     standby.cli_ok(&["snapshot", "send", "fenced@sent", &image])?;

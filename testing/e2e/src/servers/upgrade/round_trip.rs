@@ -37,7 +37,7 @@ pub fn run(context: &Context) -> Result<String> {
         )?;
         contents.add_volumes(&trial.lab, "back")?;
         contents.check(&trial.lab)?;
-        trial.lab.verify(trial.lab.wait_until_well()?.head)
+        trial.lab.verify(trial.lab.wait_until_well()?.active)
     })?;
     Ok(format!("from {} and back", released::LAST))
 }
@@ -48,7 +48,7 @@ fn install(trial: &mut Trial, contents: &mut Contents, program: &Path) -> Result
     trial.lab.has_mixed_versions = true;
     install_on(trial, contents, first.standby, program)?;
     kill_each_server(trial, contents).context("the servers have different versions")?;
-    install_on(trial, contents, first.head, program)?;
+    install_on(trial, contents, first.active, program)?;
     trial.lab.has_mixed_versions = false;
     install_on(trial, contents, first.witness, program)?;
     kill_each_server(trial, contents)?;
@@ -69,7 +69,7 @@ fn install_on(
 ) -> Result<()> {
     let (roles, name) = (trial.lab.wait_until_well()?, NAMES[machine]);
     match machine == roles.witness {
-        true => trial.lab.machines[roles.head].cli_ok(&["server", "maintenance", name])?,
+        true => trial.lab.machines[roles.active].cli_ok(&["server", "maintenance", name])?,
         false => trial.lab.machines[machine].cli_ok(&["server", "maintenance"])?,
     };
     trial.take_down(machine, How::Shutdown)?;
@@ -85,7 +85,7 @@ fn install_on(
 
 /// Each server takes over once, just after writes.
 fn kill_each_server(trial: &mut Trial, contents: &mut Contents) -> Result<()> {
-    for fault in [Fault::Down(Role::Head, How::Kill); 2] {
+    for fault in [Fault::Down(Role::Active, How::Kill); 2] {
         contents.write(&trial.lab)?;
         println!("{fault}: {}", trial.round(fault)?);
         contents.check(&trial.lab)?;

@@ -56,8 +56,8 @@ pub fn renamed(scene: &mut Scene) -> Result<()> {
         rename(scene, disk, to)?;
     }
     scene.switch_on(&[A, B, C])?;
-    let head = scene.lab.wait_until_well()?.head;
-    let devices = scene.lab.machines[head].cli_json(&["device", "list"])?;
+    let active = scene.lab.wait_until_well()?.active;
+    let devices = scene.lab.machines[active].cli_json(&["device", "list"])?;
     for (server, name) in DISKS {
         let is_home = |it: &serde_json::Value| it["name"] == name && it["head"] == NAMES[server];
         ensure!(items(&devices).any(is_home), "{devices}");

@@ -34,7 +34,7 @@ pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
             "{refusal}"
         );
     }
-    // No head can take a disk that is not there, so only the join can have raised the fence.
+    // No server can take a disk that is not there, so only the join can have raised the fence.
     let (disk, away) = (scene.file(A), scene.lab.machines[A].path("away"));
     std::fs::rename(&disk, &away)?;
     let since = jiff::Timestamp::now().to_string();
@@ -140,9 +140,9 @@ fn new_addresses(scene: &mut Scene, moved: &[usize]) -> Result<()> {
         scene.run(A, &filled(words, &[("ADDRESS", address)]))?;
     }
     // The pool itself has the new addresses in the end.
-    let head = scene.lab.wait_until_well()?.head;
+    let active = scene.lab.wait_until_well()?.active;
     eventually("the new addresses in the roster", || {
-        let listed = scene.lab.machines[head]
+        let listed = scene.lab.machines[active]
             .cli_json(&["machine", "list"])?
             .to_string();
         ensure!(
@@ -181,14 +181,14 @@ pub fn new_addresses_on_witness(scene: &mut Scene) -> Result<()> {
         )?;
         command_in(&said, "health")?;
     }
-    let head = eventually("a serving head", || {
+    let active = eventually("a serving head", || {
         let serves = |server: &usize| scene.lab.serves(*server).unwrap_or(false);
         [A, B].into_iter().find(serves).context("none serves")
     })?;
-    let other = scene.lab.other_server(head);
-    let words = scene.advised(head, &format!("server address {}", NAMES[other]))?;
+    let other = scene.lab.other_server(active);
+    let words = scene.advised(active, &format!("server address {}", NAMES[other]))?;
     let words = filled(words, &[("ADDRESS", &addresses[other])]);
-    scene.run(head, &words).map(drop)
+    scene.run(active, &words).map(drop)
 }
 
 /// The witness is down for a while. A volume's first snapshot and a new volume work meanwhile.

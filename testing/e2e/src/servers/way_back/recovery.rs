@@ -18,7 +18,7 @@ fn clear_keys(scene: &Scene, on: usize) -> Result<()> {
     scene.read()
 }
 
-/// The serving head and the witness are lost. Both return all the same, and are not let back.
+/// The serving server and the witness are lost. Both return all the same, and are not let back.
 pub fn two_lost(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     let (snapshot, saved) = (format!("{VOLUME}@before"), scene.newest);

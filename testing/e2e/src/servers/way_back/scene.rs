@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::super::lab::{Lab, NAMES, eventually, items};
 use crate::context::Context;
-use crate::heads::network::POOL_ADDRESS;
 use crate::qemu::qemu_io;
+use crate::shared_disks::network::POOL_ADDRESS;
 use tools::loops::LoopDevice;
 
 /// The server that serves first.
@@ -222,13 +222,13 @@ impl Scene {
         let roles = self.lab.wait_until_well()?;
         self.lab.check_placement(roles)?;
         self.read()?;
-        self.lab.verify(roles.head)?;
-        let devices = self.lab.machines[roles.head].cli_json(&["device", "list"])?;
+        self.lab.verify(roles.active)?;
+        let devices = self.lab.machines[roles.active].cli_json(&["device", "list"])?;
         ensure!(
             items(&devices).all(|it| it["state"] == "online"),
             "{devices}"
         );
-        self.run(roles.head, &["head", "switch", NAMES[roles.standby]])?;
+        self.run(roles.active, &["head", "switch", NAMES[roles.standby]])?;
         self.lab.wait_until_serving(roles.standby)?;
         self.read()
     }

@@ -1,6 +1,6 @@
 //! A write of a session that was given up arrives late, after a newer write of the same sectors was acknowledged.
 //!
-//! The session is that of this pool with one disk of a mirror, or that of a head from which another one has taken over.
+//! The session is that of this pool with one disk of a mirror, or that of a server from which another one has taken over.
 //!
 //! Invariant: the newer write is what clients read, and in the end what all plexes hold.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 use block::simulation::{Effect, Fault, Operations, SimDevice, spawn};
 use volume_manager::config::Plex;
 use volume_manager::pool::devices;
-use volume_manager::{DeviceSource, Head, Volume};
+use volume_manager::{DeviceSource, ServerClaim, Volume};
 
 use super::{Branch, Keeping};
 use crate::volumes::content;
@@ -60,12 +60,12 @@ async fn late(branch: &mut Branch<'_>) -> Option<()> {
     };
     let is_mirrored = place.volume.record().plexes.len() > 1 && branch.model.devices.len() >= 3;
     let is_takeover = match branch.life.plan.plant {
-        Some(plant) => plant == Plant::UnfencedHead,
+        Some(plant) => plant == Plant::UnfencedServer,
         None => !is_mirrored || branch.random.one_in(4),
     };
     if is_takeover {
         drop(keeping);
-        of_an_earlier_head(branch, &opened, &place).await
+        of_an_earlier_server(branch, &opened, &place).await
     } else if is_mirrored {
         of_an_earlier_session(branch, &opened, &place).await
     } else {
@@ -143,8 +143,12 @@ async fn of_an_earlier_session(
     is_newer_everywhere(branch, opened, place.number).await
 }
 
-/// The head stops with the write on its way to every plex. Another head takes the disks and writes again.
-async fn of_an_earlier_head(branch: &mut Branch<'_>, opened: &Opened, place: &Place) -> Option<()> {
+/// The server stops with the write on its way to every plex. Another server takes the disks and writes again.
+async fn of_an_earlier_server(
+    branch: &mut Branch<'_>,
+    opened: &Opened,
+    place: &Place,
+) -> Option<()> {
     let world = branch.world.clone();
     let Place { number, first, .. } = *place;
     for plex in &place.volume.record().plexes {
@@ -162,7 +166,7 @@ async fn of_an_earlier_head(branch: &mut Branch<'_>, opened: &Opened, place: &Pl
     writing.cancel();
     trace!("  another head takes over from a write that is late");
     branch.model.stopped(&world, false, branch.counters.tick());
-    let is_unfenced = branch.life.plan.plant == Some(Plant::UnfencedHead);
+    let is_unfenced = branch.life.plan.plant == Some(Plant::UnfencedServer);
     for disk in 0..world.disks() {
         world.clear_faults(disk);
         if is_unfenced {
@@ -171,7 +175,7 @@ async fn of_an_earlier_head(branch: &mut Branch<'_>, opened: &Opened, place: &Pl
     }
     let opening = Opening {
         boot: branch.boot,
-        head: Some(Head {
+        claim: Some(ServerClaim {
             key: 2,
             still: Vec::new(),
             alone: is_unfenced,

@@ -112,7 +112,7 @@ impl Branch<'_> {
             boot: self.boot,
             machine: self.machine,
             away: away.clone(),
-            head: None,
+            claim: None,
         };
         let world = self.world.clone();
         verify::open_where(

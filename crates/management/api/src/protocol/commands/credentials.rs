@@ -34,7 +34,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         fences: bool,
     } -> Alert,
-    route: POST "/alerts", role: Operate, runs_on: AnyHead, rules: {
+    route: POST "/alerts", role: Operate, runs_on: AnyServer, rules: {
         fn only_local(&self) -> Option<&'static str> {
             match &self.to {
                 Destination::Command(_) => Some("alert programs can be set"),
@@ -47,21 +47,21 @@ commands! { $
 
     /// Lists the alerts.
     AlertList {} -> Vec<Alert>,
-    route: GET "/alerts", role: Read, runs_on: AnyHead;
+    route: GET "/alerts", role: Read, runs_on: AnyServer;
 
     /// Sends a test message.
     AlertTest {
         /// The alert.
         name: String,
     } -> (),
-    route: POST "/alerts/{name}/test", role: Operate, runs_on: AnyHead;
+    route: POST "/alerts/{name}/test", role: Operate, runs_on: AnyServer;
 
     /// Removes an alert.
     AlertRemove {
         /// The alert.
         name: String,
     } -> (),
-    route: DELETE "/alerts/{name}", role: Operate, runs_on: AnyHead;
+    route: DELETE "/alerts/{name}", role: Operate, runs_on: AnyServer;
 
     /// Creates a token for the HTTP API. Only this reply contains the token.
     TokenAdd {
@@ -73,18 +73,18 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lifetime_s: Option<u64>,
     } -> model::Token,
-    route: POST "/tokens", role: Admin, runs_on: AnyHead;
+    route: POST "/tokens", role: Admin, runs_on: AnyServer;
 
     /// Lists the tokens.
     TokenList {} -> Vec<model::Token>,
-    route: GET "/tokens", role: Admin, runs_on: AnyHead;
+    route: GET "/tokens", role: Admin, runs_on: AnyServer;
 
     /// Removes a token.
     TokenRemove {
         /// The name of the token.
         name: String,
     } -> (),
-    route: DELETE "/tokens/{name}", role: Admin, runs_on: AnyHead;
+    route: DELETE "/tokens/{name}", role: Admin, runs_on: AnyServer;
 
     /// Adds CHAP accounts to the pool.
     ChapAdd {
@@ -94,7 +94,7 @@ commands! { $
         #[serde(default)]
         replace: bool,
     } -> Vec<ChapUser>,
-    route: POST "/chap", role: Admin, runs_on: AnyHead, rules: {
+    route: POST "/chap", role: Admin, runs_on: AnyServer, rules: {
         fn has_warnings(&self) -> bool {
             true
         }
@@ -102,7 +102,7 @@ commands! { $
 
     /// Lists the CHAP accounts.
     ChapList {} -> Vec<ChapUser>,
-    route: GET "/chap", role: Admin, runs_on: AnyHead;
+    route: GET "/chap", role: Admin, runs_on: AnyServer;
 
     /// Removes a CHAP account from the pool.
     ChapRemove {
@@ -112,7 +112,7 @@ commands! { $
         #[serde(default)]
         force: bool,
     } -> (),
-    route: DELETE "/chap/{user}", role: Admin, runs_on: AnyHead, rules: {
+    route: DELETE "/chap/{user}", role: Admin, runs_on: AnyServer, rules: {
         fn has_warnings(&self) -> bool {
             true
         }

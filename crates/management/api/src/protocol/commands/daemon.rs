@@ -10,15 +10,15 @@ use crate::protocol::command::commands;
 commands! { $
     /// Shows what the daemon serves.
     Status {} -> model::Status,
-    route: GET "/status", role: Read, runs_on: ThisHead;
+    route: GET "/status", role: Read, runs_on: ThisServer;
 
     /// Reports the health of the daemon and its pool.
     Health {} -> crate::health::Health,
-    route: GET "/health", role: Read, runs_on: ThisHead;
+    route: GET "/health", role: Read, runs_on: ThisServer;
 
     /// Collects this server's versions, health, configuration, events and log for a bug report. Secrets are left out.
     Support {} -> model::SupportFile,
-    route: GET "/support", role: Admin, runs_on: ThisHead;
+    route: GET "/support", role: Admin, runs_on: ThisServer;
 
     /// Measures the I/O of volumes, initiators and devices for one second.
     Load {} -> model::Load,
@@ -61,7 +61,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         without: Vec<MetricsDetail>,
     } -> String,
-    role: Read, runs_on: AnyHead;
+    role: Read, runs_on: AnyServer;
 
     /// Streams the event log, oldest first. With `follow` it continues with new events.
     Events {
@@ -81,7 +81,7 @@ commands! { $
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u32>,
     } -> (),
-    role: Read, runs_on: ThisHead;
+    role: Read, runs_on: ThisServer;
 
     /// Carries a change out at most once, however often it is sent with this key. Over HTTP, the key is a header.
     Keyed {

@@ -32,7 +32,8 @@ commands! { $
         secret_file: Option<PathBuf>,
         /// The server that the disk is in. The default is the one that receives the command.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        head: Option<String>,
+        #[serde(rename = "head")]
+        server: Option<String>,
     } -> model::Device,
     route: POST "/devices", role: Operate, runs_on: Serving, rules: {
         fn only_local(&self) -> Option<&'static str> {
@@ -54,7 +55,8 @@ commands! { $
     DeviceAvailable {
         /// The server. The default is the one that receives the command.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        head: Option<String>,
+        #[serde(rename = "head")]
+        server: Option<String>,
     } -> Vec<model::AvailableDisk>,
     route: GET "/disks", role: Read, runs_on: Serving;
 

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use super::Finding;
 use crate::health::CredentialFacts as Facts;
 
-/// A receiver or another head may be away this long, for instance while it restarts.
+/// A receiver or another server may be away this long, for instance while it restarts.
 const RESTART: Duration = Duration::from_secs(10);
 
 fn token(token: &Expiring) -> Finding {

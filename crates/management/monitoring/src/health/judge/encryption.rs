@@ -14,7 +14,7 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(600);
 pub(super) fn locked(device: &Device) -> Finding {
     let (name, reason) = (&device.name, device.reason.as_deref().unwrap_or_default());
     let place = device
-        .head
+        .server
         .as_ref()
         .map(|server| format!(" on {server}"))
         .unwrap_or_default();

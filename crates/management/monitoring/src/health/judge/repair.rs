@@ -59,7 +59,7 @@ fn held_up(repair: &Repair, state: State, volumes: &[&VolumeRepair]) -> Option<F
                 advice::command!("job show {}", volume)
             )
         }
-        State::OldHead => "upgrade every server ('ringfence server list')".to_owned(),
+        State::OldServer => "upgrade every server ('ringfence server list')".to_owned(),
         State::Failed | State::Stalled => {
             "it is retried automatically; look at 'ringfence device list'".to_owned()
         }
@@ -121,7 +121,7 @@ mod tests {
             RepairMode::On,
             RepairMode::Off,
             RepairMode::Unset,
-            RepairMode::OldHead,
+            RepairMode::OldServer,
         ] {
             assert!(ids(state, None, &[]).is_empty(), "{state}");
         }

@@ -1,9 +1,9 @@
-//! What is wrong with the heads of a shared pool.
+//! What is wrong with the servers of a shared pool.
 
 use std::time::Duration;
 
-use api::head_line::VALID;
-use api::model::{DeviceStatus, Head, HeadCause, HeadState, Reachability};
+use api::model::{DeviceStatus, FailoverState, Reachability, ServerCause, ServerStatus};
+use api::peer_line::VALID;
 
 use super::local_disks::check_cable;
 use super::{Facts, Finding, Level};
@@ -14,21 +14,21 @@ const FOLLOWING: Duration = Duration::from_secs(3);
 /// How a pool is set up for failover.
 #[derive(Clone, Debug, Default)]
 pub struct Sharing {
-    /// How many heads it has; 0 if it is not shared.
-    pub heads: usize,
-    /// How many devices that all heads reach directly; 0 if the pool is made of local disks.
+    /// How many servers it has; 0 if it is not shared.
+    pub servers: usize,
+    /// How many devices that all servers reach directly; 0 if the pool is made of local disks.
     pub devices: usize,
     /// How many pool addresses.
     pub addresses: usize,
     /// Guests can have a path to each server, so the pool needs no address.
     pub has_paths: bool,
-    /// Why a pool that is not shared is unreachable at some of them. In a shared pool these are problems of the serving head.
+    /// Why a pool that is not shared is unreachable at some of them. In a shared pool these are problems of the serving server.
     pub unreachable: Vec<String>,
 }
 
 pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
     let mut found = Vec::new();
-    if sharing.heads > 0 && sharing.devices == 2 {
+    if sharing.servers > 0 && sharing.devices == 2 {
         let what = "the shared pool has two devices, and stops if either of them fails".to_owned();
         found.push(
             Finding::new("heads-devices", "", Level::Warning, what).advise(
@@ -36,7 +36,7 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
             ),
         );
     }
-    if sharing.heads > 1 && sharing.addresses == 0 && !sharing.has_paths {
+    if sharing.servers > 1 && sharing.addresses == 0 && !sharing.has_paths {
         let what = "the pool has no address that moves to the server that takes over".to_owned();
         found.push(
             Finding::new("heads-address", "", Level::Warning, what).advise(
@@ -55,17 +55,17 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
     found
 }
 
-pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
-    let (heads, machines) = (&facts.heads, &facts.machines);
+pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
+    let (servers, machines) = (&facts.servers, &facts.machines);
     // A firewall of the active server stops only the connections that others open.
     let has_cut_off_disk = |name: &str| {
         let mut own = facts
             .devices
             .iter()
-            .filter(|it| it.head.as_deref() == Some(name));
+            .filter(|it| it.server.as_deref() == Some(name));
         own.any(|it| it.state == DeviceStatus::Missing)
     };
-    // In a pool of several machines, their findings say more exactly why no head would take over.
+    // In a pool of several machines, their findings say more exactly why no server would take over.
     let needs_standby = machines.len() < 2;
     let answers = |name: &str| {
         let mut online = machines
@@ -73,43 +73,43 @@ pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
             .filter(|it| it.state == Reachability::Online);
         online.any(|it| it.name == name)
     };
-    let active = heads.iter().find(|it| it.serving);
-    let active = active.map_or("the active server", |it| &it.head);
+    let active = servers.iter().find(|it| it.serving);
+    let active = active.map_or("the active server", |it| &it.name);
     // Right after a takeover the others have had no time to report.
-    let grace = |head: &Head| match head.seen_ms {
+    let grace = |server: &ServerStatus| match server.seen_ms {
         None => VALID,
         Some(_) => Duration::ZERO,
     };
     let mut found = Vec::new();
-    for head in heads {
-        let name = &head.head;
+    for server in servers {
+        let name = &server.name;
         let one = |kind: &str, level, what| Finding::new(kind, name, level, what);
-        let problems = head.problems.join("; ");
+        let problems = server.problems.join("; ");
         let if_gone = format!(
             "if it is permanently gone: '{}'",
             advice::command!("server remove {}", name)
         );
-        found.extend(match head.state {
-            HeadState::Active if problems.is_empty() => None,
-            HeadState::Active if head.cause == Some(HeadCause::NoInterface) => Some(
+        found.extend(match server.state {
+            FailoverState::Active if problems.is_empty() => None,
+            FailoverState::Active if server.cause == Some(ServerCause::NoInterface) => Some(
                 one("head", Level::Critical, format!("server {name} is active, and {problems}")).advise(
                     "check its interfaces; if the guests' network has changed, add an address there ('ringfence pool address \
                      add'), and remove the old one ('ringfence pool address remove')",
                 ),
             ),
-            HeadState::Active => Some(one(
+            FailoverState::Active => Some(one(
                 "head",
                 Level::Critical,
                 format!("server {name} is active, and {problems}"),
             ).advise("remove that cause, or switch to another server: 'ringfence server list' shows whether one would take over")),
-            HeadState::Silent if head.seen_ms == Some(0) => Some(one(
+            FailoverState::Silent if server.seen_ms == Some(0) => Some(one(
                 "head-cut-off",
                 Level::Critical,
                 format!("server {name} serves no initiator: {problems}"),
             )),
-            HeadState::Silent | HeadState::Fenced if answers(name) => Some(
+            FailoverState::Silent | FailoverState::Fenced if answers(name) => Some(
                 one(
-                    if head.state == HeadState::Fenced { "head-fenced" } else { "head-silent" },
+                    if server.state == FailoverState::Fenced { "head-fenced" } else { "head-silent" },
                     Level::Warning,
                     format!("server {name} answers, but its reports do not reach {active}"),
                 )
@@ -120,9 +120,9 @@ pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
                         false => format!("check that the firewall of {active} lets connections to its links in"),
                     }
                 ))
-                .after(grace(head)),
+                .after(grace(server)),
             ),
-            HeadState::Silent => Some(
+            FailoverState::Silent => Some(
                 one(
                     "head-silent",
                     Level::Warning,
@@ -131,9 +131,9 @@ pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
                 .advise(format!(
                     "check that it is running and can reach the devices and this server; {if_gone}"
                 ))
-                .after(grace(head)),
+                .after(grace(server)),
             ),
-            HeadState::Fenced => Some(
+            FailoverState::Fenced => Some(
                 one(
                     "head-fenced",
                     Level::Warning,
@@ -142,17 +142,17 @@ pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
                 .advise(format!(
                     "it becomes a standby again as soon as it runs; {if_gone}"
                 ))
-                .after(grace(head)),
+                .after(grace(server)),
             ),
-            HeadState::Standby if problems.is_empty() => None,
-            HeadState::Standby => Some(
+            FailoverState::Standby if problems.is_empty() => None,
+            FailoverState::Standby => Some(
                 one(
                     "head-standby",
                     Level::Warning,
                     format!("server {name} stands by, and {problems}"),
                 )
                 .advise("'ringfence server list' shows whether it would take over, and 'ringfence device list' shows the devices")
-                .after(if head.automatic {
+                .after(if server.automatic {
                     FOLLOWING
                 } else {
                     Duration::ZERO
@@ -161,8 +161,10 @@ pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
         });
     }
     if needs_standby
-        && !heads.is_empty()
-        && !heads.iter().any(|head| !head.serving && head.automatic)
+        && !servers.is_empty()
+        && !servers
+            .iter()
+            .any(|server| !server.serving && server.automatic)
     {
         let what = "no other server would serve every volume if this one failed".to_owned();
         found.push(
@@ -171,7 +173,7 @@ pub(super) fn heads(facts: &Facts) -> Vec<Finding> {
                     "'ringfence server list' shows why; 'ringfence server invite' or, on shared disks, 'ringfence server join' adds a server, and \
                      'ringfence server leave' on the last server makes it a single server again",
                 )
-                .after(heads.iter().map(grace).max().unwrap_or_default()),
+                .after(servers.iter().map(grace).max().unwrap_or_default()),
         );
     }
     found

@@ -24,9 +24,9 @@ pub(super) fn of_others(facts: &Facts) -> Vec<Finding> {
         let mut machines = facts.machines.iter();
         let is_witness = machines.any(|it| it.name == *name && it.role == MachineRole::Witness);
         let takes_over = facts
-            .heads
+            .servers
             .iter()
-            .any(|it| it.head == *name && it.automatic);
+            .any(|it| it.name == *name && it.automatic);
         let what = match (is_witness, takes_over) {
             (true, _) => format!("witness {name} is running, but its {fault}"),
             (false, true) => format!("server {name} stands by, but its {fault}"),

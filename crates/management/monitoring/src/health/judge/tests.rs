@@ -401,7 +401,7 @@ fn the_advice_for_a_missing_device_fits_its_place() {
         ("data", "/d1", None, (false, true)),
     ] {
         let advice = super::missing_advice(&Device {
-            head: Some("c".to_owned()),
+            server: Some("c".to_owned()),
             cause,
             ..device(json!({ "role": role, "path": path }))
         });
@@ -456,16 +456,16 @@ fn the_cause_of_a_device_decides_and_not_its_words() {
 #[test]
 fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
     let advice = |machine_state: &str| {
-        let head = |name: &str, state: &str| {
-            let head = json!({"head": name, "state": state, "methods": [], "serving": state == "active", "automatic": false});
-            serde_json::from_value(head).unwrap()
+        let server = |name: &str, state: &str| {
+            let server = json!({"head": name, "state": state, "methods": [], "serving": state == "active", "automatic": false});
+            serde_json::from_value(server).unwrap()
         };
         let machine = json!({
             "name": "b", "role": "server", "state": machine_state, "reason": null, "serving": false, "votes": true, "devices": [],
             "links": [], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
         });
         let facts = Facts {
-            heads: vec![head("a", "active"), head("b", "silent")],
+            servers: vec![server("a", "active"), server("b", "silent")],
             machines: vec![serde_json::from_value(machine).unwrap()],
             ..Facts::default()
         };

@@ -118,7 +118,7 @@ struct Typed {
     text: String,
 }
 
-/// Reads a text as the command line does. It needs no pool, so it works on every head.
+/// Reads a text as the command line does. It needs no pool, so it works on every server.
 async fn parse(RawQuery(query): RawQuery) -> Result<Response, Refusal> {
     let Typed { kind, text } = request::query(&query.unwrap_or_default())?;
     Ok(object(

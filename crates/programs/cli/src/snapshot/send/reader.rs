@@ -107,7 +107,7 @@ impl<'a> Sending<'a> {
                 if matches!(
                     (failure.kind, failure.code),
                     (FailureKind::Usage, _)
-                        | (FailureKind::Refused, Code::HeadTooOld | Code::Other)
+                        | (FailureKind::Refused, Code::ServerTooOld | Code::Other)
                 ) =>
             {
                 Ok(Connection(client, false))

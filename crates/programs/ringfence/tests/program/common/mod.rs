@@ -326,13 +326,13 @@ pub fn measured_volume(daemon: &Daemon, name: &str) -> Value {
 
 /// The events of a kind that this daemon has recorded, oldest first.
 pub fn events(daemon: &Daemon, kind: &str) -> Vec<Value> {
-    let mut all = events_of_all_heads(daemon, kind);
+    let mut all = events_of_all_servers(daemon, kind);
     all.retain(|event| event["copied_from"].is_null());
     all
 }
 
-/// The same, with those that it has copied from other heads.
-pub fn events_of_all_heads(daemon: &Daemon, kind: &str) -> Vec<Value> {
+/// The same, with those that it has copied from other servers.
+pub fn events_of_all_servers(daemon: &Daemon, kind: &str) -> Vec<Value> {
     let output = daemon.run(&["events", "--json"]);
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines()

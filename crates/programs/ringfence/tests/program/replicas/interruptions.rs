@@ -7,7 +7,7 @@ use super::{
     sees_disks, sites, write,
 };
 use crate::common::{Daemon, await_events, held_address, wait_until};
-use crate::heads::{heads, storage};
+use crate::shared_disks::{servers, storage};
 use crate::snapshots::{MIB, PORTAL, TYPE, connect, daemon, fill, holds, log_in, log_out, lun};
 
 fn received(daemon: &Daemon, group: &str) -> u64 {
@@ -119,7 +119,7 @@ fn a_full_receiver_pauses_the_transfer_and_keeps_its_last_point() {
 #[test]
 fn a_site_of_two_servers_fails_over_while_it_sends_and_while_it_receives() {
     let (_storage, disks) = storage();
-    let ([mut one, mut two], other) = (heads(&disks, [31, 32]), empty_site("1G"));
+    let ([mut one, mut two], other) = (servers(&disks, [31, 32]), empty_site("1G"));
     let (invitation, port) = (
         run(
             &other,

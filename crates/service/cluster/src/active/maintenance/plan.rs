@@ -128,12 +128,12 @@ impl ActiveServer {
         for mut standby in self
             .server_list_except(accepted)?
             .into_iter()
-            .filter(|it| it.head != server)
+            .filter(|it| it.name != server)
         {
             match check_accepts("it", &standby.features) {
                 Err(failure) if !accepted.is_empty() => standby.problems.insert(0, failure.message),
                 _ if standby.automatic => {
-                    plan.successor = Some(standby.head);
+                    plan.successor = Some(standby.name);
                     return Ok(());
                 }
                 _ => {}
@@ -142,7 +142,7 @@ impl ActiveServer {
                 standby
                     .problems
                     .first()
-                    .map(|why| format!(" ({}: {why})", standby.head)),
+                    .map(|why| format!(" ({}: {why})", standby.name)),
             );
         }
         plan.obstacles.push(format!(

@@ -10,7 +10,7 @@
 use std::time::Instant;
 
 use api::failure::Failure;
-use api::head_line::VALID;
+use api::peer_line::VALID;
 use diagnosis::server::Symptom;
 
 use crate::attempt::{Attempt, failing};

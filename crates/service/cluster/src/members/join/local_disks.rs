@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use api::events::{Event, HeadEvent, Operator};
+use api::events::{Event, Operator, ServerEvent};
 use api::failure::Failure;
 use api::model::{self, Machine};
 use api::names::object_name;
@@ -53,7 +53,7 @@ impl Members {
             Timestamp::now(),
         )?;
         let (role, by) = (role(is_witness), by.clone());
-        self.log.record(Event::Head(HeadEvent::MachineInvited {
+        self.log.record(Event::Server(ServerEvent::MachineInvited {
             role: role.to_string(),
             by,
         }));
@@ -273,14 +273,14 @@ impl Members {
             name: peer.name.clone(),
             ..known_as(&server)
         };
-        let joined = HeadEvent::MachineJoined {
+        let joined = ServerEvent::MachineJoined {
             machine: peer.name.clone(),
             role: role(peer.is_witness).to_string(),
         };
         self.enrol((!peer.is_witness).then_some(&new))?;
         roster.put(peer);
         let roster = self.change_roster(roster)?;
-        self.log.record(Event::Head(joined));
+        self.log.record(Event::Server(joined));
         let lent = |path: String| match address(path.as_ref()) {
             Ok(Some(Address::Lent(_))) => PathBuf::from(path),
             _ => links::Address {

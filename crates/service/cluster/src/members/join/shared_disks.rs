@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::events::{Event, HeadEvent};
+use api::events::{Event, ServerEvent};
 use api::failure::Failure;
-use api::model::Head;
+use api::model::ServerStatus;
 use block::BlockDevice;
 use disks::device_list::{Entry, unwritten};
 use disks::disk::{Address, Disk, address, kept_form};
@@ -33,7 +33,7 @@ impl Members {
         &self,
         paths: Vec<PathBuf>,
         secret_file: Option<PathBuf>,
-    ) -> Result<Vec<Head>, Failure> {
+    ) -> Result<Vec<ServerStatus>, Failure> {
         self.check_no_pool(
                 "export it first ('ringfence pool export'), or start a second daemon with another --state",
             )?;
@@ -94,7 +94,7 @@ impl Members {
         pool: Uuid,
         disks: Vec<Arc<Disk>>,
         devices: Vec<Uuid>,
-    ) -> Result<Vec<Head>, Failure> {
+    ) -> Result<Vec<ServerStatus>, Failure> {
         let look = |disks: Vec<Arc<Disk>>| {
             self.active.run(move || async move {
                 let (mut marks, mut notices) = (Vec::new(), Vec::new());
@@ -163,7 +163,7 @@ impl Members {
         from: &Sender,
         server: &KnownServer,
         counter: u64,
-    ) -> Result<Vec<Head>, Failure> {
+    ) -> Result<Vec<ServerStatus>, Failure> {
         let taken = |other: &KnownServer| other.name == server.name && other.key != server.key;
         let is_mine = server.name == self.active.name();
         let is_used = self.active.known_servers().iter().any(taken);
@@ -182,7 +182,7 @@ impl Members {
         let reply = self.enrol(Some(server)).and_then(|()| {
             self.active.note_report(from.clone(), counter);
             let server = server.name.clone();
-            let joined = Event::Head(HeadEvent::HeadJoined { head: server });
+            let joined = Event::Server(ServerEvent::ServerJoined { server: server });
             self.log.record(joined);
             self.active.server_list()
         });

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use api::events::Event;
 use api::failure::Failure;
-use api::head_line::VALID;
+use api::peer_line::VALID;
 use volume_manager::pool::servers;
 
 use crate::active::unknown;
@@ -91,7 +91,7 @@ impl Members {
         let is_off = loop {
             let progress = fences.go_on(std::slice::from_ref(server), reserved, &BTreeSet::new());
             for event in fences.events() {
-                self.log.record(Event::Head(event));
+                self.log.record(Event::Server(event));
             }
             match progress {
                 Progress::Done { alone } => break alone,

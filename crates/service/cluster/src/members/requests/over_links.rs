@@ -76,7 +76,7 @@ impl Requests {
 
     /// Checks that the caller is a server, and that this computer is one too.
     fn about_disks(&self, caller: &Caller) -> Result<Arc<Links>, Failure> {
-        caller.head()?;
+        caller.server()?;
         let links = self
             .links
             .upgrade()
@@ -91,7 +91,7 @@ fn old_secret() -> Failure {
 
 impl Service for Requests {
     fn answer(&self, caller: &Caller, channel: &mut Channel) -> io::Result<()> {
-        let (pieces, call): (_, serde_json::Value) = match caller.head() {
+        let (pieces, call): (_, serde_json::Value) = match caller.server() {
             Ok(_) => (channel.receive_data()?, channel.receive()?),
             Err(_) => (api::protocol::Pieces::default(), channel.receive_short()?),
         };
@@ -138,7 +138,7 @@ impl Service for Requests {
                     })
                     .map(|()| true)
             })),
-            Call::Standby(envelope) => channel.send(&caller.head().and_then(|_| {
+            Call::Standby(envelope) => channel.send(&caller.server().and_then(|_| {
                 let members = &*self.serving()?.members;
                 members
                     .active
@@ -146,7 +146,7 @@ impl Service for Requests {
                     .answer(envelope, members)
                     .ok_or_else(old_secret)?
             })),
-            Call::ReleasedLine(line) => channel.send(&caller.head().and_then(|_| {
+            Call::ReleasedLine(line) => channel.send(&caller.server().and_then(|_| {
                 let members = &*self.serving()?.members;
                 let answer = members
                     .active
@@ -155,14 +155,15 @@ impl Service for Requests {
                 let answer = answer.ok_or_else(old_secret)?;
                 Ok(String::from_utf8_lossy(&answer).into_owned())
             })),
-            Call::Forward { request, operator } => match caller.head().and_then(|_| self.serving())
-            {
-                Ok(server) => {
-                    forward::answer(&*server.commands, *request, pieces, &operator, channel)
+            Call::Forward { request, operator } => {
+                match caller.server().and_then(|_| self.serving()) {
+                    Ok(server) => {
+                        forward::answer(&*server.commands, *request, pieces, &operator, channel)
+                    }
+                    Err(failure) => channel.send(&Frame::Error(failure)),
                 }
-                Err(failure) => channel.send(&Frame::Error(failure)),
-            },
-            Call::Reaches(name) => channel.send(&caller.head().map(|_| {
+            }
+            Call::Reaches(name) => channel.send(&caller.server().map(|_| {
                 let found = self.probes.upgrade().and_then(|probes| probes.of(&name));
                 found.is_some_and(|found| found.answers())
             })),
@@ -171,21 +172,21 @@ impl Service for Requests {
                     .about_disks(caller)
                     .and_then(|links| search.here(&links, path)),
             ),
-            Call::Process => channel.send(&caller.head().map(|_| crate::maintenance::process())),
-            Call::StateDirectory => channel.send(&caller.head().map(|_| {
+            Call::Process => channel.send(&caller.server().map(|_| crate::maintenance::process())),
+            Call::StateDirectory => channel.send(&caller.server().map(|_| {
                 let links = self.links.upgrade()?;
                 host::state_file::worker::condition(links.state()).fault(links.state())
             })),
             // The daemon may be ending.
             Call::Closed => {
-                channel.send(&caller.head().map(|_| drop(self.orders.send(Order::Look))))
+                channel.send(&caller.server().map(|_| drop(self.orders.send(Order::Look))))
             }
             Call::AvailableDisks => channel.send(
                 &self
                     .about_disks(caller)
                     .and_then(|links| files::available(&links, None)),
             ),
-            Call::DescribeDisk { path, smart } => channel.send(&caller.head().and_then(|_| {
+            Call::DescribeDisk { path, smart } => channel.send(&caller.server().and_then(|_| {
                 let links = self
                     .links
                     .upgrade()

@@ -33,6 +33,6 @@ mod tests {
         let bytes =
             crate::route::longest_line_bytes(Topic::Credentials, &Offer { key: 1, document })
                 .unwrap();
-        assert!((bytes as u64) < api::head_line::LINE_MAX_BYTES);
+        assert!((bytes as u64) < api::peer_line::LINE_MAX_BYTES);
     }
 }

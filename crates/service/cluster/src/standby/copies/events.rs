@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::failure::Failure;
-use api::head_line::VALID;
+use api::peer_line::VALID;
 use event_log::copies::{Copies, Message};
 use links::Links;
 

@@ -50,7 +50,7 @@ impl PoolOpener {
         Ok(Device {
             name: label.name,
             path,
-            head: Some(server.to_owned()),
+            server: Some(server.to_owned()),
             uuid: label.device.to_string(),
             state: DeviceStatus::Missing,
             cause: None,

@@ -212,14 +212,16 @@ impl DeviceOps {
 
 impl DeviceOps {
     /// Where a new device is, as the pool records it. `head` is the server that an operator has named.
-    pub(super) fn place_on(&self, head: Option<&str>, path: PathBuf) -> Result<PathBuf, Failure> {
-        let machine = head.unwrap_or(self.servers.name()).to_owned();
+    pub(super) fn place_on(&self, server: Option<&str>, path: PathBuf) -> Result<PathBuf, Failure> {
+        let machine = server.unwrap_or(self.servers.name()).to_owned();
         if !self.links.is_in_pool() && machine == self.servers.name() {
             return Ok(path);
         }
         let address = match address(&path)? {
             None => links::Address { machine, path },
-            Some(Address::Lent(address)) if head.is_none_or(|head| head == address.machine) => {
+            Some(Address::Lent(address))
+                if server.is_none_or(|server| server == address.machine) =>
+            {
                 address
             }
             Some(_) => {

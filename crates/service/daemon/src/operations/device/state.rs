@@ -290,7 +290,7 @@ impl DeviceOps {
     /// Gives a missing device the reason why it could not be opened, where there is more to say than that it is not there.
     fn with_cause(&self, mut device: Device) -> Device {
         if device.state == DeviceStatus::Missing {
-            let place = match device.head.clone() {
+            let place = match device.server.clone() {
                 Some(machine) => links::Address {
                     machine,
                     path: device.path.clone(),
@@ -303,7 +303,7 @@ impl DeviceOps {
                 let serial = serial
                     .map(|it| format!(" with the serial number {it}"))
                     .unwrap_or_default();
-                device.reason = Some(match (&device.head, cause) {
+                device.reason = Some(match (&device.server, cause) {
                     (Some(server), None) => {
                         format!("{server} answers, but its disk{serial} cannot be used: {reason}")
                     }
@@ -327,7 +327,7 @@ pub(in crate::operations) fn describe_briefly(
     let lent = lent(Path::new(&info.path));
     let shown = |text: String| api::server_path::for_people(&text).into_owned();
     Device {
-        head: lent.as_ref().map(|it| it.machine.clone()),
+        server: lent.as_ref().map(|it| it.machine.clone()),
         direct: false,
         reason: reason.map(shown),
         warnings: warnings.into_iter().map(shown).collect(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::failure::{Code, Failure};
-use api::model::{Fencing, Head, Overview, Summary};
+use api::model::{Fencing, Overview, ServerStatus, Summary};
 use logical_unit::ChangedUnits;
 use monitoring::feed::{Feed, Pace};
 use monitoring::fencing;
@@ -106,13 +106,13 @@ impl HealthOps {
                 .iter()
                 .filter_map(|volume| volume.job.clone())
                 .collect(),
-            heads: facts
-                .heads
+            servers: facts
+                .servers
                 .iter()
-                .map(|head| Head {
+                .map(|server| ServerStatus {
                     seen_ms: None,
                     tried_ms: None,
-                    ..head.clone()
+                    ..server.clone()
                 })
                 .collect(),
             machines: facts.machines.clone(),

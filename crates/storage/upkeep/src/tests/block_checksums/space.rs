@@ -68,9 +68,9 @@ fn the_default_applies_unless_the_request_decides_or_a_server_is_too_old() {
         pool.withhold([Feature::BlockChecksums].into());
         pool.volume_create(request("v", 1, 2, &[])).await.unwrap();
         let refused = pool.volume_create(summed("w", 1, &["d0"])).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         let refused = block_checksums::set(&pool, "v", true).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         assert!(
             !pool
                 .features_in_use()

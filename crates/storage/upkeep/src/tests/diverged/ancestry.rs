@@ -56,13 +56,13 @@ fn a_server_that_missed_all_openings_waits_for_an_operator_and_a_device_returns(
     let (mut world, site) = original(1220);
     serve_often(&mut world, &[1, 2], Counters::new());
     // These disks could as well be a copy, which would replace the pool or overwrite d0.
-    for (disks, head) in [(&ALL[1..], None), (&ALL[1..], Some(2)), (&ALL[..], None)] {
+    for (disks, claim) in [(&ALL[1..], None), (&ALL[1..], Some(2)), (&ALL[..], None)] {
         let trial = world.after(Stop::Kill, 4);
         let known = servers::counters(&site.pool);
-        let error = trial.run(async { serve(&trial, disks, head, known).await.err() });
+        let error = trial.run(async { serve(&trial, disks, claim, known).await.err() });
         assert!(
             matches!(error, Some(PoolError::UnknownAncestry { .. })),
-            "{disks:?}, {head:?}: {error:?}"
+            "{disks:?}, {claim:?}: {error:?}"
         );
     }
     let next = world.after(Stop::Kill, 3);

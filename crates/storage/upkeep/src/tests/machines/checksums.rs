@@ -10,15 +10,15 @@ fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged()
     for seed in 0..6 {
         let world = SimWorld::seeded(seed);
         world.run(async {
-            let (site, head) = protected(&world, "a1 b1 w1").await;
-            block_checksums::set(&head.pool, "v", true).await.unwrap();
+            let (site, server) = protected(&world, "a1 b1 w1").await;
+            block_checksums::set(&server.pool, "v", true).await.unwrap();
             site.start('b');
             site.net.sleep(ms(5000)).await;
-            write(&head, 0, 1).await;
-            write(&head, 2 * MIB, 1).await;
+            write(&server, 0, 1).await;
+            write(&server, 2 * MIB, 1).await;
             site.net.sleep(ms(7000)).await;
             // The checksum of this write is only in the memory of the server that fails.
-            write(&head, 2 * MIB, 2).await;
+            write(&server, 2 * MIB, 2).await;
             site.net.sleep(ms(seed * 700)).await;
             site.net.power_off('a');
 
@@ -26,9 +26,12 @@ fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged()
                 let volume = pool.volume("v").unwrap();
                 !volume.record().plexes[0].is_attached() && volume.mirror().dirty().is_empty()
             };
-            let head = site.until("b has settled its copy", is_settled).await;
-            assert_eq!([read(&head, 0).await, read(&head, 2 * MIB).await], [1, 2]);
-            let volume = head.pool.volume("v").unwrap();
+            let server = site.until("b has settled its copy", is_settled).await;
+            assert_eq!(
+                [read(&server, 0).await, read(&server, 2 * MIB).await],
+                [1, 2]
+            );
+            let volume = server.pool.volume("v").unwrap();
             let at = volume.record().plexes[1].columns[0].extents[0].offset_bytes + 2 * MIB;
             let (disk, mut intact) = (site.net.disk("b1"), [0; 4096]);
             world.peek(disk, at, &mut intact);
@@ -36,64 +39,67 @@ fn the_server_that_takes_over_settles_its_only_copy_and_calls_no_write_damaged()
             assert!(number_at(&volume, 2 * MIB).await.is_err());
             world.overwrite(disk, at, &intact);
 
-            write(&head, 0, 3).await;
+            write(&server, 0, 3).await;
             site.net.power_on('a');
-            let head = site.until("the pool is protected", is_protected).await;
-            assert_eq!([read(&head, 0).await, read(&head, 2 * MIB).await], [3, 2]);
+            let server = site.until("the pool is protected", is_protected).await;
+            assert_eq!(
+                [read(&server, 0).await, read(&server, 2 * MIB).await],
+                [3, 2]
+            );
         });
     }
 }
 
 /// Two servers whose volume has the number 1 in its first block, with a stored checksum.
-async fn with_stored_block(world: &SimWorld) -> (Rc<Site>, Head) {
-    let (site, head) = protected(world, "a1 b1 w1").await;
-    block_checksums::set(&head.pool, "v", true).await.unwrap();
+async fn with_stored_block(world: &SimWorld) -> (Rc<Site>, Server) {
+    let (site, server) = protected(world, "a1 b1 w1").await;
+    block_checksums::set(&server.pool, "v", true).await.unwrap();
     site.start('b');
     site.net.sleep(ms(5000)).await;
-    write(&head, 0, 1).await;
+    write(&server, 0, 1).await;
     site.net.sleep(ms(7000)).await;
-    (site, head)
+    (site, server)
 }
 
 /// The first block rots on the standby, and a guest writes this number next to it.
-async fn rot_beside_a_write(site: &Site, head: &Head, number: u64) {
-    let (plex, disk) = if head.machine == 'a' {
+async fn rot_beside_a_write(site: &Site, server: &Server, number: u64) {
+    let (plex, disk) = if server.machine == 'a' {
         (1, "b1")
     } else {
         (0, "a1")
     };
-    let record = head.pool.volume("v").unwrap().record();
+    let record = server.pool.volume("v").unwrap().record();
     let at = record.plexes[plex].columns[0].extents[0].offset_bytes;
     site.net
         .world
         .damage(site.net.disk(disk), at + 100, damage::kind());
-    write(head, 8192, number).await;
+    write(server, 8192, number).await;
 }
 
 /// Waits until the other server has settled its copy alone. Also returns how much it has accepted against the checksums.
-async fn after_failover(site: &Rc<Site>) -> (Head, u64) {
+async fn after_failover(site: &Rc<Site>) -> (Server, u64) {
     let has_settled = async |pool: &LentPool| {
         let volume = pool.volume("v").unwrap();
         !volume.record().plexes.iter().all(|it| it.is_attached())
             && volume.mirror().dirty().is_empty()
     };
-    let head = site
+    let server = site
         .until("the standby has settled its copy", has_settled)
         .await;
-    let accepted = head.events.all().into_iter().map(|event| match event {
+    let accepted = server.events.all().into_iter().map(|event| match event {
         PoolEvent::BlocksSettled { accepted_bytes, .. } => accepted_bytes,
         _ => 0,
     });
-    (head, accepted.sum())
+    (server, accepted.sum())
 }
 
 #[test]
 fn a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_failover() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, mut head) = with_stored_block(&world).await;
+        let (site, mut server) = with_stored_block(&world).await;
         for (number, failing) in [(2, 'a'), (3, 'b'), (4, 'a')] {
-            rot_beside_a_write(&site, &head, number).await;
+            rot_beside_a_write(&site, &server, number).await;
             site.net.power_off(failing);
             let (next, accepted_bytes) = after_failover(&site).await;
             assert_eq!((read(&next, 8192).await, accepted_bytes), (number, 0));
@@ -104,10 +110,10 @@ fn a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_f
             let is_repaired = async |pool: &LentPool| {
                 is_protected(pool).await && integrity::counters(pool).repaired_bytes > 0
             };
-            head = site.until("the block is repaired", is_repaired).await;
-            assert_eq!(read(&head, 0).await, 1);
+            server = site.until("the block is repaired", is_repaired).await;
+            assert_eq!(read(&server, 0).await, 1);
             site.net.sleep(ms(7000)).await;
-            assert!(integrity::damage_of(&head.pool, &volume).is_empty());
+            assert!(integrity::damage_of(&server.pool, &volume).is_empty());
         }
     });
 }
@@ -116,15 +122,15 @@ fn a_living_standby_accepts_no_rot_and_the_returning_server_repairs_it_in_each_f
 fn a_standby_that_has_restarted_reports_the_rot_that_it_accepts() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = with_stored_block(&world).await;
-        rot_beside_a_write(&site, &head, 2).await;
+        let (site, server) = with_stored_block(&world).await;
+        rot_beside_a_write(&site, &server, 2).await;
         site.net.power_off('a');
         site.net.kill('b');
-        let (head, accepted_bytes) = after_failover(&site).await;
+        let (server, accepted_bytes) = after_failover(&site).await;
         // An unreadable block has no data to accept.
         let expected_bytes = if damage::is_rot() { 8192 } else { 4096 };
         assert_eq!(
-            (read(&head, 8192).await, accepted_bytes),
+            (read(&server, 8192).await, accepted_bytes),
             (2, expected_bytes)
         );
     });
@@ -134,26 +140,30 @@ fn a_standby_that_has_restarted_reports_the_rot_that_it_accepts() {
 fn a_clean_stop_just_after_a_failover_accepts_no_rot() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = with_stored_block(&world).await;
-        rot_beside_a_write(&site, &head, 2).await;
+        let (site, server) = with_stored_block(&world).await;
+        rot_beside_a_write(&site, &server, 2).await;
         site.net.power_off('a');
         // The keeper must not store the checksums first.
-        site.on_opening(|head| head.pool.hold_keeper());
-        let head = site.head().await;
+        site.on_opening(|server| server.pool.hold_keeper());
+        let server = site.server().await;
         site.on_opening(|_| {});
-        assert!(!head.pool.volume("v").unwrap().mirror().dirty().is_empty());
-        head.pool.close().await.unwrap();
+        assert!(!server.pool.volume("v").unwrap().mirror().dirty().is_empty());
+        server.pool.close().await.unwrap();
         site.net.kill('b');
 
-        let head = site.head().await;
-        assert_eq!(read(&head, 8192).await, 2);
-        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+        let server = site.server().await;
+        assert_eq!(read(&server, 8192).await, 2);
+        assert!(
+            number_at(&server.pool.volume("v").unwrap(), 0)
+                .await
+                .is_err()
+        );
     });
 }
 
 /// The disk of server `b`, and the bytes there of the block at this offset of the volume.
-fn on_b(site: &Site, head: &Head, offset_bytes: u64) -> (usize, std::ops::Range<u64>) {
-    let record = head.pool.volume("v").unwrap().record();
+fn on_b(site: &Site, server: &Server, offset_bytes: u64) -> (usize, std::ops::Range<u64>) {
+    let record = server.pool.volume("v").unwrap().record();
     let at = record.plexes[1].columns[0].extents[0].offset_bytes + offset_bytes;
     (site.net.disk("b1"), at..at + 4096)
 }
@@ -171,8 +181,8 @@ fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with
     for fault in ["rot", "lost", "unreadable", "unreadable after a restart"] {
         let world = SimWorld::seeded(1);
         world.run(async {
-            let (site, head) = with_stored_block(&world).await;
-            let (disk, block) = on_b(&site, &head, 0);
+            let (site, server) = with_stored_block(&world).await;
+            let (disk, block) = on_b(&site, &server, 0);
             if fault == "lost" {
                 world.inject(
                     disk,
@@ -182,7 +192,7 @@ fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with
                         .once(),
                 );
             }
-            write(&head, 0, 2).await;
+            write(&server, 0, 2).await;
             site.net.power_off('a');
             match fault {
                 "lost" => {}
@@ -192,15 +202,15 @@ fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with
             if fault.ends_with("restart") {
                 site.net.kill('b');
             }
-            let (head, accepted_bytes) = after_failover(&site).await;
-            let volume = head.pool.volume("v").unwrap();
+            let (server, accepted_bytes) = after_failover(&site).await;
+            let volume = server.pool.volume("v").unwrap();
             assert!(
                 accepted_bytes == 0 && number_at(&volume, 0).await.is_err(),
                 "{fault}"
             );
             site.net.power_on('a');
-            let head = site.until(fault, is_protected).await;
-            assert_eq!(read(&head, 0).await, 2, "{fault}");
+            let server = site.until(fault, is_protected).await;
+            assert_eq!(read(&server, 0).await, 2, "{fault}");
         });
     }
 }
@@ -209,27 +219,34 @@ fn a_last_write_that_the_standby_has_damaged_lost_or_cannot_read_comes_back_with
 fn a_block_that_no_copy_has_costs_only_that_block() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = with_stored_block(&world).await;
+        let (site, server) = with_stored_block(&world).await;
         site.net.power_off('a');
-        let block = on_b(&site, &head, 0);
-        let (head, _) = after_failover(&site).await;
-        write(&head, 0, 2).await;
-        write(&head, 4096, 3).await;
+        let block = on_b(&site, &server, 0);
+        let (server, _) = after_failover(&site).await;
+        write(&server, 0, 2).await;
+        write(&server, 4096, 3).await;
         make_unreadable(&world, block);
         site.net.power_on('a');
-        let head = site.until("the resync has ended", is_protected).await;
-        let damage = integrity::damage_of(&head.pool, &head.pool.volume("v").unwrap());
+        let server = site.until("the resync has ended", is_protected).await;
+        let damage = integrity::damage_of(&server.pool, &server.pool.volume("v").unwrap());
         assert_eq!(
             Vec::from_iter(damage.iter().map(|it| (it.offset_bytes, it.length_bytes))),
             [(0, 4096)]
         );
         // The old bytes of that block must not become good data, even if its extent is in doubt.
-        write(&head, 8192, 4).await;
+        write(&server, 8192, 4).await;
         site.net.power_off('b');
         site.net.kill('a');
-        let (head, _) = after_failover(&site).await;
-        assert_eq!([read(&head, 4096).await, read(&head, 8192).await], [3, 4]);
-        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+        let (server, _) = after_failover(&site).await;
+        assert_eq!(
+            [read(&server, 4096).await, read(&server, 8192).await],
+            [3, 4]
+        );
+        assert!(
+            number_at(&server.pool.volume("v").unwrap(), 0)
+                .await
+                .is_err()
+        );
     });
 }
 
@@ -239,20 +256,25 @@ fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_h
     for (blocks, is_read, wins) in [(1, false, true), (1, true, false), (17, false, false)] {
         let world = SimWorld::seeded(1);
         world.run(async {
-            let (site, head) = with_stored_block(&world).await;
-            let (disk, first) = on_b(&site, &head, 0);
+            let (site, server) = with_stored_block(&world).await;
+            let (disk, first) = on_b(&site, &server, 0);
             (0..blocks).for_each(|number| world.rot(disk, first.start + number * 4096 + 1000, 0));
-            write(&head, MIB / 2, 2).await;
+            write(&server, MIB / 2, 2).await;
             site.net.power_off('a');
             site.net.kill('b');
-            let (head, _) = after_failover(&site).await;
-            let (volume, mut rotten) = (head.pool.volume("v").unwrap(), [0; 4096]);
+            let (server, _) = after_failover(&site).await;
+            let (volume, mut rotten) = (server.pool.volume("v").unwrap(), [0; 4096]);
             world.peek(disk, first.start, &mut rotten);
             let save: volume::reports::SaveBlock = Box::new(move |_, at, data| {
                 assert!(data[..] == rotten);
                 Box::pin(async move { Ok(Some(format!("at {at}"))) })
             });
-            head.pool.keeper().reports().save_block.get_or_init(|| save);
+            server
+                .pool
+                .keeper()
+                .reports()
+                .save_block
+                .get_or_init(|| save);
             let is_rotten = async || {
                 let (read, data) = volume.read(0, aligned_buffer(4096)).await;
                 read.map(|()| data[..] == rotten).unwrap()
@@ -261,8 +283,11 @@ fn after_a_restart_of_both_the_later_server_wins_with_a_few_blocks_that_nobody_h
             site.net.power_on('a');
             site.until("the resync has ended", is_protected).await;
             site.net.sleep(ms(3000)).await;
-            assert_eq!((is_rotten().await, read(&head, MIB / 2).await), (!wins, 2));
-            let reported = head
+            assert_eq!(
+                (is_rotten().await, read(&server, MIB / 2).await),
+                (!wins, 2)
+            );
+            let reported = server
                 .events
                 .all()
                 .into_iter()
@@ -288,8 +313,8 @@ fn after_a_power_cut_of_both_servers_a_disk_that_has_lost_its_last_writes_overwr
     for (plex, disk) in [(0, "a1"), (1, "b1")] {
         let world = SimWorld::seeded(1);
         world.run(async {
-            let (site, head) = with_stored_block(&world).await;
-            let record = head.pool.volume("v").unwrap().record();
+            let (site, server) = with_stored_block(&world).await;
+            let record = server.pool.volume("v").unwrap().record();
             let (disk, start) = (
                 site.net.disk(disk),
                 record.plexes[plex].columns[0].extents[0].offset_bytes,
@@ -297,7 +322,7 @@ fn after_a_power_cut_of_both_servers_a_disk_that_has_lost_its_last_writes_overwr
             let losing = Fault::new(Effect::Lose).on(Operations::CHANGES);
             world.inject(disk, losing.range(start..start + MIB));
             for block in 0..200 {
-                write(&head, block * 4096, 2).await;
+                write(&server, block * 4096, 2).await;
             }
             ['a', 'b'].into_iter().for_each(|it| site.net.power_off(it));
             world.clear_faults(disk);
@@ -305,9 +330,9 @@ fn after_a_power_cut_of_both_servers_a_disk_that_has_lost_its_last_writes_overwr
             let is_settled = async |pool: &LentPool| {
                 is_protected(pool).await && !pool.volume("v").unwrap().mirror().is_settling()
             };
-            let head = site.until("the volume is settled", is_settled).await;
+            let server = site.until("the volume is settled", is_settled).await;
             for block in 0..200 {
-                assert_eq!(read(&head, block * 4096).await, 2, "{plex}");
+                assert_eq!(read(&server, block * 4096).await, 2, "{plex}");
             }
         });
     }
@@ -317,8 +342,8 @@ fn after_a_power_cut_of_both_servers_a_disk_that_has_lost_its_last_writes_overwr
 fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = with_stored_block(&world).await;
-        let (disk, block) = on_b(&site, &head, 0);
+        let (site, server) = with_stored_block(&world).await;
+        let (disk, block) = on_b(&site, &server, 0);
         world.inject(
             disk,
             Fault::new(Effect::Lose)
@@ -326,12 +351,12 @@ fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
                 .range(block)
                 .once(),
         );
-        write(&head, 0, 2).await;
+        write(&server, 0, 2).await;
         // Otherwise the takeover settles this chunk from memory at once.
-        site.net.forget(on_b(&site, &head, 8192));
+        site.net.forget(on_b(&site, &server, 8192));
         site.net.power_off('a');
-        site.on_opening(|head| head.pool.hold_keeper());
-        let volume = site.head().await.pool.volume("v").unwrap();
+        site.on_opening(|server| server.pool.hold_keeper());
+        let volume = site.server().await.pool.volume("v").unwrap();
         assert!(volume.mirror().is_settling() && number_at(&volume, 0).await.is_err());
         let damaged = volume.mirror().checksum_status().unwrap().damaged;
         volume.mirror().pin_damage(&damaged).await.unwrap();
@@ -343,18 +368,20 @@ fn damage_that_is_pinned_before_settling_keeps_the_remembered_checksum() {
 fn a_resync_without_checksums_stalls_at_a_lost_block_until_they_are_turned_on() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = with_stored_block(&world).await;
-        block_checksums::set(&head.pool, "v", false).await.unwrap();
-        let block = on_b(&site, &head, 0);
+        let (site, server) = with_stored_block(&world).await;
+        block_checksums::set(&server.pool, "v", false)
+            .await
+            .unwrap();
+        let block = on_b(&site, &server, 0);
         site.net.power_off('a');
-        let (head, _) = after_failover(&site).await;
-        write(&head, 0, 2).await;
+        let (server, _) = after_failover(&site).await;
+        write(&server, 0, 2).await;
         make_unreadable(&world, block);
         site.net.power_on('a');
         site.net.sleep(ms(15_000)).await;
-        let volume = head.pool.volume("v").unwrap();
+        let volume = server.pool.volume("v").unwrap();
         assert!(volume.record().plexes[0].is_attached() && volume.mirror().stale_bytes(0) > 0);
-        let stall = head
+        let stall = server
             .pool
             .keeper()
             .volume(volume.uuid())
@@ -367,7 +394,7 @@ fn a_resync_without_checksums_stalls_at_a_lost_block_until_they_are_turned_on() 
                 .contains("'ringfence volume set v --checksums on'"),
             "{stall:?}"
         );
-        block_checksums::set(&head.pool, "v", true).await.unwrap();
+        block_checksums::set(&server.pool, "v", true).await.unwrap();
         site.until("the resync has ended", async |_: &LentPool| {
             volume.mirror().complete_copies() == 2
         })
@@ -381,20 +408,20 @@ fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_s
     for copy in 0..2 {
         let world = SimWorld::seeded(1);
         world.run(async {
-            let (site, head) = with_stored_block(&world).await;
-            let log = head.pool.volume("v").unwrap().record().plexes[1]
+            let (site, server) = with_stored_block(&world).await;
+            let log = server.pool.volume("v").unwrap().record().plexes[1]
                 .log
                 .offset_bytes;
             site.stop('b');
-            head.pool.close().await.unwrap();
+            server.pool.close().await.unwrap();
             site.net.kill('a');
             world.damage(
                 site.net.disk("b1"),
                 log + volume::regions::log_page::LOG_OFFSET + copy * 4096 + 60,
                 damage::kind(),
             );
-            site.on_opening(|head| head.pool.hold_keeper());
-            let volume = site.head().await.pool.volume("v").unwrap();
+            site.on_opening(|server| server.pool.hold_keeper());
+            let volume = site.server().await.pool.volume("v").unwrap();
             assert!(volume.mirror().dirty().is_empty());
             // An opening does not wait for the late error of a log while the volume has another copy.
             let is_late = damage::kind() == damage::Damage::LATE;
@@ -407,13 +434,13 @@ fn a_damaged_page_of_dirty_regions_costs_nothing_if_the_other_log_confirms_its_s
 fn a_standby_with_a_damaged_page_in_its_log_takes_over_with_its_only_copy() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = with_stored_block(&world).await;
-        let record = head.pool.volume("v").unwrap().record();
+        let (site, server) = with_stored_block(&world).await;
+        let record = server.pool.volume("v").unwrap().record();
         let page = record.plexes[1].log.offset_bytes + volume::regions::log_page::LOG_OFFSET;
         world.damage(site.net.disk("b1"), page + 60, damage::kind());
         site.net.power_off('a');
-        let (head, _) = after_failover(&site).await;
-        assert_eq!(read(&head, 0).await, 1);
+        let (server, _) = after_failover(&site).await;
+        assert_eq!(read(&server, 0).await, 1);
     });
 }
 
@@ -421,21 +448,21 @@ fn a_standby_with_a_damaged_page_in_its_log_takes_over_with_its_only_copy() {
 fn a_dirty_block_that_two_current_copies_cannot_read_does_not_stall_a_third() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 c1").await;
-        block_checksums::set(&head.pool, "v", true).await.unwrap();
+        let (site, server) = protected(&world, "a1 b1 c1").await;
+        block_checksums::set(&server.pool, "v", true).await.unwrap();
         site.net.sleep(ms(5000)).await;
-        write(&head, 0, 1).await;
-        write(&head, 4096, 2).await;
+        write(&server, 0, 1).await;
+        write(&server, 4096, 2).await;
         let at =
-            head.pool.volume("v").unwrap().record().plexes[0].columns[0].extents[0].offset_bytes;
-        make_unreadable(&world, on_b(&site, &head, 0));
+            server.pool.volume("v").unwrap().record().plexes[0].columns[0].extents[0].offset_bytes;
+        make_unreadable(&world, on_b(&site, &server, 0));
         make_unreadable(&world, (site.net.disk("a1"), at..at + 4096));
         site.net.kill('a');
-        let head = site.head().await;
-        let volume = head.pool.volume("v").unwrap();
+        let server = site.server().await;
+        let volume = server.pool.volume("v").unwrap();
         site.net.sleep(ms(5000)).await;
         assert!(!volume.mirror().unsettled().is_empty());
-        volume_manager::pool::jobs::add_mirror(&head.pool, "v", &names(&["c1"]), None)
+        volume_manager::pool::jobs::add_mirror(&server.pool, "v", &names(&["c1"]), None)
             .await
             .unwrap();
         let has_ended = async |_: &LentPool| {
@@ -443,11 +470,15 @@ fn a_dirty_block_that_two_current_copies_cannot_read_does_not_stall_a_third() {
         };
         site.until("the third copy is complete", has_ended).await;
         assert!(number_at(&volume, 0).await.is_err());
-        write(&head, 8192, 3).await;
+        write(&server, 8192, 3).await;
         site.net.kill('a');
-        let head = site.head().await;
-        assert_eq!(read(&head, 4096).await, 2);
-        assert!(number_at(&head.pool.volume("v").unwrap(), 0).await.is_err());
+        let server = site.server().await;
+        assert_eq!(read(&server, 4096).await, 2);
+        assert!(
+            number_at(&server.pool.volume("v").unwrap(), 0)
+                .await
+                .is_err()
+        );
     });
 }
 

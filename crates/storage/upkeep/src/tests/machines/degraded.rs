@@ -14,9 +14,9 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
     for down in ['b', 'w'] {
         let world = SimWorld::seeded(1);
         world.run(async {
-            let (site, head) = protected(&world, "a1 b1 w1").await;
+            let (site, server) = protected(&world, "a1 b1 w1").await;
             site.start('b');
-            let pool = &head.pool;
+            let pool = &server.pool;
             prepare(pool).await;
             let thin = |name| CreateVolume {
                 writes: Writes::Durable,
@@ -74,8 +74,8 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
             })
             .await;
             site.net.sleep(ms(10_000)).await;
-            site.net.power_off(head.machine);
-            let next = site.head().await;
+            site.net.power_off(server.machine);
+            let next = site.server().await;
             for name in all {
                 assert_holds(&next.pool.volume(name).unwrap(), 0..2, 1).await;
             }

@@ -1,9 +1,9 @@
 //! Random histories of two servers and a witness. Links are cut, daemons die, and machines freeze and lose power, while an
 //! operator sets the pool up and changes its voters.
 //!
-//! Clients check every answer that a head gives under its lease:
-//! - It is not older than what any head had acknowledged before it was asked for.
-//! - It is no error if the head reaches a current copy, or a majority of the keys.
+//! Clients check every answer that a server gives under its lease:
+//! - It is not older than what any server had acknowledged before it was asked for.
+//! - It is no error if the server reaches a current copy, or a majority of the keys.
 //! - It is no error at all if a protected pool has met only one fault.
 //!
 //! In some histories the operator also makes the volumes thin and thick again and again. Some have
@@ -71,7 +71,7 @@ struct History {
     site: Rc<Site>,
     disks: Vec<String>,
     numbers: RefCell<BTreeMap<Item, Numbers>>,
-    /// The requests under way: to which head, for what, and whether it is a write.
+    /// The requests under way: to which server, for what, and whether it is a write.
     unanswered: RefCell<BTreeSet<(char, Item, bool)>>,
     /// The pool was protected, and has met at most one fault since.
     is_safe: Cell<bool>,
@@ -123,12 +123,12 @@ impl History {
     }
 
     /// What an operator does next to get a protected pool of all disks, or to remove a machine.
-    async fn operate(&self, head: &Head) -> Result<(), PoolError> {
-        let (pool, net) = (&head.pool, &self.site.net);
+    async fn operate(&self, server: &Server) -> Result<(), PoolError> {
+        let (pool, net) = (&server.pool, &self.site.net);
         if let Some(machine) = self.leaving.get() {
-            let removed = match machine == head.machine {
+            let removed = match machine == server.machine {
                 true => Err(PoolError::NoDevice),
-                false => head.remove(machine).await,
+                false => server.remove(machine).await,
             };
             self.site.note(format!("removal of {machine}: {removed:?}"));
             self.counts.borrow_mut().removals += u64::from(removed.is_ok());
@@ -142,8 +142,8 @@ impl History {
             .filter(|it| !net.world.is_dead(net.disk(it)))
         {
             let done = match devices.iter().find(|it| it.path == *path) {
-                None => head.add(path).await,
-                Some(it) if it.failed.is_some() => head.bring_online(&it.name, path).await,
+                None => server.add(path).await,
+                Some(it) if it.failed.is_some() => server.bring_online(&it.name, path).await,
                 Some(it) if it.closed.is_some() => devices::reopen(pool, &it.name).await.map(drop),
                 Some(_) => continue,
             };
@@ -219,18 +219,18 @@ impl History {
             self.site.net.sleep(reading).await;
         }
         let what = format!("seed {}: the pool is protected", self.seed);
-        let head = loop {
+        let server = loop {
             // A disconnection takes two seconds to show, and a takeover may be under way.
-            let head = self.site.until(&what, &is_complete).await;
+            let server = self.site.until(&what, &is_complete).await;
             self.site.net.sleep(ms(2500)).await;
-            if head.answer(is_complete(&head.pool)).await == Some(true) {
-                break head;
+            if server.answer(is_complete(&server.pool)).await == Some(true) {
+                break server;
             }
         };
         self.site.note("protected".to_owned());
         self.audit.auditor.resume_unreadable_sectors();
         for item in self.items() {
-            if self.ask(&head, item, false).await.is_none() {
+            if self.ask(&server, item, false).await.is_none() {
                 self.fail(format!("{item:?} is not served"));
             }
         }
@@ -264,7 +264,7 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
                 world.hard_disk(site.net.disk(name), 40_000_000);
             }
         }
-        let head = site.head().await;
+        let server = site.server().await;
         site.start('b');
         site.start('w');
         let disks: Vec<String> = disks.split(' ').map(str::to_owned).collect();
@@ -274,8 +274,8 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
             ..history
         });
         let _watching = history.audit.auditor.watch();
-        site.note_opening(&head);
-        drop(head);
+        site.note_opening(&server);
+        drop(server);
         if has_silent_faults {
             history.rot_now_and_then();
         }
@@ -284,8 +284,10 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
         let operator = history.clone();
         spawn(async move {
             loop {
-                for head in operator.site.heads() {
-                    if let Some(Err(error)) = head.answer(Box::pin(operator.operate(&head))).await {
+                for server in operator.site.servers() {
+                    if let Some(Err(error)) =
+                        server.answer(Box::pin(operator.operate(&server))).await
+                    {
                         operator.site.note(format!("the operator is told: {error}"));
                         operator.site.net.sleep(ms(1000)).await;
                     }

@@ -25,10 +25,10 @@ fn lease_holds(load: Load, seed: u64) -> bool {
     let world = SimWorld::seeded(seed);
     world.run(async {
         let site = Site::new(&world, "a1 b1 w1", 1 << 18, "a1").await;
-        let (head, net) = (site.head().await, &site.net);
-        let pool = &head.pool;
-        head.add("b1").await.unwrap();
-        head.add("w1").await.unwrap();
+        let (server, net) = (site.server().await, &site.net);
+        let pool = &server.pool;
+        server.add("b1").await.unwrap();
+        server.add("w1").await.unwrap();
         jobs::add_mirror(pool, "v", &[], None).await.unwrap();
         let (names, mut volumes) = (
             Vec::from_iter((0..GUESTS).map(|it| format!("v{it}"))),
@@ -94,7 +94,7 @@ fn lease_holds(load: Load, seed: u64) -> bool {
             .await;
             println!("{load:?}: the slowest request took {:?}", slowest.get());
             let is_detach = |event: &PoolEvent| matches!(event, PoolEvent::PlexDetached { .. });
-            assert!(!head.events.any(is_detach), "{}", site.story());
+            assert!(!server.events.any(is_detach), "{}", site.story());
             true
         };
         let lapsed = async {

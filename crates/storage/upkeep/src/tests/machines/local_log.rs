@@ -19,9 +19,9 @@ impl Copies {
     const DISKS: [&str; 2] = ["a1", "b1"];
 
     /// Server a writes 2 while the disk of b hangs. Then both daemons die, and b's write is lost.
-    async fn after_half_a_write(world: &SimWorld, (site, head): (Rc<Site>, Head)) -> Copies {
-        write(&head, 0, 1).await;
-        let volume = head.pool.volume("v").unwrap();
+    async fn after_half_a_write(world: &SimWorld, (site, server): (Rc<Site>, Server)) -> Copies {
+        write(&server, 0, 1).await;
+        let volume = server.pool.volume("v").unwrap();
         let copies = Copies {
             site,
             record: VolumeRecord::clone(&volume.record()),
@@ -71,20 +71,20 @@ impl Copies {
 
     /// Gives the number that both copies have once the pool is protected again.
     async fn settled(&self) -> u64 {
-        let head = self.site.until("the pool is protected", is_protected).await;
-        let number = read(&head, AT).await;
+        let server = self.site.until("the pool is protected", is_protected).await;
+        let number = read(&server, AT).await;
         assert_eq!(self.numbers(), [number; 2], "{}", self.site.story());
-        assert_eq!(read(&head, 0).await, 1);
+        assert_eq!(read(&server, 0).await, 1);
         number
     }
 
     /// Server b serves without a.
-    async fn take_over(&self) -> Head {
+    async fn take_over(&self) -> Server {
         self.site.net.power_on('b');
         self.site.start('b');
-        let head = self.site.head().await;
-        assert_eq!(read(&head, AT).await, 0);
-        head
+        let server = self.site.server().await;
+        assert_eq!(read(&server, AT).await, 0);
+        server
     }
 
     async fn restart_both(&self) -> u64 {
@@ -123,9 +123,9 @@ fn the_write_is_undone_if_the_other_server_has_served_without_it() {
 #[test]
 fn the_write_is_undone_after_a_power_cut_at_any_step_of_the_return() {
     each_seed(random::tries(64, 16).into(), async |copies, seed| {
-        let (head, net) = (copies.take_over().await, &copies.site.net);
+        let (server, net) = (copies.take_over().await, &copies.site.net);
         net.start('a');
-        while !devices::get(&head.pool, "a1").await.unwrap().online {
+        while !devices::get(&server.pool, "a1").await.unwrap().online {
             net.sleep(ms(1)).await;
         }
         net.world.landings(seed % 16).await;
@@ -141,16 +141,16 @@ fn the_write_is_undone_after_a_power_cut_at_any_step_of_the_return() {
 fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 w1").await;
+        let (site, server) = protected(&world, "a1 b1 w1").await;
         for name in ["a2", "b2"] {
             site.net.plug(name, 64);
-            head.add(name).await.unwrap();
+            server.add(name).await.unwrap();
         }
-        head.pool.volume_grow("v", 70 * MIB).await.unwrap();
+        server.pool.volume_grow("v", 70 * MIB).await.unwrap();
         site.net.plug("a3", 64);
-        head.add("a3").await.unwrap();
-        let copies = Copies::after_half_a_write(&world, (site, head)).await;
-        let head = copies.take_over().await;
+        server.add("a3").await.unwrap();
+        let copies = Copies::after_half_a_write(&world, (site, server)).await;
+        let server = copies.take_over().await;
         world.die(copies.site.net.disk("a2"));
         copies.site.net.start('a');
         copies
@@ -159,7 +159,7 @@ fn the_write_is_undone_if_another_disk_of_its_copy_is_replaced() {
                 devices::get(pool, "a3").await.unwrap().online
             })
             .await;
-        jobs::evacuate(&head.pool, "a2", None).await.unwrap();
+        jobs::evacuate(&server.pool, "a2", None).await.unwrap();
         assert_eq!(copies.settled().await, 0);
     });
 }
@@ -211,10 +211,10 @@ fn a_copy_whose_log_is_damaged_is_copied_from_the_other() {
 fn a_local_disk_that_hangs_in_the_log_is_detached() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 w1").await;
+        let (site, server) = protected(&world, "a1 b1 w1").await;
         world.hang(site.net.disk("a1"));
-        write(&head, AT, 1).await;
-        assert!(!head.pool.volume("v").unwrap().record().plexes[0].is_attached());
-        assert_eq!(read(&head, AT).await, 1);
+        write(&server, AT, 1).await;
+        assert!(!server.pool.volume("v").unwrap().record().plexes[0].is_attached());
+        assert_eq!(read(&server, AT).await, 1);
     });
 }

@@ -18,7 +18,7 @@ mod link;
 
 pub(super) use link::Lent;
 
-/// An epoch and the key of a head.
+/// An epoch and the key of a server.
 type Ballot = (u64, u64);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl State {
 pub(super) struct Net {
     pub(super) world: SimWorld,
     state: Arc<Mutex<State>>,
-    /// Writes that landed after their head had given them up.
+    /// Writes that landed after their server had given them up.
     pub(super) late_writes: Arc<AtomicU64>,
     /// Volumes that were opened with a complete list of announced writes.
     pub(super) exact_takeovers: Arc<AtomicU64>,
@@ -282,7 +282,7 @@ impl Net {
         self.lock().reaches(from, to)
     }
 
-    /// Fences a machine with a ballot for its own head, above all that it can see.
+    /// Fences a machine with a ballot for its own server, above all that it can see.
     pub(super) fn begin_term(&self, machine: char) {
         let mut state = self.lock();
         let mut seen: Vec<char> = state.hosts.keys().copied().collect();

@@ -10,7 +10,7 @@ const DISK_MIB: u64 = 28;
 
 struct Trial<'a> {
     site: Rc<Site>,
-    head: Head,
+    server: Server,
     /// The data disks of the pool.
     disks: Vec<String>,
     dead: Option<String>,
@@ -59,7 +59,7 @@ impl Trial<'_> {
 
     /// Gives one command. Returns its name, and whether it was accepted.
     async fn command(&mut self) -> (&'static str, Result<(), PoolError>) {
-        let pool = self.head.pool.clone();
+        let pool = self.server.pool.clone();
         let volumes = pool.volumes();
         let record = volumes[self.chance(volumes.len())].record();
         let (volume, disk, on) = (&record.name, self.disk(), self.none_or_some_disks());
@@ -117,7 +117,7 @@ impl Trial<'_> {
             _ => match self.dead.take() {
                 Some(dead) => {
                     self.site.net.world.revive(self.site.net.disk(&dead));
-                    ("online", self.head.bring_online(&dead, &dead).await)
+                    ("online", self.server.bring_online(&dead, &dead).await)
                 }
                 None => {
                     let failed = devices::fail(&pool, &disk).await;
@@ -147,26 +147,26 @@ impl Trial<'_> {
                 && devices.values().all(|it| it.replaced_by.is_none())
         };
         let deadline = self.site.net.world.time() + ms(15_000);
-        while self.dead.is_some() && !is_quiet(&self.head.pool).await {
+        while self.dead.is_some() && !is_quiet(&self.server.pool).await {
             self.site.net.sleep(ms(100)).await;
             // A job that shares extents with the dead disk waits for it.
             if let Some(dead) = self.dead.take_if(|_| self.site.net.world.time() > deadline) {
                 self.site.net.world.revive(self.site.net.disk(&dead));
-                self.head.bring_online(&dead, &dead).await.unwrap();
+                self.server.bring_online(&dead, &dead).await.unwrap();
                 self.counts.entry("stalled").or_default().0 += 1;
             }
         }
         self.site.until("the jobs end", is_quiet).await;
         for name in self.disks.clone() {
-            match devices::get(&self.head.pool, &name).await {
+            match devices::get(&self.server.pool, &name).await {
                 Ok(device) if device.closed.is_none() => {}
-                Ok(_) => drop(devices::reopen(&self.head.pool, &name).await.unwrap()),
+                Ok(_) => drop(devices::reopen(&self.server.pool, &name).await.unwrap()),
                 Err(_) => {
                     // Its label is erased after it has left.
                     self.site.net.sleep(ms(500)).await;
                     self.site.net.world.revive(self.site.net.disk(&name));
                     self.dead.take_if(|dead| *dead == name);
-                    self.head.add(&name).await.unwrap();
+                    self.server.add(&name).await.unwrap();
                 }
             }
         }
@@ -193,7 +193,7 @@ impl Trial<'_> {
             .until("the quorums survive any machine", is_safe)
             .await;
         // Beside a full disk, keys may still find room on another one. That change must not be blamed on the next command.
-        let pool = &self.head.pool;
+        let pool = &self.server.pool;
         if !Places::of(pool).await.quorums_survive() && self.is_full(pool).await {
             self.site.net.sleep(ms(5_000)).await;
         }
@@ -211,7 +211,7 @@ impl Trial<'_> {
 
     /// Each copy is in one machine, and the copies that remain after a job are in different ones.
     async fn check_copies(&self) {
-        let places = Places::of(&self.head.pool).await;
+        let places = Places::of(&self.server.pool).await;
         for record in places.config.volumes.values() {
             let retire = record.job.iter().flat_map(|job| &job.retire);
             let mut used = BTreeSet::new();
@@ -225,7 +225,7 @@ impl Trial<'_> {
     }
 
     async fn step(&mut self) {
-        let pool = self.head.pool.clone();
+        let pool = self.server.pool.clone();
         let (before, free_bytes) = (
             Places::of(&pool).await,
             pool.info().await.unwrap().free_bytes,
@@ -263,16 +263,16 @@ fn run(seed: u64, counts: &mut BTreeMap<&'static str, (u64, u64)>) {
     all.extend((servers == 2 || world.chance(0..2) == 0).then(|| "w1".to_owned()));
     world.run(async {
         let site = Site::new(&world, &all.join(" "), DISK_MIB, "a1").await;
-        let head = site.head().await;
+        let server = site.server().await;
         for name in &all[1..] {
-            head.add(name).await.unwrap();
+            server.add(name).await.unwrap();
         }
-        let (pool, after) = (head.pool.clone(), RepairAfter::Seconds(1));
+        let (pool, after) = (server.pool.clone(), RepairAfter::Seconds(1));
         repair::set_after(&pool, after).await.unwrap();
         pool.volume("v").unwrap().write(0, filled(1)).await.unwrap();
         let mut trial = Trial {
             site,
-            head,
+            server,
             disks,
             dead: None,
             created: 0,
@@ -296,7 +296,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&'static str, (u64, u64)>) {
             )
         };
         let repairs = trial
-            .head
+            .server
             .events
             .all()
             .into_iter()

@@ -6,14 +6,13 @@ use block::join::{boxed, join_all};
 use super::*;
 use pool_device::counter::Counters;
 use pool_device::label::Label;
-use pool_device::mark::Server;
 use volume_manager::pool::SmallLogs;
 use volume_manager::pool::{devices, servers};
 use volume_manager::standby::{self, PROMPT, Watch};
 
 /// A daemon that has opened the pool.
 #[derive(Clone)]
-pub(super) struct Head {
+pub(super) struct Server {
     pub(super) machine: char,
     pub(super) pool: LentPool,
     pub(super) events: Arc<EventList>,
@@ -21,12 +20,12 @@ pub(super) struct Head {
     run: u64,
 }
 
-impl Head {
+impl Server {
     pub(super) fn is_alive(&self) -> bool {
         self.net.run(self.machine) == Some(self.run)
     }
 
-    /// What the head answers to `work`: nothing without its lease, and `None` if it ends first.
+    /// What the server answers to `work`: nothing without its lease, and `None` if it ends first.
     pub(super) async fn answer<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let answered = async {
             let answer = work.await;
@@ -101,13 +100,13 @@ impl Head {
     }
 }
 
-type OnOpening = Box<dyn Fn(&Head)>;
+type OnOpening = Box<dyn Fn(&Server)>;
 
 /// The machines of one pool.
 pub(super) struct Site {
     pub(super) net: Net,
     daemons: RefCell<BTreeMap<char, block::simulation::Task<()>>>,
-    heads: RefCell<BTreeMap<char, Head>>,
+    servers: RefCell<BTreeMap<char, Server>>,
     /// What each machine has in its state directory.
     counters: RefCell<BTreeMap<char, Counters>>,
     pub(super) takeovers: Cell<u64>,
@@ -145,7 +144,7 @@ impl Site {
             story: Arc::new(Story(net.world.clone(), story.into())),
             net,
             daemons: RefCell::default(),
-            heads: RefCell::default(),
+            servers: RefCell::default(),
             counters: RefCell::default(),
             takeovers: Cell::new(0),
             logs: Cell::new(None),
@@ -166,7 +165,7 @@ impl Site {
         let net = Net::new(world);
         disks.split(' ').for_each(|name| net.plug(name, mib));
         let site = Site::of(net, Vec::new());
-        let opened = Pool::open_as(Vec::new(), site.server('a'), world.clock());
+        let opened = Pool::open_as(Vec::new(), site.identity('a'), world.clock());
         let pool: Pool<Lent> = opened.await.unwrap();
         for name in single.split(' ') {
             devices::add(&pool, name, site.net.plain(name))
@@ -191,16 +190,16 @@ impl Site {
     }
 
     /// Calls `note` whenever a server has opened the pool, before its keeper starts.
-    pub(super) fn on_opening(&self, note: impl Fn(&Head) + 'static) {
+    pub(super) fn on_opening(&self, note: impl Fn(&Server) + 'static) {
         self.on_opening.replace(Some(Box::new(note)));
     }
 
-    pub(super) fn note_opening(&self, head: &Head) {
+    pub(super) fn note_opening(&self, server: &Server) {
         if let Some(logs) = self.logs.get() {
-            logs.apply(&head.pool);
+            logs.apply(&server.pool);
         }
         if let Some(note) = &*self.on_opening.borrow() {
-            note(head);
+            note(server);
         }
     }
 
@@ -210,40 +209,44 @@ impl Site {
         lines[lines.len().saturating_sub(60)..].join("\n")
     }
 
-    fn server(&self, machine: char) -> Server {
-        Server {
+    fn identity(&self, machine: char) -> pool_device::mark::Server {
+        pool_device::mark::Server {
             machine: machine.to_string(),
             boot: Uuid::from_u64_pair(machine.into(), self.net.boots(machine)),
             daemon: Uuid::from_u128(machine.into()),
         }
     }
 
-    /// The heads that think that they serve.
-    pub(super) fn heads(&self) -> Vec<Head> {
-        let heads = self.heads.borrow();
-        heads.values().filter(|it| it.is_alive()).cloned().collect()
+    /// The servers that think that they serve.
+    pub(super) fn servers(&self) -> Vec<Server> {
+        let servers = self.servers.borrow();
+        servers
+            .values()
+            .filter(|it| it.is_alive())
+            .cloned()
+            .collect()
     }
 
-    /// Waits for a head with a lease whose pool `is` says yes to.
-    pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&LentPool) -> bool) -> Head {
+    /// Waits for a server with a lease whose pool `is` says yes to.
+    pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&LentPool) -> bool) -> Server {
         for _ in 0..600 {
-            for head in self.heads() {
-                if head.answer(is(&head.pool)).await == Some(true) {
-                    return head;
+            for server in self.servers() {
+                if server.answer(is(&server.pool)).await == Some(true) {
+                    return server;
                 }
             }
             self.net.sleep(ms(100)).await;
         }
         let mut state = String::new();
-        for head in self.heads() {
-            state += &format!("\n{}: {}", head.machine, Places::of(&head.pool).await);
-            let volumes = head.pool.volumes();
+        for server in self.servers() {
+            state += &format!("\n{}: {}", server.machine, Places::of(&server.pool).await);
+            let volumes = server.pool.volumes();
             state.extend(volumes.iter().filter_map(|it| it.fault()));
         }
         panic!("{what}: not within a minute\n{}{state}", self.story());
     }
 
-    pub(super) async fn head(&self) -> Head {
+    pub(super) async fn server(&self) -> Server {
         self.until("a head serves", async |_| true).await
     }
 
@@ -264,7 +267,7 @@ impl Site {
                         }
                     };
                     or(ended, Box::pin(site.daemon(machine, run, &own))).await;
-                    site.heads.borrow_mut().remove(&machine);
+                    site.servers.borrow_mut().remove(&machine);
                     site.note(format!("{machine} has ended"));
                 }
                 net.sleep(ms(net.world.chance(50..700))).await;
@@ -275,7 +278,7 @@ impl Site {
     }
 
     /// Opens the pool on `machine` while no daemon runs, with the disks that it reaches. It renews its lease, but has no keeper.
-    pub(super) async fn open_at_once(&self, machine: char) -> Option<Head> {
+    pub(super) async fn open_at_once(&self, machine: char) -> Option<Server> {
         let (net, clock) = (self.net.clone(), self.net.world.clock());
         let (mut sources, mut still) = (Vec::new(), Vec::new());
         for source in net.names().iter().filter_map(|it| net.open(machine, it)) {
@@ -294,15 +297,15 @@ impl Site {
         pool.withhold(BTreeSet::new());
         let living = pool.clone();
         spawn(async move { servers::run_heartbeat(&living).await });
-        let head = Head {
+        let server = Server {
             machine,
             pool,
             events: Arc::default(),
             run: net.run(machine)?,
             net,
         };
-        self.note_opening(&head);
-        Some(head)
+        self.note_opening(&server);
+        Some(server)
     }
 
     async fn take_over(
@@ -314,10 +317,10 @@ impl Site {
     ) -> Option<Pool<Lent>> {
         self.net.begin_term(machine);
         let key = u64::from(machine);
-        let head = Some(volume_manager::pool::servers::Head { key, still, alone });
+        let claim = Some(volume_manager::pool::servers::ServerClaim { key, still, alone });
         let counters = self.counters.borrow().get(&machine).cloned();
-        let (server, counters) = (self.server(machine), counters.unwrap_or_default());
-        let opened = Box::pin(Pool::open_knowing(sources, server, head, counters, clock)).await;
+        let (server, counters) = (self.identity(machine), counters.unwrap_or_default());
+        let opened = Box::pin(Pool::open_knowing(sources, server, claim, counters, clock)).await;
         if let Err(error) = &opened {
             self.note(format!("{machine} does not take over: {error}"));
             self.net.end_term(machine);
@@ -341,16 +344,16 @@ impl Site {
         self.takeovers.set(self.takeovers.get() + 1);
         let (events, net) = (Arc::<EventList>::default(), self.net.clone());
         pool.set_events(Told(machine, self.story.clone(), events.clone()));
-        let head = Head {
+        let server = Server {
             machine,
             pool,
             events,
             net,
             run,
         };
-        self.note_opening(&head);
-        self.heads.borrow_mut().insert(machine, head.clone());
-        let pool = &head.pool;
+        self.note_opening(&server);
+        self.servers.borrow_mut().insert(machine, server.clone());
+        let pool = &server.pool;
         let restart = async {
             while !servers::lease(pool).has_ended()
                 && servers::not_taken_any_more(pool).await.is_empty()
@@ -360,7 +363,7 @@ impl Site {
                     .insert(machine, servers::counters(pool));
                 self.net.sleep(ms(100)).await;
             }
-            if head.is_alive() {
+            if server.is_alive() {
                 self.net.kill(machine);
             }
         };
@@ -368,11 +371,15 @@ impl Site {
             Box::pin(crate::keep(pool)),
             Box::pin(servers::run_heartbeat(pool)),
         );
-        or(restart, or(keeping, Box::pin(head.take_devices_back(self)))).await;
+        or(
+            restart,
+            or(keeping, Box::pin(server.take_devices_back(self))),
+        )
+        .await;
     }
 
     async fn stand_by(&self, machine: char, own: &SimWorld) -> Pool<Lent> {
-        let (clock, server, key) = (own.clock(), self.server(machine), u64::from(machine));
+        let (clock, server, key) = (own.clock(), self.identity(machine), u64::from(machine));
         let mut watch = Watch::new(server, key);
         let mut members: BTreeMap<String, (Label, Arc<Lent>)> = BTreeMap::new();
         loop {

@@ -13,22 +13,22 @@ const STORE: &str = "v:snapshots";
 const CHUNK: u64 = 64 << 10;
 const CHUNKS: u64 = 64;
 
-async fn take(head: &Head, name: &str) -> Result<(), PoolError> {
+async fn take(server: &Server, name: &str) -> Result<(), PoolError> {
     let new = NewSnapshot {
         name: name.into(),
         ..NewSnapshot::default()
     };
-    snapshots::create(&head.pool, &names(&["v"]), &new).await
+    snapshots::create(&server.pool, &names(&["v"]), &new).await
 }
 
-async fn delete(head: &Head, name: &str) {
-    let deleted = snapshots::delete(&head.pool, &names(&["v"]), name, false).await;
+async fn delete(server: &Server, name: &str) {
+    let deleted = snapshots::delete(&server.pool, &names(&["v"]), name, false).await;
     deleted.unwrap();
 }
 
 /// The number in the first sector of the snapshot `s`.
-async fn in_snapshot(head: &Head) -> u64 {
-    let volume = head.pool.volume("v").unwrap();
+async fn in_snapshot(server: &Server) -> u64 {
+    let volume = server.pool.volume("v").unwrap();
     let uuid = volume.record().snapshot("s").unwrap().uuid;
     number_of(&volume.read_snapshot(uuid, 0, BLOCK as usize).await.unwrap())
 }
@@ -44,62 +44,65 @@ async fn store_settles_on(site: &Site, machines: &str) {
 }
 
 /// Takes the free space of a disk with the volume `filler-DISK`.
-async fn fill_disk(head: &Head, disk: &str) {
+async fn fill_disk(server: &Server, disk: &str) {
     let name = format!("filler-{disk}");
-    let filler = head.pool.volume_create(durable(&name, 1, 1, &[disk])).await;
+    let filler = server
+        .pool
+        .volume_create(durable(&name, 1, 1, &[disk]))
+        .await;
     let filler = filler.unwrap();
-    let grow = || head.pool.volume_grow(&name, filler.size_bytes() + MIB);
+    let grow = || server.pool.volume_grow(&name, filler.size_bytes() + MIB);
     while grow().await.is_ok() {}
 }
 
 /// `v` has a copy on `a` and one on `b`. Its snapshot `s` has the number 1 in the first sector, which is not saved yet.
-async fn with_snapshot(world: &SimWorld, disks: &str) -> (Rc<Site>, Head) {
-    let (site, head) = protected(world, disks).await;
-    head.pool.store_sizes().step_bytes = MIB;
+async fn with_snapshot(world: &SimWorld, disks: &str) -> (Rc<Site>, Server) {
+    let (site, server) = protected(world, disks).await;
+    server.pool.store_sizes().step_bytes = MIB;
     // A chunk of zeroes would take no room in the store.
     for chunk in 0..CHUNKS {
-        write(&head, chunk * CHUNK, 1).await;
+        write(&server, chunk * CHUNK, 1).await;
     }
-    take(&head, "s").await.unwrap();
+    take(&server, "s").await.unwrap();
     store_settles_on(&site, "ab").await;
-    (site, head)
+    (site, server)
 }
 
 /// Leaves the only copy of `v` on `a`, and that of its store on `b`, as earlier versions could. `a` has no room for the store.
-async fn with_store_on_the_standby(world: &SimWorld) -> (Rc<Site>, Head) {
-    let (site, head) = protected(world, "a1 b1 w1").await;
-    head.pool.store_sizes().step_bytes = MIB;
-    write(&head, 0, 1).await;
-    jobs::remove_mirror(&head.pool, "v", WhichPlex::On("a1".into()))
+async fn with_store_on_the_standby(world: &SimWorld) -> (Rc<Site>, Server) {
+    let (site, server) = protected(world, "a1 b1 w1").await;
+    server.pool.store_sizes().step_bytes = MIB;
+    write(&server, 0, 1).await;
+    jobs::remove_mirror(&server.pool, "v", WhichPlex::On("a1".into()))
         .await
         .unwrap();
-    take(&head, "s").await.unwrap();
+    take(&server, "s").await.unwrap();
     // A store does not follow while its volume has a job.
-    jobs::add_mirror(&head.pool, "v", &names(&["a1"]), Some(4096))
+    jobs::add_mirror(&server.pool, "v", &names(&["a1"]), Some(4096))
         .await
         .unwrap();
-    fill_disk(&head, "a1").await;
-    jobs::control(&head.pool, "v", JobControl::Rate(None))
+    fill_disk(&server, "a1").await;
+    jobs::control(&server.pool, "v", JobControl::Rate(None))
         .await
         .unwrap();
     site.until("the copy is added", async |pool| {
         is_current(&pool.volume("v").unwrap()).await
     })
     .await;
-    jobs::remove_mirror(&head.pool, "v", WhichPlex::On("b1".into()))
+    jobs::remove_mirror(&server.pool, "v", WhichPlex::On("b1".into()))
         .await
         .unwrap();
     site.net.sleep(ms(5000)).await;
-    let places = Places::of(&head.pool).await;
+    let places = Places::of(&server.pool).await;
     assert_eq!([places.copies("v"), places.copies(STORE)], ["a", "b"]);
-    (site, head)
+    (site, server)
 }
 
 /// Checks that a write of the first sector waits for a minute, and ends after `release`.
-async fn write_waits_for(site: &Site, head: &Head, release: impl Future<Output = ()>) {
+async fn write_waits_for(site: &Site, server: &Server, release: impl Future<Output = ()>) {
     let has_ended = Cell::new(false);
     let writing = async {
-        write(head, 0, 2).await;
+        write(server, 0, 2).await;
         has_ended.set(true);
     };
     let releasing = async {
@@ -110,7 +113,7 @@ async fn write_waits_for(site: &Site, head: &Head, release: impl Future<Output =
             .await;
     };
     zip(writing, releasing).await;
-    assert_eq!(read(head, 0).await, 2);
+    assert_eq!(read(server, 0).await, 2);
 }
 
 fn run(test: impl AsyncFnOnce(&SimWorld)) {
@@ -121,32 +124,32 @@ fn run(test: impl AsyncFnOnce(&SimWorld)) {
 #[test]
 fn a_write_waits_while_the_server_of_the_store_reboots() {
     run(async |world| {
-        let (site, head) = with_store_on_the_standby(world).await;
+        let (site, server) = with_store_on_the_standby(world).await;
         site.net.power_off('b');
-        write_waits_for(&site, &head, async { site.net.power_on('b') }).await;
-        assert_eq!(in_snapshot(&head).await, 1);
+        write_waits_for(&site, &server, async { site.net.power_on('b') }).await;
+        assert_eq!(in_snapshot(&server).await, 1);
     });
 }
 
 #[test]
 fn a_write_waits_if_the_store_is_away_when_the_pool_opens() {
     run(async |world| {
-        let (site, head) = with_store_on_the_standby(world).await;
+        let (site, server) = with_store_on_the_standby(world).await;
         site.net.power_off('b');
         site.net.kill('a');
-        assert!(!head.is_alive());
-        let head = site.head().await;
-        write_waits_for(&site, &head, async { site.net.power_on('b') }).await;
-        assert_eq!(in_snapshot(&head).await, 1);
+        assert!(!server.is_alive());
+        let server = site.server().await;
+        write_waits_for(&site, &server, async { site.net.power_on('b') }).await;
+        assert_eq!(in_snapshot(&server).await, 1);
     });
 }
 
 #[test]
 fn a_write_that_waits_for_the_store_is_withdrawn_by_a_fence_and_released_by_a_deletion() {
     run(async |world| {
-        let (site, head) = with_store_on_the_standby(world).await;
+        let (site, server) = with_store_on_the_standby(world).await;
         site.net.power_off('b');
-        let (volume, fenced_at) = (head.pool.volume("v").unwrap(), world.time() + ms(40_000));
+        let (volume, fenced_at) = (server.pool.volume("v").unwrap(), world.time() + ms(40_000));
         let is_fenced = || world.time() > fenced_at;
         let written = volume
             .write_waiting(0, filled(9), Writer::Guest(&is_fenced))
@@ -156,20 +159,20 @@ fn a_write_that_waits_for_the_store_is_withdrawn_by_a_fence_and_released_by_a_de
             "{written:?}"
         );
         assert!(world.time() < fenced_at + ms(10));
-        assert_eq!(read(&head, 0).await, 1);
-        write_waits_for(&site, &head, delete(&head, "s")).await;
-        assert!(head.pool.volume(STORE).is_err());
+        assert_eq!(read(&server, 0).await, 1);
+        write_waits_for(&site, &server, delete(&server, "s")).await;
+        assert!(server.pool.volume(STORE).is_err());
     });
 }
 
 #[test]
 fn an_operator_who_fails_the_absent_disk_of_the_store_gives_the_snapshots_up() {
     run(async |world| {
-        let (site, head) = with_store_on_the_standby(world).await;
+        let (site, server) = with_store_on_the_standby(world).await;
         site.net.power_off('b');
-        let failing = async { drop(devices::fail_forced(&head.pool, "b1").await.unwrap()) };
-        write_waits_for(&site, &head, failing).await;
-        let record = head.pool.volume("v").unwrap().record();
+        let failing = async { drop(devices::fail_forced(&server.pool, "b1").await.unwrap()) };
+        write_waits_for(&site, &server, failing).await;
+        let record = server.pool.volume("v").unwrap().record();
         assert_eq!(
             record.snapshots[0].state,
             pool_config::SnapshotState::Failed
@@ -178,10 +181,12 @@ fn an_operator_who_fails_the_absent_disk_of_the_store_gives_the_snapshots_up() {
 }
 
 /// `b` is off, and has missed a write to the store but none to the volume.
-async fn let_b_miss_a_write_to_the_store(site: &Site, head: &Head) {
+async fn let_b_miss_a_write_to_the_store(site: &Site, server: &Server) {
     site.net.sleep(ms(10_000)).await;
     site.net.power_off('b');
-    let (volume, store) = ["v", STORE].map(|it| head.pool.volume(it).unwrap()).into();
+    let (volume, store) = ["v", STORE]
+        .map(|it| server.pool.volume(it).unwrap())
+        .into();
     let is_detached = |it: &Volume<Lent>| !it.record().plexes.iter().all(Plex::is_attached);
     site.until("the copies are detached", async |_| {
         is_detached(&volume) && is_detached(&store)
@@ -195,25 +200,25 @@ async fn let_b_miss_a_write_to_the_store(site: &Site, head: &Head) {
 #[test]
 fn a_failover_during_the_resync_of_the_store_costs_no_snapshot() {
     run(async |world| {
-        let (site, head) = with_snapshot(world, "a1 b1 w1").await;
-        let_b_miss_a_write_to_the_store(&site, &head).await;
+        let (site, server) = with_snapshot(world, "a1 b1 w1").await;
+        let_b_miss_a_write_to_the_store(&site, &server).await;
         site.net.slow_down('b', ms(20));
         site.net.power_on('b');
-        while jobs::control(&head.pool, STORE, JobControl::Pause)
+        while jobs::control(&server.pool, STORE, JobControl::Pause)
             .await
             .is_err()
         {
             site.net.sleep(ms(1)).await;
         }
         site.until("the volume is current", is_protected).await;
-        let a = servers::states(&head.pool).await.remove(0);
+        let a = servers::states(&server.pool).await.remove(0);
         assert!(a.is_resync_source && a.without_it.examples[0].0 == STORE);
         site.start('b');
         site.net.power_off('a');
-        let head = site.head().await;
-        assert_eq!((head.machine, read(&head, 0).await), ('b', 1));
-        write_waits_for(&site, &head, async { site.net.power_on('a') }).await;
-        assert_eq!(in_snapshot(&head).await, 1);
+        let server = site.server().await;
+        assert_eq!((server.machine, read(&server, 0).await), ('b', 1));
+        write_waits_for(&site, &server, async { site.net.power_on('a') }).await;
+        assert_eq!(in_snapshot(&server).await, 1);
     });
 }
 
@@ -221,22 +226,22 @@ fn a_failover_during_the_resync_of_the_store_costs_no_snapshot() {
 fn a_clean_stop_attaches_a_volume_and_its_store_again_together_or_not_at_all() {
     for missed in [None, Some("v"), Some(STORE)] {
         run(async |world| {
-            let (site, head) = with_snapshot(world, "a1 b1 w1").await;
+            let (site, server) = with_snapshot(world, "a1 b1 w1").await;
             // A further write to this chunk does not need the store.
-            write(&head, 0, 2).await;
+            write(&server, 0, 2).await;
             if missed == Some(STORE) {
-                let_b_miss_a_write_to_the_store(&site, &head).await;
+                let_b_miss_a_write_to_the_store(&site, &server).await;
             } else {
                 site.net.sleep(ms(10_000)).await;
                 site.net.power_off('b');
                 site.net.sleep(ms(10_000)).await;
             }
             if missed == Some("v") {
-                write(&head, 0, 3).await;
+                write(&server, 0, 3).await;
             }
-            head.pool.close().await.unwrap();
-            servers::leave(&head.pool).await;
-            let places = Places::of(&head.pool).await;
+            server.pool.close().await.unwrap();
+            servers::leave(&server.pool).await;
+            let places = Places::of(&server.pool).await;
             let are_attached =
                 ["v", STORE].map(|it| places.volume(it).plexes.iter().all(Plex::is_attached));
             assert_eq!(are_attached, [missed.is_none(); 2], "{missed:?}");
@@ -247,13 +252,13 @@ fn a_clean_stop_attaches_a_volume_and_its_store_again_together_or_not_at_all() {
 #[test]
 fn a_returning_copy_of_a_volume_becomes_current_after_that_of_its_store() {
     run(async |world| {
-        let (site, head) = with_snapshot(world, "a1 b1 w1").await;
-        let volume = head.pool.volume("v").unwrap();
-        let store = head.pool.store_of(&volume, StoreKind::Snapshots).unwrap();
-        jobs::set_limit(&head.pool, Some(1)).await.unwrap();
+        let (site, server) = with_snapshot(world, "a1 b1 w1").await;
+        let volume = server.pool.volume("v").unwrap();
+        let store = server.pool.store_of(&volume, StoreKind::Snapshots).unwrap();
+        jobs::set_limit(&server.pool, Some(1)).await.unwrap();
         site.net.power_off('b');
         for chunk in 0..CHUNKS {
-            write(&head, chunk * CHUNK, 2).await;
+            write(&server, chunk * CHUNK, 2).await;
         }
         site.net.slow_down('b', ms(20));
         site.net.power_on('b');
@@ -268,26 +273,26 @@ fn a_returning_copy_of_a_volume_becomes_current_after_that_of_its_store() {
 #[test]
 fn a_new_store_goes_to_another_disk_of_its_server_and_never_to_another_server() {
     run(async |world| {
-        let (site, head) = protected(world, "a1 b1 w1").await;
-        jobs::remove_mirror(&head.pool, "v", WhichPlex::On("b1".into()))
+        let (site, server) = protected(world, "a1 b1 w1").await;
+        jobs::remove_mirror(&server.pool, "v", WhichPlex::On("b1".into()))
             .await
             .unwrap();
-        fill_disk(&head, "a1").await;
-        let refusal = take(&head, "s").await.unwrap_err().to_string();
+        fill_disk(&server, "a1").await;
+        let refusal = take(&server, "s").await.unwrap_err().to_string();
         assert!(refusal.contains("a1"), "{refusal}");
         site.net.plug("a2", 32);
-        head.add("a2").await.unwrap();
-        take(&head, "s").await.unwrap();
-        assert_eq!(Places::of(&head.pool).await.copies(STORE), "a");
+        server.add("a2").await.unwrap();
+        take(&server, "s").await.unwrap();
+        assert_eq!(Places::of(&server.pool).await.copies(STORE), "a");
     });
 }
 
 #[test]
 fn a_store_gets_and_loses_copies_on_the_servers_where_its_volume_does() {
     run(async |world| {
-        let (site, head) = with_snapshot(world, "a1 b1 w1").await;
+        let (site, server) = with_snapshot(world, "a1 b1 w1").await;
         site.net.plug("c1", 128);
-        head.add("c1").await.unwrap();
+        server.add("c1").await.unwrap();
         let follows_to = async |machines: &str| {
             let is_settled = async |pool: &LentPool| {
                 let copies = Places::of(pool).await.copies(STORE);
@@ -296,11 +301,11 @@ fn a_store_gets_and_loses_copies_on_the_servers_where_its_volume_does() {
             };
             site.until("the store follows", is_settled).await;
         };
-        jobs::remove_mirror(&head.pool, "v", WhichPlex::On("b1".into()))
+        jobs::remove_mirror(&server.pool, "v", WhichPlex::On("b1".into()))
             .await
             .unwrap();
         follows_to("a").await;
-        jobs::add_mirror(&head.pool, "v", &names(&["b1"]), None)
+        jobs::add_mirror(&server.pool, "v", &names(&["b1"]), None)
             .await
             .unwrap();
         follows_to("ab").await;
@@ -310,15 +315,15 @@ fn a_store_gets_and_loses_copies_on_the_servers_where_its_volume_does() {
 #[test]
 fn a_store_grows_on_another_disk_of_a_server_that_is_away() {
     run(async |world| {
-        let (site, head) = with_snapshot(world, "a1 b1 w1").await;
+        let (site, server) = with_snapshot(world, "a1 b1 w1").await;
         site.net.plug("b2", 64);
-        head.add("b2").await.unwrap();
-        fill_disk(&head, "b1").await;
+        server.add("b2").await.unwrap();
+        fill_disk(&server, "b1").await;
         site.net.power_off('b');
         for chunk in 0..CHUNKS {
-            write(&head, chunk * CHUNK, 2).await;
+            write(&server, chunk * CHUNK, 2).await;
         }
-        assert_eq!(in_snapshot(&head).await, 1);
+        assert_eq!(in_snapshot(&server).await, 1);
         site.net.power_on('b');
         store_settles_on(&site, "ab").await;
         site.start('b');
@@ -327,29 +332,29 @@ fn a_store_grows_on_another_disk_of_a_server_that_is_away() {
         })
         .await;
         site.net.power_off('a');
-        assert_eq!(in_snapshot(&site.head().await).await, 1);
+        assert_eq!(in_snapshot(&site.server().await).await, 1);
     });
 }
 
 #[test]
 fn a_store_on_another_server_is_reported_until_it_has_moved_to_its_volume() {
     run(async |world| {
-        let (site, head) = with_store_on_the_standby(world).await;
-        write(&head, 0, 2).await;
-        let found = stores::misplaced(&head.pool).await;
+        let (site, server) = with_store_on_the_standby(world).await;
+        write(&server, 0, 2).await;
+        let found = stores::misplaced(&server.pool).await;
         let found = Vec::from_iter(
             found
                 .iter()
                 .map(|it| [&*it.store, &it.is_on, &it.belongs_on]),
         );
         assert_eq!(found, [[STORE, "b", "a"]]);
-        let b = servers::states(&head.pool).await.remove(1);
+        let b = servers::states(&server.pool).await.remove(1);
         assert!(b.without_it.examples.iter().any(|it| it.0 == STORE));
-        head.pool.volume_delete("filler-a1").await.unwrap();
+        server.pool.volume_delete("filler-a1").await.unwrap();
         store_settles_on(&site, "a").await;
-        assert_eq!(stores::misplaced(&head.pool).await, []);
+        assert_eq!(stores::misplaced(&server.pool).await, []);
         site.net.power_off('b');
-        write(&head, MIB, 3).await;
-        assert_eq!(in_snapshot(&head).await, 1);
+        write(&server, MIB, 3).await;
+        assert_eq!(in_snapshot(&server).await, 1);
     });
 }

@@ -11,7 +11,7 @@ fn letters(paths: &[String]) -> String {
 }
 
 /// Waits until the votes, and the keys of `v`, are on these machines.
-async fn settles(site: &Site, votes: &str, keys: &str) -> Head {
+async fn settles(site: &Site, votes: &str, keys: &str) -> Server {
     let is_so = async |pool: &LentPool| {
         let places = Places::of(pool).await;
         letters(&places.voters) == votes && letters(&places.keys("v")) == keys
@@ -20,51 +20,53 @@ async fn settles(site: &Site, votes: &str, keys: &str) -> Head {
     site.until(&what, is_so).await;
     // They stay there.
     site.net.sleep(ms(7000)).await;
-    let head = site.head().await;
-    assert!(is_so(&head.pool).await, "{what}\n{}", site.story());
-    head
+    let server = site.server().await;
+    assert!(is_so(&server.pool).await, "{what}\n{}", site.story());
+    server
 }
 
-/// `a` serves a pool of `disks`, and `v` has a copy on `a` and one on `b`. No other head runs.
-pub(super) async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Head) {
+/// `a` serves a pool of `disks`, and `v` has a copy on `a` and one on `b`. No other server runs.
+pub(super) async fn protected(world: &SimWorld, disks: &str) -> (Rc<Site>, Server) {
     let site = Site::new(world, disks, 64, "a1").await;
-    let head = site.head().await;
+    let server = site.server().await;
     for name in disks.split(' ').skip(1) {
-        head.add(name).await.unwrap();
+        server.add(name).await.unwrap();
     }
     let on = names(&["b1"]);
-    jobs::add_mirror(&head.pool, "v", &on, None).await.unwrap();
+    jobs::add_mirror(&server.pool, "v", &on, None)
+        .await
+        .unwrap();
     site.until("the pool is protected", is_protected).await;
-    (site, head)
+    (site, server)
 }
 
-pub(super) async fn write(head: &Head, offset_bytes: u64, number: u64) {
-    let volume = head.pool.volume("v").unwrap();
-    let written = head.answer(volume.write(offset_bytes, filled(number)));
+pub(super) async fn write(server: &Server, offset_bytes: u64, number: u64) {
+    let volume = server.pool.volume("v").unwrap();
+    let written = server.answer(volume.write(offset_bytes, filled(number)));
     written.await.unwrap().unwrap();
 }
 
-pub(super) async fn read(head: &Head, offset_bytes: u64) -> u64 {
-    let volume = head.pool.volume("v").unwrap();
-    let read = head.answer(number_at(&volume, offset_bytes));
+pub(super) async fn read(server: &Server, offset_bytes: u64) -> u64 {
+    let volume = server.pool.volume("v").unwrap();
+    let read = server.answer(number_at(&volume, offset_bytes));
     read.await.unwrap().unwrap()
 }
 
-async fn commit_keys(head: &Head, generation: u32) {
-    let volume = head.pool.volume("v").unwrap();
+async fn commit_keys(server: &Server, generation: u32) {
+    let volume = server.pool.volume("v").unwrap();
     let region = volume.private_region().unwrap();
     region.commit(&keys(generation)).await.unwrap();
 }
 
-async fn keys_generation(head: &Head) -> u32 {
-    let volume = head.pool.volume("v").unwrap();
+async fn keys_generation(server: &Server) -> u32 {
+    let volume = server.pool.volume("v").unwrap();
     let region = volume.private_region().unwrap();
     region.load().await.unwrap().generation
 }
 
-/// How many bytes the head has read from a device, and written to it.
-pub(super) async fn traffic(head: &Head, name: &str) -> (u64, u64) {
-    let inner = head.pool.lock().await;
+/// How many bytes the server has read from a device, and written to it.
+pub(super) async fn traffic(server: &Server, name: &str) -> (u64, u64) {
+    let inner = server.pool.lock().await;
     let device = inner
         .devices()
         .values()
@@ -82,25 +84,27 @@ fn votes_and_keys_stay_on_the_first_server_until_there_are_three_machines() {
         let world = SimWorld::seeded(seed);
         world.run(async {
             let site = Site::new(&world, &format!("{own} b1 b2 w1"), 64, own).await;
-            let head = site.head().await;
-            commit_keys(&head, 7).await;
-            head.add("b1").await.unwrap();
-            head.add("b2").await.unwrap();
-            jobs::add_mirror(&head.pool, "v", &[], None).await.unwrap();
+            let server = site.server().await;
+            commit_keys(&server, 7).await;
+            server.add("b1").await.unwrap();
+            server.add("b2").await.unwrap();
+            jobs::add_mirror(&server.pool, "v", &[], None)
+                .await
+                .unwrap();
             settles(&site, home, home).await;
             site.net.power_off('b');
-            write(&head, 0, 1).await;
-            commit_keys(&head, 8).await;
+            write(&server, 0, 1).await;
+            commit_keys(&server, 8).await;
             site.net.power_on('b');
 
-            head.add("w1").await.unwrap();
+            server.add("w1").await.unwrap();
             settles(&site, "abw", "abw").await;
-            let surplus = devices::witnesses_to_remove(&head.pool).await;
+            let surplus = devices::witnesses_to_remove(&server.pool).await;
             assert_eq!(surplus.len(), usize::from(own == "a1 a2"));
             site.until("the pool is protected", is_protected).await;
             site.start('b');
             site.net.power_off('a');
-            let next = site.head().await;
+            let next = site.server().await;
             assert_eq!((next.machine, read(&next, 0).await), ('b', 1));
             assert_eq!(keys_generation(&next).await, 8);
         });
@@ -113,25 +117,25 @@ fn votes_and_keys_return_to_one_server_when_a_machine_is_removed() {
     for (seed, (leaving, is_off)) in (0..).zip(cases) {
         let world = SimWorld::seeded(seed);
         world.run(async {
-            let (site, head) = protected(&world, "a1 b1 b2 w1").await;
-            commit_keys(&head, 3).await;
+            let (site, server) = protected(&world, "a1 b1 b2 w1").await;
+            commit_keys(&server, 3).await;
             if is_off {
                 site.net.power_off(leaving);
-                write(&head, 0, 1).await;
+                write(&server, 0, 1).await;
             }
-            let removed = head.remove(leaving).await;
+            let removed = server.remove(leaving).await;
             assert!(
                 removed.is_ok(),
                 "{leaving} {is_off} {removed:?}\n{}",
                 site.story()
             );
             settles(&site, "a", "a").await;
-            assert_eq!(servers::states(&head.pool).await.len(), 2);
+            assert_eq!(servers::states(&server.pool).await.len(), 2);
             site.net.power_off('b');
             site.net.power_off('w');
-            write(&head, 0, 2).await;
-            assert_eq!(keys_generation(&head).await, 3);
-            commit_keys(&head, 4).await;
+            write(&server, 0, 2).await;
+            assert_eq!(keys_generation(&server).await, 3);
+            commit_keys(&server, 4).await;
             assert_eq!(site.takeovers.get(), 1);
         });
     }
@@ -142,23 +146,23 @@ fn a_full_disk_does_not_hold_up_the_removal_of_a_machine() {
     for (seed, leaving) in (0..).zip(['w', 'b']) {
         let world = SimWorld::seeded(seed);
         world.run(async {
-            let (site, head) = protected(&world, "a1 a2 a3 b1 w1").await;
-            commit_keys(&head, 3).await;
+            let (site, server) = protected(&world, "a1 a2 a3 b1 w1").await;
+            commit_keys(&server, 3).await;
             for mib in (1..64).rev() {
                 let filler = durable("filler", mib, 1, &["a3"]);
-                if head.pool.volume_create(filler).await.is_ok() {
+                if server.pool.volume_create(filler).await.is_ok() {
                     break;
                 }
             }
-            let removed = head.remove(leaving).await;
+            let removed = server.remove(leaving).await;
             assert!(removed.is_ok(), "{leaving} {removed:?}\n{}", site.story());
             // A second replica would only make the keys depend on two disks.
             settles(&site, "aaa", "a").await;
-            assert_eq!(keys_generation(&head).await, 3);
-            let shortage = head.pool.keys_shortage().await.unwrap();
+            assert_eq!(keys_generation(&server).await, 3);
+            let shortage = server.pool.keys_shortage().await.unwrap();
             assert_eq!(shortage.full.unwrap().name, "a3");
             // The keys get their three replicas when there is room again.
-            head.pool.volume_delete("filler").await.unwrap();
+            server.pool.volume_delete("filler").await.unwrap();
             settles(&site, "aaa", "aaa").await;
         });
     }
@@ -170,11 +174,11 @@ fn a_removal_does_not_make_the_pool_depend_on_a_machine_that_has_just_fallen_sil
     for (seed, (leaving, silent)) in (0..).zip([('b', 'w'), ('w', 'b')]) {
         let world = SimWorld::seeded(seed);
         world.run(async {
-            let (site, head) = protected(&world, "a1 b1 w1").await;
+            let (site, server) = protected(&world, "a1 b1 w1").await;
             site.net.power_off(silent);
-            head.remove(leaving).await.unwrap();
+            server.remove(leaving).await.unwrap();
             settles(&site, "a", "a").await;
-            commit_keys(&head, 4).await;
+            commit_keys(&server, 4).await;
             assert_eq!(site.takeovers.get(), 1);
         });
     }
@@ -184,18 +188,18 @@ fn a_removal_does_not_make_the_pool_depend_on_a_machine_that_has_just_fallen_sil
 fn a_machine_that_is_being_removed_stays_closed_when_it_returns() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 c1 w1").await;
+        let (site, server) = protected(&world, "a1 b1 c1 w1").await;
         site.net.power_off('b');
-        write(&head, 0, 1).await;
-        assert_eq!(servers::release(&head.pool, "b").await.unwrap(), ["b1"]);
+        write(&server, 0, 1).await;
+        assert_eq!(servers::release(&server.pool, "b").await.unwrap(), ["b1"]);
         site.net.power_on('b');
         settles(&site, "acw", "acw").await;
-        let device = devices::get(&head.pool, "b1").await.unwrap();
+        let device = devices::get(&server.pool, "b1").await.unwrap();
         assert!(device.online && device.closed.is_some());
-        let refused = head.pool.volume_create(durable("x", 1, 1, &["b1"])).await;
+        let refused = server.pool.volume_create(durable("x", 1, 1, &["b1"])).await;
         assert!(matches!(refused, Err(PoolError::DeviceUnusable { .. })));
         // The operator changes their mind.
-        devices::reopen(&head.pool, "b1").await.unwrap();
+        devices::reopen(&server.pool, "b1").await.unwrap();
         settles(&site, "abcw", "acw").await;
     });
 }
@@ -204,13 +208,13 @@ fn a_machine_that_is_being_removed_stays_closed_when_it_returns() {
 fn a_machine_with_the_only_copy_is_not_released() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (_site, head) = protected(&world, "a1 b1 w1").await;
+        let (_site, server) = protected(&world, "a1 b1 w1").await;
         let request = durable("x", 1, 1, &["b1"]);
-        head.pool.volume_create(request).await.unwrap();
-        let before = Places::of(&head.pool).await.config;
-        let refused = servers::release(&head.pool, "b").await.unwrap_err();
+        server.pool.volume_create(request).await.unwrap();
+        let before = Places::of(&server.pool).await.config;
+        let refused = servers::release(&server.pool, "b").await.unwrap_err();
         assert!(refused.to_string().contains("volume x"), "{refused}");
-        assert_eq!(Places::of(&head.pool).await.config, before);
+        assert_eq!(Places::of(&server.pool).await.config, before);
     });
 }
 
@@ -218,14 +222,14 @@ fn a_machine_with_the_only_copy_is_not_released() {
 fn an_evacuated_disk_stays_closed_when_its_machine_restarts() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 b2 w1").await;
-        jobs::evacuate(&head.pool, "b1", None).await.unwrap();
+        let (site, server) = protected(&world, "a1 b1 b2 w1").await;
+        jobs::evacuate(&server.pool, "b1", None).await.unwrap();
         site.until("the job is done", is_protected).await;
         site.net.power_off('b');
-        write(&head, 0, 1).await;
+        write(&server, 0, 1).await;
         site.net.power_on('b');
         settles(&site, "abw", "abw").await;
-        let device = devices::get(&head.pool, "b1").await.unwrap();
+        let device = devices::get(&server.pool, "b1").await.unwrap();
         assert!(device.online && device.closed.is_some());
     });
 }
@@ -235,16 +239,16 @@ fn a_dead_voter_is_replaced_by_another_disk_of_its_machine() {
     for (seed, (dead, sibling)) in (0..).zip([("a1", "a2"), ("b1", "b2")]) {
         let world = SimWorld::seeded(seed);
         world.run(async {
-            let (site, head) = protected(&world, "a1 b1 w1").await;
+            let (site, server) = protected(&world, "a1 b1 w1").await;
             site.net.plug(sibling, 64);
-            head.add(sibling).await.unwrap();
+            server.add(sibling).await.unwrap();
             let after = RepairAfter::Seconds(1);
-            repair::set_after(&head.pool, after).await.unwrap();
+            repair::set_after(&server.pool, after).await.unwrap();
             world.die(site.net.disk(dead));
-            write(&head, 0, 1).await;
+            write(&server, 0, 1).await;
             site.until("the pool is protected", is_protected).await;
             settles(&site, "abw", "abw").await;
-            let places = Places::of(&head.pool).await;
+            let places = Places::of(&server.pool).await;
             assert!(places.voters.contains(&sibling.to_owned()), "{places}");
             assert_eq!(places.copies("v"), "ab");
             assert_eq!(site.takeovers.get(), 1);
@@ -256,10 +260,10 @@ fn a_dead_voter_is_replaced_by_another_disk_of_its_machine() {
 fn a_fourth_machine_loses_its_vote_with_its_last_disk() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 c1 w1").await;
-        devices::fail(&head.pool, "c1").await.unwrap();
+        let (site, server) = protected(&world, "a1 b1 c1 w1").await;
+        devices::fail(&server.pool, "c1").await.unwrap();
         settles(&site, "abw", "abw").await;
-        head.bring_online("c1", "c1").await.unwrap();
+        server.bring_online("c1", "c1").await.unwrap();
         settles(&site, "abcw", "abw").await;
     });
 }
@@ -268,15 +272,15 @@ fn a_fourth_machine_loses_its_vote_with_its_last_disk() {
 fn a_voter_passes_its_vote_on_before_it_is_removed() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 w1").await;
+        let (site, server) = protected(&world, "a1 b1 w1").await;
         site.net.plug("b2", 64);
-        head.add("b2").await.unwrap();
+        server.add("b2").await.unwrap();
         site.net.sleep(ms(1000)).await;
-        jobs::replace(&head.pool, "b1", "b2", None).await.unwrap();
-        while devices::get(&head.pool, "b1").await.is_ok() {
+        jobs::replace(&server.pool, "b1", "b2", None).await.unwrap();
+        while devices::get(&server.pool, "b1").await.is_ok() {
             site.net.sleep(ms(1)).await;
         }
-        assert_eq!(Places::of(&head.pool).await.voters, ["a1", "b2", "w1"]);
+        assert_eq!(Places::of(&server.pool).await.voters, ["a1", "b2", "w1"]);
     });
 }
 
@@ -284,30 +288,33 @@ fn a_voter_passes_its_vote_on_before_it_is_removed() {
 fn the_keys_of_a_mirror_are_not_evacuated_from_their_third_machine() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (_site, head) = protected(&world, "a1 b1 c1").await;
-        let refused = jobs::evacuate(&head.pool, "c1", None).await;
+        let (_site, server) = protected(&world, "a1 b1 c1").await;
+        let refused = jobs::evacuate(&server.pool, "c1", None).await;
         assert!(matches!(refused, Err(PoolError::Machines { .. })));
     });
 }
 
 #[test]
-fn each_head_reads_its_own_copy() {
+fn each_server_reads_its_own_copy() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, mut head) = protected(&world, "a1 b1 w1").await;
+        let (site, mut server) = protected(&world, "a1 b1 w1").await;
         site.start('b');
         for (near, far) in [("a1", "b1"), ("b1", "a1")] {
-            assert_eq!(head.machine, machine_of(near));
-            let before = (traffic(&head, near).await.0, traffic(&head, far).await.0);
-            let volume = head.pool.volume("v").unwrap();
+            assert_eq!(server.machine, machine_of(near));
+            let before = (
+                traffic(&server, near).await.0,
+                traffic(&server, far).await.0,
+            );
+            let volume = server.pool.volume("v").unwrap();
             let reads = (0..64).map(|at| block::join::boxed(number_at(&volume, at << 16)));
             assert!(block::join::join_all(reads).await.iter().all(Result::is_ok));
-            assert!(traffic(&head, near).await.0 >= before.0 + 64 * BLOCK);
-            assert_eq!(traffic(&head, far).await.0, before.1);
-            site.net.power_off(head.machine);
-            site.head().await;
-            site.net.power_on(head.machine);
-            head = site.until("the pool is protected", is_protected).await;
+            assert!(traffic(&server, near).await.0 >= before.0 + 64 * BLOCK);
+            assert_eq!(traffic(&server, far).await.0, before.1);
+            site.net.power_off(server.machine);
+            site.server().await;
+            site.net.power_on(server.machine);
+            server = site.until("the pool is protected", is_protected).await;
         }
     });
 }
@@ -316,13 +323,13 @@ fn each_head_reads_its_own_copy() {
 fn a_disconnected_disk_is_not_failed_and_gets_only_the_changed_regions() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 w1").await;
-        head.pool.volume_grow("v", 16 * MIB).await.unwrap();
+        let (site, server) = protected(&world, "a1 b1 w1").await;
+        server.pool.volume_grow("v", 16 * MIB).await.unwrap();
         for region in 0..16 {
-            write(&head, region * MIB, 1).await;
+            write(&server, region * MIB, 1).await;
         }
         site.net.sleep(ms(30_000)).await;
-        let volume = head.pool.volume("v").unwrap();
+        let volume = server.pool.volume("v").unwrap();
         assert!(volume.mirror().dirty().is_empty());
 
         // A stall of one second is a pause, and nothing else.
@@ -331,47 +338,47 @@ fn a_disconnected_disk_is_not_failed_and_gets_only_the_changed_regions() {
             site.net.sleep(ms(1000)).await;
             site.net.mend('a', 'b');
         };
-        futures_lite::future::zip(write(&head, 3 * MIB, 2), mend).await;
+        futures_lite::future::zip(write(&server, 3 * MIB, 2), mend).await;
         let is_detach = |event: &PoolEvent| matches!(event, PoolEvent::PlexDetached { .. });
-        assert!(!head.events.any(is_detach));
+        assert!(!server.events.any(is_detach));
 
         site.net.cut('a', 'b');
         let began = world.time();
-        write(&head, 3 * MIB, 3).await;
+        write(&server, 3 * MIB, 3).await;
         assert!(world.time() - began < ms(2500));
-        write(&head, 9 * MIB, 3).await;
+        write(&server, 9 * MIB, 3).await;
         site.net.sleep(ms(10_000)).await;
-        let device = devices::get(&head.pool, "b1").await.unwrap();
+        let device = devices::get(&server.pool, "b1").await.unwrap();
         assert!(!device.present && device.failed.is_none());
         assert_eq!(volume.mirror().stale_bytes(1), 2 * MIB);
 
-        let (written, began) = (traffic(&head, "b1").await.1, world.time());
+        let (written, began) = (traffic(&server, "b1").await.1, world.time());
         site.net.mend('a', 'b');
         site.until("the pool is protected", is_protected).await;
         assert!(world.time() - began < ms(3000), "{}", site.story());
-        assert!(traffic(&head, "b1").await.1 - written < 4 * MIB);
+        assert!(traffic(&server, "b1").await.1 - written < 4 * MIB);
         let is_failure = |event: &PoolEvent| matches!(event, PoolEvent::DeviceFailed { .. });
-        assert!(!head.events.any(is_failure));
+        assert!(!server.events.any(is_failure));
         site.start('b');
         site.net.power_off('a');
-        assert_eq!(read(&site.head().await, 9 * MIB).await, 3);
+        assert_eq!(read(&site.server().await, 9 * MIB).await, 3);
     });
 }
 
 #[test]
-fn a_stale_copy_is_not_served_and_a_lone_head_falls_silent() {
+fn a_stale_copy_is_not_served_and_a_lone_server_falls_silent() {
     let world = SimWorld::seeded(1);
     world.run(async {
-        let (site, head) = protected(&world, "a1 b1 w1").await;
+        let (site, server) = protected(&world, "a1 b1 w1").await;
         site.start('b');
         site.net.cut('a', 'b');
-        write(&head, 0, 1).await;
+        write(&server, 0, 1).await;
         site.net.sleep(ms(10_000)).await;
         assert_eq!(site.takeovers.get(), 1);
         site.net.cut('a', 'w');
         site.net.sleep(ms(3000)).await;
-        assert!(!head.is_alive());
-        let next = site.head().await;
+        assert!(!server.is_alive());
+        let next = site.server().await;
         assert!(next.pool.volume("v").unwrap().fault().is_some());
         site.net.mend('a', 'b');
         let is_served = async |pool: &LentPool| pool.volume("v").unwrap().fault().is_none();
@@ -386,21 +393,22 @@ fn the_disks_of_one_server_do_not_open_the_pool_but_can_be_recovered() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let site = Site::new(&world, "a1 a2 a3 b1 w1", 64, "a1 a2 a3").await;
-        let head = site.head().await;
-        head.add("b1").await.unwrap();
-        head.add("w1").await.unwrap();
+        let server = site.server().await;
+        server.add("b1").await.unwrap();
+        server.add("w1").await.unwrap();
         settles(&site, "abw", "abw").await;
-        head.pool
+        server
+            .pool
             .volume_create(durable("x", 2, 2, &[]))
             .await
             .unwrap();
-        write(&head, 0, 5).await;
-        commit_keys(&head, 6).await;
-        let keys_on = Places::of(&head.pool).await.keys("v").remove(0);
+        write(&server, 0, 5).await;
+        commit_keys(&server, 6).await;
+        let keys_on = Places::of(&server.pool).await.keys("v").remove(0);
         "abw".chars().for_each(|it| site.net.power_off(it));
         site.net.power_on('a');
         site.net.sleep(ms(10_000)).await;
-        assert!(site.heads().is_empty());
+        assert!(site.servers().is_empty());
         site.stop('a');
 
         let disks = || ["a1", "a2", "a3"].map(|name| site.net.plain(name)).into();

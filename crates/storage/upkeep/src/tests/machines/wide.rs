@@ -35,12 +35,14 @@ struct Database {
 
 impl Database {
     /// `a` is active, `b` stands by, and the guest has written each place.
-    async fn new(world: &SimWorld, kind: Kind) -> (Database, Head) {
+    async fn new(world: &SimWorld, kind: Kind) -> (Database, Server) {
         let site = Site::new(world, "a1 b1 w1", 1 << 18, "a1").await;
-        let head = site.head().await;
-        head.add("b1").await.unwrap();
-        head.add("w1").await.unwrap();
-        jobs::add_mirror(&head.pool, "v", &[], None).await.unwrap();
+        let server = site.server().await;
+        server.add("b1").await.unwrap();
+        server.add("w1").await.unwrap();
+        jobs::add_mirror(&server.pool, "v", &[], None)
+            .await
+            .unwrap();
         let wanted = match kind {
             Kind::Large => request("db", 200 << 10, 2, &[]),
             Kind::Small => request("db", 12 << 10, 2, &[]),
@@ -51,14 +53,14 @@ impl Database {
             writes: Writes::Durable,
             ..wanted
         };
-        let volume = head.pool.volume_create(wanted).await.unwrap();
+        let volume = server.pool.volume_create(wanted).await.unwrap();
         // The chunks of these places take little room in the slabs, and few extents of small regions fill no 8 GiB.
         let limit_bytes = if kind == Kind::Large {
             8 * GIB
         } else {
             16 * MIB
         };
-        region_logs::set_limit(&head.pool, limit_bytes, true)
+        region_logs::set_limit(&server.pool, limit_bytes, true)
             .await
             .unwrap();
         site.start('b');
@@ -72,25 +74,25 @@ impl Database {
             acknowledged: RefCell::default(),
             last_number: Cell::new(0),
         };
-        database.write(&head, 0..PLACES).await;
+        database.write(&server, 0..PLACES).await;
         // The announcements begin with a sweep, and their list is complete after a flush of the next one.
         for _ in 0..3 {
             database.site.net.sleep(ms(2100)).await;
-            database.write(&head, PLACES - 50..PLACES).await;
+            database.write(&server, PLACES - 50..PLACES).await;
         }
-        (database, head)
+        (database, server)
     }
 
     /// Writes to some places, until a write gets no answer.
-    async fn write(&self, head: &Head, places: impl Iterator<Item = u64>) {
-        let (volume, places) = (head.pool.volume("db").unwrap(), RefCell::new(places));
+    async fn write(&self, server: &Server, places: impl Iterator<Item = u64>) {
+        let (volume, places) = (server.pool.volume("db").unwrap(), RefCell::new(places));
         let next = || places.borrow_mut().next().map(|it| it * STRIDE_BYTES);
         let writer = async || {
             while let Some(at) = next() {
                 let number = self.last_number.get() + 1;
                 self.last_number.set(number);
                 self.acknowledged.borrow_mut().remove(&at);
-                let Some(Ok(())) = head
+                let Some(Ok(())) = server
                     .answer(volume.write(at, filled(number).repeat(8).into()))
                     .await
                 else {
@@ -103,7 +105,7 @@ impl Database {
     }
 
     /// Does something while the guest writes to the last places, and waits for the end of those writes.
-    async fn under_load(&self, head: &Head, fault: impl AsyncFnOnce()) {
+    async fn under_load(&self, server: &Server, fault: impl AsyncFnOnce()) {
         let goes_on = Cell::new(true);
         let places = (PLACES - 200..PLACES).cycle().take_while(|_| goes_on.get());
         let failing = async {
@@ -111,7 +113,7 @@ impl Database {
             fault().await;
             goes_on.set(false);
         };
-        futures_lite::future::zip(self.write(head, places), failing).await;
+        futures_lite::future::zip(self.write(server, places), failing).await;
     }
 
     /// What a resync copies for a write. The places of a thin volume are neighbours in its slabs, and short gaps are copied too.
@@ -124,10 +126,10 @@ impl Database {
     }
 
     /// The disk and the offset of a place in a copy of a thick volume.
-    fn place(&self, head: &Head, plex: usize, place: u64) -> (usize, u64) {
-        let record = head.pool.volume("db").unwrap().record();
+    fn place(&self, server: &Server, plex: usize, place: u64) -> (usize, u64) {
+        let record = server.pool.volume("db").unwrap().record();
         let extent = record.plexes[plex].columns[0].extents[0];
-        let path = head.pool.handle_of(extent.device).unwrap().path();
+        let path = server.pool.handle_of(extent.device).unwrap().path();
         (
             self.site.net.disk(&path),
             extent.offset_bytes + place * STRIDE_BYTES,
@@ -135,9 +137,9 @@ impl Database {
     }
 
     /// Whether both disks have the same data in all places. A thin volume has its places in slabs, which are verified instead.
-    fn has_equal_copies(&self, head: &Head) -> bool {
+    fn has_equal_copies(&self, server: &Server) -> bool {
         let block = |plex, place| {
-            let ((disk, at), mut block) = (self.place(head, plex, place), [0; 4096]);
+            let ((disk, at), mut block) = (self.place(server, plex, place), [0; 4096]);
             self.site.net.world.peek(disk, at, &mut block);
             block
         };
@@ -146,15 +148,15 @@ impl Database {
 
     /// Ends all daemons, and checks that `machine` has every acknowledged write and its checksum on its own.
     async fn assert_complete_on(&self, machine: char) {
-        let head = self.site.until("the resync has ended", is_protected).await;
-        assert!(self.has_equal_copies(&head), "{:?}", self.kind);
-        head.pool.close().await.unwrap();
+        let server = self.site.until("the resync has ended", is_protected).await;
+        assert!(self.has_equal_copies(&server), "{:?}", self.kind);
+        server.pool.close().await.unwrap();
         self.site
             .net
             .power_off(if machine == 'a' { 'b' } else { 'a' });
         self.site.net.kill(machine);
-        let head = self.site.head().await;
-        let volume = head.pool.volume("db").unwrap();
+        let server = self.site.server().await;
+        let volume = server.pool.volume("db").unwrap();
         let acknowledged = self.acknowledged.borrow().clone();
         for (at, number) in acknowledged {
             assert_eq!(
@@ -165,7 +167,7 @@ impl Database {
             );
         }
         self.site.net.sleep(ms(3000)).await;
-        for part in head.pool.volumes_and_stores() {
+        for part in server.pool.volumes_and_stores() {
             let status = part.mirror().checksum_status();
             assert!(
                 status.is_none_or(|it| it.missing_bytes == Some(0)),
@@ -176,12 +178,12 @@ impl Database {
     }
 }
 
-fn for_each(kinds: &[Kind], test: impl AsyncFn(Database, Head)) {
+fn for_each(kinds: &[Kind], test: impl AsyncFn(Database, Server)) {
     for kind in kinds {
         let world = SimWorld::seeded(1);
         world.run(async {
-            let (database, head) = Database::new(&world, *kind).await;
-            test(database, head).await;
+            let (database, server) = Database::new(&world, *kind).await;
+            test(database, server).await;
         });
     }
 }
@@ -189,30 +191,30 @@ fn for_each(kinds: &[Kind], test: impl AsyncFn(Database, Head)) {
 const ALL: &[Kind] = &[Kind::Large, Kind::Small, Kind::Thin];
 
 /// The bytes that are in doubt, or that a resync would copy, in all parts of the pool.
-fn work_bytes(head: &Head) -> (u64, u64) {
-    let parts = head.pool.volumes_and_stores();
+fn work_bytes(server: &Server) -> (u64, u64) {
+    let parts = server.pool.volumes_and_stores();
     let mirrors = || parts.iter().map(|it| it.mirror());
     let missed = mirrors().map(|it| it.missed_bytes(&it.dirty())).sum();
     (mirrors().map(|it| it.unsettled_bytes()).sum(), missed)
 }
 
-fn wide_bytes(head: &Head) -> u64 {
-    head.pool.keeper().reports().active_budget.wide_bytes()
+fn wide_bytes(server: &Server) -> u64 {
+    server.pool.keeper().reports().active_budget.wide_bytes()
 }
 
 #[test]
 fn a_scattered_write_takes_one_disk_write_on_the_standby_also_after_minutes_without_any() {
-    for_each(ALL, async |database, head| {
-        database.write(&head, 0..PLACES).await;
+    for_each(ALL, async |database, server| {
+        database.write(&server, 0..PLACES).await;
         database.site.net.sleep(ms(70_000)).await;
-        database.write(&head, 0..PLACES).await;
+        database.write(&server, 0..PLACES).await;
         database.site.net.sleep(ms(70_000)).await;
-        let before = traffic(&head, "b1").await.1;
+        let before = traffic(&server, "b1").await.1;
         // Some pages of checksums are stored every 30 s, however many writes there are.
         database
-            .write(&head, (0..PLACES).cycle().take(3 * PLACES as usize))
+            .write(&server, (0..PLACES).cycle().take(3 * PLACES as usize))
             .await;
-        let blocks = (traffic(&head, "b1").await.1 - before) / BLOCK;
+        let blocks = (traffic(&server, "b1").await.1 - before) / BLOCK;
         assert!(
             blocks < 3 * PLACES * 13 / 10,
             "{:?}: {blocks}",
@@ -220,7 +222,7 @@ fn a_scattered_write_takes_one_disk_write_on_the_standby_also_after_minutes_with
         );
         database.site.net.sleep(ms(700_000)).await;
         assert_eq!(
-            region_logs::dirty_bytes(&head.pool),
+            region_logs::dirty_bytes(&server.pool),
             0,
             "{:?}",
             database.kind
@@ -230,16 +232,16 @@ fn a_scattered_write_takes_one_disk_write_on_the_standby_also_after_minutes_with
 
 #[test]
 fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
-    for_each(ALL, async |database, head| {
+    for_each(ALL, async |database, server| {
         let site = &database.site;
-        assert!(wide_bytes(&head) >= 100 * MIB, "{:?}", database.kind);
-        site.on_opening(|head| head.pool.hold_keeper());
+        assert!(wide_bytes(&server) >= 100 * MIB, "{:?}", database.kind);
+        site.on_opening(|server| server.pool.hold_keeper());
         database
-            .under_load(&head, async || site.net.power_off('a'))
+            .under_load(&server, async || site.net.power_off('a'))
             .await;
-        let head = site.head().await;
+        let server = site.server().await;
         site.on_opening(|_| {});
-        let (in_doubt, missed) = work_bytes(&head);
+        let (in_doubt, missed) = work_bytes(&server);
         // The standby lists all writes since the oldest one in flight.
         let most = 16 * DEPTH as u64;
         assert!(
@@ -247,13 +249,13 @@ fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
             "{:?}: {in_doubt}, {missed}",
             database.kind
         );
-        head.pool.resume();
+        server.pool.resume();
 
-        database.write(&head, 0..100).await;
+        database.write(&server, 0..100).await;
         site.net.power_on('a');
         site.until("the resync has ended", is_protected).await;
         // A page of checksums follows each place.
-        let blocks = traffic(&head, "a1").await.1 / BLOCK;
+        let blocks = traffic(&server, "a1").await.1 / BLOCK;
         assert!(blocks < 2 * PLACES + 2000, "{:?}: {blocks}", database.kind);
         database.assert_complete_on('a').await;
     });
@@ -261,17 +263,17 @@ fn a_failover_leaves_only_the_last_writes_in_doubt_and_copies_only_those() {
 
 #[test]
 fn after_a_failover_no_block_is_served_that_has_rotted_on_the_standby() {
-    for_each(&[Kind::Large], async |database, head| {
+    for_each(&[Kind::Large], async |database, server| {
         let (site, rotten) = (&database.site, (0..PLACES - 200).step_by(55));
-        let plex = usize::from(database.place(&head, 1, 0).0 == site.net.disk("b1"));
+        let plex = usize::from(database.place(&server, 1, 0).0 == site.net.disk("b1"));
         for place in rotten.clone() {
-            let (disk, at) = database.place(&head, plex, place);
+            let (disk, at) = database.place(&server, plex, place);
             site.net.world.rot(disk, at + 100, 0);
         }
         database
-            .under_load(&head, async || site.net.power_off('a'))
+            .under_load(&server, async || site.net.power_off('a'))
             .await;
-        let volume = site.head().await.pool.volume("db").unwrap();
+        let volume = site.server().await.pool.volume("db").unwrap();
         for place in rotten.clone() {
             assert!(number_at(&volume, place * STRIDE_BYTES).await.is_err());
         }
@@ -285,25 +287,25 @@ fn after_a_failover_no_block_is_served_that_has_rotted_on_the_standby() {
 
 #[test]
 fn a_standby_that_loses_power_gets_only_what_it_has_missed_and_all_checksums() {
-    for_each(ALL, async |database, head| {
+    for_each(ALL, async |database, server| {
         let site = &database.site;
         database
-            .under_load(&head, async || site.net.power_off('b'))
+            .under_load(&server, async || site.net.power_off('b'))
             .await;
-        database.write(&head, 0..100).await;
-        let missed = work_bytes(&head).1;
+        database.write(&server, 0..100).await;
+        let missed = work_bytes(&server).1;
         assert!(
             missed <= (100 + 200) * database.unit_bytes(),
             "{:?}: {missed}",
             database.kind
         );
         // A lone copy keeps the limit.
-        site.until("the logs are narrow", async |_| wide_bytes(&head) == 0)
+        site.until("the logs are narrow", async |_| wide_bytes(&server) == 0)
             .await;
-        let before = traffic(&head, "b1").await.1;
+        let before = traffic(&server, "b1").await.1;
         site.net.power_on('b');
         site.until("the resync has ended", is_protected).await;
-        let blocks = (traffic(&head, "b1").await.1 - before) / BLOCK;
+        let blocks = (traffic(&server, "b1").await.1 - before) / BLOCK;
         assert!(blocks < PLACES + 2000, "{:?}: {blocks}", database.kind);
         database.assert_complete_on('b').await;
     });
@@ -312,10 +314,10 @@ fn a_standby_that_loses_power_gets_only_what_it_has_missed_and_all_checksums() {
 #[test]
 fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_what_differs() {
     for is_late in [false, true] {
-        for_each(&[Kind::Small], async |database, head| {
+        for_each(&[Kind::Small], async |database, server| {
             let site = &database.site;
             // All of these places are data, so that they are not copied as holes.
-            let volume = head.pool.volume("db").unwrap();
+            let volume = server.pool.volume("db").unwrap();
             for place in 0..20 {
                 let data = vec![7; (MIB - BLOCK) as usize].into();
                 volume
@@ -323,24 +325,24 @@ fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_wha
                     .await
                     .unwrap();
             }
-            site.on_opening(|head| head.pool.hold_keeper());
+            site.on_opening(|server| server.pool.hold_keeper());
             let cut = async || ['a', 'b'].into_iter().for_each(|it| site.net.power_off(it));
-            database.under_load(&head, cut).await;
+            database.under_load(&server, cut).await;
             site.net.power_on('b');
             if !is_late {
                 site.net.power_on('a');
             }
-            let head = site.head().await;
+            let server = site.server().await;
             site.on_opening(|_| {});
-            let before = traffic(&head, "b1").await.0;
-            number_at(&head.pool.volume("db").unwrap(), STRIDE_BYTES)
+            let before = traffic(&server, "b1").await.0;
+            number_at(&server.pool.volume("db").unwrap(), STRIDE_BYTES)
                 .await
                 .unwrap();
-            assert!(traffic(&head, "b1").await.0 - before <= 8 * BLOCK);
-            head.pool.resume();
+            assert!(traffic(&server, "b1").await.0 - before <= 8 * BLOCK);
+            server.pool.resume();
             site.net.power_on('a');
             site.until("the resync has ended", is_protected).await;
-            let blocks = traffic(&head, "a1").await.1 / BLOCK;
+            let blocks = traffic(&server, "a1").await.1 / BLOCK;
             // Single blocks between holes are not compared, and a page of checksums follows each.
             assert!(blocks < 2 * PLACES + 1000, "{is_late}: {blocks}");
             database.assert_complete_on('a').await;
@@ -351,9 +353,9 @@ fn after_a_crash_of_both_a_read_settles_its_own_block_and_a_late_server_gets_wha
 #[test]
 fn the_logs_become_narrow_before_a_switch_with_a_limit_and_beside_an_older_server() {
     for reason in ["switch", "limit", "older server"] {
-        for_each(&[Kind::Large], async |database, head| {
-            let pool = &head.pool;
-            assert!(wide_bytes(&head) > 4 * GIB);
+        for_each(&[Kind::Large], async |database, server| {
+            let pool = &server.pool;
+            assert!(wide_bytes(&server) > 4 * GIB);
             match reason {
                 "switch" => pool.prepare_to_close().await,
                 "limit" => region_logs::set_limit(pool, 8 * GIB, false).await.unwrap(),
@@ -362,10 +364,10 @@ fn the_logs_become_narrow_before_a_switch_with_a_limit_and_beside_an_older_serve
             if reason != "switch" {
                 database.site.net.sleep(ms(5000)).await;
             }
-            assert_eq!(wide_bytes(&head), 0, "{reason}");
-            database.write(&head, 0..PLACES).await;
+            assert_eq!(wide_bytes(&server), 0, "{reason}");
+            database.write(&server, 0..PLACES).await;
             assert!(
-                region_logs::dirty_bytes(pool) <= 8 * GIB && wide_bytes(&head) == 0,
+                region_logs::dirty_bytes(pool) <= 8 * GIB && wide_bytes(&server) == 0,
                 "{reason}"
             );
         });
@@ -376,19 +378,19 @@ fn the_logs_become_narrow_before_a_switch_with_a_limit_and_beside_an_older_serve
 fn a_write_that_the_standby_does_not_know_of_reaches_no_copy() {
     for broken in [None, Some(Rule::AnnouncedFirst)] {
         break_rule(broken);
-        for_each(&[Kind::Small], async |database, head| {
+        for_each(&[Kind::Small], async |database, server| {
             let site = &database.site;
             let dying = async {
                 site.net.sleep(ms(500)).await;
                 site.net.power_off('a');
             };
             site.net.cut_one_way('a', 'b');
-            futures_lite::future::zip(database.write(&head, 1000..1100), dying).await;
-            let head = site.head().await;
+            futures_lite::future::zip(database.write(&server, 1000..1100), dying).await;
+            let server = site.server().await;
             site.net.mend('a', 'b');
             site.net.power_on('a');
             site.until("the resync has ended", is_protected).await;
-            assert_eq!(database.has_equal_copies(&head), broken.is_none());
+            assert_eq!(database.has_equal_copies(&server), broken.is_none());
         });
         break_rule(None);
     }
@@ -396,21 +398,21 @@ fn a_write_that_the_standby_does_not_know_of_reaches_no_copy() {
 
 #[test]
 fn the_copies_become_equal_where_the_standby_has_forgotten_a_block_that_rots() {
-    for_each(&[Kind::Small], async |database, head| {
+    for_each(&[Kind::Small], async |database, server| {
         let site = &database.site;
-        let plex = usize::from(database.place(&head, 1, 0).0 == site.net.disk("b1"));
-        let (disk, at) = database.place(&head, plex, 1000);
+        let plex = usize::from(database.place(&server, 1, 0).0 == site.net.disk("b1"));
+        let (disk, at) = database.place(&server, plex, 1000);
         site.net.forget((disk, at..at + BLOCK));
         site.net.world.rot(disk, at + 100, 0);
         site.net.power_off('a');
-        let head = site.head().await;
+        let server = site.server().await;
         assert_eq!(site.net.exact_takeovers.load(Ordering::SeqCst), 1);
         // A block that a guest has seen must stay as it is.
-        let volume = head.pool.volume("db").unwrap();
+        let volume = server.pool.volume("db").unwrap();
         let (read, _) = volume.read(1000 * STRIDE_BYTES, aligned_buffer(4096)).await;
         read.unwrap();
         site.net.power_on('a');
         site.until("the resync has ended", is_protected).await;
-        assert!(database.has_equal_copies(&head));
+        assert!(database.has_equal_copies(&server));
     });
 }

@@ -337,7 +337,7 @@ fn an_unfilled_clone_has_snapshots_which_can_be_cloned_viewed_and_rolled_back_to
         let clone = case.paused_clone(Reader::Clone, &["d1"]).await;
         pool.withhold([Feature::CloneSnapshots].into());
         let refused = snapshots::create(pool, &c, &new("t")).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         pool.withhold([].into());
         clone.write(12 * MIB, numbered(7, BLOCK)).await.unwrap();
         snapshots::create(pool, &c, &new("t")).await.unwrap();

@@ -406,7 +406,7 @@ fn a_transfer_that_an_older_server_could_take_over_is_not_resumable() {
             .await
             .unwrap();
         let refused = transfers::transfer_resume(&case.pool, "v", id).await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         case.send(id, 0..4).await.unwrap();
         case.after_power_cut(1, async |case| {
             assert!(

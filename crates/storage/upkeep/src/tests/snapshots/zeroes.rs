@@ -342,7 +342,7 @@ fn an_older_server_that_joins_during_a_creation_can_still_take_over() {
         let refused = pool
             .create_with_origin(request("v", 2, 1, &[]), origin_of)
             .await;
-        assert!(matches!(refused, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refused, Err(PoolError::ServerTooOld { .. })));
         assert!(!pool.features_in_use().await.contains(&Feature::Zeroing));
         pool.volume_create(request("v", 2, 1, &[])).await.unwrap();
     });

@@ -122,7 +122,7 @@ fn bad_requests_and_older_servers_are_refused() {
         }
         pool.withhold([Feature::Thin].into());
         let refusal = pool.volume_create(thin("v", 1, 1, &[])).await.map(drop);
-        assert!(matches!(refusal, Err(PoolError::HeadTooOld { .. })));
+        assert!(matches!(refusal, Err(PoolError::ServerTooOld { .. })));
         pool.withhold(BTreeSet::new());
         let v = pool
             .volume_create(chunked(256 << 10, thin("v", 256 << 20, 1, &[])))

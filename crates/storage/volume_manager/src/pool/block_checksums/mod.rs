@@ -29,7 +29,7 @@ pub(super) use tables::{complete, complete_briefly, give_region_log, grow};
 /// `obstacle`, unless it is a lack of room or a server with an older version.
 pub(super) fn reason_to_skip(obstacle: PoolError) -> Result<&'static str, PoolError> {
     Ok(match obstacle {
-        PoolError::HeadTooOld { .. } => "a server runs an older version",
+        PoolError::ServerTooOld { .. } => "a server runs an older version",
         PoolError::ConfigFull { .. } => "the pool's configuration has no room for them",
         // A device without room does not count as a place for a copy.
         PoolError::NoSpace { .. }

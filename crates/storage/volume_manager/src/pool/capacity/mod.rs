@@ -22,7 +22,7 @@ pub use tally::SlabUsers;
 /// Changes the settings that are given. An overcommit below what is promised takes nothing away.
 ///
 /// # Errors
-/// [`PoolError::HeadTooOld`] if a server would not keep snapshots, or the error of the commit.
+/// [`PoolError::ServerTooOld`] if a server would not keep snapshots, or the error of the commit.
 pub async fn set<D: BlockDevice>(
     pool: &Pool<D>,
     overcommit: Option<Overcommit>,

@@ -93,7 +93,7 @@ pub async fn witness_needed<D: BlockDevice>(pool: &Pool<D>) -> bool {
     let inner = pool.inner.lock().await;
     let server = inner.only_voter();
     inner.witness_wanted()
-        && (!pool.life.is_head() || server.is_some())
+        && (!pool.life.is_server() || server.is_some())
         && !inner.has_witness_on(server.as_ref())
 }
 
@@ -128,7 +128,7 @@ pub async fn witness_add<D: BlockDevice>(
 /// none. The keeper moves their replicas, and `remove` removes each once its `volumes` is empty.
 pub async fn witnesses_to_remove<D: BlockDevice>(pool: &Pool<D>) -> Vec<DeviceInfo> {
     let inner = pool.inner.lock().await;
-    let kept = inner.witness_to_keep().filter(|_| !pool.life.is_head());
+    let kept = inner.witness_to_keep().filter(|_| !pool.life.is_server());
     let home = inner.only_voter().filter(|_| inner.witness_wanted());
     let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
         None => Some(witness.uuid) != kept,

@@ -92,7 +92,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let devices = &inner.config()?.devices;
         let machines = inner.machines();
         let witness_is_needed =
-            machines.exist() || witness_is_needed(devices) && !self.pool.life.is_head();
+            machines.exist() || witness_is_needed(devices) && !self.pool.life.is_server();
         let staying = record
             .keys
             .iter()

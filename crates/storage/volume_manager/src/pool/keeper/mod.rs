@@ -215,8 +215,8 @@ impl<D: BlockDevice> Pool<D> {
                 .unwrap_or_default(),
             witness: inner
                 .witness_to_keep()
-                .filter(|witness| inner.is_usable(*witness) && !self.life.is_head()),
-            is_shared: self.life.is_head(),
+                .filter(|witness| inner.is_usable(*witness) && !self.life.is_server()),
+            is_shared: self.life.is_server(),
             machines: inner.machines(),
         }
     }

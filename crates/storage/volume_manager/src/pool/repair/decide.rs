@@ -162,7 +162,7 @@ fn of_lost(policy: Policy, lost: &Lost) -> RepairState {
         (policy.is_suspended, RepairState::Suspended),
         (lost.is_cancelled, RepairState::Cancelled),
         (!lost.left.is_zero(), RepairState::Waiting),
-        (!policy.is_understood, RepairState::OldHead),
+        (!policy.is_understood, RepairState::OldServer),
         (!policy.has_quorum, RepairState::NoQuorum),
         (lost.job_runs == Some(true), RepairState::Busy),
         (lost.job_runs == Some(false), RepairState::BlockedByJob),

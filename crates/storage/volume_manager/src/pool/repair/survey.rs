@@ -143,7 +143,7 @@ impl<D: BlockDevice> Survey<D> {
             RepairState::Off => "automatic repair is off".to_owned(),
             RepairState::Suspended => "automatic repair is suspended".to_owned(),
             RepairState::Cancelled => "an operator cancelled the job".to_owned(),
-            RepairState::OldHead => "a server is too old for automatic repair".to_owned(),
+            RepairState::OldServer => "a server is too old for automatic repair".to_owned(),
             RepairState::NoQuorum => "the pool's configuration has no quorum".to_owned(),
             RepairState::Busy => "the volume has another job".to_owned(),
             RepairState::BlockedByJob => {

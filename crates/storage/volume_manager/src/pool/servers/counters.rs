@@ -81,7 +81,7 @@ pub(in crate::pool) async fn finish_counters<D: BlockDevice>(pool: &Pool<D>) {
     let last_round = async |device: &Device<D>| count(pool, device, true).await;
     for _ in 0..2 {
         // No guest waits for a single server to stop.
-        if pool.life.is_head() {
+        if pool.life.is_server() {
             devices = on_majority(&pool.clock, &devices, PATIENCE, last_round).await;
         } else {
             let rounds = devices

@@ -29,8 +29,8 @@ use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
 use pool_device::notice::{NOTICE_OFFSET_BYTES, Notice};
 use uuid::Uuid;
 
-use super::heads::{Head, Unreserved};
 use super::majority::on_majority;
+use super::takeover::{ServerClaim, Unreserved};
 use super::{counters, machines};
 use crate::pool::{Pool, PoolError};
 use crate::standby;
@@ -38,7 +38,7 @@ use crate::standby;
 /// The interval between two writes of a mark.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The same in a shared pool, where a [lease](pool_device::lease) must survive three late heartbeats.
-const HEAD_RENEWS_EVERY: Duration = Duration::from_millis(500);
+const SERVER_RENEWS_EVERY: Duration = Duration::from_millis(500);
 /// A mark counts as unchanged after this many prompt reads.
 const PROMPT_READS: u32 = 6;
 const READ_EVERY: Duration = Duration::from_millis(500);
@@ -97,8 +97,12 @@ pub(in crate::pool) struct Life {
 }
 
 impl Life {
-    pub(in crate::pool) fn new(me: Option<Server>, head: Option<Head>, clock: Clock) -> Self {
-        let Head { key, still, alone } = head.unwrap_or_default();
+    pub(in crate::pool) fn new(
+        me: Option<Server>,
+        claim: Option<ServerClaim>,
+        clock: Clock,
+    ) -> Self {
+        let ServerClaim { key, still, alone } = claim.unwrap_or_default();
         let lease = Arc::<Lease>::default();
         lease.limit(key != 0);
         Life {
@@ -175,7 +179,7 @@ impl Life {
         if self.me.is_none() {
             return Ok(());
         }
-        if self.is_head() {
+        if self.is_server() {
             // Taking the device locks out the other servers of this pool.
             let mark = mark_of(device).await;
             if mark.is_some_and(|mark| Some(mark.pool) == pool) {
@@ -194,7 +198,7 @@ impl Life {
     fn renew_every(&self) -> Duration {
         match self.key() {
             None => RENEW_EVERY,
-            Some(_) => HEAD_RENEWS_EVERY,
+            Some(_) => SERVER_RENEWS_EVERY,
         }
     }
 
@@ -335,7 +339,7 @@ impl Life {
         };
         if let Some(key) = self.key() {
             self.ended.store(false, Ordering::SeqCst);
-            return self.take_from_heads(pool, devices, me, key).await;
+            return self.take_from_servers(pool, devices, me, key).await;
         }
         let found = check_no_other_server(devices, Some(me)).await?;
         let opening = found.iter().map(|mark| mark.opening).max();
@@ -418,7 +422,7 @@ impl Life {
         };
         let mut devices = devices.to_vec();
         devices.retain(|it| it.is_online() && it.abandoned() == 0);
-        if self.is_head() {
+        if self.is_server() {
             on_majority(&self.clock, &devices, PATIENCE, end).await;
         } else {
             // A mark that still says *serving* would hold up the next start.
@@ -477,7 +481,7 @@ pub async fn run_heartbeat<D: BlockDevice>(pool: &Pool<D>) {
             tasks.drive(changed).await;
             continue;
         };
-        pool.recorded.set_alone(!pool.life.is_head());
+        pool.recorded.set_alone(!pool.life.is_server());
         let is_round = pool.clock.now() >= next_round;
         if is_round {
             next_round = pool.clock.now() + RENEW_EVERY;

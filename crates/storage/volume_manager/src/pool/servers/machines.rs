@@ -15,7 +15,7 @@ use pool_config::{Change, Config, DeviceRole, Plex, VolumeRecord};
 use pool_device::device::Device;
 use uuid::Uuid;
 
-use super::{heads, votes};
+use super::{takeover, votes};
 use crate::pool::{DEFAULT_KEYS_REPLICAS, Inner, Pool, PoolError};
 
 /// Which machine each device is in, and which machines vote.
@@ -318,7 +318,7 @@ impl<D: BlockDevice> Inner<D> {
 /// Makes the lease count the devices that vote now. It must follow each change of the voters before the next one begins:
 /// majorities of two lists overlap only if the lists differ by one device.
 pub(in crate::pool) fn count_voters<D: BlockDevice>(pool: &Pool<D>, inner: &Inner<D>) {
-    let (Some(store), lease) = (&inner.config, heads::lease(pool)) else {
+    let (Some(store), lease) = (&inner.config, takeover::lease(pool)) else {
         return;
     };
     match inner.has_machines() {
@@ -342,7 +342,7 @@ pub(in crate::pool) fn end_lease_if_cut_off<D: BlockDevice>(pool: &Pool<D>, inne
         .values()
         .any(|device| device.is_disconnected())
     {
-        heads::lease(pool).end();
+        takeover::lease(pool).end();
     }
 }
 

@@ -1,23 +1,18 @@
-//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`heads`] shares the pool with standbys. In a pool of
+//! The servers of a pool. [`life`] is the heartbeat and the lease, and [`servers`] shares the pool with standbys. In a pool of
 //! local disks, [`machines`] decides which servers hold copies and keys, and which devices vote.
 
 mod counters;
-mod heads;
 mod life;
 mod lost_copies;
 mod machines;
 mod majority;
 mod report;
 mod returning;
+mod takeover;
 pub(super) mod votes;
 
 pub use counters::{begin_counters, counters};
 pub(super) use counters::{finish_counter, finish_counters};
-pub(super) use heads::renew_notice;
-pub use heads::{
-    Head, TooLong, last_sign, lease, leave_to, not_taken_any_more, share, share_no_more,
-    tell_heads, unreserved,
-};
 pub(super) use life::{Life, check_no_other_server};
 pub use life::{leave, run_heartbeat};
 pub use lost_copies::{queue_remembered, remember_like_others};
@@ -28,3 +23,8 @@ pub use report::{
 };
 pub use returning::is_awaited;
 pub(super) use returning::{await_other_disks, awaited_for};
+pub(super) use takeover::renew_notice;
+pub use takeover::{
+    ServerClaim, TooLong, last_sign, lease, leave_to, not_taken_any_more, share, share_no_more,
+    tell_servers, unreserved,
+};

@@ -171,7 +171,7 @@ fn a_fork_is_shown_with_both_sides_and_either_can_be_chosen() {
         let world = world(&[32; 5]);
         block_on(async {
             drop(five(&world).await);
-            // Two heads that do not know of one another: no crash does that.
+            // Two servers that do not know of one another: no crash does that.
             let other = world.after(Stop::Kill, 1);
             for (world, generation) in [(&world, 10), (&other, 20)] {
                 let pool = open(world, &[0, 1, 2, 3, 4]).await.unwrap();

@@ -68,14 +68,19 @@ impl History {
         self.numbers.borrow().keys().copied().collect()
     }
 
-    /// Whether the head has all that it needs for an item: a complete copy, or a majority of the keys.
-    async fn has_means(&self, head: &Head, volume: &Volume<Lent>, blocks: Option<Blocks>) -> bool {
+    /// Whether the server has all that it needs for an item: a complete copy, or a majority of the keys.
+    async fn has_means(
+        &self,
+        server: &Server,
+        volume: &Volume<Lent>,
+        blocks: Option<Blocks>,
+    ) -> bool {
         let (record, net) = (volume.record(), &self.site.net);
         let works = |device: Uuid| {
-            head.pool.handle_of(device).is_some_and(|device| {
+            server.pool.handle_of(device).is_some_and(|device| {
                 let path = device.path();
                 device.is_online()
-                    && net.reaches(head.machine, machine_of(&path))
+                    && net.reaches(server.machine, machine_of(&path))
                     && !net.world.is_dead(net.disk(&path))
             })
         };
@@ -95,7 +100,7 @@ impl History {
             return false;
         }
         if blocks.is_some() {
-            let slabs = thin::slabs_read_by(&head.pool, &record);
+            let slabs = thin::slabs_read_by(&server.pool, &record);
             return has_copy(volume)
                 && (record.thin.is_none() || slabs.iter().all(|slab| has_copy(slab)));
         }
@@ -110,7 +115,7 @@ impl History {
     /// A thin volume's own copies have none of its data. A copy that a silent fault has damaged there is left out.
     pub(super) fn copies(
         &self,
-        head: &Head,
+        server: &Server,
         volume: &Volume<Lent>,
         blocks: Blocks,
     ) -> Vec<(String, Vec<u64>)> {
@@ -120,7 +125,7 @@ impl History {
             let ranges = map.translate(Area::Public { plex }, offset_bytes, length_bytes);
             let (mut path, mut numbers) = (String::new(), Vec::new());
             for range in ranges.unwrap() {
-                path = head.pool.handle_of(range.device)?.path();
+                path = server.pool.handle_of(range.device)?.path();
                 let mut data = vec![0; range.length_bytes as usize];
                 let image = net.world.image(net.disk(&path));
                 image.read(range.device_offset_bytes, &mut data);
@@ -150,15 +155,20 @@ impl History {
     /// Writes the next number to an item, or reads it. If that succeeds, it returns the number in each block, or in the keys.
     /// A read returns no numbers if silent faults have damaged the blocks, and the pool has rightly refused them or could not
     /// know.
-    pub(super) async fn ask(&self, head: &Head, item: Item, is_write: bool) -> Option<Vec<u64>> {
-        let volume = head.pool.volume(item.0).ok()?;
+    pub(super) async fn ask(
+        &self,
+        server: &Server,
+        item: Item,
+        is_write: bool,
+    ) -> Option<Vec<u64>> {
+        let volume = server.pool.volume(item.0).ok()?;
         let Numbers { sent, acknowledged } = {
             let mut numbers = self.numbers.borrow_mut();
             let numbers = numbers.get_mut(&item).unwrap();
             numbers.sent += u64::from(is_write);
             *numbers
         };
-        let had_means = self.has_means(head, &volume, item.1).await;
+        let had_means = self.has_means(server, &volume, item.1).await;
         let work = perform(
             &self.site.net,
             &self.audit,
@@ -166,9 +176,9 @@ impl History {
             item.1,
             is_write.then_some(sent),
         );
-        let answer = head.answer(Box::pin(work)).await?;
+        let answer = server.answer(Box::pin(work)).await?;
         let fail = |why: String| -> ! {
-            let (machine, time) = (head.machine, self.site.net.world.time());
+            let (machine, time) = (server.machine, self.site.net.world.time());
             self.fail(format!(
                 "at {time:?}, {machine} answers {answer:?} for {item:?} (write: {is_write}), {why}"
             ))
@@ -177,8 +187,8 @@ impl History {
             self.counts.borrow_mut().errors += 1;
             let is_wrong = self.is_safe.get()
                 || had_means
-                    && self.has_means(head, &volume, item.1).await
-                    && !(item.1.is_none() && are_keys_gathered(head, item.0).await);
+                    && self.has_means(server, &volume, item.1).await
+                    && !(item.1.is_none() && are_keys_gathered(server, item.0).await);
             if is_wrong {
                 fail("although it has what it needs".to_owned());
             }
@@ -205,7 +215,7 @@ impl History {
             && !volume.is_closed()
         {
             // Every copy that counts as current must hold what was acknowledged, although only one is read.
-            for (path, held) in self.copies(head, &volume, blocks) {
+            for (path, held) in self.copies(server, &volume, blocks) {
                 if held.iter().any(|it| *it < acknowledged) {
                     fail(format!("but {path} has {held:?}, not {acknowledged}"));
                 }
@@ -214,16 +224,16 @@ impl History {
         answer.ok()
     }
 
-    /// Asks every head that thinks that it serves, and does not wait. A head has at most one write and one read of an item.
+    /// Asks every server that thinks that it serves, and does not wait. A server has at most one write and one read of an item.
     fn ask_all(self: &Rc<Self>, item: Item, is_write: bool) {
-        for head in self.site.heads() {
-            let request = (head.machine, item, is_write);
-            // A write would hold up the reads of a frozen head, which only its lease may stop.
-            let is_frozen = !self.site.net.reaches(head.machine, head.machine);
+        for server in self.site.servers() {
+            let request = (server.machine, item, is_write);
+            // A write would hold up the reads of a frozen server, which only its lease may stop.
+            let is_frozen = !self.site.net.reaches(server.machine, server.machine);
             if !(is_frozen && is_write) && self.unanswered.borrow_mut().insert(request) {
                 let this = self.clone();
                 spawn(async move {
-                    this.ask(&head, item, is_write).await;
+                    this.ask(&server, item, is_write).await;
                     this.unanswered.borrow_mut().remove(&request);
                 });
             }
@@ -264,8 +274,8 @@ impl History {
 }
 
 /// Whether the keys are following the votes back to one server. For a moment they need two particular machines.
-async fn are_keys_gathered(head: &Head, volume: &str) -> bool {
-    let places = Places::of(&head.pool).await;
+async fn are_keys_gathered(server: &Server, volume: &str) -> bool {
+    let places = Places::of(&server.pool).await;
     let machines = |paths: &[String]| BTreeSet::from_iter(paths.iter().map(|it| machine_of(it)));
     machines(&places.voters).len() == 1 && machines(&places.keys(volume)).len() > 1
 }

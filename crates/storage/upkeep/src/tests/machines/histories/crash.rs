@@ -62,11 +62,11 @@ impl History {
             return;
         }
         let mut random = random::Random::new(seed);
-        let (head, other) = *random.one_of(&[('a', 'b'), ('b', 'a')]);
+        let (server, other) = *random.one_of(&[('a', 'b'), ('b', 'a')]);
         let absent = *random.one_of(&[Some(other), Some(other), Some(other), Some('w'), None]);
         let serves_all = |absent| {
             let copy = self.after_power_loss(seed);
-            copy.site.net.world.run(copy.open(head, absent))
+            copy.site.net.world.run(copy.open(server, absent))
         };
         let (mut is_partitioned, mut is_checked) = (false, false);
         if !random.one_in(RESTARTS) {
@@ -112,14 +112,14 @@ impl History {
             "ALL LOSE POWER, and {machine} starts without {absent:?}"
         ));
         absent.into_iter().for_each(|other| net.cut(machine, other));
-        let Some(head) = site.open_at_once(machine).await else {
+        let Some(server) = site.open_at_once(machine).await else {
             return false;
         };
         let reads = async {
             let (mut serves_all, mut seen) = (true, Seen::new());
-            for item in self.items_of(&head) {
-                serves_all &=
-                    self.is_on_all_copies(&head, item) || self.read(&head, item, &mut seen).await;
+            for item in self.items_of(&server) {
+                serves_all &= self.is_on_all_copies(&server, item)
+                    || self.read(&server, item, &mut seen).await;
             }
             serves_all
         };
@@ -127,15 +127,15 @@ impl History {
     }
 
     /// Checks blocks on the disks instead of reading them, if a read would first copy their whole region.
-    fn is_on_all_copies(&self, head: &Head, item: Item) -> bool {
-        let (Ok(volume), Some(blocks)) = (head.pool.volume(item.0), item.1) else {
+    fn is_on_all_copies(&self, server: &Server, item: Item) -> bool {
+        let (Ok(volume), Some(blocks)) = (server.pool.volume(item.0), item.1) else {
             return false;
         };
         if volume.fault().is_some() || !blocks.are_unsettled(&volume) {
             return false;
         }
         let Numbers { sent, acknowledged } = self.numbers.borrow()[&item];
-        let copies = self.copies(head, &volume, blocks);
+        let copies = self.copies(server, &volume, blocks);
         let mut numbers = copies.iter().flat_map(|(_, held)| held);
         if numbers.any(|it| !(acknowledged..=sent).contains(it)) {
             self.fail(format!(
@@ -146,9 +146,9 @@ impl History {
     }
 
     /// All items, except those of a volume that may not have been created yet.
-    fn items_of(&self, head: &Head) -> Vec<Item> {
+    fn items_of(&self, server: &Server) -> Vec<Item> {
         let mut items = self.items();
-        items.retain(|it| head.pool.volume(it.0).is_ok() || self.numbers.borrow()[it].sent > 0);
+        items.retain(|it| server.pool.volume(it.0).is_ok() || self.numbers.borrow()[it].sent > 0);
         items
     }
 
@@ -169,13 +169,13 @@ impl History {
             cuts.iter().for_each(|(one, other)| net.mend(*one, *other));
             site.note("the partition is over".to_owned());
         }
-        // The head may still change, if the other server was about to take over.
+        // The server may still change, if the other server was about to take over.
         for _ in 0..3 {
             let what = format!("seed {}: all is served after a crash", self.seed);
-            let head = site.until(&what, async |it| self.is_back(it).await).await;
+            let server = site.until(&what, async |it| self.is_back(it).await).await;
             let mut missing = None;
-            for item in self.items_of(&head) {
-                if !self.read(&head, item, &mut seen).await {
+            for item in self.items_of(&server) {
+                if !self.read(&server, item, &mut seen).await {
                     missing = Some(item);
                 }
             }
@@ -189,24 +189,24 @@ impl History {
 
     /// Reads and writes at random, so that some regions are still untouched when the missing machine returns.
     async fn use_what_is_served(&self, seen: &mut Seen) {
-        let head = self.site.head().await;
+        let server = self.site.server().await;
         let reads_one_in = self.pick(&[1, 4]).unwrap();
         for item in self.items() {
             if item.1.is_none() || self.chance(0..reads_one_in) == 0 {
-                self.read(&head, item, seen).await;
+                self.read(&server, item, seen).await;
             }
         }
         for _ in 0..self.chance(0..3) {
             let item = self.pick(&self.items()).unwrap();
             seen.remove(&item);
-            let written = self.ask(&head, item, true).await;
+            let written = self.ask(&server, item, true).await;
             seen.extend(written.map(|numbers| (item, numbers)));
         }
     }
 
     /// Whether the item is served. All copies that count as current must have exactly what is read.
-    async fn read(&self, head: &Head, item: Item, seen: &mut Seen) -> bool {
-        let Some(found) = self.ask(head, item, false).await else {
+    async fn read(&self, server: &Server, item: Item, seen: &mut Seen) -> bool {
+        let Some(found) = self.ask(server, item, false).await else {
             return false;
         };
         if found.is_empty() {
@@ -215,8 +215,8 @@ impl History {
         if let Some(before) = seen.insert(item, found.clone()).filter(|it| *it != found) {
             self.fail(format!("{item:?} was {before:?}, and is {found:?}"));
         }
-        if let (Ok(volume), Some(blocks)) = (head.pool.volume(item.0), item.1) {
-            let copies = self.copies(head, &volume, blocks);
+        if let (Ok(volume), Some(blocks)) = (server.pool.volume(item.0), item.1) {
+            let copies = self.copies(server, &volume, blocks);
             if copies.iter().any(|(_, held)| *held != found) {
                 self.fail(format!(
                     "{item:?} is {found:?}, but the copies are {copies:?}"

@@ -19,8 +19,8 @@ impl History {
             false => self.chance(0..14),
         };
         let note = |what: String| site.note(format!("FAULT {kind}: {what} for {lasts:?}"));
-        for head in site.heads() {
-            let inner = head.pool.try_lock();
+        for server in site.servers() {
+            let inner = server.pool.try_lock();
             let voters = inner.map(|mut it| it.store().members().len());
             counts().between_voters += u64::from(voters != Some(3));
         }

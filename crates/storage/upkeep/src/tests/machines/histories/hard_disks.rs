@@ -9,9 +9,9 @@ fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let site = Site::new(&world, "a1 b1 w1", 256, "a1").await;
-        let (head, net) = (site.head().await, site.net.clone());
+        let (server, net) = (site.server().await, site.net.clone());
         world.hard_disk(net.disk("b1"), 40_000_000);
-        let volume = head
+        let volume = server
             .pool
             .volume_create(durable("large", 128, 1, &[]))
             .await
@@ -19,10 +19,12 @@ fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
         assert_eq!(volume.deallocates(), Some(true));
         site.start('b');
         site.start('w');
-        head.add("b1").await.unwrap();
-        head.add("w1").await.unwrap();
+        server.add("b1").await.unwrap();
+        server.add("w1").await.unwrap();
         for name in ["v", "large"] {
-            jobs::add_mirror(&head.pool, name, &[], None).await.unwrap();
+            jobs::add_mirror(&server.pool, name, &[], None)
+                .await
+                .unwrap();
         }
         assert_eq!(volume.deallocates(), Some(false));
         site.until("the pool is protected", is_protected).await;
@@ -40,7 +42,7 @@ fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
         // The longest WRITE SAME. The hard disk must not count as hung beside the fast one.
         volume.write_zeroes(0, 128 * MIB, true).await.unwrap();
         assert!((3..10).contains(&(world.time() - begun).as_secs()));
-        assert!(is_protected(&head.pool).await, "{}", site.story());
+        assert!(is_protected(&server.pool).await, "{}", site.story());
 
         net.power_off('a');
         let serves =

@@ -48,7 +48,7 @@ pub(super) struct Stage {
     net: Net,
     counts: Rc<RefCell<Counts>>,
     /// The server that has opened the pool last.
-    head: RefCell<Option<Head>>,
+    server: RefCell<Option<Server>>,
     disks: RefCell<BTreeMap<Uuid, usize>>,
     last_fault: Cell<Duration>,
 }
@@ -62,8 +62,10 @@ impl Stage {
 
 impl Scene for Stage {
     fn volumes(&self) -> Vec<Arc<dyn Served>> {
-        let head = self.head.borrow();
-        let volumes = head.iter().flat_map(|head| head.pool.volumes_and_stores());
+        let server = self.server.borrow();
+        let volumes = server
+            .iter()
+            .flat_map(|server| server.pool.volumes_and_stores());
         volumes.map(|volume| volume as Arc<dyn Served>).collect()
     }
 
@@ -72,7 +74,13 @@ impl Scene for Stage {
         if let Some(disk) = disks.get(&device) {
             return Some(*disk);
         }
-        let path = self.head.borrow().as_ref()?.pool.handle_of(device)?.path();
+        let path = self
+            .server
+            .borrow()
+            .as_ref()?
+            .pool
+            .handle_of(device)?
+            .path();
         Some(*disks.entry(device).or_insert(self.net.disk(&path)))
     }
 
@@ -85,17 +93,18 @@ impl Scene for Stage {
     }
 
     fn is_remembered(&self, disk: usize, offset_bytes: u64) -> bool {
-        let (head, block) = (self.head.borrow(), offset_bytes..offset_bytes + 4096);
-        head.iter()
+        let (server, block) = (self.server.borrow(), offset_bytes..offset_bytes + 4096);
+        server
+            .iter()
             .any(|it| !self.net.recall(it.machine, disk, &block).is_empty())
     }
 
     /// While another server opens the pool, the records of this one are outdated.
     fn allows_faults(&self) -> bool {
-        self.head
+        self.server
             .borrow()
             .as_ref()
-            .is_some_and(|head| head.is_alive() && self.net.is_only_term(head.machine))
+            .is_some_and(|server| server.is_alive() && self.net.is_only_term(server.machine))
     }
 
     fn count(&self, kind: &'static str, times: u64) {
@@ -138,7 +147,7 @@ impl Audit {
             site: Rc::downgrade(site),
             net: site.net.clone(),
             counts: original.map_or(counts, |it| &it.stage.counts).clone(),
-            head: RefCell::default(),
+            server: RefCell::default(),
             disks: original
                 .map(|it| it.stage.disks.clone())
                 .unwrap_or_default(),
@@ -160,8 +169,8 @@ impl Audit {
             stage: stage.clone(),
             auditor: auditor.clone(),
         };
-        site.on_opening(move |head| {
-            stage.head.replace(Some(head.clone()));
+        site.on_opening(move |server| {
+            stage.server.replace(Some(server.clone()));
             auditor.note_opening();
             auditor.rot();
         });
@@ -217,9 +226,9 @@ impl History {
             this.audit.auditor.rot();
             for volume in this
                 .site
-                .heads()
+                .servers()
                 .iter()
-                .filter_map(|head| head.pool.volumes().pop())
+                .filter_map(|server| server.pool.volumes().pop())
             {
                 volume.mirror().checksum_memory().empty_cache();
             }

@@ -1,4 +1,4 @@
-//! The connection of a head to one disk, and what the disk's lender does with its requests.
+//! The connection of a server to one disk, and what the disk's lender does with its requests.
 
 use std::io;
 
