@@ -284,7 +284,7 @@ fn for_proxmox(work: &Path) -> Result<Package<'static>> {
     })
 }
 
-/// The files of a package as they will lie on a machine.
+/// The files of a package as they will lie on a computer.
 struct Tree<'a> {
     name: &'a str,
     folder: PathBuf,

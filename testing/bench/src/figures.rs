@@ -13,7 +13,7 @@ use super::targets::fill;
 use super::{KIB_4, VOLUME_MIB};
 use tools::checkout;
 
-/// Two percent are less than the machine changes within seconds: runs are so many times as short, and twice as many more.
+/// Two percent are less than the computer changes within seconds: runs are so many times as short, and twice as many more.
 const SHORTER: u32 = 8;
 
 /// Measures in alternating runs.

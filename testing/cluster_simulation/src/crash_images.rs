@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use block::Machine;
+use block::Computer;
 use block::simulation::{Image, SimWorld, Stop};
 use futures_lite::future::or;
 use pool_image::OpenPool;
@@ -227,8 +227,11 @@ impl Checker {
             .filter(|(_, it)| !start.absent.contains(&it.path));
         let present = present.map(|(number, device)| {
             let is_local = device.server == start.server;
-            let machine = device.server.clone().map(|name| Machine { name, is_local });
-            (device.path.clone(), disks.device_in(number, machine))
+            let computer = device
+                .server
+                .clone()
+                .map(|name| Computer { name, is_local });
+            (device.path.clone(), disks.device_in(number, computer))
         });
         let mut is_explained = !start.absent.is_empty();
         let server = self

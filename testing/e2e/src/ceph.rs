@@ -1,4 +1,4 @@
-//! A Ceph cluster of Debian's packages: one monitor and some OSDs, for images that machines share.
+//! A Ceph cluster of Debian's packages: one monitor and some OSDs, for images that computers share.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ const POOL: &str = "rbd";
 const USER: &str = "head";
 const START_LIMIT: Duration = Duration::from_secs(180);
 
-/// The cluster, in the network namespace of one machine.
+/// The cluster, in the network namespace of one computer.
 #[derive(Debug)]
 pub struct Ceph {
     folder: PathBuf,
@@ -172,7 +172,7 @@ impl Ceph {
     }
 }
 
-/// A monitor ends on a disk that is 95% full, unless it is told to stay; a machine that tests may have such a one.
+/// A monitor ends on a disk that is 95% full, unless it is told to stay; a computer that tests may have such a one.
 fn configuration(folder: &Path, id: &str, monitor: &str, address: Ipv4Addr) -> String {
     let folder = folder.display();
     format!(

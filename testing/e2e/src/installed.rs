@@ -1,5 +1,5 @@
-//! The packages on a Debian machine with systemd, as somebody meets them who installs, upgrades and removes them: a guest that
-//! is storage machine and initiator in one.
+//! The packages on a Debian computer with systemd, as somebody meets them who installs, upgrades and removes them: a guest that
+//! is storage computer and initiator in one.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

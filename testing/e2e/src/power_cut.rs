@@ -34,7 +34,7 @@ const TARGET: &str = "iqn.2026-11.dev.ringfence:storage";
 const KEY: u64 = 0x0c07;
 /// How long the clients write.
 const LOAD: Duration = Duration::from_secs(8);
-/// An emulated machine may take seconds for an answer; after this long it is taken for dead.
+/// An emulated computer may take seconds for an answer; after this long it is taken for dead.
 const SILENCE: Duration = Duration::from_secs(20);
 const CLI: &str = "ringfence --state /srv/state";
 
@@ -46,7 +46,7 @@ pub fn run(context: &Context) -> Result<String> {
     let image = Image::obtain()?;
     let folder = context.folder("power-cut")?;
     let network = Network::create()?;
-    let machine = Machine {
+    let computer = Computer {
         accelerator: accelerator::choose(&image, &folder),
         program: GuestDisk::program(context.ringfence()?, &folder)?,
         seat: network.seat(1)?,
@@ -57,8 +57,8 @@ pub fn run(context: &Context) -> Result<String> {
     // The clients are threads of this process, in the network of the guest.
     std::thread::scope(|scope| {
         let story = scope.spawn(|| {
-            machine.network.enter()?;
-            machine.story(context.seed)
+            computer.network.enter()?;
+            computer.story(context.seed)
         });
         story
             .join()
@@ -66,8 +66,8 @@ pub fn run(context: &Context) -> Result<String> {
     })
 }
 
-/// The storage machine: a guest that can be booted again.
-struct Machine {
+/// The storage computer: a guest that can be booted again.
+struct Computer {
     image: Image,
     accelerator: Accelerator,
     network: Network,
@@ -76,7 +76,7 @@ struct Machine {
     program: GuestDisk,
 }
 
-impl Machine {
+impl Computer {
     fn story(&self, seed: u64) -> Result<String> {
         let mut guest = self.boot("first")?;
         guest.ok("mke2fs -q -t ext4 /dev/vdc")?;
@@ -145,7 +145,7 @@ impl Machine {
         self.folder.join(format!("disk{index}.{suffix}"))
     }
 
-    /// Boots the machine with its disks as they are, and says whose logs these are.
+    /// Boots the computer with its disks as they are, and says whose logs these are.
     fn boot(&self, which: &str) -> Result<Guest> {
         let mut disks = vec![self.program.clone()];
         for (index, size_mib) in DISKS_MIB.into_iter().enumerate() {
@@ -178,7 +178,7 @@ impl Machine {
             20,
             queue,
         )?;
-        // Nothing is written back by itself, as on a machine that has just received it.
+        // Nothing is written back by itself, as on a computer that has just received it.
         guest.ok("tar -C / -xf /dev/vdb && cd /proc/sys/vm && echo 0 > dirty_writeback_centisecs && echo 360000 > dirty_expire_centisecs")?;
         Ok(guest)
     }

@@ -126,7 +126,7 @@ pub const STEPS: &[(&str, Step)] = &[
     ("servers-installed", servers::run_installed),
     ("servers-hypervisors", servers::run_hypervisors),
     ("servers-drbd", servers::compare_with_drbd),
-    ("heads-kernel", shared_disks::run_machines),
+    ("heads-kernel", shared_disks::run_computers),
     ("heads-linux", shared_disks::run_linux),
     ("heads-nvme", shared_disks::run_nvme),
     ("arm64", crate::arm64::run),

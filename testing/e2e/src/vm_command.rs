@@ -15,12 +15,12 @@ use crate::vm::network::Network;
 use crate::{cluster, guests, installed, shared_disks};
 use tools::guest_image::Image;
 
-/// Scenarios with machines of their own, which go alone.
+/// Scenarios with computers of their own, which go alone.
 const ALONE: [(&str, Step); 3] = [
     (installed::NAME, |context| {
         installed::run(context).map(|()| "the packages are sound".to_owned())
     }),
-    (shared_disks::NAME, shared_disks::run_machines),
+    (shared_disks::NAME, shared_disks::run_computers),
     (shared_disks::LINUX, shared_disks::run_linux),
 ];
 

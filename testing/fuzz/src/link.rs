@@ -1,4 +1,4 @@
-//! The frames between two machines. Nothing panics, and a frame that is accepted is read back as itself.
+//! The frames between two computers. Nothing panics, and a frame that is accepted is read back as itself.
 
 use bytes::BytesMut;
 use links::wire::{Decoder, HEADER_BYTES};

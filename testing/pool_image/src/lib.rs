@@ -48,14 +48,14 @@ impl OpenPool {
                 block::simulation::identity_bits().context("no world is running")?,
             );
             let pool = Arc::new(match server {
-                Some(machine) => {
+                Some(computer) => {
                     let claim = ServerClaim {
                         key: boot.as_u64_pair().0 | 1,
                         still,
                         alone: false,
                     };
                     let server = Server {
-                        machine,
+                        computer,
                         boot,
                         daemon: boot,
                     };

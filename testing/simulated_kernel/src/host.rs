@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::rc::Rc;
 
+use crate::computer::{Boot, Computer};
 use crate::executor::{new_id, now, random};
 use crate::file::{Condition, File};
-use crate::machine::{Boot, Machine};
 use crate::process::Process;
 use crate::socket::{Address, Socket};
 use crate::{network, thread};
@@ -16,7 +16,7 @@ use crate::{network, thread};
 /// A simulated computer.
 #[derive(Clone)]
 pub struct Host {
-    pub(crate) machine: Rc<Machine>,
+    pub(crate) computer: Rc<Computer>,
     processes: Rc<RefCell<Vec<Process>>>,
     /// The sockets of the test's own tasks.
     streams: Rc<RefCell<Vec<std::rc::Weak<Socket>>>>,
@@ -26,11 +26,11 @@ impl Host {
     /// A running host with one interface for each address. Each network is a /24.
     pub fn new(name: &str, addresses: &[Ipv4Addr]) -> Self {
         let host = Self {
-            machine: Rc::new(Machine::new(name, addresses)),
+            computer: Rc::new(Computer::new(name, addresses)),
             processes: Rc::default(),
             streams: Rc::default(),
         };
-        network::attach(&host.machine);
+        network::attach(&host.computer);
         for directory in ["/proc/self/fd", "/run", "/tmp", "/var/lib"] {
             host.create_directory(directory);
         }
@@ -41,35 +41,35 @@ impl Host {
 
     /// Its host name.
     pub fn name(&self) -> &str {
-        &self.machine.name
+        &self.computer.name
     }
 
     /// Its permanent addresses.
     pub fn addresses(&self) -> Vec<Ipv4Addr> {
-        self.machine.addresses.clone()
+        self.computer.addresses.clone()
     }
 
     /// Takes a permanent address from its interface. It stays away after a power cycle.
     pub fn remove_address(&self, address: Ipv4Addr) {
         assert!(
-            self.machine.addresses.contains(&address),
+            self.computer.addresses.contains(&address),
             "no interface for {address}"
         );
-        self.machine.removed.borrow_mut().insert(address);
+        self.computer.removed.borrow_mut().insert(address);
     }
 
     /// Gives an interface its permanent address back.
     pub fn add_address(&self, address: Ipv4Addr) {
         assert!(
-            self.machine.addresses.contains(&address),
+            self.computer.addresses.contains(&address),
             "no interface for {address}"
         );
-        self.machine.removed.borrow_mut().remove(&address);
+        self.computer.removed.borrow_mut().remove(&address);
     }
 
     /// Starts a program of the real computer as root. It must be linked dynamically.
     pub fn start(&self, program: &Path, args: &[&str], env: &[(&str, &str)]) -> Process {
-        let process = Process::new(&self.machine, program);
+        let process = Process::new(&self.computer, program);
         let arguments: Vec<_> = args.iter().map(ToString::to_string).collect();
         let environment: Vec<_> = env
             .iter()
@@ -87,15 +87,15 @@ impl Host {
 
     /// Its processes end without a packet. Each sector that was not flushed survives or not.
     pub fn cut_power(&self) {
-        self.machine.boot.take();
-        self.machine.added.take();
+        self.computer.boot.take();
+        self.computer.added.take();
         self.processes.take().iter().for_each(Process::kill);
         self.streams
             .take()
             .iter()
             .filter_map(|it| it.upgrade())
             .for_each(|it| it.0.reset());
-        self.machine.files.borrow_mut().lose_cache();
+        self.computer.files.borrow_mut().lose_cache();
     }
 
     /// Boots it, unless it runs. No process is started.
@@ -103,7 +103,7 @@ impl Host {
         if self.has_power() {
             return;
         }
-        self.machine.boot.set(Some(Boot {
+        self.computer.boot.set(Some(Boot {
             id: new_id(),
             time: now(),
         }));
@@ -114,19 +114,19 @@ impl Host {
 
     /// Whether it runs.
     pub fn has_power(&self) -> bool {
-        self.machine.boot.get().is_some()
+        self.computer.boot.get().is_some()
     }
 
     /// Sets how far its wall clock is ahead.
     pub fn set_clock_offset(&self, seconds: i64) {
-        self.machine.clock_offset_seconds.set(seconds);
+        self.computer.clock_offset_seconds.set(seconds);
     }
 
     /// Returns while the write or flush is under way that has the number `count`, from now on.
     pub async fn after_disk_operations(&self, count: u64) {
-        let begun = &self.machine.disk_operations;
+        let begun = &self.computer.disk_operations;
         let wanted = begun.get() + count;
-        self.machine
+        self.computer
             .disk_used
             .until(|| (begun.get() >= wanted).then_some(()))
             .await;
@@ -148,7 +148,7 @@ impl Host {
     }
 
     fn stream(&self, from: Address, to: Address) -> io::Result<Stream> {
-        let socket = Rc::new(Socket::new(&self.machine, from));
+        let socket = Rc::new(Socket::new(&self.computer, from));
         socket.0.connect(to).map_err(io::Error::from_raw_os_error)?;
         let mut streams = self.streams.borrow_mut();
         streams.retain(|it| it.strong_count() > 0);
@@ -159,7 +159,7 @@ impl Host {
     /// Creates or overwrites a file durably, with its directories.
     pub fn create_file(&self, path: &str, content: &[u8]) -> File {
         let file = self
-            .machine
+            .computer
             .files
             .borrow_mut()
             .provide(path.as_ref(), libc::S_IFREG | 0o600);
@@ -170,7 +170,7 @@ impl Host {
 
     /// Creates a directory durably. Each top-level directory is a file system of its own.
     pub fn create_directory(&self, path: &str) {
-        self.machine
+        self.computer
             .files
             .borrow_mut()
             .provide(path.as_ref(), libc::S_IFDIR | 0o755);
@@ -178,18 +178,18 @@ impl Host {
 
     /// Changes how the disk of `/var` behaves. That includes the changes of names, and the files that are created later.
     pub fn set_system_disk(&self, condition: Condition) {
-        let files = self.machine.files.borrow();
+        let files = self.computer.files.borrow();
         files.set_condition("/var".as_ref(), condition);
     }
 
     /// The names in a directory.
     pub fn list(&self, directory: &str) -> Vec<String> {
-        self.machine.files.borrow().list(directory.as_ref())
+        self.computer.files.borrow().list(directory.as_ref())
     }
 
     /// The file at `path`.
     pub fn file(&self, path: &str) -> Option<File> {
-        self.machine.files.borrow().find(path.as_ref()).ok()
+        self.computer.files.borrow().find(path.as_ref()).ok()
     }
 }
 

@@ -9,12 +9,12 @@
 #![cfg(target_arch = "x86_64")]
 
 mod calls;
+mod computer;
 mod descriptor;
 mod executor;
 mod file;
 mod file_system;
 mod host;
-mod machine;
 mod netlink;
 mod network;
 mod process;

@@ -14,8 +14,8 @@ use netlink_packet_route::neighbour::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Route};
 
+use crate::computer::{AddedAddress, Computer};
 use crate::executor::now;
-use crate::machine::{AddedAddress, Machine};
 use crate::network;
 
 #[derive(Default)]
@@ -25,16 +25,16 @@ pub struct Netlink {
 }
 
 /// The index and the permanent address of each interface.
-fn interfaces(machine: &Machine) -> impl Iterator<Item = (u32, Ipv4Addr)> {
+fn interfaces(computer: &Computer) -> impl Iterator<Item = (u32, Ipv4Addr)> {
     (1..).zip(
         [Ipv4Addr::LOCALHOST]
             .into_iter()
-            .chain(machine.addresses.iter().copied()),
+            .chain(computer.addresses.iter().copied()),
     )
 }
 
-fn interface(machine: &Machine, index: u32) -> Option<Ipv4Addr> {
-    interfaces(machine).find(|it| it.0 == index).map(|it| it.1)
+fn interface(computer: &Computer, index: u32) -> Option<Ipv4Addr> {
+    interfaces(computer).find(|it| it.0 == index).map(|it| it.1)
 }
 
 fn mac(interface: Ipv4Addr) -> Vec<u8> {
@@ -45,18 +45,18 @@ fn mac(interface: Ipv4Addr) -> Vec<u8> {
 }
 
 impl Netlink {
-    pub fn request(&mut self, machine: &Rc<Machine>, bytes: &[u8]) -> Result<(), i32> {
+    pub fn request(&mut self, computer: &Rc<Computer>, bytes: &[u8]) -> Result<(), i32> {
         let (header, payload) = NetlinkMessage::<Route>::deserialize(bytes)
             .or(Err(libc::EINVAL))?
             .into_parts();
         let NetlinkPayload::InnerMessage(request) = payload else {
             return Err(libc::EINVAL);
         };
-        machine
+        computer
             .added
             .borrow_mut()
             .retain(|_, it| it.expires > now());
-        let parts = match self.list(machine, &request) {
+        let parts = match self.list(computer, &request) {
             Some(list) => {
                 let end = NetlinkPayload::Done(DoneMessage::default());
                 list.into_iter()
@@ -66,7 +66,7 @@ impl Netlink {
             }
             None => {
                 let mut answer = ErrorMessage::default();
-                let result = self.change(machine, request, header.flags);
+                let result = self.change(computer, request, header.flags);
                 answer.code = result.err().and_then(|error| NonZero::new(-error));
                 answer.header = bytes[..16].to_vec();
                 vec![NetlinkPayload::Error(answer)]
@@ -83,34 +83,34 @@ impl Netlink {
         Ok(())
     }
 
-    fn list(&self, machine: &Rc<Machine>, request: &Route) -> Option<Vec<Route>> {
+    fn list(&self, computer: &Rc<Computer>, request: &Route) -> Option<Vec<Route>> {
         Some(match request {
-            Route::GetLink(_) => interfaces(machine).map(link).collect(),
-            Route::GetAddress(_) => interfaces(machine)
-                .flat_map(|it| addresses(machine, it))
+            Route::GetLink(_) => interfaces(computer).map(link).collect(),
+            Route::GetAddress(_) => interfaces(computer)
+                .flat_map(|it| addresses(computer, it))
                 .collect(),
             Route::GetNeighbour(_) => self
                 .solicited
                 .iter()
-                .filter_map(|it| neighbour(machine, *it))
+                .filter_map(|it| neighbour(computer, *it))
                 .collect(),
             Route::GetRoute(_) => Vec::new(),
             _ => return None,
         })
     }
 
-    fn change(&mut self, machine: &Machine, request: Route, flags: u16) -> Result<(), i32> {
-        let mut added = machine.added.borrow_mut();
+    fn change(&mut self, computer: &Computer, request: Route, flags: u16) -> Result<(), i32> {
+        let mut added = computer.added.borrow_mut();
         match request {
             Route::NewAddress(message) => {
-                let (ip, address) = parse_address(machine, &message).ok_or(libc::EINVAL)?;
+                let (ip, address) = parse_address(computer, &message).ok_or(libc::EINVAL)?;
                 if flags & NLM_F_EXCL != 0 && added.contains_key(&ip) {
                     return Err(libc::EEXIST);
                 }
                 added.insert(ip, address);
             }
             Route::DelAddress(message) => {
-                let (ip, _) = parse_address(machine, &message).ok_or(libc::EINVAL)?;
+                let (ip, _) = parse_address(computer, &message).ok_or(libc::EINVAL)?;
                 added.remove(&ip).ok_or(libc::EADDRNOTAVAIL)?;
             }
             Route::NewNeighbour(message) => {
@@ -128,7 +128,10 @@ impl Netlink {
     }
 }
 
-fn parse_address(machine: &Machine, message: &AddressMessage) -> Option<(Ipv4Addr, AddedAddress)> {
+fn parse_address(
+    computer: &Computer,
+    message: &AddressMessage,
+) -> Option<(Ipv4Addr, AddedAddress)> {
     let (mut ip, mut seconds) = (None, u32::MAX);
     for attribute in &message.attributes {
         match attribute {
@@ -138,7 +141,7 @@ fn parse_address(machine: &Machine, message: &AddressMessage) -> Option<(Ipv4Add
         }
     }
     let address = AddedAddress {
-        interface: interface(machine, message.header.index)?,
+        interface: interface(computer, message.header.index)?,
         prefix: message.header.prefix_len,
         expires: now() + Duration::from_secs(seconds.into()),
     };
@@ -158,7 +161,7 @@ fn link((index, interface): (u32, Ipv4Addr)) -> Route {
     Route::NewLink(message)
 }
 
-fn addresses(machine: &Machine, (index, interface): (u32, Ipv4Addr)) -> Vec<Route> {
+fn addresses(computer: &Computer, (index, interface): (u32, Ipv4Addr)) -> Vec<Route> {
     let describe = |ip: Ipv4Addr, prefix, seconds| {
         let (mut message, mut life) = (AddressMessage::default(), CacheInfo::default());
         message.header.family = AddressFamily::Inet;
@@ -178,10 +181,10 @@ fn addresses(machine: &Machine, (index, interface): (u32, Ipv4Addr)) -> Vec<Rout
         if interface.is_loopback() { 8 } else { 24 },
         u32::MAX,
     )];
-    if machine.removed.borrow().contains(&interface) {
+    if computer.removed.borrow().contains(&interface) {
         all.clear();
     }
-    for (ip, it) in machine
+    for (ip, it) in computer
         .added
         .borrow()
         .iter()
@@ -196,9 +199,9 @@ fn addresses(machine: &Machine, (index, interface): (u32, Ipv4Addr)) -> Vec<Rout
     all
 }
 
-fn neighbour(machine: &Rc<Machine>, (index, ip): (u32, Ipv4Addr)) -> Option<Route> {
-    let other = network::receiver(machine, ip).filter(|it| !Rc::ptr_eq(it, machine))?;
-    network::round_trip(machine, interface(machine, index)?, ip)?;
+fn neighbour(computer: &Rc<Computer>, (index, ip): (u32, Ipv4Addr)) -> Option<Route> {
+    let other = network::receiver(computer, ip).filter(|it| !Rc::ptr_eq(it, computer))?;
+    network::round_trip(computer, interface(computer, index)?, ip)?;
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Inet;
     (message.header.ifindex, message.header.state) = (index, NeighbourState::Reachable);

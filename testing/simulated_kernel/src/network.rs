@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use crate::computer::Computer;
 use crate::executor::{random, random_micros};
-use crate::machine::Machine;
 
 /// The data of a packet that fits an MTU of 1,500 bytes.
 const SMALL_PACKET_BYTES: usize = 1448;
@@ -31,17 +31,17 @@ pub enum Link {
 }
 
 thread_local! {
-    static MACHINES: RefCell<Vec<Weak<Machine>>> = RefCell::default();
+    static COMPUTERS: RefCell<Vec<Weak<Computer>>> = RefCell::default();
     static LINKS: RefCell<BTreeMap<(Ipv4Addr, Ipv4Addr), Link>> = RefCell::default();
 }
 
 pub fn clear() {
-    MACHINES.take();
+    COMPUTERS.take();
     LINKS.take();
 }
 
-pub fn attach(machine: &Rc<Machine>) {
-    MACHINES.with_borrow_mut(|all| all.push(Rc::downgrade(machine)));
+pub fn attach(computer: &Rc<Computer>) {
+    COMPUTERS.with_borrow_mut(|all| all.push(Rc::downgrade(computer)));
 }
 
 /// Changes one direction between two interfaces. It also applies to the addresses that processes add to them.
@@ -50,11 +50,11 @@ pub fn set_link(from: Ipv4Addr, to: Ipv4Addr, link: Link) {
 }
 
 /// The host that gets what `sender` sends to `address`. Of two hosts with one address, it is the last that has announced itself.
-pub fn receiver(sender: &Rc<Machine>, address: Ipv4Addr) -> Option<Rc<Machine>> {
+pub fn receiver(sender: &Rc<Computer>, address: Ipv4Addr) -> Option<Rc<Computer>> {
     if sender.interface_of(address).is_some() {
         return Some(Rc::clone(sender));
     }
-    MACHINES.with_borrow(|all| {
+    COMPUTERS.with_borrow(|all| {
         let running = all
             .iter()
             .filter_map(Weak::upgrade)
@@ -67,7 +67,7 @@ pub fn receiver(sender: &Rc<Machine>, address: Ipv4Addr) -> Option<Rc<Machine>> 
 
 /// How long a packet with `bytes` of data takes. `None` if it is lost.
 pub fn transit(
-    sender: &Rc<Machine>,
+    sender: &Rc<Computer>,
     from: Ipv4Addr,
     to: Ipv4Addr,
     bytes: usize,
@@ -90,6 +90,6 @@ pub fn transit(
 }
 
 /// How long a small packet and its answer take.
-pub fn round_trip(sender: &Rc<Machine>, from: Ipv4Addr, to: Ipv4Addr) -> Option<Duration> {
+pub fn round_trip(sender: &Rc<Computer>, from: Ipv4Addr, to: Ipv4Addr) -> Option<Duration> {
     Some(transit(sender, from, to, 0)? + transit(&receiver(sender, to)?, to, from, 0)?)
 }

@@ -7,9 +7,9 @@ use std::rc::{Rc, Weak};
 
 use async_task::Task;
 
+use crate::computer::Computer;
 use crate::descriptor::Descriptor;
 use crate::executor::{Notify, new_id, note};
-use crate::machine::Machine;
 
 /// How a process has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,16 +50,16 @@ pub struct Resources {
 pub struct Process {
     pub(crate) id: u64,
     pub(crate) program: PathBuf,
-    pub(crate) machine: Rc<Machine>,
+    pub(crate) computer: Rc<Computer>,
     pub(crate) has: Rc<Resources>,
 }
 
 impl Process {
-    pub(crate) fn new(machine: &Rc<Machine>, program: &Path) -> Self {
+    pub(crate) fn new(computer: &Rc<Computer>, program: &Path) -> Self {
         Self {
             id: 100 + new_id() % 4_000_000,
             program: program.into(),
-            machine: Rc::clone(machine),
+            computer: Rc::clone(computer),
             has: Rc::default(),
         }
     }
@@ -121,7 +121,7 @@ impl Process {
         for line in lines.filter_map(|line| line.strip_suffix(b"\n")) {
             note(format_args!(
                 "[{}] {}",
-                self.machine.name,
+                self.computer.name,
                 String::from_utf8_lossy(line)
             ));
             self.has.logged_bytes.update(|bytes| bytes + line.len() + 1);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use libc::{EAGAIN, ECONNREFUSED, ECONNRESET, ENOTCONN, EPIPE, ETIMEDOUT};
 
+use crate::computer::{Boot, Computer};
 use crate::executor::{Notify, new_id, now, sleep, spawn};
-use crate::machine::{Boot, Machine};
 use crate::network::{self, FIRST_PAUSE};
 
 /// How much a sender may be ahead of the process that reads.
@@ -87,7 +87,7 @@ thread_local! {
 
 /// The kernel's part of a socket. It goes on sending after the socket is closed.
 pub struct Endpoint {
-    machine: Rc<Machine>,
+    computer: Rc<Computer>,
     boot: Option<Boot>,
     state: Cell<State>,
     pub local: RefCell<Address>,
@@ -118,10 +118,10 @@ pub struct Endpoint {
 pub struct Socket(pub Rc<Endpoint>);
 
 impl Socket {
-    pub fn new(machine: &Rc<Machine>, local: Address) -> Self {
+    pub fn new(computer: &Rc<Computer>, local: Address) -> Self {
         Self(Rc::new(Endpoint {
-            machine: Rc::clone(machine),
-            boot: machine.boot.get(),
+            computer: Rc::clone(computer),
+            boot: computer.boot.get(),
             state: State::New.into(),
             remote: local.clone().into(),
             local: local.into(),
@@ -155,17 +155,17 @@ impl Drop for Socket {
     }
 }
 
-fn listener(machine: &Machine, matches: impl Fn(&Address) -> bool) -> Option<Rc<Endpoint>> {
+fn listener(computer: &Computer, matches: impl Fn(&Address) -> bool) -> Option<Rc<Endpoint>> {
     LISTENERS.with_borrow_mut(|all| {
         all.retain(|it| it.upgrade().is_some_and(|it| it.is(State::Listening)));
         let mut all = all.iter().filter_map(Weak::upgrade);
-        all.find(|it| it.boot == machine.boot.get() && matches(&it.local.borrow()))
+        all.find(|it| it.boot == computer.boot.get() && matches(&it.local.borrow()))
     })
 }
 
 impl Endpoint {
     fn is(&self, state: State) -> bool {
-        self.state.get() == state && self.boot.is_some() && self.boot == self.machine.boot.get()
+        self.state.get() == state && self.boot.is_some() && self.boot == self.computer.boot.get()
     }
 
     fn ips(&self) -> (Ipv4Addr, Ipv4Addr) {
@@ -173,7 +173,7 @@ impl Endpoint {
     }
 
     fn is_taken(&self, address: &Address) -> bool {
-        listener(&self.machine, |it| {
+        listener(&self.computer, |it| {
             it.includes(address) || address.includes(it)
         })
         .is_some()
@@ -183,7 +183,7 @@ impl Endpoint {
         if let Address::Inet(address) = &mut address {
             let ip = *address.ip();
             if !ip.is_unspecified() && !self.binds_freely.get() {
-                self.machine.interface_of(ip).ok_or(libc::EADDRNOTAVAIL)?;
+                self.computer.interface_of(ip).ok_or(libc::EADDRNOTAVAIL)?;
             }
             if address.port() == 0 {
                 address.set_port(32768 + (new_id() % 28000) as u16);
@@ -191,7 +191,7 @@ impl Endpoint {
         }
         if let Some(path) = address.path() {
             address = match self
-                .machine
+                .computer
                 .files
                 .borrow_mut()
                 .create(path, libc::S_IFSOCK | 0o755)
@@ -240,7 +240,7 @@ impl Endpoint {
     pub fn connect(self: &Rc<Self>, mut to: Address) -> Result<(), i32> {
         if let Some(path) = to.path() {
             to = Address::File(
-                self.machine
+                self.computer
                     .files
                     .borrow()
                     .find(path)?
@@ -254,7 +254,7 @@ impl Endpoint {
             return self.enter_backlog();
         };
         if local.ip().is_unspecified() {
-            local.set_ip(self.machine.source_for(to.ip()));
+            local.set_ip(self.computer.source_for(to.ip()));
         }
         self.bind(Address::Inet(local))?;
         self.state.set(State::Connecting);
@@ -266,9 +266,9 @@ impl Endpoint {
     async fn shake_hands(self: &Rc<Self>) -> Result<(), i32> {
         let (from, to) = self.ips();
         for attempt in 0..SYN_TRIES {
-            let trip = network::round_trip(&self.machine, from, to);
+            let trip = network::round_trip(&self.computer, from, to);
             sleep(trip.unwrap_or(Duration::from_secs(1 << attempt))).await;
-            match (trip, network::receiver(&self.machine, to)) {
+            match (trip, network::receiver(&self.computer, to)) {
                 _ if !self.is(State::Connecting) => return Err(ECONNRESET),
                 (Some(_), Some(_)) => return self.enter_backlog(),
                 // ARP gives up after 3 s.
@@ -281,7 +281,7 @@ impl Endpoint {
 
     fn enter_backlog(self: &Rc<Self>) -> Result<(), i32> {
         let to = self.remote();
-        let server = network::receiver(&self.machine, to.ip()).ok_or(ECONNREFUSED)?;
+        let server = network::receiver(&self.computer, to.ip()).ok_or(ECONNREFUSED)?;
         let listener = listener(&server, |it| it.includes(&to)).ok_or(ECONNREFUSED)?;
         let accepted = Socket::new(&server, to);
         self.join(&accepted.0);
@@ -404,7 +404,7 @@ impl Endpoint {
 
     fn arrival(&self, segment: &Segment) -> Option<Duration> {
         let (from, to) = self.ips();
-        Some(now() + network::transit(&self.machine, from, to, segment.bytes())?)
+        Some(now() + network::transit(&self.computer, from, to, segment.bytes())?)
     }
 
     fn queue(self: &Rc<Self>, segment: Segment) {
@@ -415,7 +415,7 @@ impl Endpoint {
         outgoing.push_back((self.arrival(&segment), segment));
         self.sent.update(|(sent, resent)| (sent + 1, resent));
         let (from, to) = self.ips();
-        if let Some(trip) = network::round_trip(&self.machine, from, to) {
+        if let Some(trip) = network::round_trip(&self.computer, from, to) {
             let shortest = self.round_trips.get().map_or(trip, |it| trip.min(it.1));
             self.round_trips.set(Some((trip, shortest)));
         }
@@ -463,11 +463,11 @@ impl Endpoint {
     /// Returns false if the segment has to be sent again.
     async fn deliver_first(&self) -> bool {
         let (from, to) = self.ips();
-        let Some(receiver) = network::receiver(&self.machine, to) else {
+        let Some(receiver) = network::receiver(&self.computer, to) else {
             return false;
         };
         let peer = self.peer.borrow().upgrade();
-        let peer = peer.filter(|it| it.is(State::Connected) && Rc::ptr_eq(&it.machine, &receiver));
+        let peer = peer.filter(|it| it.is(State::Connected) && Rc::ptr_eq(&it.computer, &receiver));
         if let Some(peer) = peer {
             match &self.outgoing.borrow()[0].1 {
                 Segment::Data(_) if peer.refuses_data.get() => peer.reset(),

@@ -63,7 +63,7 @@ async fn run(caller: Caller, real_id: i32, joined: u64) {
         if process.has.has_signal.take() {
             tracee.terminate(real_id);
         }
-        tracee.set_clocks([process.machine.uptime(), process.machine.wall_clock()]);
+        tracee.set_clocks([process.computer.uptime(), process.computer.wall_clock()]);
         let call = match tracee.resume(real_id) {
             Ok(call) => call,
             Err(libc::SIGTERM) => return process.kill(),

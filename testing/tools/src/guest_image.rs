@@ -148,7 +148,7 @@ impl Image {
     }
 }
 
-/// One source of Debian packages, as this machine's own apt has it.
+/// One source of Debian packages, as this computer's own apt has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     uri: String,
@@ -156,7 +156,7 @@ struct Source {
     component: String,
 }
 
-/// The Debian sources that this machine's apt uses; the guests get the same release from the same mirror.
+/// The Debian sources that this computer's apt uses; the guests get the same release from the same mirror.
 fn debian_sources() -> Result<Vec<Source>> {
     let format = "$(ORIGIN)|$(CREATED_BY)|$(REPO_URI)|$(CODENAME)|$(COMPONENT)";
     let listing = run(&mut command(
@@ -266,7 +266,7 @@ fn prepare_apt(root: &Path, sources: &[Source]) -> Result<()> {
         })
         .collect();
     fs::write(root.join("etc/apt/sources.list"), list)?;
-    // This machine's own apt settings (a proxy, a mirror whose lists have aged) hold for the chroot too.
+    // This computer's own apt settings (a proxy, a mirror whose lists have aged) hold for the chroot too.
     let settings = run(&mut command("apt-config", ["dump", "Acquire"]))?;
     let kept: String = settings
         .lines()

@@ -22,7 +22,7 @@ impl LoopDevice {
         Self::over(file)
     }
 
-    /// Makes a loop device over a file that is there. Two over one file are a disk that two machines reach.
+    /// Makes a loop device over a file that is there. Two over one file are a disk that two computers reach.
     ///
     /// # Errors
     /// When the kernel has none to give: it takes root.

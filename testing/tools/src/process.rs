@@ -466,7 +466,7 @@ mod tests {
         let script = r#"echo said; (while [ -d "$0" ]; do sleep 0.1; done) & : > "$0/begun"; wait"#;
         let mut hangs = command("sh", ["-c", script]);
         hangs.arg(folder.path());
-        // On a busy machine it may be killed before it has begun.
+        // On a busy computer it may be killed before it has begun.
         let late = wait_for("a program that begins", Duration::from_secs(600), || {
             let late = finish(&mut hangs, Duration::from_millis(300)).unwrap_err();
             folder.path().join("begun").exists().then_some(late)

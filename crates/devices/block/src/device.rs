@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::announced::{Announcement, Announcing, ListName};
-use crate::machine::Machine;
+use crate::computer::Computer;
 use crate::ranges::Ranges;
 use crate::write_memory::{Moment, Recalled, Statement};
 use crate::{Batched, ContentCheck};
@@ -92,8 +92,8 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// [`IO_ALIGNMENT_BYTES`].
     fn alignment_bytes(&self) -> usize;
 
-    /// The machine that the disk is in, if the pool is made of the local disks of several machines. It does not change.
-    fn machine(&self) -> Option<&Machine> {
+    /// The computer that the disk is in, if the pool is made of the local disks of several computers. It does not change.
+    fn computer(&self) -> Option<&Computer> {
         None
     }
 
@@ -124,7 +124,7 @@ pub trait BlockDevice: Send + Sync + 'static {
         }
     }
 
-    /// As [`BlockDevice::read`], past the caches of this machine: what another one has written to the device is seen. For a few
+    /// As [`BlockDevice::read`], past the caches of this computer: what another one has written to the device is seen. For a few
     /// bytes of a device that nobody here uses yet.
     fn read_fresh(
         &self,
@@ -134,7 +134,7 @@ pub trait BlockDevice: Send + Sync + 'static {
         self.read(offset_bytes, buf)
     }
 
-    /// As [`BlockDevice::read_fresh`], for a device in use: what the caches of this machine hold stays there. Offset and length
+    /// As [`BlockDevice::read_fresh`], for a device in use: what the caches of this computer hold stays there. Offset and length
     /// are multiples of [`IO_ALIGNMENT_BYTES`].
     fn read_past_cache(
         &self,
@@ -144,7 +144,7 @@ pub trait BlockDevice: Send + Sync + 'static {
         self.read_fresh(offset_bytes, buf)
     }
 
-    /// As [`BlockDevice::write`], and afterwards other machines that reach the device read it. It is not flushed, and holds up
+    /// As [`BlockDevice::write`], and afterwards other computers that reach the device read it. It is not flushed, and holds up
     /// no other operation.
     fn write_through(
         &self,
@@ -322,7 +322,7 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// later fail. For a device that others may open at the same time there is nothing to do.
     fn close(&self) {}
 
-    /// Takes the device from all other machines: when it returns, only who takes it with `key` writes to it, what others have
+    /// Takes the device from all other computers: when it returns, only who takes it with `key` writes to it, what others have
     /// begun has ended or never lands, and what they begin fails with [`Taken`](crate::Taken). It holds until somebody takes it
     /// with another key, also when this program has ended. Reading it stays free to all.
     ///
@@ -412,7 +412,7 @@ pub enum Below {
         /// Its name.
         file_system: &'static str,
     },
-    /// Memory: it is gone when the machine restarts.
+    /// Memory: it is gone when the computer restarts.
     Memory,
 }
 

@@ -12,11 +12,11 @@ mod batch;
 mod bytes;
 mod checksum;
 mod clock;
+mod computer;
 mod device;
 mod group_flush;
 mod identity;
 pub mod join;
-mod machine;
 mod ranges;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
@@ -30,13 +30,13 @@ pub use buffers::zeroed as aligned_buffer;
 pub use bytes::{first_difference, is_zero};
 pub use checksum::{checksum, digests};
 pub use clock::{Clock, TimeSource, Wait};
+pub use computer::{Computer, Disconnected};
 pub use device::{
     Allocation, Below, BlockDevice, Condition, DataWrite, IO_ALIGNMENT_BYTES, Place, Room,
     SECTOR_BYTES, Written,
 };
 pub use group_flush::{GroupFlush, Turn};
 pub use identity::{Changed, ContentCheck};
-pub use machine::{Disconnected, Machine};
 pub use ranges::Ranges;
 pub use sorted::sorted_places;
 pub use taken::Taken;

@@ -1,9 +1,9 @@
-//! Another machine has taken the device.
+//! Another computer has taken the device.
 
 use std::fmt;
 use std::io;
 
-/// Why a device refuses a write: another machine has reserved it, and this one is not registered there (any more).
+/// Why a device refuses a write: another computer has reserved it, and this one is not registered there (any more).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Taken;
 

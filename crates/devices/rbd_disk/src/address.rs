@@ -11,7 +11,7 @@ const DEFAULT_USER: &str = "admin";
 /// What separates options in the names that QEMU and libvirt have for images.
 const OPTIONS: char = ':';
 
-/// An image of the cluster that this machine's `ceph.conf` names.
+/// An image of the cluster that this computer's `ceph.conf` names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// The user, without `client.`.

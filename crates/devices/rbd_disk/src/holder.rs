@@ -2,7 +2,7 @@
 //!
 //! Two locks are at the image. librbd's own keeps all clients but one from writing, as long as the one that has it gives it to
 //! nobody. Another one beside it, [`LOCK`], says with which key it was taken, and is what tells a ringfence from a virtual
-//! machine that has the image open: that one is not shut out.
+//! computer that has the image open: that one is not shut out.
 //!
 //! Taking an image from another client:
 //!
@@ -23,7 +23,7 @@ use crate::library::{Client, Image, Locker, Objects};
 const LOCK: &str = "ringfence";
 /// librbd's own.
 const IMAGE_LOCK: &str = "rbd_lock";
-/// How long a client is refused, in seconds: ten years. By default it would be an hour, and a machine that was frozen for longer
+/// How long a client is refused, in seconds: ten years. By default it would be an hour, and a computer that was frozen for longer
 /// would write again.
 const REFUSED_SECONDS: u32 = 10 * 365 * 24 * 60 * 60;
 /// How many parts of a pool are asked at once.

@@ -1,5 +1,5 @@
 //! An image of a Ceph cluster (RBD) as a [`BlockDevice`](block::BlockDevice), through Ceph's own libraries, which are loaded when
-//! the first image is opened: a machine without Ceph needs none of them.
+//! the first image is opened: a computer without Ceph needs none of them.
 //!
 //! **A pause is no error.** What is asked of an image waits until the cluster answers, however long that takes.
 //!

@@ -1,6 +1,6 @@
-//! The initiator's end of SCSI, whatever carries the commands: a session of our own, or this machine's kernel.
+//! The initiator's end of SCSI, whatever carries the commands: a session of our own, or this computer's kernel.
 //!
-//! [`judge`] says what the end of a command means for who asked for it. [`take()`] keeps all other machines from a disk.
+//! [`judge`] says what the end of a command means for who asked for it. [`take()`] keeps all other computers from a disk.
 #![forbid(unsafe_code)]
 
 mod take;

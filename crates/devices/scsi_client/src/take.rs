@@ -1,4 +1,4 @@
-//! Taking a disk: keeping all other machines from writing to it, by persistent reservations.
+//! Taking a disk: keeping all other computers from writing to it, by persistent reservations.
 //!
 //! The reservation is *write exclusive, all registrants*: everybody may read, only the registered may write, and who takes the
 //! disk is the only one registered, on each path that leads to it. It is on every port of the target and outlives its power where
@@ -33,7 +33,7 @@ const UNUSED_KEYS: [u64; 2] = [
 ];
 
 /// Checks that the disk has what [`take`] needs: the reservation type and PREEMPT AND ABORT. It registers nothing and changes
-/// nothing, so it may be called while another machine holds the disk. The first path that answers decides.
+/// nothing, so it may be called while another computer holds the disk. The first path that answers decides.
 ///
 /// # Errors
 /// `Unsupported`, with what the disk lacks. Any other error: no path answers.

@@ -39,7 +39,7 @@ struct Socket {
 }
 
 impl Client {
-    /// The daemon of another machine.
+    /// The daemon of another computer.
     pub fn over_http(client: HttpClient) -> Self {
         Self {
             way: Way::Http(client),

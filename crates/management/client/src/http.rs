@@ -33,7 +33,7 @@ pub struct HttpClient {
 
 impl HttpClient {
     /// The daemon at `host`, which [`WebAddress::parse`] reads. Over TLS, it has to show a certificate of an authority in the
-    /// file `authority`, else of one that this machine trusts. Only this machine is asked without TLS.
+    /// file `authority`, else of one that this computer trusts. Only this computer is asked without TLS.
     ///
     /// # Errors
     /// The address or the file cannot be used.

@@ -154,7 +154,7 @@ impl Drop for Slot {
     }
 }
 
-/// What counts as one address. An IPv6 machine can use any address of its /64.
+/// What counts as one address. An IPv6 computer can use any address of its /64.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from(u128::from(address) & (u128::MAX << 64))),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_many_connections_loses_its_own() {
+    fn a_computer_with_many_connections_loses_its_own() {
         let server = Server::new(3);
         let mut slots = vec![server.connect("192.0.2.1", 0).unwrap()];
         for n in 1..6 {

@@ -1,4 +1,4 @@
-//! Files, programs and limits of the machine that ringfence runs on.
+//! Files, programs and limits of the computer that ringfence runs on.
 
 pub mod chap_file;
 pub mod connection_limit;

@@ -176,7 +176,7 @@ impl Tokens {
         )
     }
 
-    /// Whether there is a tenant. A program of this machine may then be a tenant's, and needs a token too.
+    /// Whether there is a tenant. A program of this computer may then be a tenant's, and needs a token too.
     pub fn has_tenants(&self) -> bool {
         self.of_tenants.lock().is_some()
     }

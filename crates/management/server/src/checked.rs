@@ -47,7 +47,7 @@ pub fn carry_out(
     answer.map(without_secrets)
 }
 
-/// A remote caller chooses devices from the machine's unused disks, not by any path.
+/// A remote caller chooses devices from the computer's unused disks, not by any path.
 fn only_unused_disks(
     handler: &dyn Handler,
     caller: &Caller,

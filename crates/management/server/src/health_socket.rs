@@ -1,4 +1,4 @@
-//! The health socket: it tells any user of this machine what `ringfence health` shows, and nothing else.
+//! The health socket: it tells any user of this computer what `ringfence health` shows, and nothing else.
 //!
 //! Monitoring runs as a user who cannot enter the state directory, so this socket has an abstract name (unix(7)), made from the
 //! directory's device and inode. The daemon reads nothing from it: it sends one [`Frame`] to each client and hangs up. Any user

@@ -1,8 +1,8 @@
-//! The certificate authorities that this machine trusts.
+//! The certificate authorities that this computer trusts.
 
 use ureq::tls::{Certificate, PemItem, RootCerts, parse_pem};
 
-/// The CAs that this machine trusts.
+/// The CAs that this computer trusts.
 pub fn authorities() -> Result<RootCerts, String> {
     let found = rustls_native_certs::load_native_certs();
     if found.certs.is_empty() {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use api::commands;
 use api::failure::{Failure, FailureKind};
 use api::fence_method::method;
-use api::model::{MachineRole, ServerStatus};
+use api::model::{ComputerRole, ServerStatus};
 use clap::{Args, Subcommand};
 use fencing::Method;
 
@@ -277,7 +277,7 @@ fn explain_witness(context: &Context, name: &str, failure: Failure) -> Failure {
     let is_witness = failure.kind == FailureKind::NotFound
         && context.ask(commands::MachineList {}).is_ok_and(|all| {
             all.iter()
-                .any(|it| it.name == name && it.role == MachineRole::Witness)
+                .any(|it| it.name == name && it.role == ComputerRole::Witness)
         });
     match is_witness {
         true => Failure::not_found(format!(

@@ -452,7 +452,7 @@ fn host(cli: &Cli) -> Result<Option<HttpClient>, Failure> {
     let Some(host) = &cli.global.host else {
         return Ok(None);
     };
-    let is_of_this_machine = matches!(
+    let is_of_this_computer = matches!(
         cli.command,
         Command::Serve(_)
             | Command::Node(_)
@@ -465,7 +465,7 @@ fn host(cli: &Cli) -> Result<Option<HttpClient>, Failure> {
                     | certificate::CertificateCommand::Show(_)
             )
     );
-    if is_of_this_machine {
+    if is_of_this_computer {
         return Err(Failure::usage("this command works only on this computer")
             .advise("omit --host, and unset RINGFENCE_HOST"));
     }

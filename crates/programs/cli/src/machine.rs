@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use api::commands;
 use api::defaults::DEFAULT_LINK_PORT;
 use api::failure::Failure;
-use api::model::{Link, Machine, Reachability};
+use api::model::{Computer, Link, Reachability};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -51,21 +51,21 @@ fn link(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// Carries a machine command out.
+/// Carries a computer command out.
 pub fn run(context: &Context, command: &MachineCommand) -> Result<(), Failure> {
     if let MachineCommand::Address(AddressArgs { name, links }) = command {
         context.ask(commands::MachineAddress {
-            machine: name.clone(),
+            computer: name.clone(),
             links: links.clone(),
         })?;
         return context.output.show(&json!({ "machine": name, "links": links }), |_| {
             format!("{name} answers there; now run 'ringfence health' on each server, and name there any address that it asks for")
         });
     }
-    let machines = context.ask(commands::MachineList {})?;
-    context.output.show(&machines, |machines| match machines.is_empty() {
+    let computers = context.ask(commands::MachineList {})?;
+    context.output.show(&computers, |computers| match computers.is_empty() {
         true => "the pool has no other server with local disks; to add one, run 'ringfence server invite'".to_owned(),
-        false => list(machines),
+        false => list(computers),
     })
 }
 
@@ -90,20 +90,20 @@ pub(crate) fn if_it_fails(at_risk: Option<&str>, is_unreachable: bool) -> String
     at_risk.unwrap_or(otherwise).to_owned()
 }
 
-fn list(machines: &[Machine]) -> String {
-    let rows = machines.iter().map(|machine| {
+fn list(computers: &[Computer]) -> String {
+    let rows = computers.iter().map(|computer| {
         vec![
-            machine.name.clone(),
-            machine.role.to_string(),
-            if machine.serving {
+            computer.name.clone(),
+            computer.role.to_string(),
+            if computer.serving {
                 "serving".to_owned()
             } else {
-                machine.state.to_string()
+                computer.state.to_string()
             },
-            if machine.votes { "yes" } else { "no" }.to_owned(),
-            names(&machine.devices),
-            links(&machine.links),
-            if_it_fails(machine.at_risk.as_deref(), machine.reason.is_some()),
+            if computer.votes { "yes" } else { "no" }.to_owned(),
+            names(&computer.devices),
+            links(&computer.links),
+            if_it_fails(computer.at_risk.as_deref(), computer.reason.is_some()),
         ]
     });
     let mut text = table(
@@ -119,7 +119,7 @@ fn list(machines: &[Machine]) -> String {
         &[],
         rows,
     );
-    if machines.iter().any(|machine| !machine.encrypted) {
+    if computers.iter().any(|computer| !computer.encrypted) {
         text += &format!("\n\n{UNENCRYPTED}");
     }
     text

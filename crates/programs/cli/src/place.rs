@@ -37,8 +37,8 @@ pub fn refuse_mistyped(context: &Context, path: &Path) -> Result<(), Failure> {
     let mut is_of_pool = servers.iter().any(|it| it.name == name);
     if !is_of_pool && has_local_disks(&servers) {
         // Only this list has the witness.
-        let machines = context.ask(commands::MachineList {})?;
-        is_of_pool = machines.iter().any(|it| it.name == name);
+        let computers = context.ask(commands::MachineList {})?;
+        is_of_pool = computers.iter().any(|it| it.name == name);
     }
     if !is_of_pool {
         return Ok(());

@@ -174,10 +174,10 @@ pub fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
             invitation: Some(invitation),
             ..
         }) => {
-            let machines = context.ask(commands::PoolAccept { invitation })?;
+            let computers = context.ask(commands::PoolAccept { invitation })?;
             wait_until_joined(context)?;
-            context.output.show(&machines, |machines| {
-                let all: Vec<String> = machines.iter().map(|it| format!("{} ({})", it.name, it.role)).collect();
+            context.output.show(&computers, |computers| {
+                let all: Vec<String> = computers.iter().map(|it| format!("{} ({})", it.name, it.role)).collect();
                 format!("this computer has joined the pool, which has {}; 'ringfence server list' on a server shows its state", all.join(", "))
             })
         }
@@ -261,7 +261,7 @@ fn wait_until_joined(context: &Context) -> Result<(), Failure> {
         // A standby lists the computers also while no server is active. A witness is healthy once one is.
         let is_ready = |status: &Status| {
             status.reactors == 0
-                && (status.machines.iter().any(|it| it.serving)
+                && (status.computers.iter().any(|it| it.serving)
                     || status.servers.is_empty()
                         && status
                             .health

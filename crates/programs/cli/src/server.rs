@@ -101,7 +101,7 @@ fn ask(context: &Context) -> Result<Vec<Server>, Failure> {
 
 /// Adds what only the active server knows: the witness, the votes and the disks.
 fn with_local_disks(context: &Context, servers: &[ServerStatus]) -> Result<Vec<Server>, Failure> {
-    let machines = match context.ask(commands::MachineList {}) {
+    let computers = match context.ask(commands::MachineList {}) {
         // A standby on shared disks refuses the request, and a daemon from before local disks does not know it.
         Err(failure)
             if !head::has_local_disks(servers)
@@ -109,7 +109,7 @@ fn with_local_disks(context: &Context, servers: &[ServerStatus]) -> Result<Vec<S
         {
             Vec::new()
         }
-        machines => machines?,
+        computers => computers?,
     };
-    Ok(Server::list(servers, &machines))
+    Ok(Server::list(servers, &computers))
 }

@@ -1,6 +1,6 @@
 //! The servers and the witness of a pool, shown as text.
 
-use api::model::{Failover, LocalDisks, MachineRole, MaintenanceState, Server, ServerState};
+use api::model::{ComputerRole, Failover, LocalDisks, MaintenanceState, Server, ServerState};
 
 use super::output::{fields, names, table};
 use super::{head, machine};
@@ -79,7 +79,7 @@ fn seen(server: &Server) -> String {
 
 fn takes_over(server: &Server) -> String {
     let text = match &server.failover {
-        _ if server.role == MachineRole::Witness || server.state == ServerState::Active => "-",
+        _ if server.role == ComputerRole::Witness || server.state == ServerState::Active => "-",
         Some(Failover {
             automatic: true, ..
         }) => "automatically",
@@ -133,7 +133,7 @@ pub fn describe(server: &Server) -> String {
 
 #[cfg(test)]
 mod tests {
-    use api::model::{Machine, ServerStatus};
+    use api::model::{Computer, ServerStatus};
     use serde_json::{from_value, json};
 
     use super::*;
@@ -148,14 +148,14 @@ mod tests {
         from_value(servers).unwrap()
     }
 
-    fn machine(name: &str, role: &str, reason: Option<&str>) -> Machine {
+    fn computer(name: &str, role: &str, reason: Option<&str>) -> Computer {
         let state = reason.map_or("online", |_| "unreachable");
-        let machine = json!({
+        let computer = json!({
             "name": name, "role": role, "state": state, "reason": reason, "serving": name == "a", "votes": true,
             "devices": [format!("{name}1")], "links": [{"address": "192.0.2.1:3264", "state": state}], "encrypted": true,
             "survives_loss": reason.is_some(), "at_risk": reason.is_none().then_some("the pool stops"), "resync_source": false,
         });
-        from_value(machine).unwrap()
+        from_value(computer).unwrap()
     }
 
     #[test]
@@ -172,12 +172,12 @@ mod tests {
 
     #[test]
     fn two_servers_and_a_witness() {
-        let machines = [
-            machine("c", "witness", None),
-            machine("a", "server", None),
-            machine("b", "server", Some("connection refused")),
+        let computers = [
+            computer("c", "witness", None),
+            computer("a", "server", None),
+            computer("b", "server", Some("connection refused")),
         ];
-        let servers = Server::list(&servers(), &machines);
+        let servers = Server::list(&servers(), &computers);
         insta::assert_snapshot!(list(&servers), @r"
         NAME  ROLE     STATE        TAKES OVER  VOTES  DEVICES  LINKS                  IF IT FAILS
         a     server   active       -           yes    a1       192.0.2.1:3264         the pool stops

@@ -126,7 +126,7 @@ fn describe(status: &Status, jobs: &[(&'static str, String)]) -> String {
         server = problems(health) + "\n";
     }
     let mut tables = String::new();
-    let servers = Server::list(&status.servers, &status.machines);
+    let servers = Server::list(&status.servers, &status.computers);
     if !servers.is_empty() {
         tables += &format!("\n\n{}", super::server_table::list(&servers));
     }

@@ -50,9 +50,9 @@ pub(super) fn is_booting(uptime: &str) -> bool {
     seconds.is_some_and(|it| it < 300)
 }
 
-/// The machine that the agent runs on.
+/// The computer that the agent runs on.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Machine {
+pub(super) struct Computer {
     /// The name of its iSCSI initiator, and its host NQN.
     pub(super) initiators: Vec<String>,
     /// The name in its certificate. It names the member if no initiator name does.
@@ -63,7 +63,7 @@ pub(super) struct Machine {
     pub(super) has_joined: bool,
 }
 
-impl Machine {
+impl Computer {
     /// This one. What it does not tell is not known, which the server warns of; nobody stays unfenced for it.
     pub(super) fn this(certificate: Option<String>) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl Machine {
         }
     }
 
-    /// Its boot, if it is the machine of `plug`: a cluster manager may let another node ask.
+    /// Its boot, if it is the computer of `plug`: a cluster manager may let another node ask.
     fn boot_of(&self, plug: &str, endpoints: &[Vec<DomainMember>]) -> Option<Uuid> {
         // A daemon that lists no initiators is too old to take a boot.
         let is_it = self
@@ -130,7 +130,7 @@ impl Machine {
 /// A server that does not answer is no reason to refuse, because the other pools can still fence.
 fn refuse_if_fenced(
     options: &Options,
-    machine: &Machine,
+    computer: &Computer,
     plug: &str,
     servers: &mut Servers<'_>,
 ) -> Result<(), String> {
@@ -141,7 +141,7 @@ fn refuse_if_fenced(
         let Ok(Answer::Members(members)) = answer else {
             continue;
         };
-        if let Some(own) = machine
+        if let Some(own) = computer
             .own(std::slice::from_ref(&members))
             .find(|one| one.fence.is_some())
             && !members
@@ -161,7 +161,7 @@ fn refuse_if_fenced(
 /// together with the active server.
 pub(super) fn carry_out(
     options: &Options,
-    machine: &Machine,
+    computer: &Computer,
     endpoints: &mut [Box<dyn Endpoint>],
 ) -> Result<Outcome, String> {
     let patience = match options.action {
@@ -173,7 +173,7 @@ pub(super) fn carry_out(
     let (began, mut reported) = (Instant::now(), String::new());
     loop {
         let mut servers = Servers::find(endpoints, began.elapsed() >= patience / 2);
-        match attempt(options, machine, &mut servers) {
+        match attempt(options, computer, &mut servers) {
             Err(failed) if failed.is_temporary && began.elapsed() + RETRY_PAUSE < patience => {
                 // The cluster manager may end the agent before it gives up.
                 if failed.message != reported {
@@ -190,7 +190,7 @@ pub(super) fn carry_out(
 /// A server that fails does not keep the others from fencing.
 fn attempt(
     options: &Options,
-    machine: &Machine,
+    computer: &Computer,
     servers: &mut Servers<'_>,
 ) -> Result<Outcome, Failed> {
     let wait = options.power_timeout.min(ONE_WAIT);
@@ -199,13 +199,13 @@ fn attempt(
     match options.action {
         Action::Metadata | Action::ValidateAll => Ok(Outcome::said(Vec::new())),
         Action::Off | Action::Reboot => {
-            refuse_if_fenced(options, machine, &plug, servers)?;
+            refuse_if_fenced(options, computer, &plug, servers)?;
             let request = Request::Fence(commands::Fence {
                 domain,
                 member: plug.clone(),
                 methods: options.methods.clone(),
                 wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
-                asked_by: machine.initiators.clone(),
+                asked_by: computer.initiators.clone(),
             });
             let limit = wait + MARGIN;
             let answers = servers.ask_all(&request, limit)?;
@@ -226,14 +226,14 @@ fn attempt(
             let request = Request::Unfence(commands::Unfence {
                 domain,
                 member: plug.clone(),
-                boot: machine.boot_of(&plug, &members(options, servers)?),
+                boot: computer.boot_of(&plug, &members(options, servers)?),
                 only_if: None,
             });
             servers.ask_all(&request, wait + MARGIN)?;
             Ok(Outcome::status(0, format!("{plug} has access")))
         }
         Action::Readmit => {
-            let member = machine.member_in(&domain, &members(options, servers)?)?;
+            let member = computer.member_in(&domain, &members(options, servers)?)?;
             if options.plug.is_some() && plug != member {
                 return Err(format!(
                     "this computer is {member}, and can readmit only itself; run this on {plug}"
@@ -244,14 +244,14 @@ fn attempt(
             let request = Request::Unfence(commands::Unfence {
                 domain,
                 member: member.clone(),
-                boot: Some(machine.boot.ok_or_else(unreadable)?),
-                only_if: Some(match machine.has_joined {
+                boot: Some(computer.boot.ok_or_else(unreadable)?),
+                only_if: Some(match computer.has_joined {
                     true => UnfenceCondition::NotFenced,
                     false => UnfenceCondition::Rebooted,
                 }),
             });
             servers.ask_all(&request, wait + MARGIN).map_err(|mut failed| {
-                if machine.has_joined && !failed.is_temporary {
+                if computer.has_joined && !failed.is_temporary {
                     failed.message += " (a node lifts its own fence only in the first five minutes of a boot, before it joins its cluster)";
                 }
                 failed

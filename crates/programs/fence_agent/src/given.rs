@@ -102,7 +102,7 @@ impl Given {
     ///
     /// # Errors
     /// As for [`Given::value`]; and where the plug is given and empty, and only the node's name in the cluster is left. That may
-    /// be the name of another member: a slip in `pcmk_host_map` must not fence a machine that is well.
+    /// be the name of another member: a slip in `pcmk_host_map` must not fence a computer that is well.
     pub(super) fn plug(&self) -> Result<Option<&str>, String> {
         let value = self.value("plug")?;
         let given: Vec<_> = ["plug", "port"]

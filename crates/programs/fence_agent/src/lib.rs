@@ -17,7 +17,7 @@ mod tests;
 use std::io::Read;
 use std::process::ExitCode;
 
-use actions::Machine;
+use actions::Computer;
 use given::Given;
 use options::Options;
 use servers::{Endpoint, Local, Remote};
@@ -87,5 +87,5 @@ fn run() -> Result<actions::Outcome, String> {
             tls::validity::Certificate::read(&identity.certificate).map_err(|it| it.to_string())?;
         certificate = chain.into_iter().next().map(|it| it.name);
     }
-    actions::carry_out(&options, &Machine::this(certificate), &mut endpoints)
+    actions::carry_out(&options, &Computer::this(certificate), &mut endpoints)
 }

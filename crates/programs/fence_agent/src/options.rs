@@ -62,10 +62,10 @@ pub(super) struct Options {
     /// The member.
     pub(super) plug: Option<String>,
     pub(super) domain: Option<String>,
-    /// Servers, `HOST:PORT`; none for the daemon of this machine.
+    /// Servers, `HOST:PORT`; none for the daemon of this computer.
     pub(super) servers: Vec<String>,
     tls: [Option<PathBuf>; 3],
-    /// State directory of the daemon of this machine.
+    /// State directory of the daemon of this computer.
     pub(super) state: PathBuf,
     pub(super) methods: Vec<Method>,
     /// How long to wait for a fence to be proven.

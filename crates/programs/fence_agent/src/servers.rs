@@ -21,13 +21,13 @@ pub(super) trait Endpoint: Send {
     fn name(&self) -> String;
     /// Asks it.
     fn ask(&mut self, request: Request, limit: Duration) -> Result<Answer, Failure>;
-    /// Where it is, if that is another machine.
+    /// Where it is, if that is another computer.
     fn addresses(&self) -> Vec<IpAddr> {
         Vec::new()
     }
 }
 
-/// The daemon of this machine.
+/// The daemon of this computer.
 pub(super) struct Local(PathBuf);
 
 impl Local {

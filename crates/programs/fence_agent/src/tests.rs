@@ -11,7 +11,7 @@ use api::model::{DomainMember, FailoverState, Fence, FenceCause, MemberFence, Me
 use api::protocol::{Answer, Request, UnfenceCondition};
 use uuid::Uuid;
 
-use super::actions::{Machine, Outcome, carry_out};
+use super::actions::{Computer, Outcome, carry_out};
 use super::given::Given;
 use super::metadata;
 use super::options::{Action, Options};
@@ -154,17 +154,17 @@ impl Endpoint for Fake {
 }
 
 fn act(text: &str, fakes: &[&Fake]) -> Result<Outcome, String> {
-    act_on(&Machine::default(), text, fakes)
+    act_on(&Computer::default(), text, fakes)
 }
 
-fn act_on(machine: &Machine, text: &str, fakes: &[&Fake]) -> Result<Outcome, String> {
+fn act_on(computer: &Computer, text: &str, fakes: &[&Fake]) -> Result<Outcome, String> {
     // A test that wants retries sets its own timeout.
     let options = Options::new(&Given::from_lines(&format!("power_timeout=0\n{text}"))?)?;
     let mut endpoints: Vec<Box<dyn Endpoint>> = Vec::new();
     for fake in fakes {
         endpoints.push(Box::new((*fake).clone()));
     }
-    carry_out(&options, machine, &mut endpoints)
+    carry_out(&options, computer, &mut endpoints)
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn an_action_counts_before_its_old_name() {
 }
 
 #[test]
-fn a_machine_names_its_boot_when_it_asks_for_itself() {
+fn a_computer_names_its_boot_when_it_asks_for_itself() {
     let boot = Some(Uuid::from_u128(7));
     for (initiator, certificate, old, named) in [
         (Some("iqn.x:a"), "other", false, boot),
@@ -291,7 +291,7 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
         (None, "a", false, boot),
         (Some("iqn.x:a"), "a", true, None),
     ] {
-        let machine = Machine {
+        let computer = Computer {
             certificate: Some(certificate.to_owned()),
             has_joined: false,
             initiators: ["nqn.x:other"]
@@ -305,7 +305,7 @@ fn a_machine_names_its_boot_when_it_asks_for_itself() {
             old,
             ..Fake::default()
         };
-        act_on(&machine, "action=on\ndomain=prod\nplug=a", &[&server]).unwrap();
+        act_on(&computer, "action=on\ndomain=prod\nplug=a", &[&server]).unwrap();
         assert_eq!(
             *server.boots.lock().unwrap(),
             [named],
@@ -319,14 +319,14 @@ fn a_member_that_is_fenced_in_one_pool_fences_the_winner_in_none() {
     for by_certificate in [false, true] {
         let (first, second) = (Fake::default(), Fake::default());
         let fence = |from: &str, plug: &str, pools: &[&Fake]| {
-            let machine = Machine {
+            let computer = Computer {
                 certificate: by_certificate.then(|| from.to_owned()),
                 has_joined: false,
                 initiators: Vec::from_iter((!by_certificate).then(|| format!("iqn.x:{from}"))),
                 boot: None,
             };
             let text = format!("action=reboot\ndomain=prod\nplug={plug}");
-            act_on(&machine, &text, pools)
+            act_on(&computer, &text, pools)
         };
         fence("a", "b", &[&second]).unwrap();
         let error = fence("b", "a", &[&first, &second]).unwrap_err();
@@ -341,7 +341,7 @@ fn a_member_that_is_fenced_in_one_pool_fences_the_winner_in_none() {
 
 #[test]
 fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
-    let machine = Machine {
+    let computer = Computer {
         certificate: None,
         has_joined: false,
         initiators: vec!["iqn.x:a".into()],
@@ -355,7 +355,7 @@ fn a_fence_names_the_computer_that_asks_and_still_works_with_an_older_daemon() {
         },
     );
     act_on(
-        &machine,
+        &computer,
         "action=reboot\ndomain=prod\nplug=b",
         &[&new, &old],
     )
@@ -531,7 +531,7 @@ fn readmit_lifts_only_the_fence_of_this_computer_and_only_before_it_has_joined()
         ("iqn.x:b", false, false, false),
         ("iqn.x:c", false, false, false),
     ] {
-        let machine = Machine {
+        let computer = Computer {
             certificate: None,
             initiators: vec![initiator.into()],
             boot: Some(Uuid::from_u128(7)),
@@ -542,12 +542,12 @@ fn readmit_lifts_only_the_fence_of_this_computer_and_only_before_it_has_joined()
             ..Fake::default()
         };
         server.fenced.lock().unwrap().push(("a".into(), true));
-        let result = act_on(&machine, "action=readmit\ndomain=prod\nplug=a", &[&server]);
+        let result = act_on(&computer, "action=readmit\ndomain=prod\nplug=a", &[&server]);
         assert_eq!(result.is_ok(), is_lifted);
         assert_eq!(
             server.fenced.lock().unwrap().is_empty(),
             is_lifted,
-            "{machine:?}: {result:?}"
+            "{computer:?}: {result:?}"
         );
     }
 }

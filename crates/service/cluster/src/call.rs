@@ -5,7 +5,7 @@ mod search;
 use std::path::PathBuf;
 
 use api::events::Operator;
-use api::model::Machine;
+use api::model::Computer;
 use api::protocol::Request;
 use links::{Ballot, Peer, Roster};
 use serde::{Deserialize, Serialize};
@@ -98,7 +98,7 @@ pub struct Joined {
     pub roster: Roster,
     /// The same for people.
     #[serde(rename = "machines")]
-    pub computers: Vec<Machine>,
+    pub computers: Vec<Computer>,
     /// The addresses of the pool's devices.
     pub devices: Vec<PathBuf>,
     /// The ballot with which a majority has just stored the roster. `None` at the first join, and from older versions.

@@ -379,7 +379,7 @@ mod tests {
     fn a_witness_that_reads_promptly_but_writes_slowly_is_not_counted() {
         let mut serving = serving();
         let witness = links::Address {
-            machine: "c".to_owned(),
+            computer: "c".to_owned(),
             path: links::WITNESS_PATH.into(),
         };
         serving.devices[0].path = std::path::PathBuf::from(witness).display().to_string();

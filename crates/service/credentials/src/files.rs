@@ -33,7 +33,7 @@ pub struct Cache {
     pub document: Document,
     /// The ids of entries that the pool or another server may have.
     pub published: BTreeSet<String>,
-    /// The settings of this machine's command alerts.
+    /// The settings of this computer's command alerts.
     pub commands: Vec<Alert>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each server has a copy of the pool's [`Document`] in its state directory, because alerts must work when the pool cannot be
 //! opened. A change is made in the copy, and then merged with the pool: by the serving server directly, by a standby through the
-//! serving server. Alerts that run a program belong to the machine, and never leave it.
+//! serving server. Alerts that run a program belong to the computer, and never leave it.
 
 mod changes;
 mod chap;

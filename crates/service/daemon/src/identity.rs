@@ -18,7 +18,7 @@ pub fn server(state: &Path) -> Result<Server, Failure> {
         ))
     })?;
     Ok(Server {
-        machine: rustix::system::uname()
+        computer: rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned(),

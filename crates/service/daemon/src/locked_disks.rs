@@ -24,7 +24,7 @@ impl LockedDisks {
     /// Those in the list of devices of the server called `server`.
     pub fn listed(state: &Path, entries: &[Entry], server: &str) -> Self {
         let own = entries.iter().filter_map(|entry| match lent(&entry.path) {
-            Some(address) => (address.machine == server).then_some(address.path),
+            Some(address) => (address.computer == server).then_some(address.path),
             None => Some(entry.path.clone()),
         });
         Self::among(state, own)

@@ -96,7 +96,7 @@ fn open_devices(
         .map_err(|error| Failure::failed(format!("no reactor can be started: {error}")))?;
     // A new identity, so that no login ends the session of a daemon that has the disk.
     let server = Server {
-        machine: rustix::system::uname()
+        computer: rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned(),

@@ -9,7 +9,7 @@ use api::commands;
 use api::events::{Event, Operator, ServerEvent};
 use api::failure::{Code, Failure};
 use api::health::{Health, Level, Problem};
-use api::model::{Machine, Maintenance, MaintenanceState, ServerRecovery, ServerStatus, Status};
+use api::model::{Computer, Maintenance, MaintenanceState, ServerRecovery, ServerStatus, Status};
 use api::protocol::NoFrames;
 use api::protocol::{Answer, Call, Command, Handler, MetricsFormat, Reply, Request, Sink};
 use cluster::Membership;
@@ -134,12 +134,12 @@ impl StandbyHandler {
     fn name_address(&self, command: commands::MachineAddress) -> Result<(), Failure> {
         cluster::local_disks::moved::name_address(
             &self.links,
-            &command.machine,
+            &command.computer,
             command.links.clone(),
         )?;
         let view = self.view();
         if view.is_served
-            && view.serving.as_ref() != Some(&command.machine)
+            && view.serving.as_ref() != Some(&command.computer)
             && let Err(failure) = self.ask_serving(command)
         {
             tracing::warn!(%failure, "the active server was not told the new address");
@@ -173,7 +173,7 @@ impl StandbyHandler {
         Ok(plan)
     }
 
-    /// In a pool of local disks it has the active server's problems too, because it tells whether a machine may be stopped.
+    /// In a pool of local disks it has the active server's problems too, because it tells whether a computer may be stopped.
     fn health_of_pool(&self) -> Health {
         let (own, view) = (self.health(), self.view());
         if !self.links.is_in_pool() {
@@ -227,7 +227,7 @@ impl StandbyHandler {
     fn status(&self) -> Status {
         Status {
             servers: self.servers(),
-            machines: match self.votes_while_unserved() {
+            computers: match self.votes_while_unserved() {
                 Some(votes) => unserved::computers(&self.links, &self.probes, &votes),
                 // The active server knows them, but may have just failed.
                 None => self.computers().unwrap_or_default(),
@@ -244,8 +244,8 @@ impl StandbyHandler {
         metrics_without_pool(facts, self.health(), &self.log, format)
     }
 
-    /// The machines of the pool, as the active server sees them.
-    pub fn computers(&self) -> Result<Vec<Machine>, Failure> {
+    /// The computers of the pool, as the active server sees them.
+    pub fn computers(&self) -> Result<Vec<Computer>, Failure> {
         self.ask_serving(commands::MachineList {})
     }
 

@@ -171,7 +171,7 @@ impl<'a> ThisServer<'a> {
             probes,
             links,
             requests,
-            name: name.unwrap_or_else(|| server.machine.clone()),
+            name: name.unwrap_or_else(|| server.computer.clone()),
             server,
             options: cluster::Options {
                 chap_file: args.chap_file.clone(),

@@ -136,7 +136,7 @@ impl ThisServer<'_> {
         }
     }
 
-    /// A witness only lends its file. A machine that was removed from its pool waits here too, until it is told to leave.
+    /// A witness only lends its file. A computer that was removed from its pool waits here too, until it is told to leave.
     fn be_witness(&self, signals: &mut Inbox) -> Result<Ended, Failure> {
         self.https.forget();
         let listeners = self.open_listeners(Arc::new(WitnessHandler {

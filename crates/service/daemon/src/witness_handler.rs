@@ -1,4 +1,4 @@
-//! What a witness answers at the control socket. It knows nothing of the pool but which machines it has.
+//! What a witness answers at the control socket. It knows nothing of the pool but which computers it has.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ use crate::operations::stream_events;
 /// A takeover needs less time.
 const UNSERVED: Duration = Duration::from_secs(10);
 
-/// Answers for a witness, and for a machine that was removed from its pool.
+/// Answers for a witness, and for a computer that was removed from its pool.
 pub struct WitnessHandler {
     /// The state directory.
     pub state: PathBuf,
@@ -154,8 +154,8 @@ impl Handler for WitnessHandler {
             Request::Events(request) => {
                 stream_events(&self.log, request, sink).map(Reply::into_answer)
             }
-            Request::MachineAddress(commands::MachineAddress { machine, links }) => {
-                cluster::local_disks::moved::name_address(&self.links, &machine, links)
+            Request::MachineAddress(commands::MachineAddress { computer, links }) => {
+                cluster::local_disks::moved::name_address(&self.links, &computer, links)
                     .map(Reply::into_answer)
             }
             Request::PoolLeave(_) => {
@@ -213,7 +213,7 @@ pub fn status_without_pool(state: &Path, health: Health) -> Status {
         writes: StatusWrites::default(),
         health: Some(health),
         servers: Vec::new(),
-        machines: Vec::new(),
+        computers: Vec::new(),
         web: None,
     }
 }

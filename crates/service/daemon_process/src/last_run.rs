@@ -39,7 +39,7 @@ impl Mark {
             Ok(None) => None,
             Ok(Some(before)) if before.boot_id == boot_id => Some(Crash::Daemon),
             // A server that goes down may leave half a file behind.
-            Ok(Some(_)) | Err(Unusable::Content(_)) => Some(Crash::Machine),
+            Ok(Some(_)) | Err(Unusable::Content(_)) => Some(Crash::Computer),
             Err(Unusable::Io(error)) => return Err(error),
         };
         let running = Running {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_is_told_from_a_stop_and_a_machine_from_a_daemon() {
+    fn a_crash_is_told_from_a_stop_and_a_computer_from_a_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let (boot, later) = (Uuid::from_u128(1), Uuid::from_u128(2));
         let start = |boot| Mark::set(dir.path(), boot).unwrap();
@@ -96,8 +96,8 @@ mod tests {
         first.remove().unwrap();
         assert_eq!(start(boot).1, None);
         assert_eq!(start(boot).1, Some(Crash::Daemon));
-        assert_eq!(start(later).1, Some(Crash::Machine));
+        assert_eq!(start(later).1, Some(Crash::Computer));
         std::fs::write(dir.path().join(NAME), "").unwrap();
-        assert_eq!(start(later).1, Some(Crash::Machine));
+        assert_eq!(start(later).1, Some(Crash::Computer));
     }
 }

@@ -1,4 +1,4 @@
-//! The disks of this machine that nobody uses: what could be taken into the pool.
+//! The disks of this computer that nobody uses: what could be taken into the pool.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,14 +18,14 @@ const NO_DISKS: [&str; 5] = ["ram", "zram", "sr", "fd", "mtdblock"];
 const NUMBERS: [&str; 4] = ["wwn-", "nvme-eui.", "scsi-3", "lvm-pv-uuid-"];
 
 /// Where the kernel and udev show them.
-pub struct Machine<'a> {
+pub struct Computer<'a> {
     /// `/sys`
     pub sys: &'a Path,
     /// `/dev`
     pub dev: &'a Path,
 }
 
-impl Default for Machine<'_> {
+impl Default for Computer<'_> {
     fn default() -> Self {
         Self {
             sys: Path::new("/sys"),
@@ -34,7 +34,7 @@ impl Default for Machine<'_> {
     }
 }
 
-impl Machine<'_> {
+impl Computer<'_> {
     /// All that could be taken, by path. What cannot be looked at is left out.
     ///
     /// # Errors
@@ -182,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// A machine of files: nodes are files, and what sysfs tells of them.
+    /// A computer of files: nodes are files, and what sysfs tells of them.
     fn add(root: &Path, name: &str, facts: &[(&str, &str)], content: &[u8]) {
         let about = root.join("sys/class/block").join(name);
         std::fs::create_dir_all(about.join("device")).unwrap();
@@ -218,7 +218,7 @@ mod tests {
             symlink("../../sdb", root.join("dev/disk/by-id").join(link)).unwrap();
         }
         let (sys, dev) = (root.join("sys"), root.join("dev"));
-        let machine = Machine {
+        let computer = Computer {
             sys: &sys,
             dev: &dev,
         };
@@ -240,6 +240,6 @@ mod tests {
             content: Some("an XFS file system".to_owned()),
             ..disk("sdc", "sdc")
         };
-        assert_eq!(machine.available().unwrap(), [fast, used]);
+        assert_eq!(computer.available().unwrap(), [fast, used]);
     }
 }

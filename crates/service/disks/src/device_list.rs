@@ -41,7 +41,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// A disk that several machines reach: past the page cache of this one, which the others know nothing of.
+    /// A disk that several computers reach: past the page cache of this one, which the others know nothing of.
     pub fn shared(path: PathBuf) -> Self {
         Self {
             direct: matches!(address(&path), Ok(None)),

@@ -1,5 +1,5 @@
-//! What a device of the pool may be: a file or block device of this machine, a disk over the network, an image of Ceph, or
-//! a local disk of one of the pool's machines.
+//! What a device of the pool may be: a file or block device of this computer, a disk over the network, an image of Ceph, or
+//! a local disk of one of the pool's computers.
 
 mod kernel;
 mod protection;
@@ -13,7 +13,7 @@ use std::{fmt, io};
 
 use api::failure::Failure;
 use block::{
-    Allocation, Announcement, BlockDevice, Condition, ContentCheck, DataWrite, ListName, Machine,
+    Allocation, Announcement, BlockDevice, Computer, Condition, ContentCheck, DataWrite, ListName,
     Moment, Ranges, Recalled, Statement, Taken, Written,
 };
 use bytes::{Bytes, BytesMut};
@@ -37,7 +37,7 @@ enum Medium {
     Iscsi(Box<IscsiDisk>),
     /// An image of a Ceph cluster.
     Rbd(Box<RbdDisk>),
-    /// A local disk of one of the pool's machines.
+    /// A local disk of one of the pool's computers.
     Lent(Box<LentDisk>),
 }
 
@@ -100,7 +100,7 @@ impl Disk {
         }
     }
 
-    /// A local disk of one of the pool's machines.
+    /// A local disk of one of the pool's computers.
     pub fn lent(disk: LentDisk, on_taken: OnTaken) -> Self {
         Self {
             medium: Medium::Lent(Box::new(disk)),
@@ -143,8 +143,8 @@ impl BlockDevice for Disk {
         each!(self, disk => disk.alignment_bytes())
     }
 
-    fn machine(&self) -> Option<&Machine> {
-        each!(self, disk => disk.machine())
+    fn computer(&self) -> Option<&Computer> {
+        each!(self, disk => disk.computer())
     }
 
     async fn vouch(&self, statement: Statement<'_>) -> io::Result<Moment> {
@@ -231,7 +231,7 @@ impl BlockDevice for Disk {
     async fn flush(&self) -> io::Result<()> {
         let flushed = transfer!(self, disk => disk.flush());
         match self.medium {
-            // After a reconnect, whatever was waiting learns that the machine was taken.
+            // After a reconnect, whatever was waiting learns that the computer was taken.
             Medium::Lent(_) => self.told(flushed),
             _ => flushed,
         }
@@ -306,7 +306,7 @@ impl BlockDevice for Disk {
             Medium::File(file) => scsi_client::take(&kernel::paths_of(file).await?, key).await,
             Medium::Iscsi(disk) => disk.take(key).await,
             Medium::Rbd(disk) => disk.take(key).await,
-            // A machine refuses only a server that a newer one has replaced.
+            // A computer refuses only a server that a newer one has replaced.
             Medium::Lent(disk) => self.told(disk.take(key).await),
         }
     }

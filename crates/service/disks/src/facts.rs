@@ -6,7 +6,7 @@ use std::path::Path;
 use api::model::{Encryption, PhysicalDisk};
 use serde::{Deserialize, Serialize};
 
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::disk::address;
 use crate::encryption::container::Container;
 use crate::encryption::locks::Locks;
@@ -60,37 +60,37 @@ pub enum Smart {
 /// The facts about a path of this server, or about the address of a network disk. The LUKS containers below the path are recorded
 /// in the state directory `state`. It blocks, so no reactor may call it.
 pub fn here(state: &Path, path: &Path, smart: Smart) -> DiskFacts {
-    let (machine, locks) = (Machine::default(), Locks::of(state));
+    let (computer, locks) = (Computer::default(), Locks::of(state));
     locks.remember(path);
     DiskFacts {
         locked: locks.awaited(path),
         container: (smart == Smart::Skip)
-            .then(|| machine.container(path))
+            .then(|| computer.container(path))
             .flatten(),
-        ..of(&machine, path, smart)
+        ..of(&computer, path, smart)
     }
 }
 
-fn of(machine: &Machine<'_>, path: &Path, smart: Smart) -> DiskFacts {
+fn of(computer: &Computer<'_>, path: &Path, smart: Smart) -> DiskFacts {
     if !matches!(address(path), Ok(None)) {
         return DiskFacts::unknown(NETWORK);
     }
-    let stack = match machine.stack_of(path) {
+    let stack = match computer.stack_of(path) {
         Ok(stack) => stack,
         Err(why) => return DiskFacts::unknown(why.to_string()),
     };
     DiskFacts {
-        disks: machine.physical_disks(&stack, smart),
+        disks: computer.physical_disks(&stack, smart),
         // The folder of a missing file may be a mount point, whose own disk says nothing.
         encryption: match path.exists() {
-            true => machine.encryption(&stack),
+            true => computer.encryption(&stack),
             false => Encryption::Unknown,
         },
         ..DiskFacts::default()
     }
 }
 
-impl Machine<'_> {
+impl Computer<'_> {
     fn physical_disks(&self, stack: &[KernelDevice], smart: Smart) -> Vec<PhysicalDisk> {
         let names: BTreeSet<&str> = stack.iter().flat_map(KernelDevice::disks).collect();
         let mut seen = BTreeSet::new();
@@ -209,7 +209,7 @@ mod tests {
             &members.each_ref().map(|file| (file.as_str(), "")),
         );
 
-        let facts = of(&sysfs.machine(), &sysfs.file_on("md0"), Smart::Skip);
+        let facts = of(&sysfs.computer(), &sysfs.file_on("md0"), Smart::Skip);
         let found = facts
             .disks
             .iter()
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn a_device_without_disks_has_a_reason() {
         let why = |path: &str| {
-            of(&Machine::default(), Path::new(path), Smart::Read)
+            of(&Computer::default(), Path::new(path), Smart::Read)
                 .no_disks
                 .unwrap()
         };

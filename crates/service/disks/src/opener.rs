@@ -1,4 +1,4 @@
-//! Opening devices: files and block devices of this machine, disks over the network, and images of Ceph.
+//! Opening devices: files and block devices of this computer, disks over the network, and images of Ceph.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::disk::OnTaken;
 use crate::disk::{Address, Disk, address};
 use crate::on_reactor::on_reactor;
 
-/// Where the name of this machine as an initiator is kept by open-iscsi.
+/// Where the name of this computer as an initiator is kept by open-iscsi.
 const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
 /// How long a target may take to accept a connection when a disk is only looked for.
 const KNOCK: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub struct Opener {
     /// Sessions of disks over the network live there.
     reactors: Reactors,
     initiator_name: String,
-    /// Tells this daemon from others of the machine.
+    /// Tells this daemon from others of the computer.
     port: String,
     on_taken: OnTaken,
     /// Why paths could not be opened at their last attempt, the oldest first.
@@ -46,7 +46,7 @@ impl Opener {
     pub fn new(reactors: Reactors, server: &Server) -> Self {
         Self {
             reactors,
-            initiator_name: initiator_name(&server.machine),
+            initiator_name: initiator_name(&server.computer),
             port: server.daemon.to_string(),
             on_taken: |_| (),
             failures: Mutex::default(),
@@ -256,7 +256,7 @@ pub fn is_direct(path: &Path, direct: bool, page_cache: bool) -> Result<bool, Fa
     }
 }
 
-/// Opens a disk of this machine for the servers of its pool. It bypasses the page cache, unless its file system cannot.
+/// Opens a disk of this computer for the servers of its pool. It bypasses the page cache, unless its file system cannot.
 pub fn open_to_lend(path: &Path) -> Result<FileDevice, Failure> {
     place::check(path)?;
     let open = |caching| FileDevice::open(path, OpenOptions { caching });
@@ -270,16 +270,16 @@ pub fn open_to_lend(path: &Path) -> Result<FileDevice, Failure> {
     opened.map_err(|error| explain(path, &error))
 }
 
-/// The name that this machine has as an initiator already, so that what a target grants to it holds here too; else one made of
-/// the machine's name.
-fn initiator_name(machine: &str) -> String {
+/// The name that this computer has as an initiator already, so that what a target grants to it holds here too; else one made of
+/// the computer's name.
+fn initiator_name(computer: &str) -> String {
     let file = std::fs::read_to_string(INITIATOR_NAME_FILE).unwrap_or_default();
     named_in(&file).unwrap_or_else(|| {
-        let machine = machine.to_lowercase();
+        let computer = computer.to_lowercase();
         let plain = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
         format!(
             "iqn.2026-11.dev.ringfence.initiator:{}",
-            machine.chars().filter(plain).collect::<String>()
+            computer.chars().filter(plain).collect::<String>()
         )
     })
 }
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_keeps_its_name_as_an_initiator() {
+    fn the_computer_keeps_its_name_as_an_initiator() {
         let file = "## DO NOT EDIT\nInitiatorName=iqn.1993-08.org.debian:01:AB\n";
         assert_eq!(
             named_in(file).as_deref(),

@@ -32,7 +32,7 @@ pub fn check(path: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     match std::fs::read_to_string("/proc/self/mountinfo") {
-        Ok(mounts) if is_private(&mounts, &resolved(path), differs_from_the_machine) => {
+        Ok(mounts) if is_private(&mounts, &resolved(path), differs_from_the_computer) => {
             let message = format!(
                 "{} is in a folder that only this service sees, and that systemd deletes when the service stops (PrivateTmp=)",
                 path.display()
@@ -51,14 +51,14 @@ pub fn read_only(path: &Path) -> Option<Failure> {
     let path = resolved(path);
     let mount = mount_of(&mounts, &path).filter(|mount| mount.read_only)?;
     let point = mount.point.display();
-    // What the rest of the machine may write, only this service may not.
-    let machine = std::fs::read_to_string("/proc/1/mountinfo").ok();
-    let machine = machine
+    // What the rest of the computer may write, only this service may not.
+    let computer = std::fs::read_to_string("/proc/1/mountinfo").ok();
+    let computer = computer
         .as_deref()
         .and_then(|mounts| mount_of(mounts, &path));
     let failure = Failure::refused(format!("{point} is mounted read-only for the daemon"));
-    Some(match machine {
-        Some(machine) if !machine.read_only => failure.advise(format!(
+    Some(match computer {
+        Some(computer) if !computer.read_only => failure.advise(format!(
             "its systemd unit sets that (ProtectSystem=, ProtectHome=): choose another folder, or allow this one with 'systemctl edit \
              ringfence': [Service] ReadWritePaths={point}; then restart the daemon"
         )),
@@ -87,7 +87,7 @@ fn resolved(path: &Path) -> PathBuf {
 }
 
 /// Whether process 1 has something else there.
-fn differs_from_the_machine(folder: &Path) -> bool {
+fn differs_from_the_computer(folder: &Path) -> bool {
     let Ok(below) = folder.strip_prefix("/") else {
         return false;
     };
@@ -157,7 +157,7 @@ fn unescaped(field: &str) -> String {
 mod tests {
     use super::*;
 
-    const MACHINE: &str = "\
+    const COMPUTER: &str = "\
 22 1 254:1 / / rw,relatime shared:1 - ext4 /dev/vda1 rw
 30 22 0:25 / /tmp rw,nosuid shared:5 - tmpfs tmpfs rw
 31 22 254:2 / /home/my\\040disks rw shared:6 - xfs /dev/vdb ro
@@ -177,19 +177,19 @@ mod tests {
         };
         for path in ["/tmp/disk", "/var/tmp/a/disk"] {
             assert!(private(SERVICE, path, false), "{path}");
-            assert!(!private(MACHINE, path, false), "{path}");
+            assert!(!private(COMPUTER, path, false), "{path}");
         }
         assert!(!private(SERVICE, "/var/lib/disk", true));
         assert!(!private(SERVICE, "/tmpfiles/disk", true));
         // Disconnected: it has no name, but nobody else sees it.
-        assert!(private(MACHINE, "/tmp/disk", true));
-        assert!(!private(MACHINE, "/srv/disk", true));
+        assert!(private(COMPUTER, "/tmp/disk", true));
+        assert!(!private(COMPUTER, "/srv/disk", true));
     }
 
     #[test]
     fn mounts_that_cannot_be_written_are_found_by_either_option() {
         let read_only = |path: &str| {
-            let mount = mount_of(MACHINE, Path::new(path)).unwrap();
+            let mount = mount_of(COMPUTER, Path::new(path)).unwrap();
             (mount.point.display().to_string(), mount.read_only)
         };
         assert_eq!(

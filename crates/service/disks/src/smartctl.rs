@@ -12,7 +12,7 @@ use host::program;
 use jiff::Timestamp;
 
 use self::report::{ASLEEP, Report};
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::readings::Readings;
 
 pub(crate) use self::report::clean;
@@ -73,15 +73,15 @@ impl Answer {
 }
 
 /// Adds the SMART data to `disks`, or the reason why there is none. The disks are asked in parallel.
-pub(crate) fn complete(machine: &Machine<'_>, disks: Vec<&mut PhysicalDisk>) {
+pub(crate) fn complete(computer: &Computer<'_>, disks: Vec<&mut PhysicalDisk>) {
     let Some(program) = program() else {
         return;
     };
     let key = |disk: &PhysicalDisk| (disk.kernel_name.clone(), disk.serial.clone());
     for disk in &disks {
-        let node = machine.node(&disk.kernel_name);
+        let node = computer.node(&disk.kernel_name);
         // Opening the node would wake a disk that the kernel has suspended.
-        let power = machine.fact(&disk.kernel_name, "device/power/runtime_status");
+        let power = computer.fact(&disk.kernel_name, "device/power/runtime_status");
         let read = move |last| match power.as_deref() {
             Some("suspended") => Answer::after(last, Err(report::SLEEPING.to_owned())),
             _ => Answer::after(last, run(program, &node, LIMIT)),

@@ -4,7 +4,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::{fmt, io};
 
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::place;
 
 /// The most layers that are followed. Real stacks have a few.
@@ -71,7 +71,7 @@ fn last_name(path: &Path) -> Option<String> {
     Some(path.file_name()?.to_str()?.to_owned())
 }
 
-impl Machine<'_> {
+impl Computer<'_> {
     /// The block device at `path`, or the devices of the file system that holds the file. A file that does not exist yet counts
     /// as its folder. This blocks while that file system hangs.
     ///
@@ -184,8 +184,8 @@ pub(crate) mod tests {
             Self { root, sys }
         }
 
-        pub(crate) fn machine(&self) -> Machine<'_> {
-            Machine {
+        pub(crate) fn computer(&self) -> Computer<'_> {
+            Computer {
                 sys: &self.sys,
                 dev: Path::new("/dev"),
             }
@@ -200,7 +200,7 @@ pub(crate) mod tests {
                 std::fs::create_dir_all(file.parent().unwrap()).unwrap();
                 std::fs::write(file, text).unwrap();
             }
-            symlink(&folder, self.machine().about(&last_name(&folder).unwrap())).unwrap();
+            symlink(&folder, self.computer().about(&last_name(&folder).unwrap())).unwrap();
         }
 
         /// A file whose file system is on the device `name`.
@@ -210,7 +210,7 @@ pub(crate) mod tests {
             let number = std::fs::metadata(&file).unwrap().dev();
             let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
             let link = self.sys.join(format!("dev/block/{major}:{minor}"));
-            symlink(self.machine().about(name), link).unwrap();
+            symlink(self.computer().about(name), link).unwrap();
             file
         }
     }
@@ -234,12 +234,12 @@ pub(crate) mod tests {
             &[("slaves/dm-0", ""), ("dm/uuid", "LVM-2\n")],
         );
         let file = sysfs.file_on("dm-1");
-        let stack = sysfs.machine().stack_of(&file).unwrap();
+        let stack = sysfs.computer().stack_of(&file).unwrap();
         assert_eq!((stack.len(), stack[0].name.as_str()), (1, "dm-1"));
         assert_eq!(stack[0].below[0].dm_uuid.as_deref(), Some("CRYPT-LUKS2-1"));
         assert_eq!(stack[0].disks(), ["nvme0n1", "sda"]);
         assert_eq!(
-            sysfs.machine().stack_of(&file.with_file_name("new.img")),
+            sysfs.computer().stack_of(&file.with_file_name("new.img")),
             Ok(stack)
         );
     }
@@ -247,7 +247,7 @@ pub(crate) mod tests {
     #[test]
     fn what_cannot_be_followed_has_a_reason() {
         let sysfs = Sysfs::new();
-        let stack = |path: &str| sysfs.machine().stack_of(Path::new(path));
+        let stack = |path: &str| sysfs.computer().stack_of(Path::new(path));
         assert_eq!(
             stack("/proc/version"),
             Err(NoStack::FileSystem("proc".into()))
@@ -258,7 +258,7 @@ pub(crate) mod tests {
             Err(NoStack::Unreadable(_))
         ));
         sysfs.add("virtual/block/dm-0", &[("slaves/dm-0", "")]);
-        let circle = sysfs.machine().stack_of(&sysfs.file_on("dm-0"));
+        let circle = sysfs.computer().stack_of(&sysfs.file_on("dm-0"));
         assert!(
             circle
                 .unwrap_err()
@@ -280,7 +280,7 @@ pub(crate) mod tests {
             "virtual/block/loop1",
             &[("loop/backing_file", "/gone (deleted)")],
         );
-        let follow = |name: &str| sysfs.machine().follow(name.into(), 0).unwrap();
+        let follow = |name: &str| sysfs.computer().follow(name.into(), 0).unwrap();
         assert_eq!(follow("loop0").disks(), ["sda"]);
         assert_eq!(follow("loop1").disks(), ["loop1"]);
     }
@@ -296,7 +296,10 @@ pub(crate) mod tests {
         ] {
             std::fs::create_dir_all(sysfs.sys.join("fs/btrfs").join(device)).unwrap();
         }
-        assert_eq!(sysfs.machine().btrfs_with("sdc1").unwrap(), ["sdb", "sdc1"]);
-        assert_eq!(sysfs.machine().btrfs_with("sdd"), None);
+        assert_eq!(
+            sysfs.computer().btrfs_with("sdc1").unwrap(),
+            ["sdb", "sdc1"]
+        );
+        assert_eq!(sysfs.computer().btrfs_with("sdd"), None);
     }
 }

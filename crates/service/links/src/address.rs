@@ -1,4 +1,4 @@
-//! The address of a disk in one of the pool's machines: `head://NAME/PATH`. It is the same for all servers.
+//! The address of a disk in one of the pool's computers: `head://NAME/PATH`. It is the same for all servers.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,11 +6,11 @@ use std::str::FromStr;
 
 use api::server_path::STORED_PREFIX as SCHEME;
 
-/// A file or block device of a machine.
+/// A file or block device of a computer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The machine's name.
-    pub machine: String,
+    /// The computer's name.
+    pub computer: String,
     /// The absolute path there.
     pub path: PathBuf,
 }
@@ -30,8 +30,8 @@ impl FromStr for Address {
             .strip_prefix(SCHEME)
             .and_then(|rest| rest.split_at_checked(rest.find('/')?));
         match parts {
-            Some((machine, path)) if !machine.is_empty() && path.len() > 1 => Ok(Self {
-                machine: machine.to_owned(),
+            Some((computer, path)) if !computer.is_empty() && path.len() > 1 => Ok(Self {
+                computer: computer.to_owned(),
                 path: path.into(),
             }),
             _ => Err("a disk of another server is written SERVER:/path"),
@@ -41,7 +41,7 @@ impl FromStr for Address {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}{}", self.machine, self.path.display())
+        write!(f, "{SCHEME}{}{}", self.computer, self.path.display())
     }
 }
 

@@ -1,4 +1,4 @@
-//! A TLS connection between two machines that carries lines of JSON. It blocks its thread.
+//! A TLS connection between two computers that carries lines of JSON. It blocks its thread.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -24,7 +24,7 @@ use crate::version::Version;
 const HANDSHAKE: Duration = Duration::from_secs(3);
 /// How long the preferred link has before the next one is tried beside it.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// The longest first line. It is read from machines that are not known yet.
+/// The longest first line. It is read from computers that are not known yet.
 const HELLO_MAX_BYTES: u64 = 64 << 10;
 
 /// The first line of a connection.
@@ -39,7 +39,7 @@ pub(crate) enum Hello {
     },
     /// The same, for a further connection of a disk that the caller has taken.
     Lane(crate::wire::Ticket),
-    /// The machines, as the caller knows them. The other end adopts it if it is newer and comes from a head.
+    /// The computers, as the caller knows them. The other end adopts it if it is newer and comes from a head.
     Roster(Roster),
     /// A request for the [`Service`](crate::Service) follows, once the other end has answered that it accepts the caller.
     Service,
@@ -80,8 +80,8 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Connects to the machine with this fingerprint, at whichever of its links answers first. A connection that the machine has
-    /// offered is tried after the first link.
+    /// Connects to the computer with this fingerprint, at whichever of its links answers first. A connection that the computer
+    /// has offered is tried after the first link.
     pub(crate) fn dial(
         identity: &Arc<Identity>,
         links: &[SocketAddr],
@@ -274,7 +274,7 @@ impl Channel {
         line(&mut self.reader)
     }
 
-    /// Reads one line of at most 64 KiB, as from a machine that is not trusted.
+    /// Reads one line of at most 64 KiB, as from a computer that is not trusted.
     pub fn receive_short<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         line(&mut self.reader.by_ref().take(HELLO_MAX_BYTES))
     }
@@ -282,24 +282,24 @@ impl Channel {
     /// Sends a request to `machine`, and reads its answer or its failure.
     pub fn ask<T: DeserializeOwned>(
         &mut self,
-        machine: &str,
+        computer: &str,
         request: &impl Serialize,
     ) -> Result<T, Failure> {
         let answer = self
             .send(request)
             .and_then(|()| self.receive::<Result<T, Failure>>());
-        answer.map_err(|error| self.unanswered(machine, unreachable(machine, &error)))?
+        answer.map_err(|error| self.unanswered(computer, unreachable(computer, &error)))?
     }
 
     /// Completes the failure of a request that `machine` has not answered. An old version hangs up at a request that is new.
-    pub fn unanswered(&self, machine: &str, failure: Failure) -> Failure {
+    pub fn unanswered(&self, computer: &str, failure: Failure) -> Failure {
         if self.version() > Version::One || !self.is_closed() {
             return failure;
         }
         let advice = failure.advice.iter().map(|advice| format!("{advice}; "));
         let advice: String = advice.collect();
         failure.advise(format!(
-            "{advice}{machine} runs an older version, so upgrade it if that version does not have this command"
+            "{advice}{computer} runs an older version, so upgrade it if that version does not have this command"
         ))
     }
 
@@ -350,12 +350,12 @@ pub fn unknown_request(error: &serde_json::Error) -> Failure {
 }
 
 /// The failure when `machine` cannot be asked.
-pub(crate) fn unreachable(machine: &str, error: &io::Error) -> Failure {
+pub(crate) fn unreachable(computer: &str, error: &io::Error) -> Failure {
     Failure::new(
         FailureKind::Unreachable,
-        format!("{machine} does not answer ({error})"),
+        format!("{computer} does not answer ({error})"),
     )
     .advise(format!(
-        "check that ringfence runs on {machine}, and that no firewall blocks its links"
+        "check that ringfence runs on {computer}, and that no firewall blocks its links"
     ))
 }

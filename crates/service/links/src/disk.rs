@@ -1,4 +1,4 @@
-//! A disk of one of the pool's machines, as a storage device.
+//! A disk of one of the pool's computers, as a storage device.
 
 use std::io;
 use std::ops::Range;
@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use block::{
-    Allocation, Announcement, BlockDevice, Condition, DataWrite, Disconnected, ListName, Machine,
+    Allocation, Announcement, BlockDevice, Computer, Condition, DataWrite, Disconnected, ListName,
     Moment, Ranges, Recalled, Statement, Written,
 };
 use bytes::{Bytes, BytesMut};
@@ -22,7 +22,7 @@ use crate::wire::{self, DATA_MAX_BYTES, Frame, Kind, WITHOUT_CHECKSUMS};
 
 /// How the disk is reached.
 pub(crate) enum Way {
-    /// It is in this machine. The operations go straight to its file, and writes pass the lender's check.
+    /// It is in this computer. The operations go straight to its file, and writes pass the lender's check.
     Local(Local),
     Remote(Arc<Remote>),
 }
@@ -63,13 +63,13 @@ impl Local {
     }
 }
 
-/// A disk that a machine lends to the servers of its pool.
+/// A disk that a computer lends to the servers of its pool.
 pub struct LentDisk {
     address: Address,
-    machine: Machine,
+    computer: Computer,
     size_bytes: AtomicU64,
     alignment_bytes: usize,
-    /// This machine's. It knows the ballot of this machine's server.
+    /// This computer's. It knows the ballot of this computer's server.
     lender: Arc<Lender>,
     way: Way,
     unflushed: Unflushed,
@@ -86,8 +86,8 @@ impl LentDisk {
         way: Way,
     ) -> Self {
         Self {
-            machine: Machine {
-                name: address.machine.clone(),
+            computer: Computer {
+                name: address.computer.clone(),
                 is_local: matches!(way, Way::Local(_)),
             },
             address,
@@ -105,7 +105,7 @@ impl LentDisk {
         &self.address
     }
 
-    /// Whether its machine has just stopped answering. Within two seconds it answers again, or the disk is disconnected.
+    /// Whether its computer has just stopped answering. Within two seconds it answers again, or the disk is disconnected.
     pub fn is_reconnecting(&self) -> bool {
         matches!(&self.way, Way::Remote(remote) if remote.is_reconnecting())
     }
@@ -279,8 +279,8 @@ impl BlockDevice for LentDisk {
         self.alignment_bytes
     }
 
-    fn machine(&self) -> Option<&Machine> {
-        Some(&self.machine)
+    fn computer(&self) -> Option<&Computer> {
+        Some(&self.computer)
     }
 
     fn read(

@@ -1,4 +1,4 @@
-//! `STATE/fence`: the highest ballot that has taken this machine's disks.
+//! `STATE/fence`: the highest ballot that has taken this computer's disks.
 //!
 //! The file is one sector, and is overwritten in place. So a crash cannot tear it, and a full file system cannot prevent a fence.
 
@@ -28,7 +28,7 @@ pub struct Ballot {
 pub(crate) struct FenceFile(File);
 
 impl FenceFile {
-    /// Opens the file and reads it. A machine that is in a pool must have one: without it, a fenced server could write again.
+    /// Opens the file and reads it. A computer that is in a pool must have one: without it, a fenced server could write again.
     /// With `create` it starts from nothing, because the ballots of an earlier pool mean nothing in the next.
     pub(crate) fn open(state: &Path, create: bool) -> io::Result<(Self, Ballot)> {
         let path = state.join(NAME);

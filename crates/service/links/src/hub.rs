@@ -1,4 +1,4 @@
-//! This machine's end of all links.
+//! This computer's end of all links.
 
 mod callback;
 mod disk_route;
@@ -53,13 +53,13 @@ pub struct Setup {
     pub listen: Vec<SocketAddr>,
     /// Where the connections of disks live.
     pub reactors: Reactors,
-    /// Opens a file or block device of this machine.
+    /// Opens a file or block device of this computer.
     pub open_file: fn(&Path) -> Result<FileDevice, Failure>,
-    /// Called when another server has fenced this machine's server, before that server gets an answer.
+    /// Called when another server has fenced this computer's server, before that server gets an answer.
     pub on_fenced: fn(),
 }
 
-/// What exists once the machine listens.
+/// What exists once the computer listens.
 struct Started {
     identity: Arc<Identity>,
     lender: Arc<Lender>,
@@ -68,7 +68,7 @@ struct Started {
     admit_callback: listener::Admit,
 }
 
-/// The links of this machine. It listens only after [`Links::start`].
+/// The links of this computer. It listens only after [`Links::start`].
 pub struct Links {
     setup: Setup,
     started: OnceLock<Started>,
@@ -83,7 +83,7 @@ pub struct Links {
     lanes: LaneBudget,
     /// Held while a lane is opened. Many handshakes at once would crowd out others at the lender.
     dialling_lane: Mutex<()>,
-    /// Where machines are that have left the links in the roster.
+    /// Where computers are that have left the links in the roster.
     moved: Moved,
     stalled: stalled::Stalled,
     /// The links on which a request has timed out. The other end may only have been busy, so disks do not avoid them.
@@ -91,12 +91,12 @@ pub struct Links {
     traffic: traffic::Traffic,
     callbacks: Arc<crate::callbacks::Callbacks>,
     callers: callback::Callers,
-    /// Whether another server has said that this machine was removed; `None` before the others were asked.
+    /// Whether another server has said that this computer was removed; `None` before the others were asked.
     is_disowned: Mutex<Option<bool>>,
 }
 
 impl Links {
-    /// Reads the roster, if the machine has one.
+    /// Reads the roster, if the computer has one.
     pub fn new(setup: Setup) -> Result<Arc<Self>, Failure> {
         Ok(Arc::new(Self {
             roster: Arc::new(RwLock::new(roster::FILE.load(&setup.state)?)),
@@ -139,7 +139,7 @@ impl Links {
         )
     }
 
-    /// Listens from now on, unless it does already. A machine that is in no pool of machines yet gets its key.
+    /// Listens from now on, unless it does already. A computer that is in no pool of computers yet gets its key.
     pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
         let _changing = self.changing.lock();
         if self.started.get().is_some() {
@@ -205,28 +205,28 @@ impl Links {
         Ok((&self.started()?.addresses, !self.setup.listen.is_empty()))
     }
 
-    /// The fingerprint of this machine.
+    /// The fingerprint of this computer.
     pub fn fingerprint(&self) -> Result<Fingerprint, Failure> {
         Ok(self.started()?.identity.fingerprint.clone())
     }
 
-    /// Whether this machine has a roster.
+    /// Whether this computer has a roster.
     pub fn is_in_pool(&self) -> bool {
         self.roster.read().is_some()
     }
 
-    /// The machines of the pool.
+    /// The computers of the pool.
     pub fn roster(&self) -> Option<Roster> {
         self.roster.read().clone()
     }
 
-    /// This machine; `None` if it is in no pool of machines, or was removed.
+    /// This computer; `None` if it is in no pool of computers, or was removed.
     pub fn me(&self) -> Option<Peer> {
         let own = &self.started.get()?.identity.fingerprint;
         self.roster.read().as_ref()?.with(own).cloned()
     }
 
-    /// The machine with this name.
+    /// The computer with this name.
     pub fn peer(&self, name: &str) -> Result<Peer, Failure> {
         self.started()?;
         let peer = self
@@ -252,7 +252,7 @@ impl Links {
         Ok(())
     }
 
-    /// This machine leaves its pool.
+    /// This computer leaves its pool.
     pub fn forget(&self) -> Result<(), Failure> {
         let _changing = self.changing.lock();
         for name in [WITNESS_FILE, moved::NAME, roster::FILE.name] {
@@ -276,12 +276,12 @@ impl Links {
         &self.setup.state
     }
 
-    /// The file that this machine lends if it is a witness.
+    /// The file that this computer lends if it is a witness.
     pub fn witness_file(&self) -> PathBuf {
         self.setup.state.join(WITNESS_FILE)
     }
 
-    /// This machine's server, which has `key`, begins to take over. It has fenced this machine when this returns.
+    /// This computer's server, which has `key`, begins to take over. It has fenced this computer when this returns.
     pub fn begin_term(&self, key: u64) -> Result<(), Failure> {
         let begun = self
             .started()?
@@ -294,13 +294,13 @@ impl Links {
         })
     }
 
-    /// The ballot of this machine's server, while it serves or takes over.
+    /// The ballot of this computer's server, while it serves or takes over.
     pub fn term(&self) -> Option<Ballot> {
         self.started.get()?.lender.term()
     }
 
-    /// Shuts out all servers below `ballot`, durably. A machine that joins calls it before it stores its roster, and so before it
-    /// lends a disk: it may have lost a fence that the pool relied on.
+    /// Shuts out all servers below `ballot`, durably. A computer that joins calls it before it stores its roster, and so before
+    /// it lends a disk: it may have lost a fence that the pool relied on.
     pub fn raise_fence(&self, ballot: Ballot) -> Result<(), Failure> {
         self.started()?.lender.raise(ballot).map_err(|error| {
             Failure::failed(format!(
@@ -309,7 +309,7 @@ impl Links {
         })
     }
 
-    /// Whether another server has said that this machine was removed from the pool; `None` before the others were asked.
+    /// Whether another server has said that this computer was removed from the pool; `None` before the others were asked.
     pub fn is_disowned(&self) -> Option<bool> {
         *self.is_disowned.lock()
     }
@@ -332,7 +332,7 @@ impl Links {
         self.ending.holds_takes.store(true, SeqCst);
     }
 
-    /// Tells the other machines that this one shuts down, so that they do not wait for it.
+    /// Tells the other computers that this one shuts down, so that they do not wait for it.
     pub fn say_goodbye(&self) {
         let (ending, deadline) = (&self.ending, Instant::now() + GOODBYE);
         ending.says_goodbye.store(true, SeqCst);
@@ -342,9 +342,10 @@ impl Links {
         }
     }
 
-    /// `links` and the new addresses of a machine, in the order in which they are tried.
-    pub(crate) fn in_order(&self, links: &[SocketAddr], machine: &Fingerprint) -> Vec<SocketAddr> {
-        self.stalled.last(machine, self.moved.after(links, machine))
+    /// `links` and the new addresses of a computer, in the order in which they are tried.
+    pub(crate) fn in_order(&self, links: &[SocketAddr], computer: &Fingerprint) -> Vec<SocketAddr> {
+        self.stalled
+            .last(computer, self.moved.after(links, computer))
     }
 
     fn dial(
@@ -365,7 +366,7 @@ impl Links {
         dialled.map_err(|error| unreachable(&peer.name, &error))
     }
 
-    /// Sends one request to the [`Service`] of a machine. If `patience` runs out, later requests and tunnels try that link last.
+    /// Sends one request to the [`Service`] of a computer. If `patience` runs out, later requests and tunnels try that link last.
     pub fn ask<T: serde::de::DeserializeOwned>(
         &self,
         peer: &Peer,
@@ -386,14 +387,14 @@ impl Links {
         answer
     }
 
-    /// Connects to the [`Service`] of a machine.
+    /// Connects to the [`Service`] of a computer.
     pub fn call(&self, peer: &Peer) -> Result<Channel, Failure> {
         let mut channel = self.dial(peer, &peer.links, CONNECT)?;
         channel.ask::<()>(&peer.name, &Hello::Service)?;
         Ok(channel)
     }
 
-    /// Sends the roster to a machine over one of `links`. It fails with "not found" only if this machine was removed.
+    /// Sends the roster to a computer over one of `links`. It fails with "not found" only if this computer was removed.
     pub fn send_roster(
         &self,
         peer: &Peer,
@@ -409,10 +410,10 @@ impl Links {
         answer
     }
 
-    /// Opens a disk of this machine or of another. Blocks.
+    /// Opens a disk of this computer or of another. Blocks.
     pub fn open(self: &Arc<Self>, address: &Address) -> Result<LentDisk, Failure> {
         let (peer, lender) = (
-            self.peer(&address.machine)?,
+            self.peer(&address.computer)?,
             Arc::clone(&self.started()?.lender),
         );
         if peer.fingerprint == self.fingerprint()? {
@@ -518,7 +519,7 @@ impl Links {
                 let is_newer =
                     |own: Roster| own.pool == roster.pool && own.revision > roster.revision;
                 channel.send(&match caller.member() {
-                    // Only a newer roster proves that. A machine with an older one, or with none, has missed a change itself.
+                    // Only a newer roster proves that. A computer with an older one, or with none, has missed a change itself.
                     Err(_) if self.roster().is_some_and(is_newer) => Err(Failure::not_found(
                         "this computer was removed from the pool",
                     )),

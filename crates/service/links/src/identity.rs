@@ -1,6 +1,6 @@
-//! `STATE/link.pem`: the key and the self-signed certificate of this machine, and the TLS settings of both ends.
+//! `STATE/link.pem`: the key and the self-signed certificate of this computer, and the TLS settings of both ends.
 //!
-//! No authority is involved. A machine knows another by the fingerprint of its certificate, which the invitation has exchanged.
+//! No authority is involved. A computer knows another by the fingerprint of its certificate, which the invitation has exchanged.
 //! Certificates do not expire, and their names are not compared.
 
 use std::io;
@@ -35,7 +35,7 @@ impl Fingerprint {
     }
 }
 
-/// What this machine shows to the others.
+/// What this computer shows to the others.
 pub struct Identity {
     /// What the others compare.
     pub fingerprint: Fingerprint,

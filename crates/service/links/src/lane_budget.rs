@@ -1,4 +1,4 @@
-//! How many lanes a machine may have, at either end. With 64 reactors and 24 disks, it could otherwise have 1,536.
+//! How many lanes a computer may have, at either end. With 64 reactors and 24 disks, it could otherwise have 1,536.
 
 use std::sync::Arc;
 

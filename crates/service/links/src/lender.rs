@@ -1,4 +1,4 @@
-//! The disks of this machine, and which server may write to them.
+//! The disks of this computer, and which server may write to them.
 //!
 //! Invariants:
 //! - The fence only rises, and is durable before any take with it is answered.
@@ -107,7 +107,7 @@ impl Disk {
     }
 }
 
-/// Lends the disks of this machine.
+/// Lends the disks of this computer.
 pub(crate) struct Lender {
     /// Held while the fence is written.
     file: Mutex<FenceFile>,
@@ -115,7 +115,7 @@ pub(crate) struct Lender {
     /// Held while a disk is opened, by its path.
     opening: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>>,
     open_file: OpenFile,
-    /// Called when another server has fenced the server of this machine.
+    /// Called when another server has fenced the server of this computer.
     on_fenced: Box<dyn Fn() + Send + Sync>,
     /// The writes that the active server has announced, through any of the disks.
     pub(crate) announced: Announced,
@@ -123,7 +123,7 @@ pub(crate) struct Lender {
 
 struct State {
     fence: Ballot,
-    /// The ballot of this machine's server, while it serves or takes over.
+    /// The ballot of this computer's server, while it serves or takes over.
     term: Option<Ballot>,
     /// All open disks, with the paths under which they were opened.
     disks: Vec<(PathBuf, Weak<Disk>)>,
@@ -194,7 +194,8 @@ impl Lender {
         self.state.lock().term
     }
 
-    /// Chooses a ballot above `seen` for the server of this machine, and fences this machine with it. So no ballot is used twice.
+    /// Chooses a ballot above `seen` for the server of this computer, and fences this computer with it. So no ballot is used
+    /// twice.
     pub(crate) fn begin_term(&self, seen: u64, key: u64) -> io::Result<()> {
         let file = self.file.lock();
         let epoch = self.fence().epoch.max(seen).checked_add(1);
@@ -321,7 +322,7 @@ impl Lender {
         ballot: Ballot,
         number: u64,
     ) -> io::Result<Writer> {
-        // Also if the fence is there already: the server of this machine may not have been stopped yet.
+        // Also if the fence is there already: the server of this computer may not have been stopped yet.
         let lender = Arc::clone(self);
         let raised = reactor::unblock(move || lender.raise(ballot)).await;
         raised.map_err(io::Error::other)??;

@@ -1,10 +1,10 @@
-//! Links between the machines of a pool that is made of local disks, and the disks that they lend each other.
+//! Links between the computers of a pool that is made of local disks, and the disks that they lend each other.
 //!
-//! Each machine has a [`Links`]. It listens for the other machines, which the [`Roster`] names by the fingerprints of their
+//! Each computer has a [`Links`]. It listens for the other computers, which the [`Roster`] names by the fingerprints of their
 //! certificates. A connection carries either one request in JSON ([`Channel`]) or the I/O of one disk ([`LentDisk`]), or
 //! the connection of a guest ([`tunnel`]).
 //!
-//! A server writes to a disk only through the lender of the disk's machine, also if that is its own. The lender lets only the
+//! A server writes to a disk only through the lender of the disk's computer, also if that is its own. The lender lets only the
 //! server with the highest [`Ballot`] write. See `docs/decisions/0014-machines.md`.
 //!
 //! To the volume manager, a lent disk is a `BlockDevice` that names its server.

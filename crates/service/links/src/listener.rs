@@ -1,4 +1,4 @@
-//! Accepts connections from other machines, and decides what each may ask for.
+//! Accepts connections from other computers, and decides what each may ask for.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -23,12 +23,12 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Caller {
     /// Of its certificate.
     pub fingerprint: Fingerprint,
-    /// `None` if it is not a machine of the pool.
+    /// `None` if it is not a computer of the pool.
     pub peer: Option<Peer>,
 }
 
 impl Caller {
-    /// The machine, if it belongs to the pool.
+    /// The computer, if it belongs to the pool.
     pub fn member(&self) -> Result<&Peer, Failure> {
         self.peer.as_ref().ok_or_else(|| {
             Failure::refused("it does not know this computer as a part of its pool")
@@ -36,7 +36,7 @@ impl Caller {
         })
     }
 
-    /// The machine, if it is a server. A witness may not use disks or give commands.
+    /// The computer, if it is a server. A witness may not use disks or give commands.
     pub fn server(&self) -> Result<&Peer, Failure> {
         match self.member()? {
             peer if peer.is_witness => {
@@ -48,7 +48,7 @@ impl Caller {
     }
 }
 
-/// Answers the requests that are not about the I/O of disks. It checks the caller itself, because a machine that joins is not a
+/// Answers the requests that are not about the I/O of disks. It checks the caller itself, because a computer that joins is not a
 /// member yet.
 pub trait Service: Send + Sync + 'static {
     /// Reads a request and answers it. It may block.
@@ -88,7 +88,7 @@ pub(crate) fn listen(
         })
     };
     let listeners = match addresses {
-        // The socket for IPv6 takes IPv4 too, unless the machine has no IPv6 or separates the two.
+        // The socket for IPv6 takes IPv4 too, unless the computer has no IPv6 or separates the two.
         [] => match (
             bind(([0_u16; 8], port).into()),
             bind(([0_u8; 4], port).into()),

@@ -1,4 +1,4 @@
-//! The server's end of the connections that carry the I/O of a disk in another machine.
+//! The server's end of the connections that carry the I/O of a disk in another computer.
 //!
 //! Requests come from any thread. They travel on the [lane] of their reactor if it has one, and otherwise on the main connection,
 //! which belongs to the disk's [session].
@@ -30,7 +30,7 @@ use crate::wire::{DiskFacts, Frame, Kind, Ticket};
 
 /// After this much silence, a new connection is tried beside the old one.
 const REDIAL_AFTER: Duration = Duration::from_millis(600);
-/// After this much silence, the machine counts as gone. A stall of one second is shorter, with TCP's retransmissions.
+/// After this much silence, the computer counts as gone. A stall of one second is shorter, with TCP's retransmissions.
 pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
 
@@ -42,7 +42,7 @@ pub(crate) fn next_id() -> u64 {
     LAST_ID.fetch_add(1, SeqCst) + 1
 }
 
-/// What the connection of a disk needs from its machine.
+/// What the connection of a disk needs from its computer.
 pub(crate) trait Route: Send + Sync + 'static {
     /// Connects again, and tries the link `silent` last. Blocks.
     fn dial(&self, silent: Option<SocketAddr>) -> io::Result<(Handshaken, DiskFacts)>;
@@ -52,7 +52,7 @@ pub(crate) trait Route: Send + Sync + 'static {
     fn stalled(&self, link: SocketAddr);
     /// What the main connection has done on `link` lately.
     fn measured(&self, link: SocketAddr, sample: Sample);
-    /// The ballot of this machine's server, while it serves or takes over.
+    /// The ballot of this computer's server, while it serves or takes over.
     fn term(&self) -> Option<Ballot>;
     /// A lender has this epoch.
     fn saw_epoch(&self, epoch: u64);

@@ -1,4 +1,4 @@
-//! `STATE/machines.json`: the machines of the pool. The pool has the original, and the serving server sends it to each machine.
+//! `STATE/machines.json`: the computers of the pool. The pool has the original, and the serving server sends it to each computer.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use crate::identity::Fingerprint;
 
 pub(crate) const FILE: StateFile<Roster> = StateFile::new("machines.json").advice("it lists the servers and the witness of the pool, and is the same on each: copy it from another server");
 
-/// The machines of a pool. Later versions add fields.
+/// The computers of a pool. Later versions add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     /// The pool.
@@ -19,11 +19,12 @@ pub struct Roster {
     pub revision: u64,
     /// Whether the data of disks is encrypted. Everything else always is.
     pub encrypted: bool,
-    /// The machines, by name.
-    pub machines: Vec<Peer>,
+    /// The computers, by name.
+    #[serde(rename = "machines")]
+    pub computers: Vec<Peer>,
 }
 
-/// A machine of a pool.
+/// A computer of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// Its name.
@@ -32,29 +33,29 @@ pub struct Peer {
     pub fingerprint: Fingerprint,
     /// Where it listens, the preferred link first.
     pub links: Vec<SocketAddr>,
-    /// The operator has named these links, so each is expected to work. Otherwise they are all addresses of the machine.
+    /// The operator has named these links, so each is expected to work. Otherwise they are all addresses of the computer.
     pub links_are_named: bool,
     /// It only votes, and never serves.
     pub is_witness: bool,
 }
 
 impl Roster {
-    /// The machine with this name.
+    /// The computer with this name.
     pub fn named(&self, name: &str) -> Option<&Peer> {
-        self.machines.iter().find(|peer| peer.name == name)
+        self.computers.iter().find(|peer| peer.name == name)
     }
 
-    /// The machine with this certificate.
+    /// The computer with this certificate.
     pub fn with(&self, fingerprint: &Fingerprint) -> Option<&Peer> {
-        self.machines
+        self.computers
             .iter()
             .find(|peer| peer.fingerprint == *fingerprint)
     }
 
-    /// Adds a machine, or replaces the one with its name.
+    /// Adds a computer, or replaces the one with its name.
     pub fn put(&mut self, peer: Peer) {
-        self.machines.retain(|other| other.name != peer.name);
-        self.machines.push(peer);
-        self.machines.sort_by(|a, b| a.name.cmp(&b.name));
+        self.computers.retain(|other| other.name != peer.name);
+        self.computers.push(peer);
+        self.computers.sort_by(|a, b| a.name.cmp(&b.name));
     }
 }

@@ -34,7 +34,7 @@ const PONG_EVERY: Duration = Duration::from_millis(100);
 pub(crate) struct Ending {
     /// Takes are not answered any more: the next server must not begin with this process.
     pub(crate) holds_takes: AtomicBool,
-    /// Clients are told to do without this machine.
+    /// Clients are told to do without this computer.
     pub(crate) says_goodbye: AtomicBool,
     pub(crate) changed: Event,
     pub(crate) connections: AtomicUsize,

@@ -1,4 +1,4 @@
-//! Machines on loopback, with real files and real TLS. OpenSSL is the other end where the handshake is tested.
+//! Computers on loopback, with real files and real TLS. OpenSSL is the other end where the handshake is tested.
 
 mod cable;
 mod lanes;
@@ -22,7 +22,7 @@ use crate::{Address, LentDisk, Links, Peer, Roster, Setup};
 const BLOCK: usize = 4096;
 const DISK_BYTES: u64 = 16 << 20;
 
-struct Machine {
+struct Computer {
     links: Arc<Links>,
     /// Two ways to it.
     cables: [Cable; 2],
@@ -30,7 +30,7 @@ struct Machine {
     runtime: Runtime,
 }
 
-impl Machine {
+impl Computer {
     fn start(folder: Arc<TempDir>) -> Self {
         Self::with_reactors(folder, 1)
     }
@@ -81,9 +81,9 @@ impl Machine {
         path
     }
 
-    fn try_open(&self, machine: &str, path: &Path) -> Result<Disk, Failure> {
+    fn try_open(&self, computer: &str, path: &Path) -> Result<Disk, Failure> {
         let address = Address {
-            machine: machine.to_owned(),
+            computer: computer.to_owned(),
             path: path.to_owned(),
         };
         Ok(Disk(
@@ -92,8 +92,8 @@ impl Machine {
         ))
     }
 
-    fn open(&self, machine: &str, path: &Path) -> Disk {
-        self.try_open(machine, path).unwrap()
+    fn open(&self, computer: &str, path: &Path) -> Disk {
+        self.try_open(computer, path).unwrap()
     }
 }
 
@@ -123,27 +123,27 @@ impl Disk {
     }
 }
 
-fn introduce(machines: [&Machine; 3], revision: u64, encrypted: bool) {
-    let peers = machines
+fn introduce(computers: [&Computer; 3], revision: u64, encrypted: bool) {
+    let peers = computers
         .iter()
         .zip(["a", "b", "w"])
-        .map(|(machine, name)| machine.peer(name));
+        .map(|(computer, name)| computer.peer(name));
     let roster = Roster {
         pool: uuid::Uuid::nil(),
         revision,
         encrypted,
-        machines: peers.collect(),
+        computers: peers.collect(),
     };
-    for machine in machines {
-        machine.links.adopt(roster.clone()).unwrap();
+    for computer in computers {
+        computer.links.adopt(roster.clone()).unwrap();
     }
 }
 
 /// The servers a and b, and the witness w.
-fn pool(encrypted: bool) -> [Machine; 3] {
-    let machines = [(); 3].map(|()| Machine::start(Arc::new(tempfile::tempdir().unwrap())));
-    introduce(machines.each_ref(), 1, encrypted);
-    machines
+fn pool(encrypted: bool) -> [Computer; 3] {
+    let computers = [(); 3].map(|()| Computer::start(Arc::new(tempfile::tempdir().unwrap())));
+    introduce(computers.each_ref(), 1, encrypted);
+    computers
 }
 
 fn is_taken(result: io::Result<()>) -> bool {
@@ -155,7 +155,7 @@ fn is_disconnected(result: io::Result<()>) -> bool {
 }
 
 #[test]
-fn taking_one_disk_fences_all_disks_of_the_machine_also_for_its_own_server() {
+fn taking_one_disk_fences_all_disks_of_the_computer_also_for_its_own_server() {
     let [a, b, _w] = pool(true);
     let (first, second) = (a.file("1"), a.file("2"));
     let own = [a.open("a", &first), a.open("a", &second)];
@@ -219,12 +219,12 @@ fn a_fence_survives_a_restart_and_cannot_be_missing() {
     newer.take().unwrap();
     let folder = Arc::clone(&w.folder);
     drop((newer, w));
-    let w = Machine::start(Arc::clone(&folder));
+    let w = Computer::start(Arc::clone(&folder));
     introduce([&a, &b, &w], 2, true);
     assert!(is_taken(a.open("w", witness).take()));
     std::fs::remove_file(folder.path().join(crate::fence::NAME)).unwrap();
     assert!(
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| Machine::start(folder))).is_err()
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| Computer::start(folder))).is_err()
     );
 }
 
@@ -281,13 +281,13 @@ fn a_link_that_accepts_connections_and_then_stalls_is_tried_last() {
     let (both, mut roster) = (b.peer("b"), a.links.roster().unwrap());
     // The disk begins on the first link, however slow its handshake is.
     roster.revision = 2;
-    roster.machines[1].links.truncate(1);
+    roster.computers[1].links.truncate(1);
     a.links.adopt(roster.clone()).unwrap();
     let disk = a.open("b", &b.file("1"));
     a.links.begin_term(1).unwrap();
     disk.take().unwrap();
     b.cables[0].drop_large_packets();
-    (roster.revision, roster.machines[1]) = (3, both.clone());
+    (roster.revision, roster.computers[1]) = (3, both.clone());
     a.links.adopt(roster).unwrap();
     disk.write(1).unwrap();
     assert_eq!(
@@ -306,21 +306,21 @@ fn a_writer_does_not_continue_with_a_lender_that_has_restarted() {
     a.links.begin_term(1).unwrap();
     writer.take().unwrap();
     writer.write(1).unwrap();
-    let Machine {
+    let Computer {
         links,
         cables: _cables,
         folder,
         runtime,
     } = b;
     drop((runtime, links));
-    let b = Machine::start(folder);
+    let b = Computer::start(folder);
     introduce([&a, &b, &w], 2, true);
     assert!(is_disconnected(writer.run(async |disk| disk.flush().await)));
     assert_eq!(reader.read(), 1);
 }
 
 #[test]
-fn a_machine_is_told_that_it_was_removed_only_by_a_newer_roster_and_loses_its_disks() {
+fn a_computer_is_told_that_it_was_removed_only_by_a_newer_roster_and_loses_its_disks() {
     let [a, b, _w] = pool(true);
     let (disk, known) = (b.open("a", &a.file("1")), b.links.roster().unwrap());
     let without_b = |revision| {
@@ -328,7 +328,7 @@ fn a_machine_is_told_that_it_was_removed_only_by_a_newer_roster_and_loses_its_di
             revision,
             ..known.clone()
         };
-        roster.machines.remove(1);
+        roster.computers.remove(1);
         a.links.adopt(roster).unwrap();
     };
     let told = |revision| {
@@ -418,9 +418,9 @@ fn only_servers_use_disks_and_a_witness_lends_only_its_file() {
         a.try_open("w", &w.file("1")).err().unwrap().kind,
         FailureKind::Refused
     );
-    // A machine that takes b's place on the network has another key.
+    // A computer that takes b's place on the network has another key.
     let mut roster = a.links.roster().unwrap();
-    (roster.revision, roster.machines[1].links) = (2, w.peer("w").links);
+    (roster.revision, roster.computers[1].links) = (2, w.peer("w").links);
     a.links.adopt(roster).unwrap();
     let failure = a.try_open("b", &b.file("1")).err().unwrap();
     assert!(
@@ -431,7 +431,7 @@ fn only_servers_use_disks_and_a_witness_lends_only_its_file() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn machines_use_the_highest_common_version_and_refuse_an_unknown_request() {
+fn computers_use_the_highest_common_version_and_refuse_an_unknown_request() {
     let [a, b, _w] = pool(true);
     let channel = a.links.call(&b.peer("b")).unwrap();
     assert_eq!(channel.version(), crate::Version::Six);
@@ -516,9 +516,9 @@ fn a_frame_of_a_later_version_is_refused_and_the_connection_continues() {
 #[ignore = "needs openssl"]
 fn openssl_needs_tls_1_3_and_the_key_of_a_server() {
     let [a, b, _w] = pool(true);
-    let stranger = Machine::start(Arc::new(tempfile::tempdir().unwrap()));
+    let stranger = Computer::start(Arc::new(tempfile::tempdir().unwrap()));
     let hello = serde_json::json!({ "disk": { "path": b.file("1"), "reopen": null } });
-    let answer = |version: &str, client: Option<&Machine>| {
+    let answer = |version: &str, client: Option<&Computer>| {
         let mut openssl = Command::new("openssl");
         openssl.args([
             "s_client",

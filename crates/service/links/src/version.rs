@@ -1,19 +1,19 @@
-//! The versions of the link protocol. Two machines use the highest one that both know, which TLS negotiates (ALPN, RFC 7301).
+//! The versions of the link protocol. Two computers use the highest one that both know, which TLS negotiates (ALPN, RFC 7301).
 
 /// A version of the link protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
-    /// The machine closes the connection at a frame or a request that it does not know. It may name no version at all.
+    /// The computer closes the connection at a frame or a request that it does not know. It may name no version at all.
     One,
-    /// The machine answers that it does not support such a frame or request, and keeps the connection.
+    /// The computer answers that it does not support such a frame or request, and keeps the connection.
     Two,
     /// Forwarded commands and their replies can carry data as [plain bytes](api::protocol::Encoding::Bytes).
     Three,
-    /// The machine knows the commands and arguments of version 0.3.0.
+    /// The computer knows the commands and arguments of version 0.3.0.
     Four,
-    /// The machine knows the commands and arguments of version 0.4.0.
+    /// The computer knows the commands and arguments of version 0.4.0.
     Five,
-    /// The machine knows those that were added after version 0.4.0, and the frames for announcements and digests.
+    /// The computer knows those that were added after version 0.4.0, and the frames for announcements and digests.
     Six,
 }
 
@@ -40,7 +40,7 @@ impl Version {
         }
     }
 
-    /// What this machine offers and accepts.
+    /// What this computer offers and accepts.
     pub(crate) fn offered() -> Vec<Vec<u8>> {
         NAMES.iter().map(|(_, name)| name.to_vec()).collect()
     }

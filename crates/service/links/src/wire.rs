@@ -287,7 +287,7 @@ const CLASSES: [io::ErrorKind; 5] = [
     io::ErrorKind::Unsupported,
     io::ErrorKind::StorageFull,
 ];
-/// The class that says that a higher ballot has taken the machine.
+/// The class that says that a higher ballot has taken the computer.
 const TAKEN: u64 = 255;
 
 /// What a lender says of a disk that it has opened.

@@ -1,4 +1,4 @@
-//! Which initiators still reach this machine. A session stays listed for minutes after its network has failed.
+//! Which initiators still reach this computer. A session stays listed for minutes after its network has failed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

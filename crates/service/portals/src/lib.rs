@@ -129,7 +129,7 @@ const WITHOUT_POOL: &str = "this server has no pool yet";
 pub struct ServiceConfig<D: BlockDevice> {
     /// The one target.
     pub target: Arc<Target<D>>,
-    /// This machine's portals, in the order of the command line.
+    /// This computer's portals, in the order of the command line.
     pub portals: Vec<PortalInfo>,
     /// What discovery reports in the place of some of them.
     pub advertised: Vec<Advertised>,
@@ -284,7 +284,7 @@ impl<D: BlockDevice> Service<D> {
             .set_ports(own.keys().copied().collect(), forwarded);
     }
 
-    /// The address of a portal goes with the pool from one machine to another.
+    /// The address of a portal goes with the pool from one computer to another.
     pub fn give_to_pool(&self, target_port: u16) {
         self.of_pool.lock().insert(target_port);
     }

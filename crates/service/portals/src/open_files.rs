@@ -1,4 +1,5 @@
-//! How many files and connections the process may have open. Shells give 1,024, which one machine that opens connections uses up.
+//! How many files and connections the process may have open. Shells give 1,024, which one computer that opens connections uses
+//! up.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_one_address_in_ipv6() {
+    fn a_computer_is_one_address_in_ipv6() {
         let pending_logins = PendingLogins::new(4 * 8);
         let places: Vec<Place> = (1..=3)
             .map(|n| pending_logins.enter(address(&format!("2001:db8::{n}"))))

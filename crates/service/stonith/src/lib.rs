@@ -1,4 +1,4 @@
-//! STONITH: fencing methods that act on the machine itself, outside of the target.
+//! STONITH: fencing methods that act on the computer itself, outside of the target.
 //!
 //! Everything here blocks, for at most the time it is given, and belongs on a thread of its own.
 
@@ -61,7 +61,7 @@ pub fn check(agent: &str, options: &Options) -> Result<(), MethodFailure> {
     stonith::check(agent, options)
 }
 
-/// Asks how the machine of `member` is, as [`fence`] would: whoever answers that can fence it, too.
+/// Asks how the computer of `member` is, as [`fence`] would: whoever answers that can fence it, too.
 ///
 /// # Errors
 /// [`MethodFailure`].
@@ -77,7 +77,7 @@ pub fn probe(
     stonith::probe(agent, options, member, limit)
 }
 
-/// Fences the machine of `member` by `agent` within `limit`.
+/// Fences the computer of `member` by `agent` within `limit`.
 ///
 /// # Errors
 /// [`MethodFailure`]: there is no proof that it is fenced.

@@ -1,4 +1,4 @@
-//! `stonith:qmp`: a QEMU machine by its QMP socket (QEMU Machine Protocol; `-qmp unix:PATH,server=on,wait=off`).
+//! `stonith:qmp`: a QEMU computer by its QMP socket (QEMU Computer Protocol; `-qmp unix:PATH,server=on,wait=off`).
 //!
 //! Options: `socket=PATH`, `action=reset|quit|pause` (default `reset`), `missing=off`.
 //!
@@ -46,15 +46,15 @@ impl Action {
     }
 }
 
-/// What an operator has said of a machine.
+/// What an operator has said of a computer.
 struct Settings<'a> {
     socket: &'a Path,
     action: Action,
-    /// A socket that is not there is that of a machine that is off.
+    /// A socket that is not there is that of a computer that is off.
     missing_is_off: bool,
 }
 
-/// The options name a socket and an action; the machine may be off now.
+/// The options name a socket and an action; the computer may be off now.
 pub(super) fn check(options: &Options) -> Result<(), MethodFailure> {
     parse(options).map(drop)
 }
@@ -211,7 +211,7 @@ fn is_event(message: Option<&Value>, name: &str) -> bool {
     event.is_some_and(|event| event == name)
 }
 
-/// Resets, pauses or ends the machine, and waits for the proof.
+/// Resets, pauses or ends the computer, and waits for the proof.
 pub(super) fn fence(options: &Options, limit: Duration) -> Result<Proof, MethodFailure> {
     let settings = parse(options)?;
     let socket = settings.socket;
@@ -304,7 +304,7 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<Proof, MethodF
     }
 }
 
-/// Asks whether the machine runs. QEMU answers when it has done what it was told before.
+/// Asks whether the computer runs. QEMU answers when it has done what it was told before.
 fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<Proof, MethodFailure> {
     let (mut status, mut hung_up) = (None, false);
     monitor.command("query-status", |message| {
@@ -354,15 +354,15 @@ mod tests {
     use super::*;
 
     /// A QMP socket that answers each command by the lines of `script`, then ends.
-    fn machine(
+    fn computer(
         directory: &Path,
         script: &'static [(&'static str, &'static [&'static str])],
     ) -> Options {
-        machine_that(directory, script, false)
+        computer_that(directory, script, false)
     }
 
-    /// As [`machine`]; one that `stays` hangs up and takes others.
-    fn machine_that(
+    /// As [`computer`]; one that `stays` hangs up and takes others.
+    fn computer_that(
         directory: &Path,
         script: &'static [(&'static str, &'static [&'static str])],
         stays: bool,
@@ -406,7 +406,7 @@ mod tests {
     #[test]
     fn a_reset_is_proven_by_its_event() {
         let directory = tempfile::tempdir().unwrap();
-        let options = machine(
+        let options = computer(
             directory.path(),
             &[
                 ("qmp_capabilities", &[GOOD]),
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_ends_or_stops_in_the_place_of_a_reset_is_fenced() {
+    fn a_computer_that_ends_or_stops_in_the_place_of_a_reset_is_fenced() {
         const SHUTDOWN: &str =
             r#"{"event": "SHUTDOWN", "data": {"guest": false, "reason": "host-qmp-system-reset"}}"#;
         const STOPPED: &str = r#"{"return": {"status": "shutdown", "running": false}}"#;
@@ -471,7 +471,7 @@ mod tests {
         ];
         for (script, stays, proven) in scripts {
             let directory = tempfile::tempdir().unwrap();
-            let options = machine_that(directory.path(), script, stays);
+            let options = computer_that(directory.path(), script, stays);
             let limit = Duration::from_secs(if proven { 20 } else { 2 });
             let fenced = fence(&options, limit);
             assert_eq!(fenced.is_ok(), proven, "{script:?}, {stays}: {fenced:?}");
@@ -502,7 +502,7 @@ mod tests {
     #[test]
     fn a_quit_is_proven_by_the_end() {
         let directory = tempfile::tempdir().unwrap();
-        let options = machine(
+        let options = computer(
             directory.path(),
             &[
                 ("qmp_capabilities", &[GOOD]),
@@ -535,7 +535,7 @@ mod tests {
                     ),
                 ]
             };
-            let options = with(machine(directory.path(), script), "pause");
+            let options = with(computer(directory.path(), script), "pause");
             assert_eq!(fence(&options, LONG).is_ok(), good, "{running}");
         }
     }
@@ -543,7 +543,7 @@ mod tests {
     #[test]
     fn errors_of_qemu_and_silence_are_failures() {
         let directory = tempfile::tempdir().unwrap();
-        let options = machine(
+        let options = computer(
             directory.path(),
             &[(
                 "qmp_capabilities",

@@ -15,7 +15,7 @@ const DIRECTORIES: [&str; 4] = ["/usr/local/sbin", "/usr/sbin", "/usr/local/bin"
 /// How long an agent may take to say what it is.
 const METADATA_LIMIT: Duration = Duration::from_secs(20);
 
-/// The exit status of `status` for a machine that is off.
+/// The exit status of `status` for a computer that is off.
 const STATUS_OFF: i32 = 2;
 
 /// The options that are known to be no secrets. The values of all others are removed from what an agent says.
@@ -36,14 +36,14 @@ pub(super) fn check(agent: &str, options: &Options) -> Result<(), MethodFailure>
     })
 }
 
-/// The agent says whether the machine is on or off.
+/// The agent says whether the computer is on or off.
 pub(super) fn probe(
     agent: &str,
     options: &Options,
     member: &str,
     limit: Duration,
 ) -> Result<(), MethodFailure> {
-    let state = run(agent, "status", &for_machine(options, member), limit)?;
+    let state = run(agent, "status", &for_computer(options, member), limit)?;
     match state.status.code() {
         Some(0 | STATUS_OFF) => Ok(()),
         _ => Err(MethodFailure::Refused {
@@ -53,9 +53,9 @@ pub(super) fn probe(
     }
 }
 
-/// The options with the name of the machine, where the operator named no other. Agents take nodename only without a plug, or not
+/// The options with the name of the computer, where the operator named no other. Agents take nodename only without a plug, or not
 /// at all.
-fn for_machine(options: &Options, member: &str) -> Options {
+fn for_computer(options: &Options, member: &str) -> Options {
     let mut options = options.clone();
     options.remove("action");
     if !options.contains_key("plug") && !options.contains_key("port") {
@@ -65,7 +65,7 @@ fn for_machine(options: &Options, member: &str) -> Options {
     options
 }
 
-/// Runs `off` and asks whether the machine is off, or `reboot`, which agents confirm themselves.
+/// Runs `off` and asks whether the computer is off, or `reboot`, which agents confirm themselves.
 pub(super) fn fence(
     agent: &str,
     options: &Options,
@@ -75,7 +75,7 @@ pub(super) fn fence(
     let deadline = Instant::now() + limit;
     let left = || deadline.saturating_duration_since(Instant::now());
     let action = action(options)?;
-    let options = for_machine(options, member);
+    let options = for_computer(options, member);
     let done = run(agent, action, &options, left())?;
     if !done.status.success() {
         return Err(MethodFailure::Refused {
@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// A fence agent whose machine is a file: it is on while the file is there.
+    /// A fence agent whose computer is a file: it is on while the file is there.
     fn agent(directory: &std::path::Path, body: &str) -> String {
         let path = directory.join("fence_test");
         let state = directory.join("on");
@@ -185,7 +185,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
-    fn off_counts_when_the_machine_is_off() {
+    fn off_counts_when_the_computer_is_off() {
         let directory = tempfile::tempdir().unwrap();
         let agent = agent(directory.path(), "");
         let options = Options::from([("secret".into(), "a=b c".into())]);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn off_does_not_count_while_the_machine_is_on() {
+    fn off_does_not_count_while_the_computer_is_on() {
         let directory = tempfile::tempdir().unwrap();
         let agent = agent(directory.path(), "test $o_action = off && exit 0");
         let failure = fence(&agent, &Options::new(), "vm1", LONG).unwrap_err();

@@ -22,7 +22,7 @@ const ROLLED_BACK: &str = "rolled-back";
 const POOL_CREDENTIALS: &str = "pool-credentials";
 
 /// The devices are the local disks of several servers. A reader that ignored this would put two copies on one server.
-const MACHINES: &str = "machines";
+const COMPUTERS: &str = "machines";
 
 /// The volume has snapshots, or is their store. A reader that ignored this would overwrite their data, or serve the store.
 const SNAPSHOTS: &str = "snapshots";
@@ -127,7 +127,7 @@ const KNOWN: &[&str] = &[
     PREFIX_GRANTS,
     ROLLED_BACK,
     POOL_CREDENTIALS,
-    MACHINES,
+    COMPUTERS,
     SNAPSHOTS,
     CLONES,
     CLONE_SNAPSHOTS,

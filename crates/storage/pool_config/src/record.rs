@@ -123,7 +123,8 @@ pub struct DeviceRecord {
     pub replaced_by: Option<Uuid>,
     /// The server that it is in, if the pool is made of the local disks of several servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub machine: Option<String>,
+    #[serde(rename = "machine")]
+    pub computer: Option<String>,
     /// Its server is being removed from the pool. It stays `closed` although copies and keys are still on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub released: bool,
@@ -617,7 +618,7 @@ mod tests {
             closed: false,
             replaced_by: None,
             released: false,
-            machine: None,
+            computer: None,
         };
         assert_eq!(record.config_length_bytes(), areas.config_length_bytes);
         record.size_bytes = 1 << 40;

@@ -32,6 +32,7 @@ use crate::lease::Lease;
 use crate::queue::Queues;
 use block::{Allocation, Batched, BlockDevice, Clock, GroupFlush};
 
+mod computer;
 mod condition;
 mod counting;
 mod data_reads;
@@ -42,7 +43,6 @@ mod health;
 mod identity;
 mod in_use;
 mod labels;
-mod machine;
 mod probes;
 mod progress;
 mod repairs;

@@ -18,7 +18,7 @@ pub const MARK_BYTES: usize = 512;
 /// Where it is on a device, in bytes.
 pub const MARK_OFFSET_BYTES: u64 = LABEL_AREA_BYTES;
 /// Longest name of a server in bytes. A longer one is truncated.
-pub const MAX_MACHINE_BYTES: usize = 64;
+pub const MAX_COMPUTER_BYTES: usize = 64;
 
 pub(crate) const OFFSET_VERSION: usize = 8;
 pub(crate) const OFFSET_STATE: usize = 12;
@@ -27,8 +27,8 @@ pub(crate) const OFFSET_BOOT: usize = 32;
 pub(crate) const OFFSET_DAEMON: usize = 48;
 pub(crate) const OFFSET_OPENING: usize = 64;
 pub(crate) const OFFSET_COUNTER: usize = 72;
-pub(crate) const OFFSET_MACHINE_LENGTH: usize = 80;
-pub(crate) const OFFSET_MACHINE: usize = 84;
+pub(crate) const OFFSET_COMPUTER_LENGTH: usize = 80;
+pub(crate) const OFFSET_COMPUTER: usize = 84;
 pub(crate) const OFFSET_KEY: usize = 152;
 pub(crate) const OFFSET_HEIR: usize = 160;
 pub(crate) const OFFSET_NOTICE: usize = 168;
@@ -40,7 +40,7 @@ const SERVING: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     /// The server's name, for people.
-    pub machine: String,
+    pub computer: String,
     /// The kernel's identity of this boot.
     pub boot: Uuid,
     /// Distinguishes the daemons of one boot, and stays the same when a daemon restarts. Two running daemons never share it.
@@ -82,8 +82,8 @@ impl Mark {
         let mut put = |offset: usize, bytes: &[u8]| {
             out[offset..offset + bytes.len()].copy_from_slice(bytes);
         };
-        let machine = &self.server.machine;
-        let machine = &machine.as_bytes()[..machine.floor_char_boundary(MAX_MACHINE_BYTES)];
+        let computer = &self.server.computer;
+        let computer = &computer.as_bytes()[..computer.floor_char_boundary(MAX_COMPUTER_BYTES)];
         let state = if self.serving { SERVING } else { 0 };
         put(0, &MAGIC);
         put(OFFSET_VERSION, &VERSION.to_le_bytes());
@@ -93,8 +93,11 @@ impl Mark {
         put(OFFSET_DAEMON, self.server.daemon.as_bytes());
         put(OFFSET_OPENING, &self.opening.to_le_bytes());
         put(OFFSET_COUNTER, &self.counter.to_le_bytes());
-        put(OFFSET_MACHINE_LENGTH, &(machine.len() as u32).to_le_bytes());
-        put(OFFSET_MACHINE, machine);
+        put(
+            OFFSET_COMPUTER_LENGTH,
+            &(computer.len() as u32).to_le_bytes(),
+        );
+        put(OFFSET_COMPUTER, computer);
         put(OFFSET_KEY, &self.key.to_le_bytes());
         put(OFFSET_HEIR, &self.heir.to_le_bytes());
         put(OFFSET_NOTICE, &self.notice.to_le_bytes());
@@ -113,11 +116,11 @@ impl Mark {
         if !is_marked(bytes) || crc32c::crc32c(&bytes[..OFFSET_CRC32C]) != u32_at(OFFSET_CRC32C) {
             return None;
         }
-        let length = (u32_at(OFFSET_MACHINE_LENGTH) as usize).min(MAX_MACHINE_BYTES);
-        let machine = &bytes[OFFSET_MACHINE..OFFSET_MACHINE + length];
+        let length = (u32_at(OFFSET_COMPUTER_LENGTH) as usize).min(MAX_COMPUTER_BYTES);
+        let computer = &bytes[OFFSET_COMPUTER..OFFSET_COMPUTER + length];
         Some(Mark {
             server: Server {
-                machine: String::from_utf8_lossy(machine).into_owned(),
+                computer: String::from_utf8_lossy(computer).into_owned(),
                 boot: uuid_at(OFFSET_BOOT),
                 daemon: uuid_at(OFFSET_DAEMON),
             },
@@ -147,16 +150,16 @@ mod tests {
     proptest! {
         #[test]
         fn a_mark_is_read_as_it_was_written_and_no_damaged_one_is(
-            machine in "\\PC{0,40}", ids in any::<[u128; 3]>(), numbers in any::<[u64; 5]>(),
+            computer in "\\PC{0,40}", ids in any::<[u128; 3]>(), numbers in any::<[u64; 5]>(),
             serving in any::<bool>(), at in 8..MARK_BYTES, flip in 1_u8..,
         ) {
             let [pool, boot, daemon] = ids.map(Uuid::from_u128);
             let [opening, counter, key, heir, notice] = numbers;
-            let server = Server { machine, boot, daemon };
+            let server = Server { computer, boot, daemon };
             let mut mark = Mark { server, pool, opening, counter, serving, key, heir, notice };
             let mut bytes = mark.encode();
-            let cut = mark.server.machine.floor_char_boundary(MAX_MACHINE_BYTES);
-            mark.server.machine.truncate(cut);
+            let cut = mark.server.computer.floor_char_boundary(MAX_COMPUTER_BYTES);
+            mark.server.computer.truncate(cut);
             prop_assert_eq!(Mark::decode(&bytes), Some(mark));
             bytes[at] ^= flip;
             prop_assert_eq!(Mark::decode(&bytes), None);

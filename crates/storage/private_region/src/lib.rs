@@ -6,10 +6,10 @@
 #![forbid(unsafe_code)]
 
 pub mod commit_record;
+mod computers;
 #[cfg(test)]
 mod format_doc;
 mod inspect;
-mod machines;
 mod medium;
 mod replicas;
 mod sanitizing;
@@ -347,7 +347,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         }
         let committed = self.commit_locked(&mut *self.lock().await?, state).await;
         match committed {
-            Err(error) if machines::lacks_majority(&error) => {
+            Err(error) if computers::lacks_majority(&error) => {
                 Box::pin(self.commit_again(state, error)).await
             }
             committed => committed,

@@ -123,7 +123,7 @@ impl ReplicaError {
 pub(crate) fn may_fit_with_fewer_copies(error: &PoolError) -> bool {
     matches!(
         error,
-        PoolError::TooFewDevices { .. } | PoolError::NoSpace { .. } | PoolError::Machines { .. }
+        PoolError::TooFewDevices { .. } | PoolError::NoSpace { .. } | PoolError::Computers { .. }
     )
 }
 

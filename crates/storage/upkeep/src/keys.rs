@@ -48,7 +48,7 @@ fn off_named_devices<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRe
             && snapshot.unusable(*device).is_none()
     };
     if record.job.is_some()
-        || snapshot.machines.exist()
+        || snapshot.computers.exist()
         || !record.keys_placement.iter().any(is_free)
     {
         return Vec::new();
@@ -153,7 +153,7 @@ async fn check_keys<D: BlockDevice>(
         && !leftover
         && unneeded_keys(&snapshot, &record).is_empty()
         && off_named_devices(&snapshot, &record).is_empty();
-    if are_in_place && members.len() >= snapshot.machines.keys_wanted(record.keys_wanted) {
+    if are_in_place && members.len() >= snapshot.computers.keys_wanted(record.keys_wanted) {
         return Some(is_settled);
     }
     if !may_repair {
@@ -164,7 +164,7 @@ async fn check_keys<D: BlockDevice>(
     match done {
         Ok(true) => {
             known.keys.forget_failures();
-            if snapshot.machines.exist() || volume.record().keys.len() == 2 {
+            if snapshot.computers.exist() || volume.record().keys.len() == 2 {
                 // Between two steps the keys may depend on both of two servers, or of two disks.
                 known.keys.check_now();
             }
@@ -281,7 +281,7 @@ async fn repair_step<D: BlockDevice>(
             .iter()
             .any(|it| it.uuid == *replica && it.health == ReplicaHealth::Current)
     };
-    if snapshot.machines.exist() {
+    if snapshot.computers.exist() {
         // A server that is being removed may already be gone, unnoticed. It must not be among the last two.
         let is_open = |replica| {
             device_of(replica)
@@ -303,17 +303,17 @@ async fn repair_step<D: BlockDevice>(
         // There are enough replicas without it. An extra dead one, left behind by a job, only raises the majority.
         if let Some(gone) = dead.first()
             && record.job.is_none()
-            && good >= snapshot.machines.keys_wanted(record.keys_wanted).max(1)
+            && good >= snapshot.computers.keys_wanted(record.keys_wanted).max(1)
         {
             change.remove(&[*gone]).await?;
             return Ok(true);
         }
-        if snapshot.machines.exist() {
-            let machines = &snapshot.machines;
+        if snapshot.computers.exist() {
+            let computers = &snapshot.computers;
             let is_given_up =
-                |gone: &&Uuid| device_of(**gone).is_some_and(|it| machines.gives_keys_up(it));
+                |gone: &&Uuid| device_of(**gone).is_some_and(|it| computers.gives_keys_up(it));
             let mut gone = dead.iter().find(is_given_up);
-            if gone.is_some() && !machines.is_spread() {
+            if gone.is_some() && !computers.is_spread() {
                 // Remove a dead one on the server that keeps the keys first, or the last steps would need it.
                 gone = dead.first();
             }

@@ -49,7 +49,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
     now: Duration,
 ) -> bool {
     let record = volume.record();
-    if record.resume.remembered_copies > 0 && !view.machines.lacks_server_for(&record) {
+    if record.resume.remembered_copies > 0 && !view.computers.lacks_server_for(&record) {
         let volume = volume.clone();
         tasks.start(Key::Queue(record.uuid), async move {
             if let Err(error) = volume_manager::pool::servers::queue_remembered(pool, &volume).await {
@@ -138,7 +138,7 @@ async fn try_queued<D: BlockDevice>(
         _ if is_busy(&error) => None,
         PoolError::NoSpace { .. }
         | PoolError::TooFewDevices { .. }
-        | PoolError::Machines { .. }
+        | PoolError::Computers { .. }
             if awaits_device =>
         {
             None

@@ -155,7 +155,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
         .tell_watchers(&thin::changed_with(pool, &awake));
     for volume in awake {
         let moves_rest = scan_moves(pool, tasks, &volume);
-        let snapshots_rest = stores::scan(pool, &snapshot.machines, tasks, &volume, now);
+        let snapshots_rest = stores::scan(pool, &snapshot.computers, tasks, &volume, now);
         let rests =
             volume.fault().is_some() || scan_volume(pool, memory, snapshot, tasks, &volume, now);
         let checksums_rest = scan_integrity(pool, tasks, &volume, now);

@@ -16,7 +16,7 @@ use volume::Volume;
 use volume_manager::pool::integrity::{self, Dropping};
 use volume_manager::pool::jobs::{self, JobError, Migrate, WhichPlex};
 use volume_manager::pool::keeper::DeviceView;
-use volume_manager::pool::servers::Machines;
+use volume_manager::pool::servers::Computers;
 use volume_manager::pool::transfers::{self, TransferState};
 use volume_manager::pool::{block_checksums, maps, snapshots};
 use volume_manager::{Pool, PoolError};
@@ -29,7 +29,7 @@ use crate::{attach, filler, rollback, saver};
 /// it or they change.
 pub(super) fn scan<'a, D: BlockDevice>(
     pool: &'a Pool<D>,
-    machines: &Machines,
+    computers: &Computers,
     tasks: &mut Tasks<'a, Key>,
     volume: &Arc<Volume<D>>,
     now: Duration,
@@ -88,7 +88,7 @@ pub(super) fn scan<'a, D: BlockDevice>(
         // These come last, because they may wait long for room.
         .or_else(|| {
             let mut stores = pool.stores_of(&owner).into_iter();
-            let store = stores.find(|store| is_in_other_server(machines, &owner, store))?;
+            let store = stores.find(|store| is_in_other_server(computers, &owner, store))?;
             Some((store, Step::AddBeside))
         })
         .or_else(|| {
@@ -217,7 +217,7 @@ fn may_move<D: BlockDevice>(owner: &Volume<D>, store: &Volume<D>) -> bool {
 
 /// Whether a store has to move to its volume's servers. The volume must not depend on any other.
 fn is_in_other_server<D: BlockDevice>(
-    machines: &Machines,
+    computers: &Computers,
     owner: &Volume<D>,
     store: &Volume<D>,
 ) -> bool {
@@ -225,8 +225,8 @@ fn is_in_other_server<D: BlockDevice>(
     // The map of the zeroed chunks has a stricter rule.
     theirs.store_kind() != Some(StoreKind::Zeroing)
         && may_move(owner, store)
-        && !machines.apart(&own, &theirs).is_empty()
-        && !machines.apart(&theirs, &own).is_empty()
+        && !computers.apart(&own, &theirs).is_empty()
+        && !computers.apart(&theirs, &own).is_empty()
 }
 
 /// Whether the map of the zeroed chunks has to move to its volume's devices. The volume must not depend on any other.
@@ -293,8 +293,8 @@ fn is_beside(plex: &Plex, owner: &VolumeRecord) -> bool {
 }
 
 /// The copy of a store that is least like a copy of its volume.
-fn surplus(machines: &Machines, owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
-    let apart = machines.apart(store, owner);
+fn surplus(computers: &Computers, owner: &VolumeRecord, store: &VolumeRecord) -> WhichPlex {
+    let apart = computers.apart(store, owner);
     let plexes = store.plexes.iter().enumerate().rev();
     let least = plexes.min_by_key(|(_, plex)| {
         (
@@ -361,7 +361,7 @@ async fn take_step<D: BlockDevice>(
 ) -> Result<(), PoolError> {
     let view = pool.device_view().await;
     let names = |uuids: &[Uuid]| Vec::from_iter(uuids.iter().map(|uuid| view.name(*uuid)));
-    let (machines, wanted, record) = (&view.machines, owner.record(), store.record());
+    let (computers, wanted, record) = (&view.computers, owner.record(), store.record());
     match step {
         Step::Delete => snapshots::delete_unneeded(pool, owner, store).await,
         Step::DeleteIncomplete => transfers::delete_incomplete(pool, owner).await,
@@ -377,7 +377,7 @@ async fn take_step<D: BlockDevice>(
                 Step::MoveBeside => open_devices_of(pool, &wanted).await?,
                 _ => {
                     let targets = targets_of(&wanted, &record).to_vec();
-                    machines.beside(&wanted.plexes, targets)
+                    computers.beside(&wanted.plexes, targets)
                 }
             };
             let request = Migrate {
@@ -396,15 +396,15 @@ async fn take_step<D: BlockDevice>(
             .await
         }
         Step::AddMirror | Step::AddBeside => {
-            let lacking = machines.apart(&wanted, &record);
+            let lacking = computers.apart(&wanted, &record);
             let (own, mut on) = (open_devices_of(pool, &wanted).await?, Vec::new());
             if !lacking.is_empty() {
                 let allowed = pool.lock().await.data_devices(&wanted.placement)?;
-                on = machines.beside(lacking, allowed);
+                on = computers.beside(lacking, allowed);
                 // Without a device, the job could choose any server.
                 if on.is_empty() {
                     let problem = "no disk in the server of its volume takes new data".into();
-                    return Err(PoolError::Machines { problem });
+                    return Err(PoolError::Computers { problem });
                 }
             }
             let prefers_own = record.store_kind() == Some(StoreKind::Zeroing) || !on.is_empty();
@@ -438,7 +438,7 @@ async fn take_step<D: BlockDevice>(
                 ))
                 .await?;
             }
-            jobs::remove_plex(pool, &record.name, surplus(machines, &wanted, &record))
+            jobs::remove_plex(pool, &record.name, surplus(computers, &wanted, &record))
                 .await
                 .map(drop)
         }

@@ -46,7 +46,7 @@ mod jobs;
 mod keys;
 mod late;
 mod life;
-mod machines;
+mod local_disks;
 mod majority;
 mod many_volumes;
 mod notices;

@@ -344,7 +344,7 @@ mod tests {
 
     fn server(boot: u128) -> Server {
         Server {
-            machine: format!("stor{boot}"),
+            computer: format!("stor{boot}"),
             boot: Uuid::from_u128(boot),
             daemon: Uuid::nil(),
         }

@@ -32,7 +32,7 @@ pub(super) enum Link<'a> {
 
 /// The servers a and b, each with a device of its own name, and the witness c.
 pub(super) struct Pool {
-    machines: Vec<Ringfence>,
+    computers: Vec<Ringfence>,
     /// The index of the active server.
     active: usize,
     /// The real files of the three devices.
@@ -104,24 +104,24 @@ impl Pool {
             }
             Link::Encrypted | Link::Unencrypted => None,
         };
-        let mut machines = Vec::new();
+        let mut computers = Vec::new();
         for (name, addresses) in NAMES.into_iter().zip([a, b, c]) {
-            let mut machine = Ringfence::new(binary, &folder.join(name), vec![addresses.portal])?
+            let mut computer = Ringfence::new(binary, &folder.join(name), vec![addresses.portal])?
                 .with_arguments(&["--head", name, "--link", &addresses.link.to_string()]);
             if let Some(namespace) = namespace.as_ref().filter(|_| name == "b") {
-                machine = machine.in_namespace(namespace.name());
+                computer = computer.in_namespace(namespace.name());
             }
-            machine.start()?;
-            machines.push(machine);
+            computer.start()?;
+            computers.push(computer);
         }
         Ok(Self {
             active: 0,
             voters: [
-                machines[0].path(DEVICE_FILE),
-                machines[1].path(DEVICE_FILE),
-                machines[2].state().join("pool-witness.disk"),
+                computers[0].path(DEVICE_FILE),
+                computers[1].path(DEVICE_FILE),
+                computers[2].state().join("pool-witness.disk"),
             ],
-            machines,
+            computers,
             _namespace: namespace,
         })
     }
@@ -144,7 +144,7 @@ impl Pool {
 
     /// The server that serves.
     pub(super) fn active(&self) -> &Ringfence {
-        &self.machines[self.active]
+        &self.computers[self.active]
     }
 
     pub(super) fn active_name(&self) -> &'static str {
@@ -152,7 +152,7 @@ impl Pool {
     }
 
     pub(super) fn standby(&self) -> &Ringfence {
-        &self.machines[1 - self.active]
+        &self.computers[1 - self.active]
     }
 
     pub(super) fn voters(&self) -> &[PathBuf; 3] {
@@ -162,7 +162,7 @@ impl Pool {
     /// Kills the active server. The other one counts as active from now on.
     pub(super) fn kill_active(&mut self) -> Result<()> {
         self.active = 1 - self.active;
-        self.machines[1 - self.active].kill()
+        self.computers[1 - self.active].kill()
     }
 
     /// Runs `server switch`. The other server counts as active afterwards.
@@ -175,15 +175,15 @@ impl Pool {
     }
 
     pub(super) fn witness(&self) -> &Ringfence {
-        &self.machines[2]
+        &self.computers[2]
     }
 
     pub(super) fn start_standby(&mut self) -> Result<()> {
-        self.machines[1 - self.active].start()
+        self.computers[1 - self.active].start()
     }
 
     pub(super) fn kill_standby(&mut self) -> Result<()> {
-        self.machines[1 - self.active].kill()
+        self.computers[1 - self.active].kill()
     }
 
     pub(super) fn restart_standby(&mut self) -> Result<()> {
@@ -225,12 +225,12 @@ impl Pool {
 
     fn add_device(
         &self,
-        machine: usize,
+        computer: usize,
         name: &str,
         size_mib: u64,
         options: &[&str],
     ) -> Result<()> {
-        let path = self.machines[machine].path(DEVICE_FILE);
+        let path = self.computers[computer].path(DEVICE_FILE);
         let path = path.to_str().context("a path in UTF-8")?;
         let add = [
             "device",
@@ -243,12 +243,12 @@ impl Pool {
         self.active().cli_ok(&[&add, options].concat()).map(drop)
     }
 
-    fn join(&self, machine: usize, options: &[&str]) -> Result<()> {
+    fn join(&self, computer: usize, options: &[&str]) -> Result<()> {
         let line = self
             .active()
             .cli_ok(&[&["head", "invite"], options].concat())?;
         let arguments: Vec<&str> = line.split_whitespace().skip(1).collect();
-        self.machines[machine].cli_ok(&arguments).map(drop)
+        self.computers[computer].cli_ok(&arguments).map(drop)
     }
 }
 

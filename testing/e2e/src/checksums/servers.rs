@@ -26,7 +26,7 @@ fn qemu(lab: &Lab, verb: &str, number: u8) -> Result<()> {
 
 /// Damages block `number` on `server`. `active` is asked for its place.
 fn damage(lab: &Lab, active: usize, server: usize, number: u8) -> Result<StoredBlock> {
-    let map = lab.machines[active].cli_json(&["volume", "map", "db"])?;
+    let map = lab.computers[active].cli_json(&["volume", "map", "db"])?;
     let is_there = |it: &&serde_json::Value| {
         it["device"]
             .as_str()
@@ -37,7 +37,7 @@ fn damage(lab: &Lab, active: usize, server: usize, number: u8) -> Result<StoredB
         .and_then(|it| it["copy"].as_u64())
         .context("a copy on that server")?;
     let block = StoredBlock::find(&map, copy, number, |device| {
-        lab.machines[server].path(&format!("{device}.img"))
+        lab.computers[server].path(&format!("{device}.img"))
     })?;
     block.damage()?;
     Ok(block)
@@ -45,12 +45,12 @@ fn damage(lab: &Lab, active: usize, server: usize, number: u8) -> Result<StoredB
 
 fn expect_repair(lab: &Lab, active: usize, number: u8, block: &StoredBlock) -> Result<()> {
     qemu(lab, "read", number)?;
-    let device = lab.machines[active].cli_json(&["device", "show", &block.device])?;
+    let device = lab.computers[active].cli_json(&["device", "show", &block.device])?;
     ensure!(
         block.is_intact()? && device["checksum_errors"] == 1,
         "block {number}: {device}"
     );
-    lab.machines[active]
+    lab.computers[active]
         .cli_ok(&["device", "clear-errors", &block.device])
         .map(drop)
 }
@@ -63,16 +63,16 @@ fn wait_for_guest(lab: &Lab, server: usize) -> Result<()> {
 fn damage_both_servers(lab: &mut Lab) -> Result<()> {
     lab.set_up_pool()?;
     lab.wait_until_well()?;
-    let volume = lab.machines[A].cli_json(&["volume", "create", "db", "--size", "8M"])?;
+    let volume = lab.computers[A].cli_json(&["volume", "create", "db", "--size", "8M"])?;
     ensure!(volume["checksums"].is_object(), "{volume}");
-    lab.machines[A].cli_ok(&["grant", "db", "*", "rw"])?;
+    lab.computers[A].cli_ok(&["grant", "db", "*", "rw"])?;
     (1..=3).try_for_each(|number| qemu(lab, "write", number))?;
     // The active server reads its own copy.
     expect_repair(lab, A, 1, &damage(lab, A, A, 1)?)?;
 
     let on_standby = damage(lab, A, B, 2)?;
     lab.wait_until_well()?;
-    lab.machines[A].cli_ok(&["server", "switch", NAMES[B]])?;
+    lab.computers[A].cli_ok(&["server", "switch", NAMES[B]])?;
     wait_for_guest(lab, B)?;
     expect_repair(lab, B, 2, &on_standby)?;
 
@@ -88,7 +88,7 @@ fn damage_both_servers(lab: &mut Lab) -> Result<()> {
         !format!("{error:#}").contains("verification failed"),
         "the guest got damaged data"
     );
-    lab.start_machine(B)?;
+    lab.start_computer(B)?;
     eventually("the good copy to be back", || qemu(lab, "read", 3))?;
     ensure!(only_copy.is_intact()?, "the damaged copy is not repaired");
     eventually("equal copies", || lab.verify(A))

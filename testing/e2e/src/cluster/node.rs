@@ -12,7 +12,7 @@ use super::story::{self, Software};
 
 /// Where the nodes hear heartbeats, on the cluster's network.
 const PORT: u16 = 7440;
-/// An emulated guest on a busy machine may be late by seconds.
+/// An emulated guest on a busy computer may be late by seconds.
 const TIMEOUTS: &str = "--timeout 10000 --join-timeout 60000 --storage-timeout 60000";
 /// Hooks that stop nothing: what keeps a loser from writing is the fence alone.
 const HOOKS: &str = "--on-lost true --on-fenced true";

@@ -48,11 +48,11 @@ pub enum Storage {
         /// The guests' network.
         network: Network,
     },
-    /// Two servers that share disks of a third machine.
+    /// Two servers that share disks of a third computer.
     SharedDisks(Box<shared_disks::Cluster>),
     /// Two servers with local disks, and a witness.
     Servers {
-        /// The machines.
+        /// The computers.
         lab: Box<servers::Lab>,
         /// The server that has no power.
         lost: Option<usize>,
@@ -117,7 +117,7 @@ impl Storage {
             Self::Servers { lab, .. } => lab
                 .servers
                 .iter()
-                .map(|server| &*lab.machines[*server])
+                .map(|server| &*lab.computers[*server])
                 .collect(),
         }
     }
@@ -141,7 +141,7 @@ impl Storage {
             Self::SharedDisks(servers) => Ok(servers.server()?),
             // A standby passes commands on to the serving server.
             Self::Servers { lab, lost } => {
-                Ok(&lab.machines[lost.map_or(lab.servers[0], |lost| lab.other_server(lost))])
+                Ok(&lab.computers[lost.map_or(lab.servers[0], |lost| lab.other_server(lost))])
             }
         }
     }
@@ -191,7 +191,7 @@ impl Storage {
         }
     }
 
-    /// Where the data of a volume lies in files of this machine, while this one of the [daemons](Self::daemons) serves.
+    /// Where the data of a volume lies in files of this computer, while this one of the [daemons](Self::daemons) serves.
     ///
     /// # Errors
     /// The daemon says something else than that.
@@ -208,7 +208,7 @@ impl Storage {
                         .is_some_and(|name| name.starts_with(servers::NAMES[server]))
                 });
                 Place::new(volume, &map, |device| {
-                    lab.machines[server].path(&format!("{device}.img"))
+                    lab.computers[server].path(&format!("{device}.img"))
                 })
             }
             Self::Sites { daemons, .. } => Place::new(volume, &map, |device| {

@@ -21,7 +21,7 @@ use tools::process::wait_for;
 
 const DEVICES: [&str; 4] = ["d1", "d2", "d3", "d4"];
 const DEVICE_MIB: u64 = 128;
-/// Sessions are given 5 s to end, and the devices a minute; the rest is for a busy machine.
+/// Sessions are given 5 s to end, and the devices a minute; the rest is for a busy computer.
 const BOUND: Duration = Duration::from_secs(90);
 /// The device that hangs (one of two copies, or the only one), and whether a fence is asked for meanwhile.
 const ROUNDS: [(&str, bool); 3] = [("d2", false), ("d2", true), ("d4", true)];

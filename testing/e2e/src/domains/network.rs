@@ -214,7 +214,7 @@ fn through_the_agent(agent: &Agent, b: &mut Node, lun: scsi::Lun) -> Result<()> 
     agent.does(0, "on", "b").map(drop)
 }
 
-/// A member that is switched off by an agent: its machine is a file.
+/// A member that is switched off by an agent: its computer is a file.
 fn stonith(lab: &Lab, agent: &Agent) -> Result<()> {
     let folder = &agent.certificates.folder;
     let (program, power) = (folder.join("fence_file"), folder.join("power"));

@@ -24,7 +24,7 @@ use crate::context::Context;
 use crate::wait::SLOWLY;
 
 const NAMES: [&str; 3] = ["na", "nb", "nc"];
-/// A machine that has much else to do must not lose a link.
+/// A computer that has much else to do must not lose a link.
 const TIMEOUT_MS: u64 = 5_000;
 /// Short, so that whoever came to race after it would be seen.
 const JOIN_TIMEOUT_MS: u64 = 6_000;

@@ -13,7 +13,7 @@ use crate::vm::writer::Writer;
 
 /// The host's name.
 const NQN: &str = "nqn.2026-11.dev.ringfence.test:Guest1";
-/// An emulated guest on a busy machine may be late with its Keep Alive.
+/// An emulated guest on a busy computer may be late with its Keep Alive.
 pub(super) const PATIENT: &str = "--keep-alive-tmo 60";
 
 pub(super) fn daemon(lab: &Lab) -> Result<&Ringfence> {

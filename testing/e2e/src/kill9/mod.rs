@@ -18,7 +18,7 @@ use crate::targets::loopback_portals;
 use crate::targets::ringfence::Ringfence;
 use random::Random;
 
-/// Commands that are answered before the kill can come, by round: however slow the machine is, the state goes on.
+/// Commands that are answered before the kill can come, by round: however slow the computer is, the state goes on.
 const ANSWERED_FIRST: [u32; 4] = [3, 2, 1, 0];
 /// The kill comes at a random moment of this time after them, or of the time that they took if that is longer.
 const KILL_WITHIN: Duration = Duration::from_millis(40);

@@ -111,7 +111,7 @@ impl Message {
 /// The response, or the status and its text.
 type Answer = std::result::Result<Message, (u32, String)>;
 
-/// A machine on which the driver listens.
+/// A computer on which the driver listens.
 pub trait Server {
     fn socket(&self) -> &Path;
 

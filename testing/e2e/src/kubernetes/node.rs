@@ -17,7 +17,7 @@ pub(super) const STAGE: &str = "Node/NodeStageVolume";
 const UNSTAGE: &str = "Node/NodeUnstageVolume";
 pub(super) const PUBLISH: &str = "Node/NodePublishVolume";
 const UNPUBLISH: &str = "Node/NodeUnpublishVolume";
-/// An emulated guest on a busy machine may take long for a login.
+/// An emulated guest on a busy computer may take long for a login.
 const PATIENT: &str = "--path-timeout 60";
 
 impl Server for Guest {

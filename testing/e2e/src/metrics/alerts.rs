@@ -94,7 +94,7 @@ pub(super) fn run(daemon: &Ringfence, folder: &Path) -> Result<()> {
 /// When mail is lost, or the packages cannot be fetched.
 pub(super) fn exim(folder: &Path) -> Result<()> {
     let folder = tempfile::tempdir_in(folder)?;
-    // They are not installed, because that would replace the machine's own mail server.
+    // They are not installed, because that would replace the computer's own mail server.
     let packages = [
         "download",
         "exim4-base",

@@ -115,7 +115,7 @@ fn names(text: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// What the panels and variables of a dashboard ask for, of all machines and volumes.
+/// What the panels and variables of a dashboard ask for, of all computers and volumes.
 fn queries(dashboard: &Value) -> Result<Vec<String>> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let panels = list(&dashboard["panels"]).into_iter();

@@ -282,7 +282,7 @@ impl Browser {
     /// It does not tell.
     pub fn console(&self) -> Result<Vec<String>> {
         let log = self.ask("POST", "/se/log", &json!({ "type": "browser" }))?;
-        // The lowest level has hints for its password manager. Its own start page complains about slow fonts on a busy machine.
+        // The lowest level has hints for its password manager. Its own start page complains about slow fonts on a busy computer.
         let entries = log.as_array().context("a log")?.iter().filter(|entry| {
             entry["level"] != "DEBUG"
                 && !entry["message"].to_string().starts_with("\"chrome://")

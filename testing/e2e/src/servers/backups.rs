@@ -101,7 +101,7 @@ fn url(lun: u64) -> String {
 
 impl Month {
     fn ask(&self, server: usize, line: &str) -> Result<Value> {
-        self.lab.machines[server].cli_json(&Vec::from_iter(line.split(' ')))
+        self.lab.computers[server].cli_json(&Vec::from_iter(line.split(' ')))
     }
 
     fn oracle(&self, volume: &str) -> PathBuf {
@@ -154,7 +154,7 @@ impl Month {
 
     fn start_backup(&self, server: usize) -> Result<Child> {
         let mut backup =
-            self.lab.machines[server].cli(&["backup", "create", &self.directory, "--json"]);
+            self.lab.computers[server].cli(&["backup", "create", &self.directory, "--json"]);
         Ok(backup
             .args(OPTIONS)
             .stdout(Stdio::piped())
@@ -216,7 +216,7 @@ impl Month {
             Event::Switch | Event::KilledServer => {
                 let backup = self.backup_under_way(roles.active)?;
                 if let Event::Switch = event {
-                    self.lab.machines[roles.active].cli_ok(&[
+                    self.lab.computers[roles.active].cli_ok(&[
                         "server",
                         "switch",
                         NAMES[roles.standby],
@@ -224,7 +224,7 @@ impl Month {
                 } else {
                     self.lab.kill(roles.active)?;
                     self.lab.wait_until_serving(roles.standby)?;
-                    self.lab.start_machine(roles.active)?;
+                    self.lab.start_computer(roles.active)?;
                 }
                 let ended = backup.wait_with_output()?;
                 ensure!(
@@ -290,9 +290,9 @@ impl Month {
         // A restore makes all volumes of two servers durable, and a mailbox is one of them.
         before["domains"][0]["mailbox"]["writes"] = json!("durable");
         self.lab = Lab::start(context, "restored")?;
-        self.lab.machines[A].cli_ok(&["snapshot", "verify", &self.directory])?;
+        self.lab.computers[A].cli_ok(&["snapshot", "verify", &self.directory])?;
         self.lab.set_up_pool()?;
-        self.lab.machines[A].cli_ok(&[
+        self.lab.computers[A].cli_ok(&[
             "backup",
             "restore",
             &self.directory,
@@ -332,7 +332,7 @@ impl Month {
                     .as_guest(|| compare(&self.oracle(name), &url(*lun), "raw"))?;
             }
         }
-        let adopted = self.lab.machines[roles.standby].cli_ok(&[
+        let adopted = self.lab.computers[roles.standby].cli_ok(&[
             "backup",
             "create",
             &self.directory,

@@ -70,10 +70,10 @@ impl Trial {
         let ways = both_ways(active, standby);
         self.lab.cut(&ways, &NETWORKS)?;
         self.stands_still(|lab| {
-            lab.start_machine(standby)?;
+            lab.start_computer(standby)?;
             lab.serves_no_stale_copy(active, Some(standby))
         })?;
-        self.lab.start_machine(active)?;
+        self.lab.start_computer(active)?;
         self.lab.wait_until_serving(active)?;
         self.resumes()?;
         // The stale server must not take the pool back.
@@ -84,12 +84,12 @@ impl Trial {
         self.lab.reconnect(&ways)
     }
 
-    /// Restarts one machine at a time with two `--link`s, unless they have them. Then each network fails between the machines.
+    /// Restarts one computer at a time with two `--link`s, unless they have them. Then each network fails between the computers.
     pub fn second_link(&mut self) -> Result<usize> {
         if !std::mem::replace(&mut self.lab.names_links, true) {
-            for machine in self.lab.wait_until_well()?.all() {
-                self.lab.shut_down(machine)?;
-                self.lab.start_machine(machine)?;
+            for computer in self.lab.wait_until_well()?.all() {
+                self.lab.shut_down(computer)?;
+                self.lab.start_computer(computer)?;
                 self.resumes()?;
                 self.lab.wait_until_well()?;
             }
@@ -105,8 +105,8 @@ impl Trial {
                 self.lab.network.server_address(roles.standby, network)
             );
             eventually("a warning about the link", || {
-                let listed = self.lab.machines[roles.active].cli_json(&["machine", "list"])?;
-                let mut links = items(&listed).flat_map(|machine| items(&machine["links"]));
+                let listed = self.lab.computers[roles.active].cli_json(&["machine", "list"])?;
+                let mut links = items(&listed).flat_map(|computer| items(&computer["links"]));
                 ensure!(
                     links.any(|it| it["address"] == link && it["state"] == "unreachable"),
                     "{listed}"
@@ -148,7 +148,7 @@ impl Lab {
     }
 }
 
-/// Both directions of the link between two machines.
+/// Both directions of the link between two computers.
 pub fn both_ways(one: usize, other: usize) -> [(usize, usize); 2] {
     [(one, other), (other, one)]
 }

@@ -20,11 +20,11 @@ use failing_files::{FailingFiles, Fault, HARD_DISK_RATE, Release};
 /// Before a power loss, flushes do not end for up to so many milliseconds. The writes of that time are lost.
 pub const UNFLUSHED_MS: u64 = 100;
 
-/// The disks of all machines. They must be mounted before a daemon starts, or it does not see them.
+/// The disks of all computers. They must be mounted before a daemon starts, or it does not see them.
 pub struct Disks {
     files: FailingFiles,
-    /// The machine that each disk is in, by the number of its file. `None` after it was taken out.
-    machines: Mutex<Vec<Option<usize>>>,
+    /// The computer that each disk is in, by the number of its file. `None` after it was taken out.
+    computers: Mutex<Vec<Option<usize>>>,
 }
 
 impl Disks {
@@ -32,86 +32,88 @@ impl Disks {
     pub fn mount(folder: &Path) -> Result<Self> {
         Ok(Disks {
             files: FailingFiles::mount(folder)?,
-            machines: Mutex::default(),
+            computers: Mutex::default(),
         })
     }
 
-    fn machines(&self) -> MutexGuard<'_, Vec<Option<usize>>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn computers(&self) -> MutexGuard<'_, Vec<Option<usize>>> {
+        self.computers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn names_in(&self, machine: usize) -> Vec<String> {
-        let machines = self.machines();
-        let own = (0..machines.len()).filter(|number| machines[*number] == Some(machine));
+    fn names_in(&self, computer: usize) -> Vec<String> {
+        let computers = self.computers();
+        let own = (0..computers.len()).filter(|number| computers[*number] == Some(computer));
         own.map(|number| number.to_string()).collect()
     }
 
-    /// Puts a blank disk into a machine, and returns its path.
-    pub fn plug(&self, machine: usize, size_mib: u64) -> Result<PathBuf> {
-        let mut machines = self.machines();
-        let name = machines.len().to_string();
+    /// Puts a blank disk into a computer, and returns its path.
+    pub fn plug(&self, computer: usize, size_mib: u64) -> Result<PathBuf> {
+        let mut computers = self.computers();
+        let name = computers.len().to_string();
         let path = self.files.create(&name, size_mib)?;
         self.files.set_power(&name, true)?;
-        machines.push(Some(machine));
+        computers.push(Some(computer));
         Ok(path)
     }
 
-    /// Takes all disks out of a machine that is down.
-    pub fn unplug(&self, machine: usize) -> Result<()> {
-        for file in self.contents(machine) {
+    /// Takes all disks out of a computer that is down.
+    pub fn unplug(&self, computer: usize) -> Result<()> {
+        for file in self.contents(computer) {
             std::fs::File::create(file)?;
         }
-        for place in self.machines().iter_mut() {
-            place.take_if(|it| *it == machine);
+        for place in self.computers().iter_mut() {
+            place.take_if(|it| *it == computer);
         }
         Ok(())
     }
 
-    /// The real files behind the disks of a machine. They may be changed while the machine is down.
-    pub fn contents(&self, machine: usize) -> Vec<PathBuf> {
-        let names = self.names_in(machine);
+    /// The real files behind the disks of a computer. They may be changed while the computer is down.
+    pub fn contents(&self, computer: usize) -> Vec<PathBuf> {
+        let names = self.names_in(computer);
         names.iter().map(|name| self.files.backing(name)).collect()
     }
 
-    /// Each operation of a machine's disks takes so long from now on, or with `None` its usual time.
-    pub fn slow_down(&self, machine: usize, time: Option<Duration>) {
-        for name in self.names_in(machine) {
+    /// Each operation of a computer's disks takes so long from now on, or with `None` its usual time.
+    pub fn slow_down(&self, computer: usize, time: Option<Duration>) {
+        for name in self.names_in(computer) {
             self.files.set(&name, time.map_or(Fault::None, Fault::Slow));
         }
     }
 
-    /// Makes the disks of a machine hard disks.
-    pub fn make_hard(&self, machine: usize) {
-        self.set_rate(machine, HARD_DISK_RATE);
+    /// Makes the disks of a computer hard disks.
+    pub fn make_hard(&self, computer: usize) {
+        self.set_rate(computer, HARD_DISK_RATE);
     }
 
     /// The same with another rate.
-    pub fn set_rate(&self, machine: usize, bytes_per_second: u64) {
-        for name in self.names_in(machine) {
+    pub fn set_rate(&self, computer: usize, bytes_per_second: u64) {
+        for name in self.names_in(computer) {
             self.files.set_rate(&name, bytes_per_second);
         }
     }
 
-    /// Makes the disks of a machine hard disks whose long transfers have this rate.
-    pub fn set_bulk_rate(&self, machine: usize, bytes_per_second: u64) {
-        for name in self.names_in(machine) {
+    /// Makes the disks of a computer hard disks whose long transfers have this rate.
+    pub fn set_bulk_rate(&self, computer: usize, bytes_per_second: u64) {
+        for name in self.names_in(computer) {
             self.files.set_bulk_rate(&name, bytes_per_second);
         }
     }
 
-    fn hold_flushes(&self, machine: usize) {
-        for name in self.names_in(machine) {
+    fn hold_flushes(&self, computer: usize) {
+        for name in self.names_in(computer) {
             self.files.set(&name, Fault::FlushesHang);
         }
     }
 
-    /// Switches the disks of a machine off while `meanwhile` runs. Returns how many writes they had answered, and have lost.
+    /// Switches the disks of a computer off while `meanwhile` runs. Returns how many writes they had answered, and have lost.
     pub fn power_cycle(
         &self,
-        machine: usize,
+        computer: usize,
         meanwhile: impl FnOnce() -> Result<()>,
     ) -> Result<usize> {
-        let (names, mut lost) = (self.names_in(machine), 0);
+        let (names, mut lost) = (self.names_in(computer), 0);
         for name in &names {
             lost += self.files.unflushed(name);
             self.files.set_power(name, false)?;
@@ -126,44 +128,44 @@ impl Disks {
 }
 
 impl Trial {
-    /// The machines lose power at the same moment. They are silent on all networks until they are plugged in again. Plain files
+    /// The computers lose power at the same moment. They are silent on all networks until they are plugged in again. Plain files
     /// keep their unflushed writes.
-    pub fn lose_power(&mut self, machines: &[usize]) -> Result<()> {
+    pub fn lose_power(&mut self, computers: &[usize]) -> Result<()> {
         self.guest.hurry(AROUND_A_FAULT);
         self.lost_writes += self
             .lab
-            .lose_power(machines, || self.random.below(UNFLUSHED_MS))?;
+            .lose_power(computers, || self.random.below(UNFLUSHED_MS))?;
         Ok(())
     }
 }
 
 impl Lab {
-    /// The flushes of the machines hang for a time, and then they lose power. Returns how many writes their disks have lost.
+    /// The flushes of the computers hang for a time, and then they lose power. Returns how many writes their disks have lost.
     pub fn lose_power(
         &mut self,
-        machines: &[usize],
+        computers: &[usize],
         unflushed_ms: impl FnOnce() -> u64,
     ) -> Result<usize> {
         let mut lost_writes = 0;
         let disks = self.disks.clone();
         if let Some(disks) = &disks {
-            machines.iter().for_each(|it| disks.hold_flushes(*it));
+            computers.iter().for_each(|it| disks.hold_flushes(*it));
             std::thread::sleep(Duration::from_millis(unflushed_ms()));
         }
-        machines
+        computers
             .iter()
-            .try_for_each(|machine| self.machines[*machine].signal(Signal::STOP))?;
-        for machine in machines.iter().copied() {
-            self.network.plug(NAMES[machine], &NETWORKS, false)?;
+            .try_for_each(|computer| self.computers[*computer].signal(Signal::STOP))?;
+        for computer in computers.iter().copied() {
+            self.network.plug(NAMES[computer], &NETWORKS, false)?;
             match &disks {
                 Some(disks) => {
                     // It must not see the errors of its disks, and it cannot end while it waits for them.
-                    self.machines[machine].signal(Signal::KILL)?;
-                    lost_writes += disks.power_cycle(machine, || self.kill(machine))?;
+                    self.computers[computer].signal(Signal::KILL)?;
+                    lost_writes += disks.power_cycle(computer, || self.kill(computer))?;
                 }
-                None => self.kill(machine)?,
+                None => self.kill(computer)?,
             }
-            self.boot_again(machine)?;
+            self.boot_again(computer)?;
         }
         Ok(lost_writes)
     }
@@ -173,26 +175,26 @@ impl Lab {
         self.disks.as_deref().context("disks with a write cache")
     }
 
-    /// A machine with plain files falls silent on all networks, and its daemon ends.
-    pub fn power_off(&mut self, machine: usize) -> Result<()> {
-        self.machines[machine].signal(Signal::STOP)?;
-        self.network.plug(NAMES[machine], &NETWORKS, false)?;
-        self.kill(machine)?;
-        self.boot_again(machine)
+    /// A computer with plain files falls silent on all networks, and its daemon ends.
+    pub fn power_off(&mut self, computer: usize) -> Result<()> {
+        self.computers[computer].signal(Signal::STOP)?;
+        self.network.plug(NAMES[computer], &NETWORKS, false)?;
+        self.kill(computer)?;
+        self.boot_again(computer)
     }
 
-    /// Connects a machine to all networks, and starts its daemon.
-    pub fn power_on(&mut self, machine: usize) -> Result<()> {
-        self.network.plug(NAMES[machine], &NETWORKS, true)?;
-        self.start_machine(machine)
+    /// Connects a computer to all networks, and starts its daemon.
+    pub fn power_on(&mut self, computer: usize) -> Result<()> {
+        self.network.plug(NAMES[computer], &NETWORKS, true)?;
+        self.start_computer(computer)
     }
 
     /// What a boot changes: the boot identity, and the pool's address is gone.
-    fn boot_again(&self, machine: usize) -> Result<()> {
+    fn boot_again(&self, computer: usize) -> Result<()> {
         self.network.ip(
-            NAMES[machine],
+            NAMES[computer],
             &["address", "flush", "to", &POOL_ADDRESS.to_string()],
         )?;
-        self.machines[machine].reboot()
+        self.computers[computer].reboot()
     }
 }

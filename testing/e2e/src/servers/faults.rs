@@ -7,7 +7,7 @@ use super::cuts::both_ways;
 use super::lab::{Role, Roles};
 use super::round::Trial;
 
-/// How a machine goes down.
+/// How a computer goes down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
     /// SIGKILL. Its kernel closes its connections.
@@ -32,25 +32,25 @@ pub enum Swap {
 /// What happens in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// One machine is down until the others have noticed.
+    /// One computer is down until the others have noticed.
     Down(Role, How),
-    /// Two machines are down, each in any way. They return in any order.
+    /// Two computers are down, each in any way. They return in any order.
     Two(Role, Role),
-    /// All machines lose power at the same moment, and start in this order.
+    /// All computers lose power at the same moment, and start in this order.
     AllDown([Role; 3]),
     /// The standby dies and misses writes. Then the server dies, and the standby returns first.
     Stale,
     /// The same, but the witness dies too, and they start in this order.
     AllDownStale([Role; 3]),
-    /// Two machines do not reach each other.
+    /// Two computers do not reach each other.
     Cut(Role, Role),
     /// What the first sends to the second is lost.
     OneWay(Role, Role),
-    /// The server reaches neither other machine, but still the guests.
+    /// The server reaches neither other computer, but still the guests.
     ServerCutOff,
     /// The link between the servers stalls for a second.
     Stall,
-    /// The machines get two links, and each of them fails.
+    /// The computers get two links, and each of them fails.
     SecondLink,
     /// `head switch`.
     Switch,
@@ -64,15 +64,15 @@ pub enum Fault {
     Conversion,
     /// The standby's disks go back to an older state while it is down.
     Rollback,
-    /// The same while all machines are down.
+    /// The same while all computers are down.
     RollbackWhileAllDown,
-    /// The disks of a server are swapped while all machines are down.
+    /// The disks of a server are swapped while all computers are down.
     Swap(Role, Swap),
     /// The server is told to shut down while the standby still copies from it.
     ShutdownDuringResync,
     /// A server with only stale copies serves when the other server returns behind a cut link.
     Handover,
-    /// The spare machine takes the place of this one, which is running or gone.
+    /// The spare computer takes the place of this one, which is running or gone.
     Replace(Role),
 }
 
@@ -140,7 +140,7 @@ impl Trial {
         } = roles;
         match fault {
             Fault::Down(role, how) => {
-                let (machine, serving) = (
+                let (computer, serving) = (
                     roles.of(role),
                     if role == Role::Active {
                         standby
@@ -148,9 +148,9 @@ impl Trial {
                         active
                     },
                 );
-                self.take_down(machine, how)?;
-                self.continues_without(serving, machine)?;
-                self.bring_back(machine, how)?;
+                self.take_down(computer, how)?;
+                self.continues_without(serving, computer)?;
+                self.bring_back(computer, how)?;
                 Ok(Some(serving))
             }
             Fault::Two(one, other) => self.two_down(roles, [one, other]).map(|()| None),

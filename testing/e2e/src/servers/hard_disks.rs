@@ -65,7 +65,7 @@ fn change_disks(lab: &mut Lab, disks: &Disks) -> Result<()> {
     let [active, standby] = lab.servers;
     lab.kill(standby)?;
     disks.make_hard(standby);
-    lab.start_machine(standby)?;
+    lab.start_computer(standby)?;
     // Only the standby's lender can have told the serving server.
     expect_zeroes(lab, false)?;
     disks.make_hard(active);
@@ -73,7 +73,7 @@ fn change_disks(lab: &mut Lab, disks: &Disks) -> Result<()> {
 }
 
 fn create(lab: &Lab, name: &str) -> Result<Guest> {
-    let (server, size) = (&lab.machines[lab.servers[0]], format!("{NEW_MIB}M"));
+    let (server, size) = (&lab.computers[lab.servers[0]], format!("{NEW_MIB}M"));
     let created = server.cli_json(&[
         "volume",
         "create",
@@ -92,7 +92,7 @@ fn create(lab: &Lab, name: &str) -> Result<Guest> {
 
 /// Creates the volume `new` where `old` was. At the rate of its job, zeroing it would take 25 minutes.
 fn create_over_old_data(lab: &Lab, disks: &Disks) -> Result<Guest> {
-    let server = &lab.machines[lab.wait_until_well()?.active];
+    let server = &lab.computers[lab.wait_until_well()?.active];
     server.cli_ok(&["volume", "delete", "old"])?;
     lab.servers
         .iter()
@@ -105,7 +105,7 @@ fn create_over_old_data(lab: &Lab, disks: &Disks) -> Result<Guest> {
 
 /// The job has survived the rounds with its rate. Without that rate it ends, and leaves no old data on either server.
 fn finish_zeroing(lab: &Lab, disks: &Disks, new: &Guest) -> Result<()> {
-    let server = &lab.machines[lab.wait_until_well()?.active];
+    let server = &lab.computers[lab.wait_until_well()?.active];
     let jobs = server.cli_json(&["job", "list"])?;
     let is_zeroing = |job: &serde_json::Value| job["volume"] == "new" && job["job"] == "zero";
     ensure!(

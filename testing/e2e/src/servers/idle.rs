@@ -28,7 +28,7 @@ impl Lab {
             .as_guest(|| Session::login(portal, &identity, TARGET))?
             .stream;
         let (device, own) = (
-            self.machines[1].path("b1.img"),
+            self.computers[1].path("b1.img"),
             format!("\"{}\"", stream.local_addr()?),
         );
         let start_of_device = || -> Result<String> {

@@ -42,9 +42,10 @@ pub fn run(context: &Context) -> Result<String> {
     let folder = context.folder("servers-installed")?;
     let package = package(&folder)?;
     let network = Network::create()?;
-    let mut machines = boot(&network, &folder, &package)?;
-    let followed = follow_first_page(&mut machines, "").and_then(|()| lose_servers(&mut machines));
-    followed.with_context(|| clues(&mut machines))
+    let mut computers = boot(&network, &folder, &package)?;
+    let followed =
+        follow_first_page(&mut computers, "").and_then(|()| lose_servers(&mut computers));
+    followed.with_context(|| clues(&mut computers))
 }
 
 /// Reports the write rates of ringfence and of DRBD, and what a failover does to a reservation. Neither has encryption or
@@ -56,32 +57,36 @@ pub fn compare(context: &Context) -> Result<String> {
     let folder = context.folder("servers-drbd")?;
     let package = package(&folder)?;
     let network = Network::create()?;
-    let mut machines = boot(&network, &folder, &package)?;
-    let drbd = drbd::measure(&mut machines).context("DRBD under LIO")?;
+    let mut computers = boot(&network, &folder, &package)?;
+    let drbd = drbd::measure(&mut computers).context("DRBD under LIO")?;
     println!("{drbd}");
-    let rates = follow_first_page(&mut machines, " --no-encryption").and_then(|()| {
+    let rates = follow_first_page(&mut computers, " --no-encryption").and_then(|()| {
         run_long(
-            &mut machines[0],
+            &mut computers[0],
             "ringfence volume set shared --checksums off",
         )?;
-        let guest = &mut machines[2];
+        let guest = &mut computers[2];
         let rates = Client::at(guest, POOL_ADDRESS)?.write_rates(guest)?;
         println!("ringfence: {rates}");
-        Ok(format!("{rates}, {}", lose_servers(&mut machines)?))
+        Ok(format!("{rates}, {}", lose_servers(&mut computers)?))
     });
     Ok(format!(
         "ringfence: {}; {drbd}",
-        rates.with_context(|| clues(&mut machines))?
+        rates.with_context(|| clues(&mut computers))?
     ))
 }
 
-fn clues(machines: &mut [Guest]) -> String {
-    let said = |machine: &mut Guest| {
-        machine
+fn clues(computers: &mut [Guest]) -> String {
+    let said = |computer: &mut Guest| {
+        computer
             .run(CLUE)
             .map_or_else(|error| error.to_string(), |it| it.text)
     };
-    machines.iter_mut().map(said).collect::<Vec<_>>().join("\n")
+    computers
+        .iter_mut()
+        .map(said)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// The package as it is shipped. An unoptimized program encrypts too slowly for an emulated processor.
@@ -114,7 +119,7 @@ fn boot(network: &Network, folder: &Path, package: &Path) -> Result<[Guest; 4]> 
     let image = Image::obtain()?.with_systemd();
     let accelerator = accelerator::choose(&image, folder);
     network.add_cluster()?;
-    let mut machines = Vec::new();
+    let mut computers = Vec::new();
     for (number, name) in (1..).zip(NAMES) {
         let mut disks = vec![GuestDisk::Archive(package.to_owned())];
         if SERVERS[..2].contains(&name) {
@@ -126,7 +131,7 @@ fn boot(network: &Network, folder: &Path, package: &Path) -> Result<[Guest; 4]> 
         }
         let mut seat = network.join_cluster(number, Seat::default())?;
         seat.addresses = vec![format!("10.0.1.{}/24", 10 + number)];
-        machines.push(Guest::start(
+        computers.push(Guest::start(
             &image,
             accelerator,
             network,
@@ -136,24 +141,24 @@ fn boot(network: &Network, folder: &Path, package: &Path) -> Result<[Guest; 4]> 
             &disks,
         )?);
     }
-    for (machine, name) in machines.iter_mut().zip(NAMES) {
-        machine.wait_ready()?;
+    for (computer, name) in computers.iter_mut().zip(NAMES) {
+        computer.wait_ready()?;
         // The image keeps services from starting while it is built, and multipath would take the disks.
-        machine.ok(&format!(
+        computer.ok(&format!(
             "set -e; hostname {name}; rm -f /usr/sbin/policy-rc.d; systemctl -q mask --now multipathd.service multipathd.socket; \
              tar -C /srv -xf /dev/vdb; mkdir -p /dev/disk/by-id; [ ! -b /dev/vdc ] || ln -s /dev/vdc {}",
             disk_of(name)
         ))?;
     }
-    machines.try_into().ok().context("four computers")
+    computers.try_into().ok().context("four computers")
 }
 
-fn run_long(machine: &mut Guest, script: &str) -> Result<String> {
-    let answer = machine.run_within(script, LIMIT)?;
+fn run_long(computer: &mut Guest, script: &str) -> Result<String> {
+    let answer = computer.run_within(script, LIMIT)?;
     ensure!(
         answer.code == 0,
         "on {}: {script}\n{}",
-        machine.name,
+        computer.name,
         answer.text
     );
     Ok(answer.text)
@@ -161,7 +166,7 @@ fn run_long(machine: &mut Guest, script: &str) -> Result<String> {
 
 /// A shell on each computer.
 struct Shells<'a> {
-    machines: &'a mut [Guest],
+    computers: &'a mut [Guest],
     /// Each command has a new shell, so it repeats the assignment of `DISK`.
     assignments: [String; 4],
     /// What is appended to the invitation of the second server.
@@ -173,10 +178,10 @@ impl Computers for Shells<'_> {
         let name = if computer == GUESTS[0] { "c" } else { computer };
         let number = NAMES.iter().position(|it| *it == name);
         let number = number.with_context(|| format!("no computer is called {computer}"))?;
-        let (machine, assignment) = (&mut self.machines[number], &mut self.assignments[number]);
+        let (guest, assignment) = (&mut self.computers[number], &mut self.assignments[number]);
         if command.starts_with("DISK=") {
             // A reader types more slowly than udev makes the link.
-            machine.wait_for_path("/dev/disk/by-path/*-lun-0")?;
+            guest.wait_for_path("/dev/disk/by-path/*-lun-0")?;
             command.clone_into(assignment);
         }
         let options = if command == "ringfence server invite" {
@@ -185,15 +190,15 @@ impl Computers for Shells<'_> {
             ""
         };
         let answer =
-            machine.run_within(&format!("cd /srv\n{assignment}\n{command}{options}"), LIMIT)?;
+            guest.run_within(&format!("cd /srv\n{assignment}\n{command}{options}"), LIMIT)?;
         Ok((answer.code == 0, answer.text))
     }
 }
 
 /// Runs every command but the tunnel for the browser.
-fn follow_first_page(machines: &mut [Guest; 4], invite_options: &str) -> Result<()> {
+fn follow_first_page(computers: &mut [Guest; 4], invite_options: &str) -> Result<()> {
     let mut shells = Shells {
-        machines,
+        computers,
         assignments: Default::default(),
         invite_options,
     };
@@ -204,7 +209,7 @@ fn follow_first_page(machines: &mut [Guest; 4], invite_options: &str) -> Result<
         .filter(|line| line.computer != WORKSTATION)
         .try_for_each(|line| reader.follow(&mut shells, *line))?;
     // The page ends with a switch.
-    wait_until_protected(&mut machines[0])
+    wait_until_protected(&mut computers[0])
 }
 
 fn wait_until_protected(server: &mut Guest) -> Result<()> {

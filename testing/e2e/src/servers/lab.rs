@@ -1,4 +1,4 @@
-//! The machines, and what they report. Each has its own host name, boot identity and network namespace.
+//! The computers, and what they report. Each has its own host name, boot identity and network namespace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use crate::shared_disks::network::Network;
 use crate::targets::ringfence::Ringfence;
 use crate::wait::{SLOWLY, poll};
 
-/// The machines, by number. At first, a and b are the servers, c is the witness, and d is the spare.
+/// The computers, by number. At first, a and b are the servers, c is the witness, and d is the spare.
 pub const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 /// How long anything that must happen may take. A resync that yields to a guest copies less than 1 MiB/s on a busy computer.
 pub const PATIENCE: Duration = Duration::from_secs(180);
 
-/// What a machine is when a round begins.
+/// What a computer is when a round begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// The server that serves.
     Active,
     /// The other server.
     Standby,
-    /// The third machine.
+    /// The third computer.
     Witness,
 }
 
@@ -50,7 +50,7 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// The number of the machine in each role.
+/// The number of the computer in each role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Roles {
     /// See [`Role::Active`].
@@ -62,12 +62,12 @@ pub struct Roles {
 }
 
 impl Roles {
-    /// The machine in a role.
+    /// The computer in a role.
     pub fn of(self, role: Role) -> usize {
         self.all()[role as usize]
     }
 
-    /// All three machines.
+    /// All three computers.
     pub fn all(self) -> [usize; 3] {
         [self.active, self.standby, self.witness]
     }
@@ -76,16 +76,16 @@ impl Roles {
 /// Processes are dropped before the network.
 pub struct Lab {
     /// The daemons, in the order of [`NAMES`].
-    pub machines: Vec<Ringfence>,
+    pub computers: Vec<Ringfence>,
     /// Their networks.
     pub network: Network,
     /// Their disks, unless those are plain files.
     pub disks: Option<Arc<Disks>>,
     /// The loop devices over those plain files, if the servers are to use block devices.
     pub loops: Option<std::sync::Mutex<Vec<tools::loops::LoopDevice>>>,
-    /// The machines that are servers.
+    /// The computers that are servers.
     pub servers: [usize; 2],
-    /// The machine that is the witness.
+    /// The computer that is the witness.
     pub witness: usize,
     /// Whether daemons are started with a `--link` on each network.
     pub names_links: bool,
@@ -97,7 +97,7 @@ pub struct Lab {
     pub has_nvme: bool,
     /// Further options with which daemons are started.
     pub more_options: Vec<String>,
-    /// The machines that have left their first addresses. Their own portal is on loopback.
+    /// The computers that have left their first addresses. Their own portal is on loopback.
     pub renumbered: Vec<usize>,
     /// Whether the two servers may run different versions.
     pub has_mixed_versions: bool,
@@ -106,24 +106,24 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Starts three machines that know nothing of each other.
+    /// Starts three computers that know nothing of each other.
     pub fn start(context: &Context, name: &str) -> Result<Self> {
         let mut lab = Self::switched_off(context, name)?;
-        (0..3).try_for_each(|machine| lab.start_machine(machine))?;
+        (0..3).try_for_each(|computer| lab.start_computer(computer))?;
         Ok(lab)
     }
 
-    /// The machines, before any daemon was started.
+    /// The computers, before any daemon was started.
     pub fn switched_off(context: &Context, name: &str) -> Result<Self> {
         let (binary, folder) = (context.ringfence()?, context.folder(name)?);
         let network = Network::create_lab(name, &NAMES)?;
-        let mut machines = Vec::new();
+        let mut computers = Vec::new();
         for host in NAMES {
             let daemon = Ringfence::new(binary, &folder.join(host), Vec::new())?.among_many();
-            machines.push(daemon.in_namespace(&network.of_server(host)).on_host(host));
+            computers.push(daemon.in_namespace(&network.of_server(host)).on_host(host));
         }
         Ok(Lab {
-            machines,
+            computers,
             network,
             disks: None,
             loops: None,
@@ -140,20 +140,20 @@ impl Lab {
         })
     }
 
-    /// Starts the daemon of a machine.
-    pub fn start_machine(&mut self, machine: usize) -> Result<()> {
-        let portal = match self.renumbered.contains(&machine) {
+    /// Starts the daemon of a computer.
+    pub fn start_computer(&mut self, computer: usize) -> Result<()> {
+        let portal = match self.renumbered.contains(&computer) {
             true => "127.0.0.1:3260".to_owned(),
-            false => self.network.server_portal(machine).to_string(),
+            false => self.network.server_portal(computer).to_string(),
         };
         let [san, front] =
-            ["san", "front"].map(|it| self.network.server_address(machine, it).to_string());
+            ["san", "front"].map(|it| self.network.server_address(computer, it).to_string());
         let nvme = format!("{front}:4420");
         let mut options = vec!["--portal", portal.as_str(), "--reactors", "1"];
         if self.names_target {
             options.extend(["--target-name", TARGET]);
         }
-        if self.hides_witness && machine == self.witness {
+        if self.hides_witness && computer == self.witness {
             options.extend(["--link", "127.0.0.1"]);
         }
         if self.has_nvme {
@@ -163,24 +163,24 @@ impl Lab {
             options.extend(["--link", san.as_str(), "--link", front.as_str()]);
         }
         options.extend(self.more_options.iter().map(String::as_str));
-        self.machines[machine].start_with(&options, &[])
+        self.computers[computer].start_with(&options, &[])
     }
 
-    /// Shuts the daemon of a machine down cleanly.
-    pub fn shut_down(&mut self, machine: usize) -> Result<()> {
-        let code = self.machines[machine].terminate()?;
+    /// Shuts the daemon of a computer down cleanly.
+    pub fn shut_down(&mut self, computer: usize) -> Result<()> {
+        let code = self.computers[computer].terminate()?;
         ensure!(
             code == 0,
             "{} shut down with exit code {code}",
-            NAMES[machine]
+            NAMES[computer]
         );
         Ok(())
     }
 
-    /// Kills the daemon of a machine.
-    pub fn kill(&mut self, machine: usize) -> Result<()> {
+    /// Kills the daemon of a computer.
+    pub fn kill(&mut self, computer: usize) -> Result<()> {
         self.has_killed = true;
-        self.machines[machine].kill()
+        self.computers[computer].kill()
     }
 
     /// The server that is not `server`.
@@ -188,22 +188,22 @@ impl Lab {
         self.servers[usize::from(self.servers[0] == server)]
     }
 
-    /// The machine that is no member of the pool.
+    /// The computer that is no member of the pool.
     pub fn spare(&self) -> Result<usize> {
         let is_spare =
-            |machine: &usize| !self.servers.contains(machine) && *machine != self.witness;
+            |computer: &usize| !self.servers.contains(computer) && *computer != self.witness;
         (0..NAMES.len()).find(is_spare).context("a spare machine")
     }
 
-    /// What `health` reports on a machine.
-    pub fn health(&self, machine: usize) -> Result<Value> {
-        self.machines[machine].health()
+    /// What `health` reports on a computer.
+    pub fn health(&self, computer: usize) -> Result<Value> {
+        self.computers[computer].health()
     }
 
-    /// The problems that `health` reports on a machine. After a kill, the warning of a crash is left out: it lasts an hour.
+    /// The problems that `health` reports on a computer. After a kill, the warning of a crash is left out: it lasts an hour.
     /// So is the warning of different versions, while they are expected.
-    pub fn problems(&self, machine: usize) -> Result<Vec<Value>> {
-        let health = self.health(machine)?;
+    pub fn problems(&self, computer: usize) -> Result<Vec<Value>> {
+        let health = self.health(computer)?;
         let counts = |it: &&Value| match it["id"] == "crash" {
             true => !self.has_killed,
             false => !(self.has_mixed_versions && is_only_about_version(it)),
@@ -215,27 +215,27 @@ impl Lab {
     }
 
     /// Whether a server reports that it serves the pool.
-    pub fn serves(&self, machine: usize) -> Result<bool> {
-        self.machines[machine].sees_active(NAMES[machine])
+    pub fn serves(&self, computer: usize) -> Result<bool> {
+        self.computers[computer].sees_active(NAMES[computer])
     }
 
     /// Waits until a server serves the pool.
-    pub fn wait_until_serving(&self, machine: usize) -> Result<()> {
-        let serves = eventually(&format!("{} to serve", NAMES[machine]), || {
-            ensure!(self.serves(machine)?, "{} is not active", NAMES[machine]);
+    pub fn wait_until_serving(&self, computer: usize) -> Result<()> {
+        let serves = eventually(&format!("{} to serve", NAMES[computer]), || {
+            ensure!(self.serves(computer)?, "{} is not active", NAMES[computer]);
             Ok(())
         });
-        serves.with_context(|| format!("its problems are {:?}", self.problems(machine)))
+        serves.with_context(|| format!("its problems are {:?}", self.problems(computer)))
     }
 
-    /// Waits until the serving server `head` reports a machine as unreachable, and its health is not OK.
-    pub fn wait_until_missed(&self, active: usize, machine: usize) -> Result<()> {
+    /// Waits until the serving server `head` reports a computer as unreachable, and its health is not OK.
+    pub fn wait_until_missed(&self, active: usize, computer: usize) -> Result<()> {
         eventually(
-            &format!("{} to miss {}", NAMES[active], NAMES[machine]),
+            &format!("{} to miss {}", NAMES[active], NAMES[computer]),
             || {
-                let listed = self.machines[active].cli_json(&["machine", "list"])?;
+                let listed = self.computers[active].cli_json(&["machine", "list"])?;
                 let is_missed =
-                    |it: &Value| it["name"] == NAMES[machine] && it["state"] == "unreachable";
+                    |it: &Value| it["name"] == NAMES[computer] && it["state"] == "unreachable";
                 ensure!(items(&listed).any(is_missed), "{listed}");
                 ensure!(!self.problems(active)?.is_empty(), "health is OK");
                 Ok(())
@@ -243,7 +243,7 @@ impl Lab {
         )
     }
 
-    /// The roles, if health is OK everywhere and the pool would survive the loss of any machine.
+    /// The roles, if health is OK everywhere and the pool would survive the loss of any computer.
     fn roles_if_well(&self) -> Result<Roles> {
         let [first, second] = self.servers;
         let (active, standby) = if self.serves(first)? {
@@ -256,8 +256,8 @@ impl Lab {
             standby,
             witness: self.witness,
         };
-        for machine in roles.all() {
-            let problems = Value::from(self.problems(machine)?);
+        for computer in roles.all() {
+            let problems = Value::from(self.problems(computer)?);
             // Without a pool address, a client that has logged out just before a failover is missed for an hour.
             let is_missed = |it: &Value| self.hides_witness && it["id"] == "guests-left-behind";
             // Some steps run the stock agents without a domain on purpose.
@@ -265,10 +265,10 @@ impl Lab {
             ensure!(
                 items(&problems).all(is_expected),
                 "health of {}: {problems}",
-                NAMES[machine]
+                NAMES[computer]
             );
         }
-        let listed = self.machines[active].cli_json(&["machine", "list"])?;
+        let listed = self.computers[active].cli_json(&["machine", "list"])?;
         let is_well = |it: &Value| {
             it["state"] == "online"
                 && it["votes"] == true
@@ -279,7 +279,7 @@ impl Lab {
             items(&listed).count() == 3 && items(&listed).all(is_well),
             "health is OK, but the machines are {listed}"
         );
-        let volumes = self.machines[active].cli_json(&["volume", "list"])?;
+        let volumes = self.computers[active].cli_json(&["volume", "list"])?;
         ensure!(
             items(&volumes).all(|it| it["health"] == "good"),
             "health is OK, but the volumes are {volumes}"
@@ -292,22 +292,22 @@ impl Lab {
         eventually("all to be well", || self.roles_if_well())
     }
 
-    /// Each volume has a copy of its data on each server, and a copy of its keys on each machine.
+    /// Each volume has a copy of its data on each server, and a copy of its keys on each computer.
     pub fn check_placement(&self, roles: Roles) -> Result<()> {
-        let active = &self.machines[roles.active];
-        let machines = active.cli_json(&["machine", "list"])?;
-        let machines_of = |devices: &Value| -> Vec<&Value> {
+        let active = &self.computers[roles.active];
+        let computers = active.cli_json(&["machine", "list"])?;
+        let computers_of = |devices: &Value| -> Vec<&Value> {
             let has_one = |it: &&Value| {
                 items(&it["devices"]).any(|own| items(devices).any(|device| device == own))
             };
-            items(&machines)
+            items(&computers)
                 .filter(has_one)
                 .map(|it| &it["name"])
                 .collect()
         };
         for volume in items(&active.cli_json(&["volume", "list"])?) {
             let copies: Vec<_> = items(&volume["plexes"])
-                .map(|plex| machines_of(&plex["devices"]))
+                .map(|plex| computers_of(&plex["devices"]))
                 .collect();
             ensure!(
                 matches!(&copies[..], [one, other] if one.len() == 1 && other.len() == 1 && one != other),
@@ -315,7 +315,7 @@ impl Lab {
             );
             let keys = &volume["keys_on"];
             ensure!(
-                items(keys).count() == 3 && machines_of(keys).len() == 3,
+                items(keys).count() == 3 && computers_of(keys).len() == 3,
                 "the keys are not on three machines: {volume}"
             );
         }
@@ -324,7 +324,7 @@ impl Lab {
 
     /// The copies of all data and keys are equal.
     pub fn verify(&self, active: usize) -> Result<()> {
-        let lines = self.machines[active].cli_lines(&["volume", "verify", "--all"])?;
+        let lines = self.computers[active].cli_lines(&["volume", "verify", "--all"])?;
         let found: Vec<&Value> = lines
             .iter()
             .filter_map(|line| line.get("verified"))
@@ -342,7 +342,7 @@ impl Lab {
         let (since, mut times) = (since.to_string(), Vec::new());
         for server in self.servers {
             let events = ["events", "--kind", kind, "--since", &since];
-            for event in self.machines[server].cli_lines(&events)? {
+            for event in self.computers[server].cli_lines(&events)? {
                 times.push(event["time"].as_str().context("a time")?.parse()?);
             }
         }
@@ -352,7 +352,7 @@ impl Lab {
 
     /// The ends of all logs.
     pub fn logs(&self) -> String {
-        let logs = NAMES.iter().zip(&self.machines);
+        let logs = NAMES.iter().zip(&self.computers);
         logs.map(|(name, daemon)| format!("{name}: {}\n", daemon.log_tail()))
             .collect()
     }

@@ -1,4 +1,4 @@
-//! Data and keys that change only while a machine is away, and then never again.
+//! Data and keys that change only while a computer is away, and then never again.
 //!
 //! The guest overwrites its blocks all the time, which would repair a copy that a resync has missed. Nothing repairs these.
 

@@ -1,4 +1,4 @@
-//! The rounds in which an operator does something: a switch, commands on the standby, a new machine.
+//! The rounds in which an operator does something: a switch, commands on the standby, a new computer.
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
@@ -13,7 +13,7 @@ impl Trial {
     /// of the slabs, and finishes the job.
     pub fn convert_through_failover(&mut self, roles: Roles) -> Result<()> {
         let run = |trial: &Self, command: &str| {
-            trial.lab.machines[roles.standby].cli_ok(&Vec::from_iter(command.split(' ')))
+            trial.lab.computers[roles.standby].cli_ok(&Vec::from_iter(command.split(' ')))
         };
         run(self, "volume migrate ledger --thin")?;
         run(self, "volume migrate shared --thin --rate 64K --detach")?;
@@ -25,7 +25,7 @@ impl Trial {
         eventually("the volumes to be thin", || {
             for name in ["ledger", "shared"] {
                 let volume =
-                    self.lab.machines[roles.standby].cli_json(&["volume", "show", name])?;
+                    self.lab.computers[roles.standby].cli_json(&["volume", "show", name])?;
                 ensure!(
                     volume["thin"] == true
                         && volume["job"].is_null()
@@ -51,7 +51,7 @@ impl Trial {
             self.continues_without(roles.active, roles.witness)?;
         }
         let (on, since) = (*self.random.one_of(&self.lab.servers), Timestamp::now());
-        self.lab.machines[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
+        self.lab.computers[on].cli_ok(&["head", "switch", NAMES[roles.standby]])?;
         eventually("the old head to stand by", || {
             ensure!(!self.lab.serves(roles.active)?, "it serves");
             Ok(())
@@ -68,11 +68,15 @@ impl Trial {
 
     /// Old data is saved on one server at a time, and read on the other. The standby passes the commands on.
     pub fn snapshot_through_failovers(&mut self, roles: Roles) -> Result<()> {
-        self.lab.machines[roles.standby].cli_ok(&["snapshot", "create", "shared,ledger@before"])?;
+        self.lab.computers[roles.standby].cli_ok(&[
+            "snapshot",
+            "create",
+            "shared,ledger@before",
+        ])?;
         let images = |lab: &Lab, on: usize| -> Result<Vec<Vec<u8>>> {
             let image = |snapshot| {
-                let file = lab.machines[on].path("image");
-                lab.machines[on].cli_ok(&[
+                let file = lab.computers[on].path("image");
+                lab.computers[on].cli_ok(&[
                     "snapshot",
                     "send",
                     snapshot,
@@ -106,20 +110,20 @@ impl Trial {
             self.bring_back(lost, How::PowerLoss)?;
         }
         let roles = self.lab.wait_until_well()?;
-        let copies = Copies::begin(&self.lab.machines[roles.standby], "shared")?;
+        let copies = Copies::begin(&self.lab.computers[roles.standby], "shared")?;
         self.take_down(roles.active, How::PowerLoss)?;
         self.continues_without(roles.standby, roles.active)?;
         self.bring_back(roles.active, How::PowerLoss)?;
-        copies.finish(&self.lab.machines[self.lab.wait_until_well()?.active])?;
+        copies.finish(&self.lab.computers[self.lab.wait_until_well()?.active])?;
         self.lab.verify(self.lab.wait_until_well()?.active)?;
-        self.lab.machines[roles.active]
+        self.lab.computers[roles.active]
             .cli_ok(&["snapshot", "delete", "shared,ledger@before"])
             .map(drop)
     }
 
     /// The standby passes commands and their errors on, and a path is one of its own. The witness refuses them.
     pub fn commands_on_standby(&mut self, roles: Roles) -> Result<()> {
-        let [active, standby, witness] = roles.all().map(|machine| &self.lab.machines[machine]);
+        let [active, standby, witness] = roles.all().map(|computer| &self.lab.computers[computer]);
         let created = standby.cli_json(&["volume", "create", "extra", "--size", "1M"])?;
         let shown = active.cli_json(&["volume", "show", "extra"])?;
         ensure!(
@@ -152,7 +156,7 @@ impl Trial {
         self.continues()
     }
 
-    /// The section "Replace a machine" of the guide. The old machine is the spare one afterwards.
+    /// The section "Replace a machine" of the guide. The old computer is the spare one afterwards.
     pub fn replace(&mut self, roles: Roles, role: Role) -> Result<()> {
         let (active, old, new) = (roles.active, roles.of(role), self.lab.spare()?);
         let is_gone = self.random.one_in(2);
@@ -166,16 +170,16 @@ impl Trial {
             self.lab.kill(old)?;
             self.continues_without(active, old)?;
         }
-        self.lab.start_machine(new)?;
+        self.lab.start_computer(new)?;
         if role == Role::Witness {
             self.lab.join(active, new, &["--witness"])?;
-            self.lab.machines[active].cli_ok(&["head", "remove", NAMES[old]])?;
+            self.lab.computers[active].cli_ok(&["head", "remove", NAMES[old]])?;
             self.lab.witness = new;
         } else {
             self.lab.join(active, new, &[])?;
             self.lab.add_device_of(active, new)?;
-            self.lab.machines[active].cli_ok(&["head", "remove", NAMES[old]])?;
-            self.lab.machines[active].cli_ok(&["pool", "protect"])?;
+            self.lab.computers[active].cli_ok(&["head", "remove", NAMES[old]])?;
+            self.lab.computers[active].cli_ok(&["pool", "protect"])?;
             self.lab.servers = [active, new];
         }
         self.continues()?;
@@ -188,26 +192,26 @@ impl Trial {
 }
 
 impl Lab {
-    /// A machine that is down loses its state directory.
-    pub fn reinstall(&self, machine: usize) -> Result<()> {
-        let state = self.machines[machine].state();
+    /// A computer that is down loses its state directory.
+    pub fn reinstall(&self, computer: usize) -> Result<()> {
+        let state = self.computers[computer].state();
         std::fs::remove_dir_all(&state)?;
         Ok(std::fs::create_dir(&state)?)
     }
 
-    /// A machine that was removed reports that, forgets the pool, and is shut down. It keeps its state directory.
-    fn leave(&mut self, machine: usize) -> Result<()> {
+    /// A computer that was removed reports that, forgets the pool, and is shut down. It keeps its state directory.
+    fn leave(&mut self, computer: usize) -> Result<()> {
         eventually("the removed machine to notice", || {
-            let health = self.health(machine)?;
+            let health = self.health(computer)?;
             ensure!(health.to_string().contains("server leave"), "{health}");
             Ok(())
         })?;
-        self.machines[machine].cli_ok(&["pool", "leave"])?;
+        self.computers[computer].cli_ok(&["pool", "leave"])?;
         eventually("the removed machine to have no pool", || {
-            let devices = self.machines[machine].cli_json(&["device", "list"])?;
+            let devices = self.computers[computer].cli_json(&["device", "list"])?;
             ensure!(items(&devices).count() == 0, "{devices}");
             Ok(())
         })?;
-        self.shut_down(machine)
+        self.shut_down(computer)
     }
 }

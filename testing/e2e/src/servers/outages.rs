@@ -1,4 +1,4 @@
-//! The rounds in which machines are down, and what the guide promises during each.
+//! The rounds in which computers are down, and what the guide promises during each.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -26,61 +26,61 @@ const PAUSES: u32 = 5;
 
 impl Trial {
     /// The server `serving` serves, and has noticed that `machine` is away.
-    pub fn continues_without(&mut self, serving: usize, machine: usize) -> Result<()> {
+    pub fn continues_without(&mut self, serving: usize, computer: usize) -> Result<()> {
         self.lab.wait_until_serving(serving)?;
-        self.lab.wait_until_missed(serving, machine)?;
+        self.lab.wait_until_missed(serving, computer)?;
         self.continues()
     }
 
-    /// Takes a machine down.
-    pub fn take_down(&mut self, machine: usize, how: How) -> Result<()> {
+    /// Takes a computer down.
+    pub fn take_down(&mut self, computer: usize, how: How) -> Result<()> {
         self.guest.hurry(AROUND_A_FAULT);
         match how {
-            How::Kill => self.lab.kill(machine),
-            How::PowerLoss => self.lose_power(&[machine]),
-            How::Shutdown => self.lab.shut_down(machine),
-            How::Freeze => self.lab.machines[machine].signal(Signal::STOP),
+            How::Kill => self.lab.kill(computer),
+            How::PowerLoss => self.lose_power(&[computer]),
+            How::Shutdown => self.lab.shut_down(computer),
+            How::Freeze => self.lab.computers[computer].signal(Signal::STOP),
         }
     }
 
-    /// A machine returns to a pool that is served.
-    pub fn bring_back(&mut self, machine: usize, how: How) -> Result<()> {
-        self.note_return(machine);
-        self.bring_up(machine, how)
+    /// A computer returns to a pool that is served.
+    pub fn bring_back(&mut self, computer: usize, how: How) -> Result<()> {
+        self.note_return(computer);
+        self.bring_up(computer, how)
     }
 
     /// Ends what [`Self::take_down`] did.
-    fn bring_up(&mut self, machine: usize, how: How) -> Result<()> {
+    fn bring_up(&mut self, computer: usize, how: How) -> Result<()> {
         match how {
-            How::Freeze => self.lab.machines[machine].signal(Signal::CONT),
-            How::PowerLoss => self.lab.power_on(machine),
-            How::Kill | How::Shutdown => self.lab.start_machine(machine),
+            How::Freeze => self.lab.computers[computer].signal(Signal::CONT),
+            How::PowerLoss => self.lab.power_on(computer),
+            How::Kill | How::Shutdown => self.lab.start_computer(computer),
         }
     }
 
-    /// The machines lose power without noticing each other's loss, and boot again when they are started.
-    pub fn kill_at_once(&mut self, machines: &[usize]) -> Result<()> {
-        self.lose_power(machines)?;
-        let plug = |machine: &usize| self.lab.network.plug(NAMES[*machine], &NETWORKS, true);
-        machines.iter().try_for_each(plug)
+    /// The computers lose power without noticing each other's loss, and boot again when they are started.
+    pub fn kill_at_once(&mut self, computers: &[usize]) -> Result<()> {
+        self.lose_power(computers)?;
+        let plug = |computer: &usize| self.lab.network.plug(NAMES[*computer], &NETWORKS, true);
+        computers.iter().try_for_each(plug)
     }
 
-    /// Two machines are down. Nothing is served until one of them is back.
+    /// Two computers are down. Nothing is served until one of them is back.
     pub fn two_down(&mut self, roles: Roles, pair: [Role; 2]) -> Result<()> {
         let ways = [How::Kill, How::PowerLoss, How::Shutdown, How::Freeze];
         let mut down = pair.map(|role| (roles.of(role), *self.random.one_of(&ways)));
         self.random.shuffle(&mut down);
         println!(
             "down: {:?}",
-            down.map(|(machine, how)| (NAMES[machine], how))
+            down.map(|(computer, how)| (NAMES[computer], how))
         );
         down.iter()
-            .try_for_each(|(machine, how)| self.take_down(*machine, *how))?;
+            .try_for_each(|(computer, how)| self.take_down(*computer, *how))?;
         for server in self
             .lab
             .servers
             .into_iter()
-            .filter(|server| down.iter().all(|(machine, _)| machine != server))
+            .filter(|server| down.iter().all(|(computer, _)| computer != server))
         {
             eventually("the last machine to stop serving", || {
                 ensure!(!self.lab.serves(server)?, "{} serves alone", NAMES[server]);
@@ -103,7 +103,7 @@ impl Trial {
         self.bring_up(second.0, second.1)
     }
 
-    /// Starts the machines that are down. The volumes are served when two machines run, and not before. The machines in
+    /// Starts the computers that are down. The volumes are served when two computers run, and not before. The computers in
     /// `needed` must be among them. The server `stale` has only missed writes, so it must open the pool without them.
     pub fn start_in_order(
         &mut self,
@@ -111,27 +111,27 @@ impl Trial {
         needed: &[usize],
         stale: Option<usize>,
     ) -> Result<()> {
-        for (started, machine) in order.iter().copied().enumerate() {
+        for (started, computer) in order.iter().copied().enumerate() {
             let missing = &order[started + 1..];
             if missing.len() > 1 {
-                self.stands_still(|lab| lab.start_machine(machine))?;
-            } else if missing.iter().any(|machine| needed.contains(machine)) {
+                self.stands_still(|lab| lab.start_computer(computer))?;
+            } else if missing.iter().any(|computer| needed.contains(computer)) {
                 self.stands_still(|lab| {
-                    lab.start_machine(machine)
+                    lab.start_computer(computer)
                         .and_then(|()| lab.serves_no_stale_copy(missing[0], stale))
                 })?;
             } else {
                 if missing.is_empty() {
-                    self.note_return(machine);
+                    self.note_return(computer);
                 }
-                self.lab.start_machine(machine)?;
+                self.lab.start_computer(computer)?;
                 self.resumes()?;
             }
         }
         Ok(())
     }
 
-    /// The standby misses writes. Then the other machines in `order` lose power, and all start in that order.
+    /// The standby misses writes. Then the other computers in `order` lose power, and all start in that order.
     pub fn stale(&mut self, roles: Roles, order: &[usize]) -> Result<()> {
         self.take_down(roles.standby, How::Kill)?;
         self.lab.wait_until_missed(roles.active, roles.standby)?;
@@ -139,7 +139,7 @@ impl Trial {
         let others: Vec<usize> = order
             .iter()
             .copied()
-            .filter(|machine| *machine != roles.standby)
+            .filter(|computer| *computer != roles.standby)
             .collect();
         self.kill_at_once(&others)?;
         self.start_in_order(order, &[roles.active], Some(roles.standby))
@@ -152,8 +152,8 @@ impl Trial {
         self.continues_without(active, standby)?;
         (0..3).try_for_each(|_| self.continues())?;
         self.lab.disks()?.slow_down(standby, Some(SLOW));
-        self.lab.start_machine(standby)?;
-        let active = &self.lab.machines[active];
+        self.lab.start_computer(standby)?;
+        let active = &self.lab.computers[active];
         let is_paused = eventually("the resync", || {
             if active.cli_finish(&["job", "pause", "ledger"])?.code == 0 {
                 return Ok(true);
@@ -178,7 +178,7 @@ impl Trial {
             tries += 1;
         }
         eventually("the head to be the source of a resync", || {
-            let listed = self.lab.machines[active].cli_json(&["machine", "list"])?;
+            let listed = self.lab.computers[active].cli_json(&["machine", "list"])?;
             let source = items(&listed).find(|it| it["resync_source"] == true);
             ensure!(
                 source.is_some_and(|it| it["name"] == NAMES[active]),
@@ -187,9 +187,9 @@ impl Trial {
             Ok(())
         })?;
         let since = Timestamp::now();
-        self.lab.machines[active].signal(Signal::TERM)?;
+        self.lab.computers[active].signal(Signal::TERM)?;
         eventually("the head to say that it waits", || {
-            self.lab.machines[active].check_running()?;
+            self.lab.computers[active].check_running()?;
             let said = self.lab.times_of("shutdown-waits", since)?;
             ensure!(!said.is_empty(), "no such event");
             Ok(())
@@ -197,9 +197,9 @@ impl Trial {
         sleep(TAKEOVER);
         ensure!(self.lab.serves(active)?, "the head has not waited");
         self.continues()?;
-        self.lab.machines[active].cli_ok(&["job", "resume", "ledger"])?;
+        self.lab.computers[active].cli_ok(&["job", "resume", "ledger"])?;
         eventually("the head to end", || {
-            let ended = self.lab.machines[active].check_running().err();
+            let ended = self.lab.computers[active].check_running().err();
             ended.context("it still runs")
         })?;
         // It has ended, so this only fetches the exit code.
@@ -210,7 +210,7 @@ impl Trial {
 }
 
 impl Lab {
-    /// The machine `missing` is down. A server may open the pool, but serves no volume whose copies may be stale.
+    /// The computer `missing` is down. A server may open the pool, but serves no volume whose copies may be stale.
     /// The server `opens` must open it.
     pub fn serves_no_stale_copy(&self, missing: usize, opens: Option<usize>) -> Result<()> {
         let running = || self.servers.into_iter().filter(|server| *server != missing);
@@ -226,7 +226,7 @@ impl Lab {
         };
         if let Some(active) = active {
             for name in ["shared", "ledger"] {
-                let volume = self.machines[active].cli_json(&["volume", "show", name])?;
+                let volume = self.computers[active].cli_json(&["volume", "show", name])?;
                 ensure!(
                     volume["state"] != "online" || volume["health"] == "failed",
                     "a stale copy is served: {volume}"

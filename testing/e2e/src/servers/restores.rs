@@ -12,7 +12,7 @@ use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
 use super::round::Trial;
 use super::setup::{DEVICE_MIB, VOLUMES};
 
-/// After this time, the other machines have recorded the counter of a disk that was written. An earlier rollback may go
+/// After this time, the other computers have recorded the counter of a disk that was written. An earlier rollback may go
 /// unnoticed.
 const RECORDED: Duration = Duration::from_secs(8);
 
@@ -22,7 +22,7 @@ impl Trial {
         let standby = roles.standby;
         self.lab.shut_down(standby)?;
         self.lab.save(standby)?;
-        self.lab.start_machine(standby)?;
+        self.lab.start_computer(standby)?;
         self.resumes()?;
         self.lab.wait_until_well()?;
         // Both copies have this entry, so no region log names it.
@@ -49,7 +49,7 @@ impl Trial {
         self.lab.make_server(standby)
     }
 
-    /// All disks of a server are swapped while all machines are down. The other server's copies are served, and nothing is
+    /// All disks of a server are swapped while all computers are down. The other server's copies are served, and nothing is
     /// written to the wrong disks. Then the right ones are put back. In the end their server serves, so that they are read.
     pub fn swap(&mut self, roles: Roles, role: Role, swap: Swap) -> Result<usize> {
         let server = roles.of(role);
@@ -77,7 +77,7 @@ impl Trial {
         std::fs::remove_file(wrong)?;
         self.lab.restore(server)?;
         self.bring_back(server, How::Shutdown)?;
-        let active = &self.lab.machines[other];
+        let active = &self.lab.computers[other];
         for device in items(&active.cli_json(&["device", "list"])?) {
             if let (Some(name), true) = (device["name"].as_str(), device["state"] == "failed") {
                 active.cli_ok(&["device", "online", name])?;
@@ -89,40 +89,40 @@ impl Trial {
     fn start_in_any_order(&mut self, roles: Roles, needed: &[usize]) -> Result<()> {
         let mut order = roles.all();
         self.random.shuffle(&mut order);
-        let names = order.map(|machine| NAMES[machine]);
+        let names = order.map(|computer| NAMES[computer]);
         println!("they start in the order {names:?}");
         self.start_in_order(&order, needed, None)
     }
 }
 
 impl Lab {
-    /// Copies the disks of a machine that is down.
-    fn save(&self, machine: usize) -> Result<()> {
-        let files = self.disks()?.contents(machine);
+    /// Copies the disks of a computer that is down.
+    fn save(&self, computer: usize) -> Result<()> {
+        let files = self.disks()?.contents(computer);
         files.iter().try_for_each(|file| copy(file, &saved(file)))
     }
 
-    /// Gives the disks of a machine that is down what was saved.
-    fn restore(&self, machine: usize) -> Result<()> {
+    /// Gives the disks of a computer that is down what was saved.
+    fn restore(&self, computer: usize) -> Result<()> {
         // A later power loss must not undo anything from before.
-        self.disks()?.power_cycle(machine, || Ok(()))?;
-        let files = self.disks()?.contents(machine);
+        self.disks()?.power_cycle(computer, || Ok(()))?;
+        let files = self.disks()?.contents(computer);
         files.iter().try_for_each(|file| copy(&saved(file), file))
     }
 
-    /// Makes a file with the content of a wrong disk. The spare machine makes the other pool.
+    /// Makes a file with the content of a wrong disk. The spare computer makes the other pool.
     fn wrong_disk(&mut self, swap: Swap) -> Result<PathBuf> {
         let spare = self.spare()?;
-        let file = self.machines[spare].path("wrong.img");
+        let file = self.computers[spare].path("wrong.img");
         if swap == Swap::Blank {
             std::fs::File::create(&file)?.set_len(DEVICE_MIB << 20)?;
             return Ok(file);
         }
-        self.start_machine(spare)?;
-        self.machines[spare].add_device("wrong", &format!("{DEVICE_MIB}M"))?;
+        self.start_computer(spare)?;
+        self.computers[spare].add_device("wrong", &format!("{DEVICE_MIB}M"))?;
         for (name, size) in VOLUMES {
-            self.machines[spare].cli_ok(&["volume", "create", name, "--size", size])?;
-            self.machines[spare].cli_ok(&["grant", name, "*", "rw"])?;
+            self.computers[spare].cli_ok(&["volume", "create", name, "--size", size])?;
+            self.computers[spare].cli_ok(&["grant", name, "*", "rw"])?;
         }
         self.shut_down(spare)?;
         self.reinstall(spare)?;
@@ -133,7 +133,7 @@ impl Lab {
     fn make_server(&self, server: usize) -> Result<usize> {
         let active = self.wait_until_well()?.active;
         if active != server {
-            self.machines[active].cli_ok(&["head", "switch", NAMES[server]])?;
+            self.computers[active].cli_ok(&["head", "switch", NAMES[server]])?;
             self.wait_until_serving(server)?;
         }
         Ok(server)

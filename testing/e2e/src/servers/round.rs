@@ -70,7 +70,7 @@ impl fmt::Display for Measured {
 pub struct Trial {
     /// It writes all the time.
     pub guest: Guest,
-    /// The machines.
+    /// The computers.
     pub lab: Lab,
     /// For what a fault leaves to chance.
     pub random: Random,
@@ -169,9 +169,9 @@ impl Trial {
         Ok(())
     }
 
-    /// A machine is about to return. A server then needs a resync.
-    pub fn note_return(&mut self, machine: usize) {
-        if self.lab.servers.contains(&machine) {
+    /// A computer is about to return. A server then needs a resync.
+    pub fn note_return(&mut self, computer: usize) {
+        if self.lab.servers.contains(&computer) {
             self.returned = Some(Timestamp::now());
         }
     }

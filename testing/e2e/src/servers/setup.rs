@@ -25,19 +25,19 @@ pub const VOLUMES: [(&str, &str); 3] = [
 ];
 
 impl Lab {
-    /// Invites a machine on the server `on`, and runs the printed line there.
-    pub fn join(&self, on: usize, machine: usize, options: &[&str]) -> Result<()> {
+    /// Invites a computer on the server `on`, and runs the printed line there.
+    pub fn join(&self, on: usize, computer: usize, options: &[&str]) -> Result<()> {
         if let (Some(disks), ["--witness"]) = (&self.disks, options) {
             let (name, size_mib) = WITNESS_FILE;
-            let file = self.machines[machine].state().join(name);
-            std::os::unix::fs::symlink(disks.plug(machine, size_mib)?, file)?;
+            let file = self.computers[computer].state().join(name);
+            std::os::unix::fs::symlink(disks.plug(computer, size_mib)?, file)?;
         }
-        let line = self.machines[on].cli_ok(&[&["head", "invite"], options].concat())?;
+        let line = self.computers[on].cli_ok(&[&["head", "invite"], options].concat())?;
         let line = line
             .trim()
             .strip_prefix("ringfence ")
             .with_context(|| format!("head invite printed {line}"))?;
-        self.machines[machine]
+        self.computers[computer]
             .cli_ok(&line.split(' ').collect::<Vec<_>>())
             .map(drop)
     }
@@ -51,7 +51,7 @@ impl Lab {
     /// On the server `on`, adds a new disk of `server`.
     pub fn add_disk(&self, on: usize, server: usize, name: &str, size_mib: u64) -> Result<()> {
         let (mut add, size) = (vec!["device", "add", name], format!("{size_mib}M"));
-        let file = self.machines[server].path(&format!("{name}.img"));
+        let file = self.computers[server].path(&format!("{name}.img"));
         let path = match (&self.disks, &self.loops) {
             (Some(disks), _) => disks.plug(server, size_mib)?,
             (None, Some(loops)) => {
@@ -73,7 +73,7 @@ impl Lab {
         if server != on {
             add.extend(["--head", NAMES[server]]);
         }
-        self.machines[on].cli_ok(&add).map(drop)
+        self.computers[on].cli_ok(&add).map(drop)
     }
 
     /// Server a has three devices. They would be a majority if devices were counted, and could hold both copies of a volume.
@@ -84,14 +84,14 @@ impl Lab {
     }
 
     /// The second server with its device, the witness, and the pool's address.
-    pub fn add_machines(&self) -> Result<()> {
-        self.add_machines_without_address()?;
-        self.machines[A]
+    pub fn add_computers(&self) -> Result<()> {
+        self.add_computers_without_address()?;
+        self.computers[A]
             .cli_ok(&["pool", "address", "add", &POOL_ADDRESS.to_string()])
             .map(drop)
     }
 
-    fn add_machines_without_address(&self) -> Result<()> {
+    fn add_computers_without_address(&self) -> Result<()> {
         self.join(A, B, &[])?;
         self.join(A, C, &["--witness"])?;
         self.add_device_of(A, B)
@@ -100,15 +100,15 @@ impl Lab {
     /// The same pool and volumes as [`Lab::set_up`], for guests with a path to each server.
     pub fn set_up_without_address(&self) -> Result<()> {
         self.add_first_devices()?;
-        self.add_machines_without_address()?;
+        self.add_computers_without_address()?;
         self.create_volumes()?;
         self.check_placement(self.wait_until_well()?)
     }
 
     fn create_volumes(&self) -> Result<()> {
         for (name, size) in VOLUMES {
-            self.machines[A].cli_ok(&["volume", "create", name, "--size", size])?;
-            self.machines[A].cli_ok(&["grant", name, "*", "rw"])?;
+            self.computers[A].cli_ok(&["volume", "create", name, "--size", size])?;
+            self.computers[A].cli_ok(&["grant", name, "*", "rw"])?;
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Lab {
     /// The section "Set it up", without any volume.
     pub fn set_up_pool(&self) -> Result<()> {
         self.add_first_devices()?;
-        self.add_machines()
+        self.add_computers()
     }
 
     /// The section "Set it up".
@@ -136,13 +136,13 @@ impl Lab {
             vec![self.network.server_portal(A)],
         )?;
         guest.check()?;
-        self.add_machines()?;
+        self.add_computers()?;
         let joining = guest.check()?;
         ensure!(
             self.health(A)?["level"] != "ok",
             "health is OK, although all volumes are on one server"
         );
-        self.machines[A].cli_ok(&["pool", "protect"])?;
+        self.computers[A].cli_ok(&["pool", "protect"])?;
         super::lab::eventually("only the guest's address to be a problem", || {
             let problems = self.problems(A)?;
             let is_guest = matches!(&problems[..], [it] if it["id"] == "guests-at-own-address");
@@ -156,7 +156,7 @@ impl Lab {
         self.check_placement(roles)?;
         self.verify(A)?;
         let keys = |lab: &Lab, server: usize| -> Result<_> {
-            let keys = lab.machines[server].cli_json(&["keys", VOLUMES[0].0])?;
+            let keys = lab.computers[server].cli_json(&["keys", VOLUMES[0].0])?;
             let registered: Vec<_> = items(&keys["registrations"])
                 .map(|it| it["key"].clone())
                 .collect();

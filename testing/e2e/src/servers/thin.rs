@@ -56,8 +56,8 @@ impl Expected {
     }
 
     fn check_snapshot(&self, lab: &Lab, server: usize) -> Result<()> {
-        let file = lab.machines[server].path("image");
-        lab.machines[server].cli_ok(&[
+        let file = lab.computers[server].path("image");
+        lab.computers[server].cli_ok(&[
             "snapshot",
             "send",
             "base@gold",
@@ -85,7 +85,7 @@ pub fn run(context: &Context) -> Result<()> {
 
 fn lose_first_server(lab: &mut Lab) -> Result<()> {
     let run = |lab: &Lab, server: usize, command: &str| {
-        lab.machines[server].cli_ok(&Vec::from_iter(command.split(' ')))
+        lab.computers[server].cli_ok(&Vec::from_iter(command.split(' ')))
     };
     let own_address = lab.network.server_address(A, "front");
     lab.add_first_devices()?;
@@ -113,7 +113,7 @@ fn lose_first_server(lab: &mut Lab) -> Result<()> {
     base.write(lab, own_address, 1..8, 2)?;
     clone.write(lab, own_address, 61..70, 3)?;
 
-    lab.add_machines()?;
+    lab.add_computers()?;
     run(lab, A, "pool protect")?;
     let roles = lab.wait_until_well()?;
     ensure!(roles.active == A, "the first server no longer serves");
@@ -138,7 +138,7 @@ fn lose_first_server(lab: &mut Lab) -> Result<()> {
     base.check(lab)?;
     clone.check(lab)?;
     gold.check_snapshot(lab, B)?;
-    let volumes = lab.machines[B].cli_json(&["volume", "list"])?;
+    let volumes = lab.computers[B].cli_json(&["volume", "list"])?;
     let is_alone = |it: &serde_json::Value| {
         it["thin"] == true
             && it["missing_copies"] == 1

@@ -1,6 +1,6 @@
 //! Two servers and three targets with a LUN each, in namespaces of their own. Several labs can run at the same time.
 //!
-//! Each server has its own host name, initiator name and boot identity, as separate machines have.
+//! Each server has its own host name, initiator name and boot identity, as separate computers have.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -55,7 +55,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Starts the machines. There is no pool yet, and no target.
+    /// Starts the computers. There is no pool yet, and no target.
     pub fn without_pool(binary: &Path, folder: &Path, name: &str) -> Result<Self> {
         let mut lab = Lab {
             servers: Vec::new(),
@@ -106,13 +106,13 @@ impl Lab {
     pub fn start_daemon(
         &self,
         name: &str,
-        machine: usize,
+        computer: usize,
         portal: SocketAddr,
     ) -> Result<Ringfence> {
         let mut daemon = Ringfence::new(&self.binary, &self.folder.join(name), vec![portal])?
             .among_many()
-            .in_namespace(&self.network.of_server(NAMES[machine]))
-            .on_host(NAMES[machine])
+            .in_namespace(&self.network.of_server(NAMES[computer]))
+            .on_host(NAMES[computer])
             .with_arguments(&["--head", name, "--reactors", "1"]);
         daemon.start()?;
         Ok(daemon)

@@ -69,7 +69,7 @@ impl LioLuns {
             .map_err(|_| anyhow!("the initiator panicked"))?
     }
 
-    /// A third machine with the host name of the serving server, and so with its initiator name, cannot join. Linux's target has
+    /// A third computer with the host name of the serving server, and so with its initiator name, cannot join. Linux's target has
     /// one registration for each name, so neither server could fence the other.
     pub fn refuse_a_clone(
         &self,

@@ -1,13 +1,13 @@
-//! Servers that share the disks of a third machine, each in a network of its own: they are killed, frozen, cut off and told to
+//! Servers that share the disks of a third computer, each in a network of its own: they are killed, frozen, cut off and told to
 //! switch while a guest writes at the pool's address. What was answered is there, no answer is older than another one before it,
 //! and keys and reservation are as they were.
 
+mod computers;
 pub mod fence;
 pub mod guest;
 pub mod lab;
 mod linux;
 mod lio;
-mod machines;
 mod many;
 pub mod network;
 mod prediction;
@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
+pub use self::computers::{NAME, run as run_computers};
 use self::fence::Fence;
 use self::guest::{AROUND_A_FAULT, Guest};
 pub use self::linux::{NAME as LINUX, run as run_linux, run_nvme, writing_guest};
 pub use self::lio::run as run_on_lio;
-pub use self::machines::{NAME, run as run_machines};
 pub use self::many::run as run_many;
 use self::network::Network;
 pub use self::prediction::run as run_prediction;
@@ -73,7 +73,7 @@ pub enum Blow {
     Stall,
     /// Frozen for longer.
     Freeze,
-    /// Its machine is cut off from everything for a while.
+    /// Its computer is cut off from everything for a while.
     CutOff,
     /// It loses sight of the disks for a while.
     LoseDisks,
@@ -85,7 +85,7 @@ pub enum Blow {
     DiskForgets,
     /// Killed, while the other server is frozen.
     KillAndFreeze,
-    /// Everything loses its power: the servers, and the machine with the disks.
+    /// Everything loses its power: the servers, and the computer with the disks.
     PowerLoss,
 }
 

@@ -1,5 +1,5 @@
-//! Machines on two networks: *front*, where guests are, and *san*, where the disks are. Each machine is a namespace; a hub has a
-//! bridge for each network, and the guests.
+//! Computers on two networks: *front*, where guests are, and *san*, where the disks are. Each computer is a namespace; a hub has
+//! a bridge for each network, and the guests.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,7 +11,7 @@ use tools::process::{command, run, wait_for};
 
 use crate::vm::network::{Network as Hub, Seat, enter};
 
-/// The machine in the middle.
+/// The computer in the middle.
 pub const HUB: &str = "hub";
 
 /// The address that goes with the pool.
@@ -21,7 +21,7 @@ pub const POOL_ADDRESS_6: Ipv6Addr = Ipv6Addr::new(0xfd79, 0, 0, 0, 0, 0, 0, 0x1
 
 /// Both networks.
 pub const NETWORKS: [&str; 2] = ["front", "san"];
-/// A hardware address that no machine has.
+/// A hardware address that no computer has.
 const NOBODY: &str = "02:00:00:00:00:01";
 
 /// The command of `ip` that ends the cuts of a server.
@@ -32,11 +32,11 @@ const RECONNECT: &str = "neighbour flush nud permanent\n";
 pub struct Network {
     /// Where guests are, also those of QEMU.
     hub: Hub,
-    machines: Vec<String>,
+    computers: Vec<String>,
 }
 
 impl Network {
-    /// One machine for the disks and one for each server.
+    /// One computer for the disks and one for each server.
     pub fn create(servers: &[&str]) -> Result<Self> {
         Self::around(Hub::create()?, servers)
     }
@@ -49,7 +49,7 @@ impl Network {
     fn around(hub: Hub, servers: &[&str]) -> Result<Self> {
         let mut network = Network {
             hub,
-            machines: Vec::new(),
+            computers: Vec::new(),
         };
         for (bridge, address) in [("front", "10.79.0.1/24"), ("san", "10.79.1.1/24")] {
             network.ip(HUB, &["link", "add", bridge, "type", "bridge"])?;
@@ -67,29 +67,29 @@ impl Network {
         Ok(network)
     }
 
-    fn name(&self, machine: &str) -> String {
-        match machine {
+    fn name(&self, computer: &str) -> String {
+        match computer {
             HUB => self.hub.name().to_owned(),
-            machine => format!("{}-{machine}", self.hub.name()),
+            computer => format!("{}-{computer}", self.hub.name()),
         }
     }
 
-    fn add(&mut self, machine: &str) -> Result<()> {
-        run(&mut command("ip", ["netns", "add", &self.name(machine)]))?;
-        self.machines.push(machine.to_owned());
-        self.ip(machine, &["link", "set", "lo", "up"])
+    fn add(&mut self, computer: &str) -> Result<()> {
+        run(&mut command("ip", ["netns", "add", &self.name(computer)]))?;
+        self.computers.push(computer.to_owned());
+        self.ip(computer, &["link", "set", "lo", "up"])
     }
 
-    /// Runs `ip` on a machine.
-    pub fn ip(&self, machine: &str, arguments: &[&str]) -> Result<()> {
-        let name = self.name(machine);
+    /// Runs `ip` on a computer.
+    pub fn ip(&self, computer: &str, arguments: &[&str]) -> Result<()> {
+        let name = self.name(computer);
         run(&mut command("ip", [&["-n", &name], arguments].concat())).map(drop)
     }
 
-    /// Puts a machine on a network, with this last part of its address.
-    fn join(&self, machine: &str, network: &str, host: usize) -> Result<()> {
-        let there = self.name(machine);
-        let plug = plug(machine, network);
+    /// Puts a computer on a network, with this last part of its address.
+    fn join(&self, computer: &str, network: &str, host: usize) -> Result<()> {
+        let there = self.name(computer);
+        let plug = plug(computer, network);
         let subnet = u8::from(network == "san");
         let link = [
             "link", "add", &plug, "type", "veth", "peer", "name", network, "netns", &there,
@@ -97,35 +97,35 @@ impl Network {
         self.ip(HUB, &link)?;
         self.ip(HUB, &["link", "set", &plug, "master", network, "up"])?;
         let address = format!("10.79.{subnet}.{host}/24");
-        self.ip(machine, &["address", "add", &address, "dev", network])?;
-        self.ip(machine, &["link", "set", network, "up"])?;
-        self.add_address_6(machine, network, host)
+        self.ip(computer, &["address", "add", &address, "dev", network])?;
+        self.ip(computer, &["link", "set", network, "up"])?;
+        self.add_address_6(computer, network, host)
     }
 
     /// The guests' network has IPv6 too.
-    fn add_address_6(&self, machine: &str, network: &str, host: usize) -> Result<()> {
+    fn add_address_6(&self, computer: &str, network: &str, host: usize) -> Result<()> {
         if network != "front" {
             return Ok(());
         }
         let address = format!("fd79::{host}/64");
         self.ip(
-            machine,
+            computer,
             &["address", "add", &address, "dev", network, "nodad"],
         )
     }
 
-    /// Plugs a machine into networks, or pulls it out.
-    pub fn plug(&self, machine: &str, networks: &[&str], is_in: bool) -> Result<()> {
+    /// Plugs a computer into networks, or pulls it out.
+    pub fn plug(&self, computer: &str, networks: &[&str], is_in: bool) -> Result<()> {
         let state = if is_in { "up" } else { "down" };
         for network in networks {
-            self.ip(HUB, &["link", "set", &plug(machine, network), state])?;
+            self.ip(HUB, &["link", "set", &plug(computer, network), state])?;
         }
         Ok(())
     }
 
-    /// Whether the switch forwards a machine's packets on a network. Its carrier stays up either way.
-    pub fn forward(&self, machine: &str, network: &str, forwards: bool) -> Result<()> {
-        let port = plug(machine, network);
+    /// Whether the switch forwards a computer's packets on a network. Its carrier stays up either way.
+    pub fn forward(&self, computer: &str, network: &str, forwards: bool) -> Result<()> {
+        let port = plug(computer, network);
         match forwards {
             true => self.ip(HUB, &["link", "set", &port, "master", network, "arp", "on"]),
             // The hub itself would answer ARP at a port that is in no bridge.
@@ -290,15 +290,18 @@ impl Batch {
     }
 }
 
-fn plug(machine: &str, network: &str) -> String {
-    format!("{machine}-{network}")
+fn plug(computer: &str, network: &str) -> String {
+    format!("{computer}-{network}")
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for machine in &self.machines {
+        for computer in &self.computers {
             // What is left behind is in nobody's way.
-            let _ = run(&mut command("ip", ["netns", "delete", &self.name(machine)]));
+            let _ = run(&mut command(
+                "ip",
+                ["netns", "delete", &self.name(computer)],
+            ));
         }
     }
 }

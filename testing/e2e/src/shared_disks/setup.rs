@@ -1,4 +1,4 @@
-//! What must be refused or noticed when servers are set up, on machines with networks and identities of their own.
+//! What must be refused or noticed when servers are set up, on computers with networks and identities of their own.
 
 use std::net::SocketAddr;
 
@@ -75,15 +75,15 @@ fn addresses(lab: &mut Lab) -> Result<()> {
     lab.use_volumes()
 }
 
-/// A machine with the initiator name of a server cannot join.
+/// A computer with the initiator name of a server cannot join.
 fn clone(lab: &Lab) -> Result<()> {
     let disk = |lun| format!("iscsi://{}:3260/{TARGET}/0", Lab::target_ip(lun));
     let disks: Vec<String> = (0..DEVICES.len()).map(disk).collect();
     let disks: Vec<&str> = disks.iter().map(String::as_str).collect();
-    for machine in [A, B] {
+    for computer in [A, B] {
         let portal = SocketAddr::from(([127, 0, 0, 1], 3260));
-        let clone = lab.start_daemon(&format!("clone{machine}"), machine, portal)?;
-        let words = format!("initiator name of {}", NAMES[machine]);
+        let clone = lab.start_daemon(&format!("clone{computer}"), computer, portal)?;
+        let words = format!("initiator name of {}", NAMES[computer]);
         refused(&clone, &[&["pool", "join"], &disks[..]].concat(), &words)?;
     }
     lab.wait_until_well().map(drop)

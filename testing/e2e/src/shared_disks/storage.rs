@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::targets::Target;
 use crate::targets::ringfence::Ringfence;
 
-/// What the servers share, as its machine calls it.
+/// What the servers share, as its computer calls it.
 const DISKS: [&str; 3] = ["disk0", "disk1", "disk2"];
 const SIZE: &str = "2G";
 
@@ -29,7 +29,7 @@ pub enum Kind {
     Lio,
 }
 
-/// The machine with the disks.
+/// The computer with the disks.
 #[derive(Debug)]
 pub enum Storage {
     /// It has volumes of a ringfence.
@@ -38,7 +38,7 @@ pub enum Storage {
     Images(Ceph),
     /// It is a guest with Linux's target.
     Lio(Box<LioLuns>),
-    /// There is none: the disks are files of this machine.
+    /// There is none: the disks are files of this computer.
     Files,
 }
 

@@ -1,5 +1,5 @@
-//! Servers on disks that know no reservations: whoever takes over switches the other one off first. A machine is a network of its
-//! own, and its switch a fence agent that kills everything there.
+//! Servers on disks that know no reservations: whoever takes over switches the other one off first. A computer is a network of
+//! its own, and its switch a fence agent that kills everything there.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ use tools::loops::LoopDevice;
 
 const DISK_MIB: u64 = 256;
 
-/// The switches of the machines.
+/// The switches of the computers.
 struct Switches {
     folder: PathBuf,
 }
@@ -26,7 +26,7 @@ struct Switches {
 impl Switches {
     /// As fence agents are: what is to be done comes by the standard input.
     fn make(folder: &Path, network: &Network) -> Result<Self> {
-        let machines = network.of_server("$o_plug");
+        let computers = network.of_server("$o_plug");
         let folder = folder.join("switches");
         std::fs::create_dir_all(&folder)?;
         let script = format!(
@@ -35,7 +35,7 @@ impl Switches {
              cd {} || exit 1\n\
              [ \"$o_action\" = metadata ] && exit 0\n\
              [ -e broken ] && {{ echo 'no answer from the power strip' >&2; exit 1; }}\n\
-             left() {{ ip netns pids \"{machines}\"; }}\n\
+             left() {{ ip netns pids \"{computers}\"; }}\n\
              case $o_action in\n\
              off) echo $o_plug >> log; while pids=$(left); [ -n \"$pids\" ]; do kill -9 $pids 2> /dev/null; done;;\n\
              status) [ -n \"$(left)\" ] || exit 2;;\n\

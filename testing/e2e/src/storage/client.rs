@@ -163,7 +163,7 @@ impl Client {
         Ok(session.logout()?)
     }
 
-    /// Takes a command without an answer for so long for a lost connection: a machine that loses its power says nothing.
+    /// Takes a command without an answer for so long for a lost connection: a computer that loses its power says nothing.
     #[must_use]
     pub fn silent_after(mut self, patience: Duration) -> Self {
         self.patience = patience;

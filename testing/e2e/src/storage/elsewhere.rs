@@ -42,7 +42,7 @@ pub fn run(context: &Context) -> Result<String> {
     follow(&first, &mut clients)?;
     first.daemon.kill()?;
 
-    // The machine is gone without an export, and one of its three devices with it.
+    // The computer is gone without an export, and one of its three devices with it.
     let mut second = Lab::start(context, &folder.join("second-daemon"))?;
     import(&second, &paths[..2])?;
     let pool = second.daemon.cli_json(&["pool", "show"])?;
@@ -50,7 +50,7 @@ pub fn run(context: &Context) -> Result<String> {
         pool["state"] == "degraded",
         "with a device missing the pool is {pool}"
     );
-    // The daemon was killed on the same boot of the machine: even keys registered with APTPL=0 stay.
+    // The daemon was killed on the same boot of the computer: even keys registered with APTPL=0 stay.
     compare(
         &second,
         &before,

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::targets::ringfence::Ringfence;
 use crate::targets::{Target, loopback_portals};
 
-/// Nothing that a scenario waits for takes as long as this, even on a busy machine.
+/// Nothing that a scenario waits for takes as long as this, even on a busy computer.
 pub const LIMIT: Duration = Duration::from_secs(240);
 /// Every volume of the scenarios has blocks of this many bytes unless told otherwise.
 pub const BLOCK_SIZE_BYTES: u32 = 512;

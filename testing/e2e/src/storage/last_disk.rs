@@ -1,5 +1,5 @@
-//! The machine and one of two mirrored disks are gone for good: the other disk alone is not believed by itself, and a person
-//! goes on from it on another machine.
+//! The computer and one of two mirrored disks are gone for good: the other disk alone is not believed by itself, and a person
+//! goes on from it on another computer.
 
 use std::path::Path;
 
@@ -25,7 +25,7 @@ const BUSY: i32 = 7;
 /// # Errors
 /// When the disk is believed without being asked for, or what it has is not there afterwards.
 pub fn run(context: &Context, folder: &Path) -> Result<()> {
-    let (mut client, disk) = lose_the_machine(context, folder)?;
+    let (mut client, disk) = lose_the_computer(context, folder)?;
     let disk = disk.to_str().context("a path in UTF-8")?;
     let mut lab = Lab::start(context, &folder.join("new"))?;
     let import = || lab.daemon.cli_finish(&["pool", "import", disk]);
@@ -93,7 +93,7 @@ pub fn run(context: &Context, folder: &Path) -> Result<()> {
 }
 
 /// Two mirrored disks and a witness; what is left is one disk, which this returns.
-fn lose_the_machine(context: &Context, folder: &Path) -> Result<(Client, std::path::PathBuf)> {
+fn lose_the_computer(context: &Context, folder: &Path) -> Result<(Client, std::path::PathBuf)> {
     let home = folder.join("home");
     let mut lab = Lab::start(context, &home)?;
     lab.add_files(&["d1", "d2"], DEVICE_MIB)?;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use crate::targets::Target;
 use tools::process::{Background, command, run, succeeds, wait_for};
 
-/// A tgtd of ours, apart from any that the machine may run.
+/// A tgtd of ours, apart from any that the computer may run.
 #[derive(Debug)]
 pub struct Tgt {
     folder: PathBuf,

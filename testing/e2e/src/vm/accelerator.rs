@@ -1,4 +1,4 @@
-//! KVM or emulation. A machine may have `/dev/kvm` and yet never get a guest past its first instruction, so that only
+//! KVM or emulation. A computer may have `/dev/kvm` and yet never get a guest past its first instruction, so that only
 //! a guest that has booted counts.
 
 use std::path::Path;

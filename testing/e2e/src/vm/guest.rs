@@ -474,7 +474,7 @@ fn qemu(
         .arg(&image.kernel)
         .arg("-initrd")
         .arg(&image.initrd);
-    // no_timer_check: on a loaded machine an emulated timer may be late for the kernel's test of it, which panics.
+    // no_timer_check: on a loaded computer an emulated timer may be late for the kernel's test of it, which panics.
     qemu.arg("-append").arg(format!(
         "console=ttyS0 no_timer_check {FASTER} root=/dev/vda rw {} net.ifnames=0 panic=-1 rf.name={name} rf.iqn={initiator} rf.addr={}",
         image.init,

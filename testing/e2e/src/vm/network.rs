@@ -167,7 +167,7 @@ impl Network {
         Ok(())
     }
 
-    /// Lets guests reach each other through the machine of the portals.
+    /// Lets guests reach each other through the computer of the portals.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -245,7 +245,7 @@ fn remove_leftovers() -> Result<()> {
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        // A test with several machines has a name for each behind it.
+        // A test with several computers has a name for each behind it.
         let Some(pid) = name
             .strip_prefix(PREFIX)
             .and_then(|rest| rest.split('-').next()?.parse::<u32>().ok())

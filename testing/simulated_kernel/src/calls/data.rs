@@ -80,7 +80,7 @@ impl Caller {
     }
 
     pub(super) async fn write(&self, number: u64, buffers: &[Buffer], flags: i32) -> Answer {
-        let (descriptor, machine) = (self.process.descriptor(number)?, &self.process.machine);
+        let (descriptor, computer) = (self.process.descriptor(number)?, &self.process.computer);
         let data = self.gather(buffers);
         record_data(&data);
         match &descriptor.kind {
@@ -96,8 +96,8 @@ impl Caller {
                 count.set(count.get() + u64::from_ne_bytes(*data.first_chunk().ok_or(EINVAL)?));
                 descriptor.changed().notify();
             }
-            Kind::Netlink(netlink) => netlink.borrow_mut().request(machine, &data)?,
-            Kind::Arp => machine.announced.set(now()),
+            Kind::Netlink(netlink) => netlink.borrow_mut().request(computer, &data)?,
+            Kind::Arp => computer.announced.set(now()),
             Kind::Stdout => self.process.has.stdout.borrow_mut().extend(&data),
             Kind::Stderr => self.process.write_stderr(&data),
             Kind::Null => {}
@@ -146,7 +146,7 @@ impl Caller {
         } else if flags & libc::RWF_NOWAIT != 0 {
             return Err(libc::EOPNOTSUPP);
         }
-        self.process.machine.count_disk_operation();
+        self.process.computer.count_disk_operation();
         open.file.wait_for_disk(Operation::Transfer).await?;
         let (data, length) = (self.gather(buffers), capacity(buffers) as u64);
         let start = match descriptor.has(libc::O_APPEND) {
@@ -157,13 +157,13 @@ impl Caller {
             return Err(ENOSPC);
         }
         open.file.inode.borrow_mut().write(start, &data, false);
-        open.file.inode.borrow_mut().modified = self.process.machine.wall_clock();
+        open.file.inode.borrow_mut().modified = self.process.computer.wall_clock();
         if offset.is_none() {
             open.position.set(start + length);
         }
         if flags & libc::RWF_DSYNC != 0 || descriptor.has(libc::O_DSYNC) {
             // A power cut can tear the write until it has ended.
-            self.process.machine.count_disk_operation();
+            self.process.computer.count_disk_operation();
             open.file.wait_for_disk(Operation::Flush).await?;
             open.file.write(start, &open.file.read(start, data.len()));
         }
@@ -172,9 +172,9 @@ impl Caller {
 
     pub(super) async fn flush(&self, number: u64) -> Answer {
         let (file, begun) = (self.file(number)?, new_id());
-        self.process.machine.count_disk_operation();
+        self.process.computer.count_disk_operation();
         file.flush().await?;
-        self.process.machine.files.borrow_mut().flush(&file, begun);
+        self.process.computer.files.borrow_mut().flush(&file, begun);
         Ok(0)
     }
 
@@ -199,7 +199,7 @@ impl Caller {
         length: u64,
     ) -> Answer {
         let file = self.file(number)?;
-        self.process.machine.count_disk_operation();
+        self.process.computer.count_disk_operation();
         file.wait_for_disk(Operation::Deallocation).await?;
         let mut inode = file.inode.borrow_mut();
         if mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0 {

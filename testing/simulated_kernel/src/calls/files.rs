@@ -74,7 +74,7 @@ impl Caller {
             );
             Ok(file)
         } else {
-            self.process.machine.files.borrow().find(path)
+            self.process.computer.files.borrow().find(path)
         }
     }
 
@@ -100,7 +100,7 @@ impl Caller {
         arguments: [u64; 4],
     ) -> Result<(), i32> {
         let path = self.changed_path(number, arguments);
-        let names = &self.process.machine.files;
+        let names = &self.process.computer.files;
         let Ok(directory) = path.and_then(|it| names.borrow().directory_of(&it)) else {
             return Ok(());
         };
@@ -113,14 +113,14 @@ impl Caller {
     }
 
     pub(super) fn open(&self, path: PathBuf, flags: i32, mode: u32) -> Answer {
-        let names = &self.process.machine.files;
+        let names = &self.process.computer.files;
         let file = match self.look_up(&path) {
             Ok(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(libc::EEXIST),
             Err(_) if flags & O_CREAT != 0 => {
                 let file = names
                     .borrow_mut()
                     .create(&path, S_IFREG | mode & ALLOWED_BY_UMASK)?;
-                file.inode.borrow_mut().modified = self.process.machine.wall_clock();
+                file.inode.borrow_mut().modified = self.process.computer.wall_clock();
                 file
             }
             found => found?,

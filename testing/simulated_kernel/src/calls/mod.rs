@@ -35,9 +35,9 @@ pub struct Caller {
 impl Caller {
     #[rustfmt::skip]
     pub async fn answer(&self, number: i64, [a, b, c, d, e, f]: [u64; 6]) -> Answer {
-        let (process, machine) = (&self.process, &self.process.machine);
+        let (process, computer) = (&self.process, &self.process.computer);
         let path = |address| self.path(CURRENT_DIRECTORY, address);
-        let names = || machine.files.borrow_mut();
+        let names = || computer.files.borrow_mut();
         let milliseconds = |count: u64| u64::try_from(count as i32).ok().map(Duration::from_millis);
         self.wait_for_journal(number, [a, b, c, d]).await?;
         match number {
@@ -117,7 +117,7 @@ impl Caller {
             SYS_setsockopt => self.set_option(a, (b as i32, c as i32), d),
             SYS_getsockopt => self.option(a, (b as i32, c as i32), d),
 
-            SYS_clock_gettime => self.put_time(b, machine.clock(a as i32)),
+            SYS_clock_gettime => self.put_time(b, computer.clock(a as i32)),
             SYS_getrandom => Ok(self.scatter(&[[a, b]], &random(|it| it.bytes(b as usize)))),
             SYS_getpid => Ok(process.id),
             SYS_gettid => Ok(self.thread),
@@ -161,7 +161,7 @@ impl Caller {
     fn uname(&self, address: u64) -> Answer {
         let fields = [
             "Linux",
-            &self.process.machine.name,
+            &self.process.computer.name,
             "6.1.0",
             "simulated",
             "x86_64",

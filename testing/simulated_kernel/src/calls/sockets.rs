@@ -12,7 +12,7 @@ use crate::socket::{Address, Socket};
 
 impl Caller {
     pub(super) fn socket(&self, family: i32, flags: i32) -> Answer {
-        let stream = |local| Kind::Socket(Socket::new(&self.process.machine, local));
+        let stream = |local| Kind::Socket(Socket::new(&self.process.computer, local));
         let kind = match (family, flags & !(SOCK_NONBLOCK | libc::SOCK_CLOEXEC)) {
             (AF_INET, SOCK_STREAM) => stream(Address::ANY_INET),
             (AF_UNIX, SOCK_STREAM) => stream(Address::UNNAMED),
@@ -30,7 +30,7 @@ impl Caller {
     }
 
     pub(super) fn socket_pair(&self, flags: i32, address: u64) -> Answer {
-        let pair = [(); 2].map(|()| Socket::new(&self.process.machine, Address::UNNAMED));
+        let pair = [(); 2].map(|()| Socket::new(&self.process.computer, Address::UNNAMED));
         pair[0].0.join(&pair[1].0);
         let [first, second] = pair.map(|it| self.install(Kind::Socket(it), flags & SOCK_NONBLOCK));
         self.put(address, [first? as i32, second? as i32])

@@ -46,7 +46,7 @@ impl Caller {
     pub(super) async fn sleep(&self, clock: i32, flags: i32, time: Option<Duration>) -> Answer {
         let mut time = time.ok_or(libc::EFAULT)?;
         if flags & libc::TIMER_ABSTIME != 0 {
-            time = time.saturating_sub(self.process.machine.clock(clock));
+            time = time.saturating_sub(self.process.computer.clock(clock));
         }
         sleep(time.max(SPIN)).await;
         Ok(0)
@@ -60,8 +60,8 @@ impl Caller {
         time: u64,
     ) -> Answer {
         let now = match operation & libc::FUTEX_CLOCK_REALTIME {
-            0 => self.process.machine.uptime(),
-            _ => self.process.machine.wall_clock(),
+            0 => self.process.computer.uptime(),
+            _ => self.process.computer.wall_clock(),
         };
         let limit = match operation & libc::FUTEX_CMD_MASK {
             libc::FUTEX_WAKE => return Ok(self.process.wake_futex(address, value.into())),

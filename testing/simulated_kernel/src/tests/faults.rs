@@ -60,7 +60,7 @@ fn a_file_is_replaced_safely_only_with_two_flushes() {
 /// The host B, and both ends of a connection from A to it.
 async fn connection() -> (Host, Stream, Socket) {
     let (b, address) = (Host::new("b", &[B]), SocketAddrV4::new(B, 80));
-    let listener = Socket::new(&b.machine, Address::Inet(address));
+    let listener = Socket::new(&b.computer, Address::Inet(address));
     listener.0.listen().unwrap();
     let client = Host::new("a", &[A]).connect(address.into()).await.unwrap();
     (b, client, listener.0.accept().unwrap())

@@ -64,7 +64,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// A machine that starts.
+    /// A computer that starts.
     pub fn new(servers: usize) -> Self {
         Self {
             alive: true,

@@ -52,7 +52,7 @@ pub fn start(domain: Uuid, slot: usize, incarnation: u64, seed: Uuid, now_ms: u6
 }
 
 impl World {
-    /// Something happens to the node of a member; in its own time, if the machine is paused.
+    /// Something happens to the node of a member; in its own time, if the computer is paused.
     pub fn node_event(&mut self, at: usize, incarnation: u64, event: NodeEvent) {
         let member = &mut self.members[at];
         if !member.alive || member.incarnation != incarnation {

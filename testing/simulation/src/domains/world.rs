@@ -22,7 +22,7 @@ pub enum Event {
     Heard { from: usize, to: usize },
     /// A member starts again.
     Boot(usize),
-    /// A member's machine is off.
+    /// A member's computer is off.
     Kill(usize),
     /// A storage request arrives at a server.
     Arrive {

@@ -53,10 +53,10 @@ pub async fn open(
 /// Where and with what a pool is opened.
 #[derive(Default)]
 pub struct Opening {
-    /// Number of the boot of the machine.
+    /// Number of the boot of the computer.
     pub boot: u64,
-    /// What the paths of the disks begin with on this machine.
-    pub machine: &'static str,
+    /// What the paths of the disks begin with on this computer.
+    pub computer: &'static str,
     /// Disks that are not there.
     pub away: BTreeSet<usize>,
     /// It takes the disks from another server.
@@ -82,7 +82,7 @@ impl PoolEvents for NoFalseAlarm {
     }
 }
 
-/// As [`open`], on any machine. Disks may be away only when no change of the devices is under way: a majority of them
+/// As [`open`], on any computer. Disks may be away only when no change of the devices is under way: a majority of them
 /// opens, a minority does not.
 pub async fn open_where(
     world: &SimWorld,
@@ -93,7 +93,7 @@ pub async fn open_where(
 ) -> Option<Opened> {
     let Opening {
         boot,
-        machine,
+        computer,
         away,
         claim,
     } = opening;
@@ -112,7 +112,7 @@ pub async fn open_where(
     let sources = disks
         .iter()
         .map(|disk| DeviceSource {
-            path: format!("{machine}{}", path_of(*disk)),
+            path: format!("{computer}{}", path_of(*disk)),
             device: world.device(*disk),
         })
         .collect();
@@ -120,7 +120,7 @@ pub async fn open_where(
         None => Pool::open(sources, boot_id(*boot), world.clock()).await,
         Some(claim) => {
             let server = Server {
-                machine: "head".into(),
+                computer: "head".into(),
                 boot: boot_id(*boot),
                 daemon: Uuid::nil(),
             };

@@ -96,7 +96,7 @@ impl Keys {
         self.in_flight = Some(rebooted.acknowledged);
     }
 
-    /// What is left after the machine lost power (SPC-4 5.13.11.2.1).
+    /// What is left after the computer lost power (SPC-4 5.13.11.2.1).
     fn power_on(&mut self, persist_always: bool) {
         for state in std::iter::once(&mut self.acknowledged).chain(&mut self.in_flight) {
             let before = LuReservations::from(std::mem::take(state));
@@ -288,7 +288,7 @@ impl VolumeModel {
         Ok(())
     }
 
-    /// The program stopped; after a power cut the machine starts anew. When something `loses`, what was not durable may
+    /// The program stopped; after a power cut the computer starts anew. When something `loses`, what was not durable may
     /// be gone.
     pub fn stopped(&mut self, power_cut: bool, loses: bool, now: Moment) {
         self.registers(0..u64::MAX)

@@ -1,4 +1,4 @@
-//! Clocks of machines: none is right, and none runs as fast as another one.
+//! Clocks of computers: none is right, and none runs as fast as another one.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::SimWorld;
 use crate::{TimeSource, Wait};
 
-/// How the clock of a machine differs from the time of the world.
+/// How the clock of a computer differs from the time of the world.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Skew {
     /// What it shows at the beginning of the world.

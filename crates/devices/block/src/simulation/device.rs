@@ -18,7 +18,7 @@ use super::operation::Counts;
 use super::{Request, Silent, SimWorld};
 use crate::device::without_reservations;
 use crate::{
-    Allocation, Announcement, BlockDevice, Changed, ContentCheck, DataWrite, ListName, Machine,
+    Allocation, Announcement, BlockDevice, Changed, Computer, ContentCheck, DataWrite, ListName,
     Written,
 };
 
@@ -26,7 +26,7 @@ use crate::{
 pub struct SimDevice {
     world: SimWorld,
     disk: usize,
-    machine: Option<Machine>,
+    computer: Option<Computer>,
     /// The disk's connection when this handle was made.
     connection: u64,
     counts: Arc<Counts>,
@@ -34,7 +34,7 @@ pub struct SimDevice {
     flushed: AtomicBool,
     /// The key that it was taken with last; 0 for none.
     key: AtomicU64,
-    /// The machine that has this handle is off.
+    /// The computer that has this handle is off.
     is_off: AtomicBool,
     is_closed: AtomicBool,
     checked: Mutex<Checked>,
@@ -49,7 +49,7 @@ struct Checked {
 }
 
 impl SimDevice {
-    pub(super) fn new(world: SimWorld, disk: usize, machine: Option<Machine>) -> SimDevice {
+    pub(super) fn new(world: SimWorld, disk: usize, computer: Option<Computer>) -> SimDevice {
         let connection = world.inner.lock().disks[disk].connection;
         let reconnects = world.inner.lock().disks[disk].reconnects;
         SimDevice {
@@ -60,7 +60,7 @@ impl SimDevice {
             }),
             world,
             disk,
-            machine,
+            computer,
             connection,
             counts: Arc::default(),
             flushed: AtomicBool::new(false),
@@ -70,7 +70,7 @@ impl SimDevice {
         }
     }
 
-    /// The machine that has this handle loses its power: nothing comes through it any more, and what is under way never lands.
+    /// The computer that has this handle loses its power: nothing comes through it any more, and what is under way never lands.
     pub fn switch_off(&self) {
         let mut inner = self.world.inner.lock();
         self.is_off.store(true, Ordering::SeqCst);
@@ -250,8 +250,8 @@ impl BlockDevice for SimDevice {
         self.world.inner.lock().disks[self.disk].size_bytes
     }
 
-    fn machine(&self) -> Option<&Machine> {
-        self.machine.as_ref()
+    fn computer(&self) -> Option<&Computer> {
+        self.computer.as_ref()
     }
 
     fn alignment_bytes(&self) -> usize {

@@ -67,7 +67,7 @@ pub(super) struct Door {
     pub(super) connection: u64,
     /// The key that its owner takes disks with; 0 for none.
     pub(super) key: u64,
-    /// Its owner's machine is off.
+    /// Its owner's computer is off.
     pub(super) is_off: bool,
 }
 

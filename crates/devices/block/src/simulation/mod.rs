@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::{Clock, Machine};
+use crate::{Clock, Computer};
 use clock::Skew;
 use disk::Disk;
 use history::Event;
@@ -178,8 +178,8 @@ impl SimWorld {
     }
 
     /// The same, for a disk that may be a local disk of one of several servers.
-    pub fn device_in(&self, disk: usize, machine: Option<Machine>) -> Arc<SimDevice> {
-        Arc::new(SimDevice::new(self.clone(), disk, machine))
+    pub fn device_in(&self, disk: usize, computer: Option<Computer>) -> Arc<SimDevice> {
+        Arc::new(SimDevice::new(self.clone(), disk, computer))
     }
 
     /// A world of the same disks with these contents, healthy and without history.
@@ -433,7 +433,7 @@ impl SimWorld {
         self.skew.shows(self.inner.lock().now)
     }
 
-    /// The same world, as a machine knows it whose clock is `ahead` and goes on by `pace` thousandths of a second in each.
+    /// The same world, as a computer knows it whose clock is `ahead` and goes on by `pace` thousandths of a second in each.
     pub fn with_clock(&self, ahead: Duration, pace: u32) -> SimWorld {
         SimWorld {
             inner: self.inner.clone(),

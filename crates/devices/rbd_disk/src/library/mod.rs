@@ -65,7 +65,7 @@ pub(crate) struct Client {
 
 /// Why there is no client.
 pub(crate) enum NoClient {
-    /// This machine has not got the libraries.
+    /// This computer has not got the libraries.
     Libraries(String),
     /// There is no `ceph.conf` that can be read.
     Configuration(io::Error),

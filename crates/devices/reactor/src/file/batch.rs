@@ -1,6 +1,6 @@
 //! Reads and writes of the page cache that come together share a system call, where those are dear.
 //!
-//! Entering the kernel takes a tenth of a microsecond on some machines and a whole one on others (those with page table
+//! Entering the kernel takes a tenth of a microsecond on some computers and a whole one on others (those with page table
 //! isolation): then it is two fifths of a 4 KiB read. A request of a batch has a price, too.
 
 use std::cell::RefCell;

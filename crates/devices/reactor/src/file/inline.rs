@@ -1,7 +1,7 @@
 //! Plain writes on the reactor's own thread, where the file system cannot say in advance whether a write would wait.
 //!
 //! A small write into the page cache takes two microseconds; handing it to another thread takes twice that on a busy
-//! machine and twenty times that on an idle one (`docs/decisions/0002-data-plane.md`). What can make it wait: a page
+//! computer and twenty times that on an idle one (`docs/decisions/0002-data-plane.md`). What can make it wait: a page
 //! that must be read first (excluded: whole pages only), and the kernel slowing down writers when too much is dirty.
 //! The latter is noticed, and then writes go elsewhere for a while.
 

@@ -1,4 +1,4 @@
-//! What several machines tell one another through a device that they share: past the page cache of each.
+//! What several computers tell one another through a device that they share: past the page cache of each.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -50,7 +50,7 @@ pub(super) async fn write_through(
     let work = move || {
         write_all(&fd, pieces, offset_bytes, &data)?;
         match sync_file_range(fd.as_fd(), offset_bytes, data.len() as u64) {
-            // Some file systems write back by themselves, or have no other machines.
+            // Some file systems write back by themselves, or have no other computers.
             Ok(()) | Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::SPIPE) => Ok(()),
             Err(error) => Err(error.into()),
         }

@@ -8,7 +8,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 const ARP: u16 = 0x0806;
 
-/// Sends an ARP packet to all machines on the link of an interface.
+/// Sends an ARP packet to all computers on the link of an interface.
 ///
 /// # Errors
 /// Those of packet(7); it needs CAP_NET_RAW.

@@ -88,16 +88,16 @@ impl Format {
 }
 
 /// The request that delivers `message` to the receiver of `alert`.
-pub fn body(alert: &Alert, message: &Message, machine: &str, now: Timestamp) -> Body {
-    let text = shortened(message.text(machine));
+pub fn body(alert: &Alert, message: &Message, computer: &str, now: Timestamp) -> Body {
+    let text = shortened(message.text(computer));
     if let Some(template) = alert.template() {
         return Body {
             headers: vec![("content-type", template.content_type())],
-            text: template.render(message, machine, &text),
+            text: template.render(message, computer, &text),
         };
     }
     let json = match alert.format() {
-        Format::Json | Format::Alertmanager => message.json(alert, machine, now),
+        Format::Json | Format::Alertmanager => message.json(alert, computer, now),
         // Names come from initiators. None of them may mention a whole channel or become a link with another text.
         Format::Slack => {
             let text = text.replace('&', "&amp;");

@@ -84,18 +84,18 @@ impl Message {
     }
 
     /// The message in one line.
-    pub fn text(&self, machine: &str) -> String {
+    pub fn text(&self, computer: &str) -> String {
         let text = match self {
-            Message::Begun { problem, .. } => format!("{} on {machine}: {problem}", problem.level),
-            Message::Over { problem, .. } => format!("OVER on {machine}: {}", problem.what),
-            Message::Heartbeat | Message::Reminder => format!("ringfence on {machine} is there"),
-            Message::Test => format!("TEST from ringfence on {machine}: this alert arrives"),
+            Message::Begun { problem, .. } => format!("{} on {computer}: {problem}", problem.level),
+            Message::Over { problem, .. } => format!("OVER on {computer}: {}", problem.what),
+            Message::Heartbeat | Message::Reminder => format!("ringfence on {computer} is there"),
+            Message::Test => format!("TEST from ringfence on {computer}: this alert arrives"),
         };
         plain(&text).into_owned()
     }
 
     /// One alert as Alertmanager knows it.
-    fn alert(&self, to: &Alert, machine: &str, now: Timestamp) -> Value {
+    fn alert(&self, to: &Alert, computer: &str, now: Timestamp) -> Value {
         let (id, what, advice, began) = match self {
             Message::Begun { problem, .. } | Message::Over { problem, .. } => (
                 problem.id.as_str(),
@@ -131,7 +131,7 @@ impl Message {
             "labels": {
                 "alertname": format!("ringfence-{kind}"),
                 "severity": self.level().to_string().to_lowercase(),
-                "instance": machine,
+                "instance": computer,
                 "object": of,
             },
             "annotations": { "summary": what, "description": advice },
@@ -173,12 +173,12 @@ impl Message {
 
     /// What is posted. Receivers of Alertmanager's webhooks take it, and so do chats that show the field `text`; to Alertmanager
     /// itself goes the list that it wants.
-    pub fn json(&self, to: &Alert, machine: &str, now: Timestamp) -> Value {
+    pub fn json(&self, to: &Alert, computer: &str, now: Timestamp) -> Value {
         if to.format() == Format::Alertmanager {
             let list = self.for_alertmanager(to, now);
-            return list.iter().map(|m| m.alert(to, machine, now)).collect();
+            return list.iter().map(|m| m.alert(to, computer, now)).collect();
         }
-        let alert = self.alert(to, machine, now);
+        let alert = self.alert(to, computer, now);
         json!({
             "version": "4",
             "status": alert["status"],
@@ -190,7 +190,7 @@ impl Message {
             "externalURL": "",
             "truncatedAlerts": 0,
             "alerts": [alert],
-            "text": self.text(machine),
+            "text": self.text(computer),
         })
     }
 }

@@ -204,11 +204,11 @@ impl Alert {
 
     /// Forgets the problems that another server reports from now on. Returns whether there were any.
     pub fn forget(&mut self, now: Timestamp) -> bool {
-        // A start that failed is this machine's own problem.
+        // A start that failed is this computer's own problem.
         let forgotten = self.told.extract_if(.., |id, _| id != NOT_STARTED);
         let forgotten: Vec<Problem> = forgotten.map(|(_, problem)| problem).collect();
         let any = !forgotten.is_empty();
-        // In Alertmanager they are alerts of this machine, which no other server can resolve.
+        // In Alertmanager they are alerts of this computer, which no other server can resolve.
         if self.format() == Format::Alertmanager {
             for problem in forgotten {
                 let ended = now;

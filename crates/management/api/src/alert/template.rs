@@ -109,7 +109,7 @@ impl<'a> Template<'a> {
     }
 
     /// The body for a message. `text` is the message in one line.
-    pub fn render(self, message: &Message, machine: &str, text: &str) -> String {
+    pub fn render(self, message: &Message, computer: &str, text: &str) -> String {
         let problem = match message {
             Message::Begun { problem, .. } | Message::Over { problem, .. } => Some(problem),
             Message::Heartbeat | Message::Test | Message::Reminder => None,
@@ -118,7 +118,7 @@ impl<'a> Template<'a> {
             "state" => message.state().to_owned(),
             "level" => message.level().to_string(),
             "priority" => priority(message).to_string(),
-            "machine" => machine.to_owned(),
+            "machine" => computer.to_owned(),
             "id" => message.about().to_owned(),
             "what" => problem.map_or(text, |problem| &problem.what).to_owned(),
             "advice" => problem

@@ -1,4 +1,4 @@
-//! The events of servers: machines that share a pool.
+//! The events of servers: computers that share a pool.
 
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
@@ -117,63 +117,75 @@ pub enum ServerEvent {
     },
     /// An operator created an invitation for a server or a witness.
     #[display("an invitation for a {role} was created, by {by}")]
-    MachineInvited {
+    #[serde(rename = "machine-invited")]
+    ComputerInvited {
         /// What the invited computer becomes: `server` or `witness`.
         role: String,
         /// Who created it.
         by: Operator,
     },
     /// A server or a witness has joined the pool with an invitation.
-    #[display("{machine} has joined the pool as a {role}")]
-    MachineJoined {
+    #[display("{computer} has joined the pool as a {role}")]
+    #[serde(rename = "machine-joined")]
+    ComputerJoined {
         /// The server or the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
         /// What it is: `server` or `witness`.
         role: String,
     },
     /// An operator removed a server or a witness.
-    #[display("{machine} was removed from the pool, by {by}")]
-    MachineRemoved {
+    #[display("{computer} was removed from the pool, by {by}")]
+    #[serde(rename = "machine-removed")]
+    ComputerRemoved {
         /// The server or the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
         /// Who removed it.
         by: Operator,
     },
     /// A server or witness of the pool does not answer on any link.
-    #[display("{machine} is UNREACHABLE: {reason}")]
-    MachineUnreachable {
+    #[display("{computer} is UNREACHABLE: {reason}")]
+    #[serde(rename = "machine-unreachable")]
+    ComputerUnreachable {
         /// The server or the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
         /// The reason.
         reason: String,
     },
     /// A server or witness that was unreachable answers again.
-    #[display("{machine} answers again")]
-    MachineBack {
+    #[display("{computer} answers again")]
+    #[serde(rename = "machine-back")]
+    ComputerBack {
         /// The server or the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
     },
     /// A server or witness does not answer on one of its links, but does on another.
-    #[display("the link {address} to {machine} is DOWN")]
+    #[display("the link {address} to {computer} is DOWN")]
     LinkDown {
         /// The server or the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
         /// The link.
         address: String,
     },
     /// A link that was down works again.
-    #[display("the link {address} to {machine} works again")]
+    #[display("the link {address} to {computer} works again")]
     LinkUp {
         /// The server or the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
         /// The link.
         address: String,
     },
     /// A shutdown waits, because another server is copying data that only this one has.
-    #[display("the shutdown of {machine} waits until the other copies are current")]
+    #[display("the shutdown of {computer} waits until the other copies are current")]
     ShutdownWaits {
         /// This server.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
     },
     /// An operator wants to stop a server or the witness.
     #[display("{server} is being prepared for maintenance, by {by}")]

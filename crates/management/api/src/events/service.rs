@@ -16,7 +16,8 @@ pub enum Crash {
     Daemon,
     /// The server went down with it.
     #[display("after a crash: the server went down while the daemon served")]
-    Machine,
+    #[serde(rename = "machine")]
+    Computer,
 }
 
 /// What happened at the door.

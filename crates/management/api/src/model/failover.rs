@@ -1,4 +1,4 @@
-//! Servers: machines that share a pool.
+//! Servers: computers that share a pool.
 
 use std::net::IpAddr;
 

@@ -6,6 +6,7 @@ mod available;
 mod backup;
 mod checksums;
 mod cluster;
+mod computer;
 mod connection;
 mod device;
 mod disk;
@@ -18,7 +19,6 @@ mod job;
 mod keys;
 mod largest;
 mod load;
-mod machine;
 mod overview;
 mod pool;
 mod reach;
@@ -46,6 +46,9 @@ pub use checksums::{
     ChecksumsDefault, PoolChecksums, VERIFY_WITH_POOL, VolumeChecksums, damage_advice,
 };
 pub use cluster::{Cluster, ClusterSoftware};
+pub use computer::{
+    Computer, ComputerRole, Invitation, Link, Reachability, RiskCause, ServerRecovery,
+};
 pub use connection::{Connection, IscsiConnection, NvmeConnection, ServerPath};
 pub use device::{Device, DeviceCause, DeviceRole, DeviceStatus};
 pub use disk::{DeviceLatency, OperationLatency, PhysicalDisk, Smart, Symptom};
@@ -65,9 +68,6 @@ pub use keys::{
 };
 pub use largest::{LargeSnapshot, LargeVolume, Largest};
 pub use load::{DeviceLoad, History, HistoryPoint, InitiatorLoad, Load, Rate, VolumeLoad, Work};
-pub use machine::{
-    Invitation, Link, Machine, MachineRole, Reachability, RiskCause, ServerRecovery,
-};
 pub use overview::{Fencing, FencingInitiator, Impact, Overview, Summary, VolumeSummary};
 pub use pool::{
     DIRTY_LIMIT_BYTES, MissingDevice, Pool, PoolRecovery, PoolState, PoolVerification, Restore,
@@ -165,7 +165,8 @@ pub struct Status {
     pub servers: Vec<ServerStatus>,
     /// The servers and the witness, if the pool is made of the local disks of several servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub machines: Vec<Machine>,
+    #[serde(rename = "machines")]
+    pub computers: Vec<Computer>,
     /// The URLs of the web UI. Empty if the daemon does not serve it. Only the active server reports them, and not to a tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub web: Option<Vec<String>>,

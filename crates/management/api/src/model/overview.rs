@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Device, Domain, Job, Machine, Pool, ReservationType, ServerStatus, Session, VolumeHealth,
+    Computer, Device, Domain, Job, Pool, ReservationType, ServerStatus, Session, VolumeHealth,
 };
 use crate::health::Health;
 
@@ -52,7 +52,8 @@ pub struct Summary {
     #[serde(rename = "heads")]
     pub servers: Vec<ServerStatus>,
     /// The servers and the witness, if the pool is made of local disks.
-    pub machines: Vec<Machine>,
+    #[serde(rename = "machines")]
+    pub computers: Vec<Computer>,
 }
 
 /// A volume in a list.

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::words::words;
-use super::{FailoverState, Link, Machine, MachineRole, Reachability, ServerStatus};
+use super::{Computer, ComputerRole, FailoverState, Link, Reachability, ServerStatus};
 
 words! {
     /// The state of a server or a witness.
@@ -35,7 +35,7 @@ pub struct Server {
     /// Its name.
     pub name: String,
     /// Whether it is a server or a witness.
-    pub role: MachineRole,
+    pub role: ComputerRole,
     /// Its state.
     pub state: ServerState,
     /// `None` for a witness.
@@ -72,56 +72,56 @@ pub struct Failover {
 /// What a server or a witness contributes to a pool of local disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct LocalDisks {
-    /// See [`Machine::reason`].
+    /// See [`Computer::reason`].
     pub reason: Option<String>,
-    /// See [`Machine::votes`].
+    /// See [`Computer::votes`].
     pub votes: bool,
-    /// See [`Machine::devices`].
+    /// See [`Computer::devices`].
     pub devices: Vec<String>,
-    /// See [`Machine::links`].
+    /// See [`Computer::links`].
     pub links: Vec<Link>,
-    /// See [`Machine::encrypted`].
+    /// See [`Computer::encrypted`].
     pub encrypted: bool,
-    /// See [`Machine::survives_loss`].
+    /// See [`Computer::survives_loss`].
     pub survives_loss: bool,
-    /// See [`Machine::at_risk`].
+    /// See [`Computer::at_risk`].
     pub at_risk: Option<String>,
-    /// See [`Machine::resync_source`].
+    /// See [`Computer::resync_source`].
     pub resync_source: bool,
 }
 
 impl Server {
     /// One entry for each name in either list, sorted by name.
-    pub fn list(servers: &[ServerStatus], machines: &[Machine]) -> Vec<Self> {
-        let mut both: BTreeMap<&str, (Option<&ServerStatus>, Option<&Machine>)> = BTreeMap::new();
+    pub fn list(servers: &[ServerStatus], computers: &[Computer]) -> Vec<Self> {
+        let mut both: BTreeMap<&str, (Option<&ServerStatus>, Option<&Computer>)> = BTreeMap::new();
         for server in servers {
             both.entry(&server.name).or_default().0 = Some(server);
         }
-        for machine in machines {
-            both.entry(&machine.name).or_default().1 = Some(machine);
+        for computer in computers {
+            both.entry(&computer.name).or_default().1 = Some(computer);
         }
-        let all = both.into_iter().map(|(name, (server, machine))| Self {
+        let all = both.into_iter().map(|(name, (server, computer))| Self {
             name: name.to_owned(),
-            role: machine.map_or(MachineRole::Server, |it| it.role),
-            state: state(server, machine),
+            role: computer.map_or(ComputerRole::Server, |it| it.role),
+            state: state(server, computer),
             maintenance: server
                 .and_then(|it| it.maintenance)
-                .or(machine.and_then(|it| it.maintenance)),
+                .or(computer.and_then(|it| it.maintenance)),
             failover: server.cloned().map(Failover::from),
-            local_disks: machine.cloned().map(LocalDisks::from),
+            local_disks: computer.cloned().map(LocalDisks::from),
         });
         all.collect()
     }
 }
 
-fn state(server: Option<&ServerStatus>, machine: Option<&Machine>) -> ServerState {
-    match (server.map(|it| it.state), machine.map(|it| it.state)) {
+fn state(server: Option<&ServerStatus>, computer: Option<&Computer>) -> ServerState {
+    match (server.map(|it| it.state), computer.map(|it| it.state)) {
         (_, Some(Reachability::Unreachable)) => ServerState::Unreachable,
         (Some(FailoverState::Active), _) => ServerState::Active,
         (Some(FailoverState::Standby), _) => ServerState::Standby,
         (Some(FailoverState::Silent), _) => ServerState::Silent,
         (Some(FailoverState::Fenced), _) => ServerState::Fenced,
-        (None, _) if machine.is_some_and(|it| it.serving) => ServerState::Active,
+        (None, _) if computer.is_some_and(|it| it.serving) => ServerState::Active,
         (None, Some(Reachability::Online)) => ServerState::Online,
         (None, Some(Reachability::Unknown) | None) => ServerState::Unknown,
     }
@@ -150,17 +150,17 @@ impl From<ServerStatus> for Failover {
     }
 }
 
-impl From<Machine> for LocalDisks {
-    fn from(machine: Machine) -> Self {
+impl From<Computer> for LocalDisks {
+    fn from(computer: Computer) -> Self {
         Self {
-            reason: machine.reason,
-            votes: machine.votes,
-            devices: machine.devices,
-            links: machine.links,
-            encrypted: machine.encrypted,
-            survives_loss: machine.survives_loss,
-            at_risk: machine.at_risk,
-            resync_source: machine.resync_source,
+            reason: computer.reason,
+            votes: computer.votes,
+            devices: computer.devices,
+            links: computer.links,
+            encrypted: computer.encrypted,
+            survives_loss: computer.survives_loss,
+            at_risk: computer.at_risk,
+            resync_source: computer.resync_source,
         }
     }
 }

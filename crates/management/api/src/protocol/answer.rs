@@ -10,8 +10,8 @@ use crate::credentials::ChapUser;
 use crate::failure::Failure;
 use crate::health::Health;
 use crate::model::{
-    AvailableDisk, CertificateInfo, Device, Domain, DomainMember, Fence, Grant, GrantInForce,
-    Grants, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Machine, Pool, PoolAddress,
+    AvailableDisk, CertificateInfo, Computer, Device, Domain, DomainMember, Fence, Grant,
+    GrantInForce, Grants, Invitation, Job, JobEnd, Keys, KeysRecovery, Load, Pool, PoolAddress,
     RaceVerdict, Restore, Schedule, ServerStatus, Session, Snapshot, SnapshotChanges, SnapshotData,
     Status, Token, Transfer, Verified, VerifiedAll, Volume, VolumeMap,
 };
@@ -146,7 +146,7 @@ answers! {
     /// The servers that share the pool, by name.
     Servers(Vec<ServerStatus>),
     /// The servers and the witness of the pool, by name.
-    Machines(Vec<Machine>),
+    Computers(Vec<Computer>),
     /// Whether a server can be stopped.
     Maintenance(crate::model::Maintenance),
     /// What the recovery of a pool on one server does.

@@ -148,14 +148,14 @@ fn headers(lines: &[String]) -> Result<HeaderMap, String> {
 }
 
 /// Delivers a message. Takes at most [`COMMAND_LIMIT`].
-pub fn deliver(alert: &Alert, message: &Message, machine: &str) -> Result<(), Undelivered> {
-    let body = format::body(alert, message, machine, Timestamp::now());
+pub fn deliver(alert: &Alert, message: &Message, computer: &str) -> Result<(), Undelivered> {
+    let body = format::body(alert, message, computer, Timestamp::now());
     let path = match &alert.to {
         Destination::Webhook(url) => return post(alert, url, body),
         Destination::Command(path) => path,
     };
     let level = message.level().to_string();
-    let text = message.text(machine);
+    let text = message.text(computer);
     let environment = [
         ("RINGFENCE_ALERT", message.state()),
         ("RINGFENCE_LEVEL", &level),

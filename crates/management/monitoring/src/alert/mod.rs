@@ -59,7 +59,7 @@ pub struct Receiver {
 /// All alerts of a daemon.
 pub struct Alerts {
     directory: PathBuf,
-    machine: String,
+    computer: String,
     state: Mutex<State>,
     /// Signalled when an alert or its queue has changed.
     changed: Condvar,
@@ -91,7 +91,7 @@ impl Alerts {
         let told = alerts.iter().flat_map(|alert| alert.told.keys().cloned());
         let this = Arc::new(Self {
             directory: state.to_owned(),
-            machine: rustix::system::uname()
+            computer: rustix::system::uname()
                 .nodename()
                 .to_string_lossy()
                 .into_owned(),
@@ -162,7 +162,7 @@ impl Alerts {
     pub fn test(&self, name: &str) -> Result<(), Failure> {
         let alert = self.state.lock().alerts.get(name).cloned();
         let alert = alert.ok_or_else(|| unknown(name))?;
-        let result = deliver::deliver(&alert, &Message::Test, &self.machine);
+        let result = deliver::deliver(&alert, &Message::Test, &self.computer);
         self.record(alert.number, &Message::Test, &result);
         result.map_err(|Undelivered { why, in_full, .. }| {
             let why = in_full.unwrap_or(why);
@@ -270,7 +270,7 @@ impl Alerts {
         while let Some((alert, work)) = self.next(number) {
             match work {
                 Work::Send(message) => {
-                    let result = deliver::deliver(&alert, &message, &self.machine);
+                    let result = deliver::deliver(&alert, &message, &self.computer);
                     self.record(number, &message, &result);
                 }
                 Work::Probe => {

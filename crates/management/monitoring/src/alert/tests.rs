@@ -338,7 +338,7 @@ fn alertmanager_is_told_by_its_own_rules() {
         assert!(posted(over, &alert, back)[0].ends_with("over"));
     }
     assert_eq!(alert.queue.len(), 2);
-    // Another machine tells it from now on, as an alert of its own.
+    // Another computer tells it from now on, as an alert of its own.
     alert.follow(&health(&[("x", Warning)]).problems, now);
     assert!(alert.forget(now) && !alert.forget(now));
     assert_eq!(queued(&alert)[2..], ["+x WARNING", "-x"]);

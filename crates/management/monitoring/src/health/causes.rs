@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use api::health::Problem;
 use api::health::incident::{Causes, is_device_fault, is_volume_effect, kind_and_object};
-use api::model::{Machine, MachineRole, RiskCause, ServerCause, ServerStatus, Volume};
+use api::model::{Computer, ComputerRole, RiskCause, ServerCause, ServerStatus, Volume};
 use jiff::SignedDuration;
 
 /// An effect may be noticed this long before its cause. A problem that is older than that has another cause.
 const NOTICED_EARLIER: SignedDuration = SignedDuration::from_secs(15);
 
-/// Problems of the whole pool that the loss of any machine or device can cause.
+/// Problems of the whole pool that the loss of any computer or device can cause.
 const POOL_EFFECTS: [&str; 12] = [
     "configuration",
     "domain-draining",
@@ -33,7 +33,7 @@ const LINK_EFFECTS: [&str; 3] = ["device-missing", "device-hung", "device-stale"
 struct Failure<'a> {
     problem: &'a Problem,
     /// The computers that it takes away.
-    machines: Vec<&'a str>,
+    computers: Vec<&'a str>,
     devices: Vec<&'a str>,
 }
 
@@ -46,7 +46,7 @@ impl Failure<'_> {
         &self,
         problem: &Problem,
         servers: &[ServerStatus],
-        machines: &[Machine],
+        computers: &[Computer],
         volumes: &BTreeMap<&str, &Volume>,
     ) -> bool {
         let (kind, object) = kind_and_object(&problem.id);
@@ -57,19 +57,19 @@ impl Failure<'_> {
             _ if is_link && is_device_fault(&problem.id) => {
                 LINK_EFFECTS.contains(&kind) && self.takes(object)
             }
-            _ if is_device_fault(&problem.id) => !self.machines.is_empty() && self.takes(object),
+            _ if is_device_fault(&problem.id) => !self.computers.is_empty() && self.takes(object),
             _ if is_volume_effect(&problem.id) => volumes.get(object).is_some_and(|volume| {
                 let mut devices = volume.devices.iter().chain(&volume.keys_on);
                 let waits_for_operator = volume.keys_doubtful && kind == "volume-not-served";
                 !waits_for_operator
                     && (volume.missing_copies > 0 || devices.any(|device| self.takes(device)))
             }),
-            "head-silent" | "head-fenced" => self.machines.contains(&object),
-            "machine" | "machine-link" => is_link && self.machines.contains(&object),
+            "head-silent" | "head-fenced" => self.computers.contains(&object),
+            "machine" | "machine-link" => is_link && self.computers.contains(&object),
             "head-standby" => {
                 let standby = servers.iter().filter(|server| server.name == object);
                 let mut unusable = standby.flat_map(|server| &server.unusable_devices);
-                let mut own = machines.iter().filter(|it| it.name == object);
+                let mut own = computers.iter().filter(|it| it.name == object);
                 // The witness's file may be readable, and only lack the latest commits.
                 let lacks_vote = kind_and_object(&self.problem.id).0 == "state-directory"
                     && servers
@@ -77,7 +77,7 @@ impl Failure<'_> {
                         .any(|it| it.name == object && it.cause == Some(ServerCause::NoMajority));
                 let lacks_it = unusable.any(|device| self.takes(device))
                     || own.any(|it| it.devices.iter().any(|device| self.takes(device)));
-                self.machines.contains(&object) || is_new && lacks_it || lacks_vote
+                self.computers.contains(&object) || is_new && lacks_it || lacks_vote
             }
             _ => is_new && POOL_EFFECTS.contains(&kind),
         }
@@ -88,14 +88,14 @@ impl Failure<'_> {
 pub fn causes(
     problems: &[Problem],
     servers: &[ServerStatus],
-    machines: &[Machine],
+    computers: &[Computer],
     volumes: &[Volume],
 ) -> Causes {
     let volumes = volumes.iter().map(|it| (it.name.as_str(), it)).collect();
     let is_explained = |problem: &Problem, failures: &[Failure]| {
         failures
             .iter()
-            .any(|it| it.explains(problem, servers, machines, &volumes))
+            .any(|it| it.explains(problem, servers, computers, &volumes))
     };
     // A bad link can make a computer unreachable, so it comes first.
     let (links, others): (Vec<_>, Vec<_>) = problems
@@ -104,30 +104,32 @@ pub fn causes(
     let mut failures = Vec::new();
     for problem in links.into_iter().chain(others) {
         let (kind, name) = kind_and_object(&problem.id);
-        let machine = machines.iter().find(|machine| machine.name == name);
+        let computer = computers.iter().find(|computer| computer.name == name);
         let lost = match kind {
-            "link-bad" => Vec::from_iter(behind_link_of(name, machines).map(|it| it.name.as_str())),
+            "link-bad" => {
+                Vec::from_iter(behind_link_of(name, computers).map(|it| it.name.as_str()))
+            }
             "machine" if !is_explained(problem, &failures) => vec![name],
-            "state-directory" if has_sick_witness_file(machine, problems, servers) => vec![name],
+            "state-directory" if has_sick_witness_file(computer, problems, servers) => vec![name],
             _ => continue,
         };
-        let own = machines
+        let own = computers
             .iter()
             .filter(|it| lost.contains(&it.name.as_str()));
         let devices = Vec::from_iter(own.flat_map(|it| &it.devices).map(String::as_str));
         failures.push(Failure {
             problem,
-            machines: lost,
+            computers: lost,
             devices,
         });
     }
-    let lost_machines = failures.len();
+    let lost_computers = failures.len();
     for problem in problems.iter().filter(|it| is_device_fault(&it.id)) {
         let (_, device) = kind_and_object(&problem.id);
-        if !is_explained(problem, &failures[..lost_machines]) {
+        if !is_explained(problem, &failures[..lost_computers]) {
             failures.push(Failure {
                 problem,
-                machines: Vec::new(),
+                computers: Vec::new(),
                 devices: vec![device],
             });
         }
@@ -135,7 +137,7 @@ pub fn causes(
     let cause_of = |problem: &Problem| {
         let possible = failures
             .iter()
-            .filter(|it| it.explains(problem, servers, machines, &volumes));
+            .filter(|it| it.explains(problem, servers, computers, &volumes));
         // Of two failures, the later one made it worse.
         let cause = possible.max_by_key(|it| it.problem.since)?;
         Some((problem.id.clone(), cause.problem.id.clone()))
@@ -143,7 +145,7 @@ pub fn causes(
     let mut causes: Causes = problems.iter().filter_map(cause_of).collect();
     for problem in problems {
         let state = explaining_state(problem, servers)
-            .or_else(|| explaining_directory(problem, problems, machines));
+            .or_else(|| explaining_directory(problem, problems, computers));
         if let Some(state) = state
             && problems.iter().any(|it| it.id == state)
             && !causes.contains_key(state)
@@ -159,21 +161,21 @@ pub fn causes(
 /// The computers that the active server reaches only over the link of the computer `name`.
 pub(super) fn behind_link_of<'a>(
     name: &str,
-    machines: &'a [Machine],
-) -> impl Iterator<Item = &'a Machine> {
-    let is_active = machines.iter().any(|it| it.serving && it.name == name);
-    machines
+    computers: &'a [Computer],
+) -> impl Iterator<Item = &'a Computer> {
+    let is_active = computers.iter().any(|it| it.serving && it.name == name);
+    computers
         .iter()
         .filter(move |it| (it.name == name) != is_active)
 }
 
 /// The file of a witness is in its state directory. While nothing is committed, only the standby's proof shows that it is sick.
 fn has_sick_witness_file(
-    machine: Option<&Machine>,
+    computer: Option<&Computer>,
     problems: &[Problem],
     servers: &[ServerStatus],
 ) -> bool {
-    let witness = machine.filter(|it| it.role == MachineRole::Witness);
+    let witness = computer.filter(|it| it.role == ComputerRole::Witness);
     let faults = problems.iter().filter(|it| is_device_fault(&it.id));
     let unusable = servers.iter().flat_map(|it| &it.unusable_devices);
     let mut devices = faults
@@ -186,9 +188,9 @@ fn has_sick_witness_file(
 fn explaining_directory<'a>(
     problem: &Problem,
     problems: &'a [Problem],
-    machines: &[Machine],
+    computers: &[Computer],
 ) -> Option<&'a str> {
-    let named = |name: &str| machines.iter().find(|it| it.name == name);
+    let named = |name: &str| computers.iter().find(|it| it.name == name);
     let explains = |id: &&str| {
         let ("state-directory", standby) = kind_and_object(id) else {
             return false;
@@ -198,7 +200,7 @@ fn explaining_directory<'a>(
             ("heads", _) => !standby.is_empty(),
             ("machine-loss", name) => {
                 named(name).is_some_and(|it| it.risk_cause == Some(RiskCause::NoStandby))
-                    && named(standby).is_some_and(|it| it.role == MachineRole::Server)
+                    && named(standby).is_some_and(|it| it.role == ComputerRole::Server)
             }
             _ => false,
         }
@@ -239,7 +241,7 @@ mod tests {
         }
     }
 
-    /// Each incident with its level and the number of its consequences. The volumes are on a1 and on b1, which is in machine b.
+    /// Each incident with its level and the number of its consequences. The volumes are on a1 and on b1, which is in computer b.
     fn incidents(problems: Vec<Problem>) -> (Vec<String>, String) {
         let volume = |number| {
             serde_json::from_value(json!({
@@ -250,7 +252,7 @@ mod tests {
             }))
             .unwrap()
         };
-        let machine = serde_json::from_value(json!({
+        let computer = serde_json::from_value(json!({
             "name": "b", "role": "server", "state": "online", "reason": null, "serving": false, "votes": true, "devices": ["b1"],
             "links": [], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
         }));
@@ -262,7 +264,7 @@ mod tests {
         let causes = causes(
             &problems,
             &[standby.unwrap()],
-            &[machine.unwrap()],
+            &[computer.unwrap()],
             &volumes,
         );
         let count = problems.len();
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_explains_its_server_and_its_devices_and_takes_the_worst_level() {
+    fn a_computer_explains_its_server_and_its_devices_and_takes_the_worst_level() {
         let problems = vec![
             problem("machine:b", Warning, 100),
             problem("device-missing:b1", Warning, 99),

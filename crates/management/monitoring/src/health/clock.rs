@@ -1,4 +1,4 @@
-//! Whether the machine's clock has been set: it was wrong before, or is wrong now.
+//! Whether the computer's clock has been set: it was wrong before, or is wrong now.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub struct Step {
 }
 
 impl Clock {
-    /// Looks at the clock, which says `now`, so long after the boot of the machine; gives the last time that it was set.
+    /// Looks at the clock, which says `now`, so long after the boot of the computer; gives the last time that it was set.
     pub fn note(&mut self, now: Timestamp, since_boot: Duration) -> Option<Step> {
         if let Some((before, then)) = self.last.replace((now, since_boot)) {
             let gone = since_boot.saturating_sub(then);

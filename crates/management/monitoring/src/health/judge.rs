@@ -22,7 +22,7 @@ use std::time::Duration;
 use api::events::Crash;
 use api::health::Level;
 use api::model::{
-    CertificateInfo, Device, DeviceCause, DeviceRole, DeviceStatus, Domain, Machine, MemberState,
+    CertificateInfo, Computer, Device, DeviceCause, DeviceRole, DeviceStatus, Domain, MemberState,
     Pool, QuorumState, ServerStatus, Volume, VolumeHealth,
 };
 use api::names::{Grantee, first_few};
@@ -86,10 +86,10 @@ pub struct Facts {
     pub schedules: Vec<api::model::Schedule>,
     /// Why the schedules cannot be read.
     pub without_schedules: Option<String>,
-    /// The machines that share the pool.
+    /// The computers that share the pool.
     pub servers: Vec<ServerStatus>,
-    /// The machines, if the pool is made of local disks.
-    pub machines: Vec<Machine>,
+    /// The computers, if the pool is made of local disks.
+    pub computers: Vec<Computer>,
     /// The other servers and witnesses whose state directories are not well, by name.
     pub state_directories: Vec<(String, host::state_file::probe::Fault)>,
     /// How the pool is set up for failover.
@@ -163,9 +163,9 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(facts.pool.as_ref().and_then(configuration));
     found.extend(facts.pool.as_ref().and_then(configuration_space));
-    // The devices of an unreachable machine need nothing but that machine.
+    // The devices of an unreachable computer need nothing but that computer.
     let is_away = |device: &&Device| {
-        let mut unreachable = facts.machines.iter().filter(|it| it.reason.is_some());
+        let mut unreachable = facts.computers.iter().filter(|it| it.reason.is_some());
         device.state == DeviceStatus::Missing
             && unreachable.any(|it| it.devices.contains(&device.name))
     };
@@ -212,7 +212,7 @@ pub fn judge(facts: &Facts, now: Timestamp) -> Vec<Finding> {
         Finding::new("snapshot-schedule", "", Level::Warning, why.clone())
             .advise("no schedule runs; a newer version of ringfence may have written them")
     }));
-    found.extend(local_disks::machines(facts));
+    found.extend(local_disks::computers(facts));
     found.extend(servers::servers(facts));
     local_disks::advise_behind_bad_links(&mut found, facts);
     found.extend(state_directories::of_others(facts));

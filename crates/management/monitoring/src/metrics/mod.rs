@@ -1,10 +1,10 @@
 //! What a monitoring system reads: figures, health, space, fences and jobs, as Prometheus takes them.
 
 mod checksums;
+mod computers;
 mod disks;
 mod encryption;
 mod families;
-mod machines;
 mod repair;
 mod replicas;
 mod space;
@@ -99,7 +99,7 @@ impl Collector for Scrape {
         metrics.pool(&mut families)?;
         metrics.space(&mut families)?;
         metrics.repair(&mut families)?;
-        metrics.machines(&mut families)?;
+        metrics.computers(&mut families)?;
         metrics.volumes(&mut families)?;
         metrics.checksums(&mut families)?;
         metrics.replicas(&mut families)?;

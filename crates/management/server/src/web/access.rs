@@ -1,7 +1,7 @@
 //! Who sends an HTTP request. [`api::access`] decides what they may do.
 //!
-//! With a token its role counts. Without one a program of this machine may look at everything, and nobody else at anything.
-//! A request that may have come through a proxy is not one of this machine. Once there is a tenant, everybody needs
+//! With a token its role counts. Without one a program of this computer may look at everything, and nobody else at anything.
+//! A request that may have come through a proxy is not one of this computer. Once there is a tenant, everybody needs
 //! a token.
 
 use std::net::SocketAddr;

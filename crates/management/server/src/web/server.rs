@@ -41,7 +41,7 @@ const HEADERS_MAX: usize = 64;
 const WRITE_LIMIT: Duration = Duration::from_secs(20);
 /// How long requests may take to end when the daemon stops.
 const CLOSING_LIMIT: Duration = Duration::from_secs(1);
-/// How much this thread, and those that it starts, give way to the others of the machine (nice(2)).
+/// How much this thread, and those that it starts, give way to the others of the computer (nice(2)).
 const NICE: i32 = 10;
 
 /// The other end of a connection; each request has it among its extensions.

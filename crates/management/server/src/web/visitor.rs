@@ -1,7 +1,7 @@
 //! What browsers say of themselves: a page of another site must neither read nor change anything here.
 //!
 //! Browsers name the site that made them ask (`Sec-Fetch-Site`, `Origin`), and the host that they believe to talk to. The
-//! latter is what tells a name that an attacker had resolve to this machine: nobody can do that to an address, nor to
+//! latter is what tells a name that an attacker had resolve to this computer: nobody can do that to an address, nor to
 //! `localhost`, and over TLS the certificate has to be for the name. The one other name that is accepted is that of
 //! `--public-url`. Programs that are no browsers send whatever they like; they are let in by what they know, not by this.
 
@@ -198,7 +198,7 @@ mod tests {
         for (name, value, is_ok) in [
             ("sec-fetch-site", "same-origin", true),
             ("sec-fetch-site", "none", true),
-            // Another port of this machine is the same site, and somebody else's page.
+            // Another port of this computer is the same site, and somebody else's page.
             ("sec-fetch-site", "same-site", false),
             ("sec-fetch-site", "cross-site", false),
             ("origin", "http://localhost:3263", true),

@@ -189,7 +189,7 @@ fn is_active(context: &Context) -> Result<bool, Failure> {
         // A standby of local disks passes this on. One of shared disks refuses it, and sees the heartbeats instead.
         let is_served = context.ask(commands::PoolShow {}).is_ok();
         let status = context.ask(commands::Status {})?;
-        let sees_active = status.machines.is_empty() && status.servers.iter().any(|it| it.serving);
+        let sees_active = status.computers.is_empty() && status.servers.iter().any(|it| it.serving);
         // Only the active server has reactors.
         if status.reactors > 0 || is_served || sees_active {
             return Ok(status.reactors > 0);

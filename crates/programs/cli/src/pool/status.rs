@@ -7,7 +7,7 @@ use api::failure::Failure;
 use api::health::Health;
 use api::model::space::percent_of;
 use api::model::{
-    Device, DeviceRole, DeviceStatus, MachineRole, Pool, PoolVerification, ReplicaGroup, Server,
+    ComputerRole, Device, DeviceRole, DeviceStatus, Pool, PoolVerification, ReplicaGroup, Server,
     ServerState, Summary, VolumeHealth, VolumeSummary,
 };
 use api::size::HumanSize;
@@ -42,7 +42,7 @@ pub fn run(context: &Context) -> Result<(), Failure> {
     let all = json!({
         "pool": summary.pool,
         "health": summary.health,
-        "servers": Server::list(&summary.servers, &summary.machines),
+        "servers": Server::list(&summary.servers, &summary.computers),
         "devices": summary.devices,
         "redundancy": Vec::from_iter(redundancy),
         "jobs": summary.combined_jobs,
@@ -110,7 +110,7 @@ fn describe(
     // A tenant sees no devices.
     if !summary.devices.is_empty() {
         parts.push(hardware(
-            &Server::list(&summary.servers, &summary.machines),
+            &Server::list(&summary.servers, &summary.computers),
             &summary.devices,
         ));
     }
@@ -198,7 +198,7 @@ fn hardware(servers: &[Server], devices: &[Device]) -> String {
     for server in servers {
         let remark = match (server.role, server.state) {
             _ if server.maintenance.is_some() => "in maintenance",
-            (MachineRole::Witness, _) => "witness",
+            (ComputerRole::Witness, _) => "witness",
             (_, ServerState::Active) => "",
             _ if server.failover.as_ref().is_some_and(|it| it.automatic) => {
                 "takes over automatically"
@@ -360,7 +360,7 @@ mod tests {
             jobs: Vec::new(),
             more_jobs: Vec::new(),
             servers: Vec::new(),
-            machines: Vec::new(),
+            computers: Vec::new(),
         };
         let volume = json!({
             "name": "vm", "lun": 0, "size_bytes": 1, "health": "degraded", "mirrors": 2, "good_copies": 1, "devices": [],

@@ -1,4 +1,4 @@
-//! `ringfence demo --failover`: two servers and a witness on this machine. Every outcome is checked.
+//! `ringfence demo --failover`: two servers and a witness on this computer. Every outcome is checked.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -18,11 +18,11 @@ const KEYS: [u64; 2] = [0xa1, 0xb2];
 const VOLUME: &str = "shared";
 /// The first volume of a pool has this LUN.
 const LUN: u16 = 0;
-/// However slow the machine is, nothing takes longer.
+/// However slow the computer is, nothing takes longer.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A machine of the demo, and its addresses.
-struct Machine {
+/// A computer of the demo, and its addresses.
+struct Computer {
     name: &'static str,
     portal: SocketAddr,
     link: SocketAddr,
@@ -43,7 +43,7 @@ pub fn hold_port(ip: [u8; 4]) -> std::io::Result<(SocketAddr, OwnedFd)> {
     Ok((net::getsockname(&socket)?.try_into()?, socket))
 }
 
-impl Machine {
+impl Computer {
     /// The daemons restart, so their ports are chosen first.
     fn new(name: &'static str, host: u8) -> Result<Self, Failure> {
         let hold = || {
@@ -71,15 +71,15 @@ pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
         "Two servers, a and b, have one local disk each and share nothing. A small third computer, c, is the witness.\nHere they are \
          three daemons on this computer.",
     );
-    let machines = [
-        Machine::new("a", 1)?,
-        Machine::new("b", 2)?,
-        Machine::new("c", 3)?,
+    let computers = [
+        Computer::new("a", 1)?,
+        Computer::new("b", 2)?,
+        Computer::new("c", 3)?,
     ];
     let (a, b, c) = (
-        machines[0].start(stage)?,
-        machines[1].start(stage)?,
-        machines[2].start(stage)?,
+        computers[0].start(stage)?,
+        computers[1].start(stage)?,
+        computers[2].start(stage)?,
     );
     set_up(narrator, stage, [&a, &b, &c])?;
     fence(narrator, &a)?;
@@ -103,7 +103,7 @@ pub fn tell(narrator: &Narrator, stage: &Stage) -> Result<(), Failure> {
     continue_at(narrator, &b)?;
 
     narrator.chapter("Server a returns, and copies only what has changed");
-    let _a = machines[0].start(stage)?;
+    let _a = computers[0].start(stage)?;
     wait_until_protected(&b)?;
     run(narrator, &b, &["volume", "verify", VOLUME])?;
     run(narrator, &b, &["server", "list"])
@@ -204,7 +204,7 @@ fn wait_until_protected(server: &Daemon<'_>) -> Result<(), Failure> {
     )
 }
 
-/// Waits until the list of machines is as wanted.
+/// Waits until the list of computers is as wanted.
 fn wait_until(
     server: &Daemon<'_>,
     what: &str,
@@ -213,7 +213,7 @@ fn wait_until(
     let deadline = Instant::now() + PATIENCE;
     loop {
         match server.json(&["server", "list"]) {
-            Ok(Value::Array(machines)) if is_so(&machines) => return Ok(()),
+            Ok(Value::Array(computers)) if is_so(&computers) => return Ok(()),
             last if Instant::now() > deadline => {
                 return Err(Failure::failed(format!(
                     "waited in vain for {what}: {last:?}"

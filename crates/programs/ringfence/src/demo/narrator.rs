@@ -35,7 +35,7 @@ impl Narrator {
         self.print(&format!("{text}\n"));
     }
 
-    /// Shows what a machine did and what came of it.
+    /// Shows what a computer did and what came of it.
     pub fn act(&self, who: &str, what: &str, outcome: &str) {
         self.print(&format!("   {who:<5} {what:<58} {outcome}\n"));
     }

@@ -177,7 +177,7 @@ const STANDSTILL: Duration = Duration::from_secs(30);
 
 /// vm1 fences vm3; gives the record that was in vm3's block at that moment.
 fn fence(narrator: &Narrator, vms: &mut [Vm], seen: &Loser) -> Result<u64, Failure> {
-    // However slow the machine is: as long as they go on.
+    // However slow the computer is: as long as they go on.
     let (mut written, mut since) = (0, Instant::now());
     while written < 100 {
         let now = seen.acknowledged.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The real daemon: a machine that was fenced comes back by a restart, not by asking again.
+//! The real daemon: a computer that was fenced comes back by a restart, not by asking again.
 
 use api::commands;
 use client::connection::Client;
@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use crate::common::Daemon;
 
-/// What `fence_ringfence on` asks for on the machine itself; the reason where it is refused.
+/// What `fence_ringfence on` asks for on the computer itself; the reason where it is refused.
 pub(crate) fn come_back(daemon: &Daemon, boot: Uuid) -> Result<(), String> {
     let request = commands::Unfence {
         domain: "web".into(),

@@ -1,4 +1,4 @@
-//! Tokens, webhooks and CHAP accounts follow the pool: to other servers, to other machines, and over damaged files.
+//! Tokens, webhooks and CHAP accounts follow the pool: to other servers, to other computers, and over damaged files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -149,7 +149,7 @@ fn volumes_grants_and_keys() {
     assert_eq!(second["block_size_bytes"], 4096);
     assert_eq!(second["persist"], "always");
     assert_ne!(second["lun"], volume["lun"]);
-    // On a busy machine, an answer does not wait for the allocated space to be measured.
+    // On a busy computer, an answer does not wait for the allocated space to be measured.
     let measured = |mut volume: Value| {
         volume["allocated_bytes"] = 0.into();
         volume

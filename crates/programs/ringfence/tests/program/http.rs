@@ -231,7 +231,7 @@ fn who_has_a_token_does_what_it_is_good_for() {
     let wrong = [proxied, ("authorization", "Bearer x")];
     assert_eq!(get(&daemon, "/visitor", &wrong).0, 401);
 
-    // Not by any path, and nothing that is run or read on the machine.
+    // Not by any path, and nothing that is run or read on the computer.
     let file = daemon.path("d2.img");
     let add = json!({"name": "d2", "path": file});
     assert_eq!(post(Some(&operate), "/devices", &add).0, 409);

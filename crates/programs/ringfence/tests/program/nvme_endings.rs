@@ -137,7 +137,7 @@ fn a_daemon_that_was_stopped_drops_what_came_meanwhile() {
         .execute(commands::set_feature(0, 0x0f, 1000), &[])
         .unwrap();
     daemon.signal(Signal::STOP);
-    // On a slow machine the association has ended already.
+    // On a slow computer the association has ended already.
     let _ = host.admin.submit(Command::new(opcode::KEEP_ALIVE, 0), &[]);
     let _ = host.io.submit(blocks(opcode::WRITE, 1, 0, 1), &[1; 512]);
     // Longer than the keep-alive time.

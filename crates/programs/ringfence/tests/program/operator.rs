@@ -1,4 +1,4 @@
-//! What an operator does about machines that are dead, or that are to lose their disks.
+//! What an operator does about computers that are dead, or that are to lose their disks.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -60,7 +60,7 @@ fn stderr(daemon: &Daemon, arguments: &[&str], code: i32) -> String {
 }
 
 #[test]
-fn the_key_of_a_dead_machine_is_told_and_removed_with_what_it_reserved() {
+fn the_key_of_a_dead_computer_is_told_and_removed_with_what_it_reserved() {
     let daemon = daemon();
     dies_with_the_reservation(&daemon);
     let mut alive = log_in(&daemon, "vm2");
@@ -193,7 +193,7 @@ fn on_a_terminal_a_delete_asks_and_elsewhere_it_does_not() {
 }
 
 #[test]
-fn all_that_a_machine_may_use_is_seen_and_taken_away() {
+fn all_that_a_computer_may_use_is_seen_and_taken_away() {
     let daemon = daemon();
     for (volume, who) in [("v2", "*"), ("v3", &name("vm2")), ("v4", &name("vm1"))] {
         daemon.json(&["volume", "create", volume, "4M"]);

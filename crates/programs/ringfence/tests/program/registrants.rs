@@ -100,7 +100,7 @@ fn health_names_the_command_for_a_guest_of_qemu_that_is_locked_out() {
     guest.reserve(lun(), 0xa, TYPE).unwrap();
     assert_eq!(problem(&daemon), None, "it has not pinged like QEMU yet");
     let warned = wait_for("the warning", || {
-        // A busy machine can stretch one interval, or let the session end; then it is tried again.
+        // A busy computer can stretch one interval, or let the session end; then it is tried again.
         let mut pings = guest.ping().is_ok();
         // The daemon recognizes QEMU by this interval between pings.
         std::thread::sleep(Duration::from_secs(5));

@@ -93,7 +93,7 @@ fn unpack(daemon: &Daemon, archive: &Path) -> Value {
     said
 }
 
-/// This machine is another one, or has been started anew since: PRGENERATION begins at 0 (SPC-4 6.15.2).
+/// This computer is another one, or has been started anew since: PRGENERATION begins at 0 (SPC-4 6.15.2).
 fn after_power_on(said: &mut Value) {
     for (what, keys) in said.as_object_mut().unwrap() {
         if what.starts_with("keys ") {

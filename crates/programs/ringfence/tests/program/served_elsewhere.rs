@@ -1,4 +1,4 @@
-//! The real daemon and devices that another machine serves: this test writes that machine's mark.
+//! The real daemon and devices that another computer serves: this test writes that computer's mark.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -20,7 +20,7 @@ fn mark(path: &Path) -> Mark {
     Mark::decode(&bytes).unwrap()
 }
 
-/// The machine `stor7`, which serves what is on a device until this is dropped.
+/// The computer `stor7`, which serves what is on a device until this is dropped.
 struct Elsewhere {
     ends: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -32,7 +32,7 @@ impl Elsewhere {
         let file = std::fs::File::options().write(true).open(path).unwrap();
         let mut mark = Mark {
             server: Server {
-                machine: "stor7".into(),
+                computer: "stor7".into(),
                 ..mark(path).server
             },
             serving: true,
@@ -66,7 +66,7 @@ impl Drop for Elsewhere {
 }
 
 #[test]
-fn a_pool_that_another_machine_serves_is_refused_by_its_name() {
+fn a_pool_that_another_computer_serves_is_refused_by_its_name() {
     let mut daemon = Daemon::start();
     daemon.add_device("d1", "64M");
     let path = daemon.path("d1.img");
@@ -75,7 +75,7 @@ fn a_pool_that_another_machine_serves_is_refused_by_its_name() {
     let left = mark(&path);
     assert!(!left.serving, "a clean stop sets it free");
     assert_eq!(
-        left.server.machine,
+        left.server.computer,
         rustix::system::uname().nodename().to_str().unwrap()
     );
 

@@ -271,7 +271,7 @@ fn in_a_full_pool_a_waiting_write_is_fenced_and_the_next_one_loses_the_snapshot(
             || past_the_room.is_finished()
     });
     winner.preempt(lun(0), 0xa, 0xb, TYPE).unwrap();
-    // On a slow machine, the write may have had its two seconds before the fence came.
+    // On a slow computer, the write may have had its two seconds before the fence came.
     match past_the_room.join().unwrap() {
         Err(error) => {
             assert!(error.is_reservation_conflict(), "{error}");

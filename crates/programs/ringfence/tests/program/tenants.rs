@@ -332,7 +332,7 @@ fn only_an_admin_manages_tenants_and_programs_need_a_token_once_there_is_one() {
     });
 }
 
-/// The time is only a lower bound, which a slow machine cannot break.
+/// The time is only a lower bound, which a slow computer cannot break.
 #[test]
 fn a_limit_holds_for_both_protocols_together_and_no_fence_waits_for_it() {
     let daemon = start();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::events::{Event, Operator, ServerEvent};
 use api::failure::Failure;
-use api::model::{FailoverState, Machine, ServerCause, ServerStatus};
+use api::model::{Computer, FailoverState, ServerCause, ServerStatus};
 use disks::disk::lent;
 use fencing::Method;
 use monitoring::health::Sharing;
@@ -92,7 +92,7 @@ impl ActiveServer {
         serving: &Serving,
     ) -> Result<Verdict, Failure> {
         let is_own = |device: &DeviceState| {
-            lent(device.path.as_ref()).is_some_and(|it| it.machine == self.me.name)
+            lent(device.path.as_ref()).is_some_and(|it| it.computer == self.me.name)
         };
         let (mut says, mut serving) = (says.clone(), serving.clone());
         for own in serving.devices.extract_if(.., |device| is_own(device)) {
@@ -226,7 +226,7 @@ impl ActiveServer {
     }
 
     /// The computers by name; none unless the pool is made of local disks.
-    pub fn computer_list(&self) -> Result<Vec<Machine>, Failure> {
+    pub fn computer_list(&self) -> Result<Vec<Computer>, Failure> {
         let Some(roster) = self.parts.links.roster() else {
             return Ok(Vec::new());
         };

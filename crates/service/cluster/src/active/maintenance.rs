@@ -121,7 +121,7 @@ impl ActiveServer {
         let is_elsewhere = self.device_states()?.iter().any(|it| {
             it.name == device
                 && it.unusable.is_none()
-                && disks::disk::lent(it.path.as_ref()).is_some_and(|at| at.machine != server)
+                && disks::disk::lent(it.path.as_ref()).is_some_and(|at| at.computer != server)
         });
         if is_elsewhere {
             return Err(Failure::refused(format!(
@@ -285,7 +285,7 @@ impl ActiveServer {
         devices.retain(|device| {
             disks::disk::lent(device.path.as_ref())
                 .zip(stored)
-                .is_some_and(|(at, it)| at.machine == it.server)
+                .is_some_and(|(at, it)| at.computer == it.server)
         });
         repair::wait_for_maintenance(&self.parts.pool, devices.iter().map(|it| it.uuid).collect());
         Ok(devices.iter().all(|it| it.present))

@@ -94,7 +94,7 @@ impl ActiveServer {
     pub fn tell_standbys_to_look(&self) {
         let (report, done) = mpsc::channel::<()>();
         let roster = self.parts.links.roster().into_iter();
-        let others = roster.flat_map(|it| it.machines);
+        let others = roster.flat_map(|it| it.computers);
         for peer in others.filter(|it| !it.is_witness && it.name != self.name()) {
             let (links, report) = (Arc::clone(&self.parts.links), report.clone());
             let tell = move || {

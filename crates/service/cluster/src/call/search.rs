@@ -34,7 +34,7 @@ impl Search {
     /// Where the device is that was at `address`. It is still `address` for a file, and if the server does not answer or is too
     /// old to look. The caller checks the label in any case.
     pub fn run(self, links: &Links, address: Address) -> Result<Address, Failure> {
-        let (peer, path) = (links.peer(&address.machine)?, address.path.clone());
+        let (peer, path) = (links.peer(&address.computer)?, address.path.clone());
         if peer.is_witness {
             return Ok(address);
         }

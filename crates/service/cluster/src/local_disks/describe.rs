@@ -1,17 +1,17 @@
 //! The computers as an operator sees them.
 
-use api::model::{Machine, MachineRole, Reachability, RiskCause};
+use api::model::{Computer, ComputerRole, Reachability, RiskCause};
 use links::{Links, Peer, Roster};
-use volume_manager::pool::MachineState;
+use volume_manager::pool::ComputerState;
 
 use crate::local_disks::probe::Probes;
 use crate::proof::loss;
 
 /// What a computer does for its pool.
-pub fn role(is_witness: bool) -> MachineRole {
+pub fn role(is_witness: bool) -> ComputerRole {
     match is_witness {
-        true => MachineRole::Witness,
-        false => MachineRole::Server,
+        true => ComputerRole::Witness,
+        false => ComputerRole::Server,
     }
 }
 
@@ -20,17 +20,17 @@ pub fn role(is_witness: bool) -> MachineRole {
 pub fn computers(
     roster: &Roster,
     serving: &str,
-    states: &[MachineState],
+    states: &[ComputerState],
     probes: &Probes,
     has_standby: bool,
-) -> Vec<Machine> {
+) -> Vec<Computer> {
     let describe = |peer: &Peer| {
         let (is_serving, found) = (peer.name == serving, probes.of(&peer.name));
         let state = states.iter().find(|state| state.name == peer.name);
         let reason = found.as_ref().and_then(|found| found.unreachable());
         let risk = |cause, words: &str| Some((cause, words.to_owned()));
         let (risk_cause, at_risk) = match state.map(|state| &state.without_it) {
-            _ if roster.machines.len() == 1 => {
+            _ if roster.computers.len() == 1 => {
                 risk(RiskCause::OnlyServer, "the pool has no other server")
             }
             Some(forecast) if !forecast.opens => {
@@ -53,7 +53,7 @@ pub fn computers(
             };
             probes.describe_link(peer, address, state)
         };
-        Machine {
+        Computer {
             name: peer.name.clone(),
             role: role(peer.is_witness),
             state: reachability((is_serving || found.is_some()).then_some(reason.is_none())),
@@ -70,13 +70,13 @@ pub fn computers(
             resync_source: state.is_some_and(|state| state.is_resync_source),
         }
     };
-    roster.machines.iter().map(describe).collect()
+    roster.computers.iter().map(describe).collect()
 }
 
 /// The names of all computers but this one.
 pub fn others(links: &Links) -> Vec<String> {
     let (me, roster) = (links.me(), links.roster());
-    let computers = roster.into_iter().flat_map(|roster| roster.machines);
+    let computers = roster.into_iter().flat_map(|roster| roster.computers);
     let others = computers.filter(|peer| Some(peer) != me.as_ref());
     others.map(|peer| peer.name).collect()
 }

@@ -61,7 +61,7 @@ pub fn available(links: &Links, name: Option<&str>) -> Result<Vec<AvailableDisk>
     {
         return Ok(disks);
     }
-    let disks = available::Machine::default().available();
+    let disks = available::Computer::default().available();
     disks.map_err(|error| {
         Failure::failed(format!(
             "the kernel's list of disks cannot be read: {error}"
@@ -81,10 +81,7 @@ pub fn facts(links: &Links, place: &Path, smart: Smart) -> Result<DiskFacts, Fai
         Smart::Skip => DESCRIBING,
         Smart::Read => DESCRIBING + disks::smartctl::PATIENCE,
     };
-    let links::Address {
-        machine: computer,
-        path,
-    } = address;
+    let links::Address { computer, path } = address;
     let Some(mut channel) = connect(links, &links.peer(&computer)?, patience)? else {
         return Ok(facts::here(links.state(), &links.lent_path(path)?, smart));
     };
@@ -108,7 +105,7 @@ pub fn create(links: &Links, place: &Path, size_bytes: u64, space: Space) -> Res
         size_bytes,
         preallocate: space == Space::Taken,
     };
-    ask(links, &address.machine, &call)?
+    ask(links, &address.computer, &call)?
         .map_or_else(|| new_file::create(&address.path, size_bytes, space), Ok)
 }
 
@@ -122,7 +119,7 @@ pub fn delete(links: &Links, place: &Path) -> Result<(), Failure> {
     };
     ask(
         links,
-        &address.machine,
+        &address.computer,
         &Call::DeleteFile(address.path.clone()),
     )?
     .map_or_else(|| remove(&address.path), Ok)
@@ -133,6 +130,6 @@ pub fn is_missing_here(links: &Links, place: &Path) -> Result<bool, Failure> {
     let Some(address) = lent(place) else {
         return Ok(false);
     };
-    let is_here = links.peer(&address.machine)?.fingerprint == links.fingerprint()?;
+    let is_here = links.peer(&address.computer)?.fingerprint == links.fingerprint()?;
     Ok(is_here && matches!(address.path.try_exists(), Ok(false)))
 }

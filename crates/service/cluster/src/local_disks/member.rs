@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::failure::Failure;
-use api::model::{Machine, PoolAddress};
+use api::model::{Computer, PoolAddress};
 use disks::device_list::{DeviceList, Entry, unwritten};
 use disks::disk::lent;
 use disks::facts::{self, Smart};
@@ -77,7 +77,7 @@ pub fn join(
     invitation: Invitation,
     server: Sender,
     list: &mut DeviceList,
-) -> Result<Vec<Machine>, Failure> {
+) -> Result<Vec<Computer>, Failure> {
     links.start()?;
     let Invitation {
         is_witness,
@@ -149,7 +149,7 @@ pub fn follow_roster(
             .map(|entry| match entry.path.is_absolute() {
                 true => Entry::shared(
                     Address {
-                        machine: me.name.clone(),
+                        computer: me.name.clone(),
                         path: entry.path.clone(),
                     }
                     .into(),
@@ -172,7 +172,7 @@ pub fn become_single(
     membership: &mut Membership,
 ) -> Result<(), Failure> {
     let own = list.entries().iter().filter_map(|entry| lent(&entry.path));
-    let own = own.filter(|address| links.me().is_some_and(|me| me.name == address.machine));
+    let own = own.filter(|address| links.me().is_some_and(|me| me.name == address.computer));
     let entries = own.map(|address| Entry {
         path: address.path,
         ..Entry::default()

@@ -128,12 +128,12 @@ impl Found {
             self.served = Some(Instant::now());
         }
         match (before.unreachable(), self.unreachable()) {
-            (None, Some(reason)) => vec![ServerEvent::MachineUnreachable {
-                machine: computer(),
+            (None, Some(reason)) => vec![ServerEvent::ComputerUnreachable {
+                computer: computer(),
                 reason: reason.to_owned(),
             }],
-            (Some(_), None) => vec![ServerEvent::MachineBack {
-                machine: computer(),
+            (Some(_), None) => vec![ServerEvent::ComputerBack {
+                computer: computer(),
             }],
             (Some(_), Some(_)) => Vec::new(),
             (None, None) => {
@@ -143,14 +143,8 @@ impl Found {
                         before.link_works(link).unwrap_or(true),
                         self.link_works(link)?,
                     ) {
-                        (true, false) => Some(ServerEvent::LinkDown {
-                            machine: computer,
-                            address,
-                        }),
-                        (false, true) => Some(ServerEvent::LinkUp {
-                            machine: computer,
-                            address,
-                        }),
+                        (true, false) => Some(ServerEvent::LinkDown { computer, address }),
+                        (false, true) => Some(ServerEvent::LinkUp { computer, address }),
                         _ => None,
                     }
                 });
@@ -183,7 +177,7 @@ impl Probes {
             self.of(&peer.name)
                 .map(|found| found.unreachable().is_some())
         };
-        let computers = self.links.roster()?.machines;
+        let computers = self.links.roster()?.computers;
         let mut servers = computers
             .iter()
             .filter(|peer| !peer.is_witness && is_down(peer) == Some(true));
@@ -211,7 +205,7 @@ impl Probes {
         let roster = self.links.term().and_then(|_| self.links.roster());
         for peer in roster
             .iter()
-            .flat_map(|it| &it.machines)
+            .flat_map(|it| &it.computers)
             .filter(|it| it.is_witness)
         {
             let ask = |mut channel: links::Channel| channel.ask(&peer.name, &Call::StateDirectory);
@@ -237,7 +231,7 @@ impl Probes {
 
     /// It waits for lost packets, so it does not share the thread of the other checks.
     fn check_large_packets(&self) {
-        for peer in self.links.roster().into_iter().flat_map(|it| it.machines) {
+        for peer in self.links.roster().into_iter().flat_map(|it| it.computers) {
             let is_checked =
                 self.links.term().is_some() && self.of(&peer.name).is_some_and(|it| it.answers());
             let dropping = match is_checked {
@@ -305,7 +299,7 @@ impl Probes {
             .retain(|name, _| roster.named(name).is_some());
         std::thread::scope(|scope| {
             let mut of_servers = Vec::new();
-            for peer in roster.machines.iter().filter(|peer| peer.name != me.name) {
+            for peer in roster.computers.iter().filter(|peer| peer.name != me.name) {
                 let (roster, me, known) = (&roster, &me, &known);
                 let check = scope.spawn(move || {
                     let results = self.check(roster, me, known, peer);
@@ -378,7 +372,7 @@ impl Probes {
 
     /// Stops this computer from serving if another server says that it was removed. A witness is not trusted with that.
     fn heed_servers(&self, roster: &Roster) {
-        let mut servers = roster.machines.iter().filter(|peer| !peer.is_witness);
+        let mut servers = roster.computers.iter().filter(|peer| !peer.is_witness);
         let is_disowned =
             servers.any(|peer| self.of(&peer.name).is_some_and(|found| found.disowns));
         // That server may stop. This computer must not serve the pool then either.

@@ -91,14 +91,14 @@ impl Server<'_> {
     pub fn decide(&self, request: ServerRecover, by: &Operator) -> Result<ServerRecovery, Failure> {
         let sources = self.open(&request.paths)?;
         let survivor = survey(self.control, sources, request.keep_snapshots)?;
-        let (config, name) = (survivor.config(), survivor.machine.clone());
+        let (config, name) = (survivor.config(), survivor.computer.clone());
         let record = Record::of(config)?;
         let rosters = [self.links.roster(), record.roster].into_iter().flatten();
         let roster = rosters.max_by_key(|roster| roster.revision);
         let roster = roster
             .ok_or_else(|| Failure::refused("the pool on these disks has no list of servers"))?;
         let others: Vec<&Peer> = roster
-            .machines
+            .computers
             .iter()
             .filter(|it| it.name != name)
             .collect();
@@ -108,7 +108,7 @@ impl Server<'_> {
         for device in config.devices.values() {
             match survivor.paths.contains_key(&device.uuid) {
                 true => devices.push(device.name.clone()),
-                false if device.machine.as_ref() == Some(&name) => {
+                false if device.computer.as_ref() == Some(&name) => {
                     devices_missing.push(device.name.clone())
                 }
                 false => devices_lost.push(device.name.clone()),
@@ -149,7 +149,7 @@ impl Server<'_> {
         let decision = Decision {
             roster: Roster {
                 revision: roster.revision.saturating_add(REVISION_LEAP),
-                machines: vec![me],
+                computers: vec![me],
                 ..roster
             },
             paths: paths
@@ -190,7 +190,7 @@ impl Server<'_> {
         })?;
         let listed = list.entries().iter().filter_map(|entry| lent(&entry.path));
         let mut paths: Vec<PathBuf> = listed
-            .filter(|it| it.machine == me.name)
+            .filter(|it| it.computer == me.name)
             .map(|it| it.path)
             .collect();
         if !named.is_empty() {
@@ -199,14 +199,7 @@ impl Server<'_> {
         let mut sources = Vec::new();
         for path in paths {
             let computer = me.name.clone();
-            match open_one(
-                self.opener,
-                Address {
-                    machine: computer,
-                    path,
-                }
-                .into(),
-            ) {
+            match open_one(self.opener, Address { computer, path }.into()) {
                 Ok(source) => sources.push(source),
                 // The reply lists its device as missing.
                 Err(failure) if named.is_empty() => {
@@ -332,17 +325,11 @@ pub fn carry_out(
             "other disks are in the place of this server's",
         )));
     }
-    let computer = survivor.machine.clone();
+    let computer = survivor.computer.clone();
     on_reactor(control, move || survivor.go_on())?.map_err(|error| stuck(explain(&error)))?;
     let entries = decision.paths.iter().map(|path| {
         let (computer, path) = (computer.clone(), path.clone());
-        Entry::shared(
-            Address {
-                machine: computer,
-                path,
-            }
-            .into(),
-        )
+        Entry::shared(Address { computer, path }.into())
     });
     list.replace_all(entries.collect())
         .map_err(|error| unwritten(&error))?;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::events::{Event, ServerEvent};
 use api::failure::Failure;
-use api::model::Machine;
+use api::model::Computer;
 use daemon_process::notify::notify;
 use daemon_process::signals::{Inbox, Order};
 use event_log::writer::EventLog;
@@ -21,7 +21,7 @@ const EXTENSION: Duration = Duration::from_secs(90);
 /// `expects_resync` covers the time before the pool has taken back the disks of a server that has just started.
 pub fn wait_for_resync(
     name: &str,
-    list: impl Fn() -> Result<Vec<Machine>, Failure>,
+    list: impl Fn() -> Result<Vec<Computer>, Failure>,
     expects_resync: impl Fn() -> bool,
     signals: &mut Inbox,
     log: &EventLog,
@@ -35,7 +35,7 @@ pub fn wait_for_resync(
         return;
     }
     let event = ServerEvent::ShutdownWaits {
-        machine: name.to_owned(),
+        computer: name.to_owned(),
     };
     tracing::warn!(
         "{event}; 'ringfence job list' shows the progress, and a second SIGTERM stops it now"

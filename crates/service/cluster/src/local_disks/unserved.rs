@@ -2,7 +2,7 @@
 
 use api::failure::{Code, Failure};
 use api::health::{Level, Problem};
-use api::model::{Machine, Reachability};
+use api::model::{Computer, Reachability};
 use jiff::Timestamp;
 use links::{Links, Peer};
 
@@ -11,7 +11,7 @@ use crate::local_disks::probe::Probes;
 use crate::standby_view::Votes;
 
 /// The computers, as this one sees them.
-pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> {
+pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Computer> {
     let (Some(roster), me) = (links.roster(), links.me()) else {
         return Vec::new();
     };
@@ -23,7 +23,7 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> 
             let works = found.as_ref().and_then(|found| found.link_works(address));
             probes.describe_link(peer, address, reachability(works))
         };
-        Machine {
+        Computer {
             name: peer.name.clone(),
             role: role(peer.is_witness),
             state: match Some(peer) == me.as_ref() {
@@ -43,7 +43,7 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Machine> 
             maintenance: None,
         }
     };
-    roster.machines.iter().map(describe).collect()
+    roster.computers.iter().map(describe).collect()
 }
 
 /// The problem of the standby `name`, if its links to all other computers lose packets. The active server's report of that may

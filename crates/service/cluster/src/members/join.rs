@@ -9,7 +9,7 @@ mod shared_disks;
 use std::path::PathBuf;
 
 use api::failure::Failure;
-use api::model::{Machine, ServerStatus};
+use api::model::{Computer, ServerStatus};
 
 use super::Members;
 use crate::addresses;
@@ -36,7 +36,7 @@ pub struct Welcome {
     /// On shared disks: the servers. It is empty if none is active.
     pub servers: Vec<ServerStatus>,
     /// On local disks: the servers and witnesses.
-    pub computers: Vec<Machine>,
+    pub computers: Vec<Computer>,
 }
 
 impl Members {

@@ -70,7 +70,7 @@ impl Members {
             return Ok(());
         }
         let address = links::Address {
-            machine: name.to_owned(),
+            computer: name.to_owned(),
             path: links::WITNESS_PATH.into(),
         };
         let (path, begun) = (address.to_string(), Instant::now());
@@ -147,10 +147,8 @@ impl Members {
         self.change_roster(roster)?;
         for computer in std::mem::take(&mut decision.lost) {
             let by = decision.by.clone();
-            self.log.record(Event::Server(ServerEvent::MachineRemoved {
-                machine: computer,
-                by,
-            }));
+            self.log
+                .record(Event::Server(ServerEvent::ComputerRemoved { computer, by }));
         }
         decision.store(&self.state)
     }

@@ -43,7 +43,7 @@ impl Members {
         let event = match peer {
             Some(peer) => {
                 self.remove_from_roster(&peer)?;
-                ServerEvent::MachineRemoved { machine: name, by }
+                ServerEvent::ComputerRemoved { computer: name, by }
             }
             None => ServerEvent::ServerRemoved {
                 server: name,

@@ -140,7 +140,7 @@ impl Members {
         let pool = Arc::clone(&self.pool);
         let set = self
             .active
-            .run(move || async move { pool.set_needed(Feature::Machines, is_needed).await })?;
+            .run(move || async move { pool.set_needed(Feature::Computers, is_needed).await })?;
         set.map_err(|error| explain(&error))
     }
 
@@ -161,9 +161,9 @@ impl Members {
         let mut behind = behind.unwrap_or_default();
         behind.retain(|path| !self.not_returning.lock().contains(path));
         // The checks of the links may be a second old.
-        roster.machines.iter().any(|peer| {
+        roster.computers.iter().any(|peer| {
             let mut places = behind.iter().filter_map(|path| lent(path));
-            places.any(|it| it.machine == peer.name) && self.links.call(peer).is_ok()
+            places.any(|it| it.computer == peer.name) && self.links.call(peer).is_ok()
         })
     }
 
@@ -192,11 +192,11 @@ impl Members {
             .links
             .roster()
             .into_iter()
-            .flat_map(|roster| roster.machines)
+            .flat_map(|roster| roster.computers)
         {
             let own = devices
                 .iter()
-                .filter(|it| lent(it.path.as_ref()).is_some_and(|it| it.machine == peer.name));
+                .filter(|it| lent(it.path.as_ref()).is_some_and(|it| it.computer == peer.name));
             let missing = own.clone().filter(|it| !it.present && it.failed.is_none());
             let mut wanted: Vec<_> = missing
                 .clone()
@@ -205,7 +205,7 @@ impl Members {
             if peer.is_witness && own.count() == 0 {
                 wanted.push((
                     links::Address {
-                        machine: peer.name.clone(),
+                        computer: peer.name.clone(),
                         path: WITNESS_PATH.into(),
                     }
                     .into(),
@@ -362,7 +362,7 @@ impl Members {
         let before = self
             .links
             .roster()
-            .map(|before| before.machines)
+            .map(|before| before.computers)
             .unwrap_or_default();
         self.links.adopt(roster.clone())?;
         self.timer.wake(Task::Servers);

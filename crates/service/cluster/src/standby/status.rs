@@ -63,7 +63,7 @@ impl Standby {
         let mut view = status.view.lock();
         view.serving = devices.heartbeat().map(|mark| match devices.notice() {
             Some(notice) if devices.opening() == mark.opening => notice.server.clone(),
-            _ => mark.server.machine.clone(),
+            _ => mark.server.computer.clone(),
         });
         view.problems = self.takeover.failure().into_iter().collect();
         self.prover.show(&mut view);

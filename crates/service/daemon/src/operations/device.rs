@@ -603,7 +603,7 @@ impl DeviceOps {
         let before = PathBuf::from(&info.path);
         // A new path is one of the server that the device is in.
         let path = match (path, lent(&before)) {
-            (Some(path), Some(old)) => Some(self.place_on(Some(&old.machine), path)?),
+            (Some(path), Some(old)) => Some(self.place_on(Some(&old.computer), path)?),
             (path, _) => path,
         };
         let is_moved_by_operator = path.as_ref().is_some_and(|path| *path != before);

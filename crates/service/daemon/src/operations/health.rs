@@ -286,7 +286,7 @@ impl HealthOps {
         findings.extend(self.access.stuck_io(now).iter().map(guests::stuck));
         let problems = lock(&self.watch.memory).note(findings, now);
         let causes =
-            monitoring::health::causes(&problems, &facts.servers, &facts.machines, &facts.volumes);
+            monitoring::health::causes(&problems, &facts.servers, &facts.computers, &facts.volumes);
         Ok((Health::with_causes(problems, &causes, &well), facts))
     }
 
@@ -444,7 +444,7 @@ impl HealthOps {
                 .map(|failure| failure.message.clone()),
             schedules: schedules.unwrap_or_default(),
             servers: self.servers.server_list()?,
-            machines: self.servers.computer_list()?,
+            computers: self.servers.computer_list()?,
             state_directories: self.servers.sick_state_directories(),
             sharing: self.servers.sharing()?,
             certificates: self.certificates.list(),

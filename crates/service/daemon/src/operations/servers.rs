@@ -41,7 +41,7 @@ api::handles! { Operations (self, operator, sink):
     PoolJoin { paths, secret_file } => Ok(self.members.join(Joining::SharedDisks { paths, secret_file })?.servers),
     PoolLeave {} => self.members.leave(&|| self.stop_chores()),
     ServerRecover(request) => self.members.server_recover(request, operator),
-    MachineAddress { machine, links } => cluster::local_disks::moved::name_address(&self.links, &machine, links),
+    MachineAddress { computer, links } => cluster::local_disks::moved::name_address(&self.links, &computer, links),
     HeadRemove { server, dead } => self.members.remove(&server, dead, operator),
     MachineList {} => self.servers.computer_list(),
 }

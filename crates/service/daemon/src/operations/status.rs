@@ -105,7 +105,7 @@ impl StatusOps {
             writes: self.volumes.status_writes(),
             health: Some(health),
             servers: self.servers.server_list()?,
-            machines: self.servers.computer_list()?,
+            computers: self.servers.computer_list()?,
             web: self.web.get().cloned(),
         })
     }

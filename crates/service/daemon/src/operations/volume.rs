@@ -360,7 +360,7 @@ impl VolumeOps {
         let lacks_devices = matches!(
             error,
             PoolError::TooFewDevices { .. }
-                | PoolError::Machines { .. }
+                | PoolError::Computers { .. }
                 | PoolError::DeviceUnusable { .. }
                 | PoolError::DeviceMissing { .. }
         );

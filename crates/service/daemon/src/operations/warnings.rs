@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use api::credentials::ChapAccount;
 use api::failure::Failure;
-use api::model::{Https, Machine, MachineRole, Warnings};
+use api::model::{Computer, ComputerRole, Https, Warnings};
 use api::names::{Grantee, first_few, grantee, tenant};
 use api::protocol::Request;
 use cluster::active::with_reasons;
@@ -229,7 +229,7 @@ impl Operations {
         let computers = self.servers.computer_list()?;
         let witness = computers
             .iter()
-            .find(|it| it.name == name && it.role == MachineRole::Witness);
+            .find(|it| it.name == name && it.role == ComputerRole::Witness);
         if witness.is_some() && computers.len() == 3 {
             return Ok(vec![format!(
                 "without {name}, there is no failover until another witness joins; if it has a replacement, let that join first"
@@ -240,7 +240,7 @@ impl Operations {
         };
         let guests = server.guests_at_risk.as_ref();
         let mut warnings = Vec::from_iter(guests.map(|it| format!("without {name}, {it}")));
-        let has_disks = |it: &&Machine| it.role == MachineRole::Server && !it.devices.is_empty();
+        let has_disks = |it: &&Computer| it.role == ComputerRole::Server && !it.devices.is_empty();
         let with_disks = Vec::from_iter(computers.iter().filter(has_disks));
         if with_disks.len() == 2 && with_disks.iter().any(|it| it.name == name) {
             warnings.push(format!(

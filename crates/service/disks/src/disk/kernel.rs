@@ -1,5 +1,5 @@
-//! Disks of this machine's kernel that several machines reach: SCSI disks, and multipath devices over them. Reservations are made
-//! on each path by itself: through the multipath device a path that fails would take the key from all.
+//! Disks of this computer's kernel that several computers reach: SCSI disks, and multipath devices over them. Reservations are
+//! made on each path by itself: through the multipath device a path that fails would take the key from all.
 //!
 //! The callers run on the reactor that writes the heartbeat. While a path is in error recovery, the kernel blocks `open`, `close`
 //! and SG_IO on it. So each path has a thread that opens it, sends its commands and closes it.
@@ -119,7 +119,7 @@ impl Ask for DiskPath {
     }
 }
 
-/// The paths to a device that can be taken from other machines, as far as they answer. It waits until one does; the caller sets
+/// The paths to a device that can be taken from other computers, as far as they answer. It waits until one does; the caller sets
 /// the limit.
 ///
 /// # Errors

@@ -12,7 +12,7 @@ use super::{Disk, Medium};
 const OWN_VENDOR: &str = "RINGFNCE";
 
 impl Disk {
-    /// Whether an iSCSI target says that this machine may only read the LUN (WP, SBC-3 6.4.1). A target that does not say counts
+    /// Whether an iSCSI target says that this computer may only read the LUN (WP, SBC-3 6.4.1). A target that does not say counts
     /// as writable. Other kinds of disks are checked when they are opened.
     pub async fn is_write_protected(&self) -> bool {
         const ALLOCATION_LENGTH: u16 = 252;

@@ -12,7 +12,7 @@ pub enum Address {
     Iscsi(iscsi_disk::Address),
     /// An image of a Ceph cluster.
     Rbd(rbd_disk::Address),
-    /// A local disk of one of the pool's machines.
+    /// A local disk of one of the pool's computers.
     Lent(links::Address),
 }
 
@@ -59,7 +59,7 @@ pub fn address(path: &Path) -> Result<Option<Address>, Failure> {
     Ok(None)
 }
 
-/// The machine and its own path, if `path` is the address of a local disk of one of the pool's machines.
+/// The computer and its own path, if `path` is the address of a local disk of one of the pool's computers.
 pub fn lent(path: &Path) -> Option<links::Address> {
     path.to_str()?.parse().ok()
 }

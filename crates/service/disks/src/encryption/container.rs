@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use volume_manager::label::{self, LABEL_AREA_BYTES};
 
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::disk::threads;
 use crate::stack::names_in;
 
@@ -65,7 +65,7 @@ impl Container {
     }
 }
 
-impl Machine<'_> {
+impl Computer<'_> {
     /// The container at `path`, if it is one. A disk that does not answer is not waited for long.
     pub fn container(&self, path: &Path) -> Option<Container> {
         self.container_with(
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     #[ignore = "needs cryptsetup"]
     fn what_cryptsetup_formats_is_a_container_even_without_its_primary_header() {
-        let (folder, machine) = (tempfile::tempdir().unwrap(), Machine::default());
+        let (folder, computer) = (tempfile::tempdir().unwrap(), Computer::default());
         let (path, key) = (folder.path().join("disk"), folder.path().join("key"));
         std::fs::write(&key, "passphrase").unwrap();
         let sizes = [16, 512, 1024, 4096].map(|kib| {
@@ -196,7 +196,7 @@ mod tests {
         for options in sizes.iter().map(String::as_str).chain(["--type=luks1"]) {
             let disk = File::create(&path).unwrap();
             disk.set_len(32 << 20).unwrap();
-            assert_eq!(machine.container_with(&path, ""), None);
+            assert_eq!(computer.container_with(&path, ""), None);
             let format = [
                 "luksFormat",
                 "--batch-mode",
@@ -210,14 +210,18 @@ mod tests {
                 .arg(&path)
                 .arg(&key))
             .unwrap();
-            assert_eq!(machine.container_with(&path, ""), locked(None), "{options}");
+            assert_eq!(
+                computer.container_with(&path, ""),
+                locked(None),
+                "{options}"
+            );
             if options.contains("luks2") {
                 disk.write_all_at(&[0; 16 << 10], 0).unwrap();
             }
             let crypttab =
                 format!("# old UUID={ID}\nother UUID=1 none\n\na1 UUID={ID} none luks\n");
             assert_eq!(
-                machine.container_with(&path, &crypttab),
+                computer.container_with(&path, &crypttab),
                 locked(Some("a1")),
                 "{options}"
             );
@@ -229,7 +233,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         let (sys, dev) = (root.join("sys"), root.join("dev"));
-        let machine = Machine {
+        let computer = Computer {
             sys: &sys,
             dev: &dev,
         };
@@ -242,16 +246,16 @@ mod tests {
         std::fs::create_dir_all(dev.join("disk/by-partlabel")).unwrap();
         std::os::unix::fs::symlink(&disk, dev.join("disk/by-partlabel/data")).unwrap();
         assert_eq!(
-            machine.container_with(&disk, "a1 PARTLABEL=data none header=/boot/a1"),
+            computer.container_with(&disk, "a1 PARTLABEL=data none header=/boot/a1"),
             locked(Some("a1"))
         );
 
-        write(machine.about("sdb").join("holders/dm-0"), "");
-        write(machine.about("dm-0").join("dm/name"), "b1\n");
-        write(machine.about("dm-0").join("dm/uuid"), "LVM-1\n");
-        assert_eq!(machine.container_with(&disk, ""), None);
-        write(machine.about("dm-0").join("dm/uuid"), "CRYPT-PLAIN-b1\n");
-        let refusal = machine
+        write(computer.about("sdb").join("holders/dm-0"), "");
+        write(computer.about("dm-0").join("dm/name"), "b1\n");
+        write(computer.about("dm-0").join("dm/uuid"), "LVM-1\n");
+        assert_eq!(computer.container_with(&disk, ""), None);
+        write(computer.about("dm-0").join("dm/uuid"), "CRYPT-PLAIN-b1\n");
+        let refusal = computer
             .container_with(&disk, "")
             .unwrap()
             .refusal("/dev/sdb", true)
@@ -271,7 +275,7 @@ mod tests {
             threads::start(disk.path(), move || assert!(released.recv().is_err())).unwrap();
             release
         });
-        let container = Machine::default().container_with(disk.path(), "").unwrap();
+        let container = Computer::default().container_with(disk.path(), "").unwrap();
         assert_eq!(
             container.refusal("/dev/sdb", true).unwrap().code,
             Code::TryAgain

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::stack::KernelDevice;
 
 const FILE: StateFile<BTreeMap<PathBuf, Below>> = StateFile::new("device-locks.json")
@@ -63,21 +63,21 @@ fn luks_of(dm_uuid: &str) -> Option<(Uuid, &str)> {
 /// The record of one server.
 pub struct Locks<'a> {
     state: &'a Path,
-    machine: Machine<'a>,
+    computer: Computer<'a>,
 }
 
 impl<'a> Locks<'a> {
     /// The record in the state directory `state`.
     pub fn of(state: &'a Path) -> Self {
-        let machine = Machine::default();
-        Self { state, machine }
+        let computer = Computer::default();
+        Self { state, computer }
     }
 
     /// Records the containers below `path`, if it exists. The file is written only when they have changed.
     pub fn remember(&self, path: &Path) {
         if path.is_absolute()
             && let Ok(real) = path.canonicalize()
-            && let Ok(stack) = self.machine.stack_of(&real)
+            && let Ok(stack) = self.computer.stack_of(&real)
         {
             let mut folders = real.ancestors().filter(|_| real.is_file());
             let mount = folders.find(|folder| is_mount_point(folder) == Some(true));
@@ -92,7 +92,7 @@ impl<'a> Locks<'a> {
             containers.extend(device.dm_uuid.as_deref().and_then(luks_of).map(
                 |(uuid, mapping)| Luks {
                     uuid,
-                    path: self.machine.dev.join(format!("disk/by-uuid/{uuid}")),
+                    path: self.computer.dev.join(format!("disk/by-uuid/{uuid}")),
                     mapping: mapping.to_owned(),
                 },
             ));
@@ -128,10 +128,10 @@ impl<'a> Locks<'a> {
             UNLOCKED.lock().remove(path);
             return None;
         }
-        let names = self.machine.names().unwrap_or_default();
+        let names = self.computer.names().unwrap_or_default();
         let dm_uuids = names
             .iter()
-            .filter_map(|name| self.machine.fact(name, "dm/uuid"));
+            .filter_map(|name| self.computer.fact(name, "dm/uuid"));
         let open: Vec<Uuid> = dm_uuids.filter_map(|it| Some(luks_of(&it)?.0)).collect();
         let is_attached = |luks: &Luks| luks.path.exists();
         if let Some(luks) = containers
@@ -178,7 +178,7 @@ mod tests {
         let (sys, dev) = (root.join("sys"), root.join("dev"));
         let locks = Locks {
             state: root,
-            machine: Machine {
+            computer: Computer {
                 sys: &sys,
                 dev: &dev,
             },
@@ -209,7 +209,7 @@ mod tests {
         );
         assert_eq!(locks.awaited(&dev.join("other")), None);
 
-        write(&locks.machine.about("dm-7").join("dm/uuid"), DM_UUID);
+        write(&locks.computer.about("dm-7").join("dm/uuid"), DM_UUID);
         assert!(
             locks
                 .awaited(&volume)

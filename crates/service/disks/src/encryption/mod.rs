@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use api::model::Encryption;
 
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::stack::KernelDevice;
 
 /// How long `dmsetup` may take.
@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(4);
 /// Gives the table of the device-mapper device with a kernel name.
 type Tables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-impl Machine<'_> {
+impl Computer<'_> {
     /// Whether all data that is written to `stack` is encrypted.
     pub(crate) fn encryption(&self, stack: &[KernelDevice]) -> Encryption {
         worst(
@@ -144,7 +144,7 @@ mod tests {
                     table.map(str::to_owned)
                 }
             };
-            sysfs.machine().encryption_of(device, &tables)
+            sysfs.computer().encryption_of(device, &tables)
         };
         let disk = on("sda", "", &[]);
         let luks = on("dm-0", "CRYPT-LUKS2-1-a", &[&disk]);

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use scan::{Identity, Labelled, identities, is_below_another, scan};
 use uuid::Uuid;
 
-use super::available::Machine;
+use super::available::Computer;
 use super::device_list::{DeviceList, Entry};
 use crate::device_list::known::{Known, KnownDevice};
 
@@ -54,11 +54,11 @@ impl Kind {
     }
 
     /// Of a path that may lead nowhere now.
-    fn of_path(machine: &Machine<'_>, path: &Path) -> Self {
+    fn of_path(computer: &Computer<'_>, path: &Path) -> Self {
         let path = path
             .canonicalize()
-            .unwrap_or_else(|_| in_dev(machine, path));
-        let below = path.strip_prefix(machine.dev).unwrap_or(&path);
+            .unwrap_or_else(|_| in_dev(computer, path));
+        let below = path.strip_prefix(computer.dev).unwrap_or(&path);
         let text = format!("/{}", below.display());
         let by_link = STACKED
             .iter()
@@ -74,17 +74,17 @@ impl Kind {
 }
 
 /// `path`, or what it points to if it is a link that somebody keeps outside `/dev`.
-fn in_dev(machine: &Machine<'_>, path: &Path) -> PathBuf {
+fn in_dev(computer: &Computer<'_>, path: &Path) -> PathBuf {
     match std::fs::read_link(path) {
-        Ok(target) if !path.starts_with(machine.dev) => path.with_file_name("").join(target),
+        Ok(target) if !path.starts_with(computer.dev) => path.with_file_name("").join(target),
         _ => path.to_owned(),
     }
 }
 
-/// Whether `path` is, or was, a block device of this machine.
-fn is_disk(machine: &Machine<'_>, path: &Path) -> bool {
-    let named = in_dev(machine, path);
-    let is_in_dev = named.starts_with(machine.dev) && !named.starts_with(machine.dev.join("shm"));
+/// Whether `path` is, or was, a block device of this computer.
+fn is_disk(computer: &Computer<'_>, path: &Path) -> bool {
+    let named = in_dev(computer, path);
+    let is_in_dev = named.starts_with(computer.dev) && !named.starts_with(computer.dev.join("shm"));
     is_in_dev || is_block_device(path)
 }
 
@@ -94,8 +94,8 @@ pub fn is_block_device(path: &Path) -> bool {
 }
 
 /// Whether a name leads to the same disk after a reboot. A copy of a disk can take the links that udev makes of its content.
-fn is_stable(machine: &Machine<'_>, path: &Path) -> bool {
-    let path = in_dev(machine, path);
+fn is_stable(computer: &Computer<'_>, path: &Path) -> bool {
+    let path = in_dev(computer, path);
     let folders = [
         "",
         "block",
@@ -103,22 +103,22 @@ fn is_stable(machine: &Machine<'_>, path: &Path) -> bool {
         "disk/by-label",
         "disk/by-diskseq",
     ];
-    let is_in = |folder: &&str| path.parent() == Some(machine.dev.join(folder).as_path());
+    let is_in = |folder: &&str| path.parent() == Some(computer.dev.join(folder).as_path());
     !folders.iter().any(is_in)
 }
 
-/// The machine's disks, which are read when they are first needed.
+/// The computer's disks, which are read when they are first needed.
 struct Disks<'a> {
-    machine: Machine<'a>,
+    computer: Computer<'a>,
     scanned: std::cell::OnceCell<Arc<Vec<Labelled>>>,
     /// An earlier scan will do if no device has changed since.
     recent: bool,
 }
 
 impl<'a> Disks<'a> {
-    fn new(machine: Machine<'a>, recent: bool) -> Self {
+    fn new(computer: Computer<'a>, recent: bool) -> Self {
         Self {
-            machine,
+            computer,
             scanned: std::cell::OnceCell::new(),
             recent,
         }
@@ -129,20 +129,20 @@ impl<'a> Disks<'a> {
         type Scanned = (String, Instant, Arc<Vec<Labelled>>);
         static LAST: Mutex<Option<Scanned>> = Mutex::new(None);
         self.scanned.get_or_init(|| {
-            let events = std::fs::read_to_string(self.machine.sys.join("kernel/uevent_seqnum"));
+            let events = std::fs::read_to_string(self.computer.sys.join("kernel/uevent_seqnum"));
             let (Ok(events), true) = (events, self.recent) else {
-                return Arc::new(scan(&self.machine));
+                return Arc::new(scan(&self.computer));
             };
             let mut last = LAST.lock();
             last.take_if(|(then, at, _)| *then != events || at.elapsed() > SCAN_VALID);
-            let fresh = || (events, Instant::now(), Arc::new(scan(&self.machine)));
+            let fresh = || (events, Instant::now(), Arc::new(scan(&self.computer)));
             Arc::clone(&last.get_or_insert_with(fresh).2)
         })
     }
 
     /// What the label at `path` says. `None`: there is nothing, no label, or only a part of a stacked device.
     fn at(&self, path: &Path) -> std::io::Result<Option<Identity>> {
-        if is_below_another(&self.machine, path) {
+        if is_below_another(&self.computer, path) {
             return Ok(None);
         }
         match identities(&[path.to_owned()]).remove(0) {
@@ -151,7 +151,7 @@ impl<'a> Disks<'a> {
         }
     }
 
-    /// The devices of `pool` on the machine's disks, each once.
+    /// The devices of `pool` on the computer's disks, each once.
     fn devices_of(&self, pool: Uuid) -> Vec<Uuid> {
         let of_pool = self.labelled().iter().filter(|it| it.identity.pool == pool);
         let mut devices: Vec<Uuid> = of_pool.map(|it| it.identity.device).collect();
@@ -168,10 +168,10 @@ impl<'a> Disks<'a> {
         there: &std::io::Result<Option<Identity>>,
     ) -> Result<PathBuf, Failure> {
         let is_there = matches!(there, Ok(Some(found)) if *found == wanted);
-        if is_there && is_stable(&self.machine, path) {
+        if is_there && is_stable(&self.computer, path) {
             return Ok(path.to_owned());
         }
-        let kind = Kind::of_path(&self.machine, path);
+        let kind = Kind::of_path(&self.computer, path);
         let found = self.labelled().iter().filter(|it| it.identity == wanted);
         let found: Vec<&Labelled> = found
             .filter(|it| kind == Kind::Plain || it.kind == kind)
@@ -228,7 +228,7 @@ impl<'a> Disks<'a> {
                     let device = is_new.then(|| KnownDevice::at(found.device, entry));
                     known.devices.extend(device);
                 }
-                Some(Ok(_)) if !entry.unsettled && is_disk(&self.machine, &entry.path) => {
+                Some(Ok(_)) if !entry.unsettled && is_disk(&self.computer, &entry.path) => {
                     vacant.push(entry)
                 }
                 _ => {}
@@ -255,7 +255,7 @@ impl<'a> Disks<'a> {
             .flat_map(|known| &known.devices)
             .map(|it| &it.path);
         let mut paths = paths.chain(entries.iter().map(|entry| &entry.path));
-        if !paths.any(|path| is_disk(&self.machine, path)) {
+        if !paths.any(|path| is_disk(&self.computer, path)) {
             return unchanged();
         }
         let Some(mut known) = known.or_else(|| Some(Known::empty(Self::pool_at(entries)?))) else {
@@ -266,7 +266,7 @@ impl<'a> Disks<'a> {
         for device in known
             .devices
             .iter()
-            .filter(|it| !it.is_left_out && is_disk(&self.machine, &it.path))
+            .filter(|it| !it.is_left_out && is_disk(&self.computer, &it.path))
         {
             let wanted = Identity {
                 pool: known.pool,
@@ -326,7 +326,7 @@ pub struct AtStart {
 /// # Errors
 /// The list cannot be written.
 pub fn at_start(list: &mut DeviceList) -> std::io::Result<AtStart> {
-    let disks = Disks::new(Machine::default(), false);
+    let disks = Disks::new(Computer::default(), false);
     let (entries, at_start) = disks.relocate(list.entries(), list.known().cloned());
     if entries != list.entries() {
         list.replace_all(entries)?;
@@ -334,7 +334,7 @@ pub fn at_start(list: &mut DeviceList) -> std::io::Result<AtStart> {
     Ok(at_start)
 }
 
-/// Where the device `device` of `pool` is that was at `path`. `None`: it is not a block device of this machine. With `recent` a
+/// Where the device `device` of `pool` is that was at `path`. `None`: it is not a block device of this computer. With `recent` a
 /// recent scan is used again, for callers that ask every few seconds.
 pub fn locate(
     pool: Uuid,
@@ -342,9 +342,9 @@ pub fn locate(
     path: &Path,
     recent: bool,
 ) -> Option<Result<PathBuf, Failure>> {
-    let disks = Disks::new(Machine::default(), recent);
+    let disks = Disks::new(Computer::default(), recent);
     let wanted = Identity { pool, device };
-    is_disk(&disks.machine, path).then(|| disks.locate(wanted, path, &disks.at(path)))
+    is_disk(&disks.computer, path).then(|| disks.locate(wanted, path, &disks.at(path)))
 }
 
 /// For a standby, which knows only its pool: `entry`, or in its place another disk with a device that the standby still wants.
@@ -356,7 +356,7 @@ pub fn for_standby(
     pool: Uuid,
     is_wanted: impl Fn(Uuid) -> bool,
 ) -> Result<Entry, Failure> {
-    Disks::new(Machine::default(), true).for_standby(entry, pool, is_wanted)
+    Disks::new(Computer::default(), true).for_standby(entry, pool, is_wanted)
 }
 
 impl Disks<'_> {
@@ -366,7 +366,7 @@ impl Disks<'_> {
         pool: Uuid,
         is_wanted: impl Fn(Uuid) -> bool,
     ) -> Result<Entry, Failure> {
-        if !is_disk(&self.machine, &entry.path) {
+        if !is_disk(&self.computer, &entry.path) {
             return Ok(entry.clone());
         }
         let there = self.at(&entry.path);

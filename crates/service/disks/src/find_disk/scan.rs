@@ -1,4 +1,4 @@
-//! Reading the labels of this machine's disks. It only reads, claims nothing, and never waits long for one disk.
+//! Reading the labels of this computer's disks. It only reads, claims nothing, and never waits long for one disk.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,7 +12,7 @@ use uuid::Uuid;
 use volume_manager::label::{self, LABEL_AREA_BYTES};
 
 use super::Kind;
-use crate::available::Machine;
+use crate::available::Computer;
 use crate::disk::threads;
 
 /// How long a scan waits for the disks, which are all read at once.
@@ -38,23 +38,23 @@ pub(super) struct Labelled {
     pub(super) disk: String,
 }
 
-/// The labelled block devices of the machine. Devices below another one, such as the paths of a multipath device, are left out.
-pub(super) fn scan(machine: &Machine<'_>) -> Vec<Labelled> {
-    let names = machine.names().unwrap_or_else(|error| {
+/// The labelled block devices of the computer. Devices below another one, such as the paths of a multipath device, are left out.
+pub(super) fn scan(computer: &Computer<'_>) -> Vec<Labelled> {
+    let names = computer.names().unwrap_or_else(|error| {
         tracing::warn!(%error, "the kernel's list of disks cannot be read");
         Vec::new()
     });
     let names: Vec<String> = names
         .into_iter()
-        .filter(|name| machine.size_bytes(name).is_some() && !is_held(machine, name))
+        .filter(|name| computer.size_bytes(name).is_some() && !is_held(computer, name))
         .filter(|name| {
-            machine
+            computer
                 .fact(name, "dm/suspended")
                 .is_none_or(|is| is == "0")
         })
         .collect();
-    let nodes: Vec<PathBuf> = names.iter().map(|name| machine.node(name)).collect();
-    let links = machine.links();
+    let nodes: Vec<PathBuf> = names.iter().map(|name| computer.node(name)).collect();
+    let links = computer.links();
     let identities = identities(&nodes);
     let read = names.iter().zip(nodes).zip(identities);
     let labelled = read.filter_map(|((name, node), identity)| {
@@ -63,7 +63,7 @@ pub(super) fn scan(machine: &Machine<'_>) -> Vec<Labelled> {
             identity: identity.ok()??,
             path: link.map_or(&node, |(link, _)| link).clone(),
             kind: Kind::of_name(name),
-            disk: disk_of(machine, name),
+            disk: disk_of(computer, name),
             node,
         })
     });
@@ -71,27 +71,27 @@ pub(super) fn scan(machine: &Machine<'_>) -> Vec<Labelled> {
 }
 
 /// Whether another block device lies on this one, or on the disk that it is a partition of.
-fn is_held(machine: &Machine<'_>, name: &str) -> bool {
+fn is_held(computer: &Computer<'_>, name: &str) -> bool {
     let has_entries = |folder: &str| {
-        let entries = std::fs::read_dir(machine.about(name).join(folder));
+        let entries = std::fs::read_dir(computer.about(name).join(folder));
         entries.is_ok_and(|mut entries| entries.next().is_some())
     };
     has_entries("holders")
-        || (machine.fact(name, "partition").is_some() && has_entries("../holders"))
+        || (computer.fact(name, "partition").is_some() && has_entries("../holders"))
 }
 
 /// Whether the block device at `path` lies below another one.
-pub(super) fn is_below_another(machine: &Machine<'_>, path: &Path) -> bool {
+pub(super) fn is_below_another(computer: &Computer<'_>, path: &Path) -> bool {
     let node = path.canonicalize().unwrap_or_default();
     let name = node.file_name().and_then(|name| name.to_str());
-    name.is_some_and(|name| is_held(machine, name))
+    name.is_some_and(|name| is_held(computer, name))
 }
 
 /// What tells a disk from others, but not its paths from each other.
-fn disk_of(machine: &Machine<'_>, name: &str) -> String {
-    let start = machine.fact(name, "start");
+fn disk_of(computer: &Computer<'_>, name: &str) -> String {
+    let start = computer.fact(name, "start");
     let whole = if start.is_some() { "../" } else { "" };
-    let fact = |file: &str| machine.fact(name, &format!("{whole}{file}"));
+    let fact = |file: &str| computer.fact(name, &format!("{whole}{file}"));
     let of_file = || {
         Some(format!(
             "{} at {}",
@@ -133,7 +133,7 @@ fn read_identity(path: &Path) -> io::Result<Option<Identity>> {
         let flags = (OFlags::NONBLOCK | more).bits() as i32;
         OpenOptions::new().read(true).custom_flags(flags).open(path)
     };
-    // Another machine may have written the label. Some file systems have no direct I/O.
+    // Another computer may have written the label. Some file systems have no direct I/O.
     let disk = open(OFlags::DIRECT).or_else(|_| open(OFlags::empty()))?;
     let mut area = block::aligned_buffer(LABEL_AREA_BYTES as usize);
     disk.read_exact_at(&mut area, 0)?;

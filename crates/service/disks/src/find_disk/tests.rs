@@ -1,4 +1,4 @@
-//! A machine made of files: its nodes are files, and so is what sysfs says about them.
+//! A computer made of files: its nodes are files, and so is what sysfs says about them.
 
 use std::os::unix::fs::{FileExt, symlink};
 
@@ -52,7 +52,7 @@ impl Lab {
 
     fn disks(&self) -> Disks<'_> {
         let (sys, dev) = (self.sys.as_path(), self.dev.as_path());
-        Disks::new(Machine { sys, dev }, false)
+        Disks::new(Computer { sys, dev }, false)
     }
 
     fn entry(&self, name: &str) -> Entry {

@@ -31,8 +31,11 @@ pub(super) struct Callers {
 impl Links {
     /// A witness calls this every second. It keeps connections ready at each server that does not reach it.
     pub fn offer_callbacks(self: &Arc<Self>) {
-        let machines = self.roster().into_iter().flat_map(|roster| roster.machines);
-        for server in machines.filter(|peer| self.needs_callbacks(peer)) {
+        let computers = self
+            .roster()
+            .into_iter()
+            .flat_map(|roster| roster.computers);
+        for server in computers.filter(|peer| self.needs_callbacks(peer)) {
             let mut offering = self.callers.offering.lock();
             let threads = offering.entry(server.fingerprint.clone()).or_default();
             for _ in Arc::strong_count(threads)..=SPARES {

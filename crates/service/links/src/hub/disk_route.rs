@@ -25,7 +25,7 @@ const OPENING: Duration = Duration::from_secs(5);
 /// The most by which one takeover raises the epoch.
 const EPOCH_STEP_MAX: u64 = 1 << 20;
 
-/// The way to one disk of another machine.
+/// The way to one disk of another computer.
 pub(super) struct DiskRoute {
     pub(super) links: Arc<Links>,
     pub(super) address: Address,
@@ -40,7 +40,7 @@ impl DiskRoute {
     ) -> io::Result<Result<(Handshaken, DiskFacts), Failure>> {
         let known = self
             .links
-            .peer(&self.address.machine)
+            .peer(&self.address.computer)
             .and_then(|peer| Ok((peer, self.links.started()?)));
         let (peer, started) = known.map_err(|failure| io::Error::other(failure.to_string()))?;
         // A command such as `device add` opens a disk only once, so it allows for a slow link.
@@ -77,9 +77,9 @@ impl DiskRoute {
         channel.send(hello)?;
         let facts: DiskFacts = match channel.receive::<Result<_, Failure>>()? {
             Ok(facts) => facts,
-            Err(failure) => return Ok(Err(failure.about(&self.address.machine))),
+            Err(failure) => return Ok(Err(failure.about(&self.address.computer))),
         };
-        // Both ends must agree: a machine with an old roster cannot turn encryption off.
+        // Both ends must agree: a computer with an old roster cannot turn encryption off.
         let is_required = self.links.roster().is_none_or(|roster| roster.encrypted);
         let is_aligned = facts.alignment_bytes.is_power_of_two()
             && facts.alignment_bytes <= block::IO_ALIGNMENT_BYTES;
@@ -101,7 +101,7 @@ impl Route for DiskRoute {
         let links = &self.links;
         let permit = links.lanes.permit().map_err(io::Error::other)?;
         let peer = links
-            .peer(&self.address.machine)
+            .peer(&self.address.computer)
             .map_err(io::Error::other)?;
         let identity = &links.started().map_err(io::Error::other)?.identity;
         let _turn = links.dialling_lane.lock();
@@ -119,14 +119,16 @@ impl Route for DiskRoute {
     }
 
     fn stalled(&self, link: SocketAddr) {
-        if let Ok(peer) = self.links.peer(&self.address.machine) {
+        if let Ok(peer) = self.links.peer(&self.address.computer) {
             tracing::warn!(server = peer.name, %link, "a link has stalled, and another one is used; check its cable and its MTU");
             self.links.stalled.note(&peer.fingerprint, link);
         }
     }
 
     fn measured(&self, link: SocketAddr, sample: Sample) {
-        self.links.traffic.note(&self.address.machine, link, sample);
+        self.links
+            .traffic
+            .note(&self.address.computer, link, sample);
     }
 
     fn term(&self) -> Option<Ballot> {
@@ -134,7 +136,7 @@ impl Route for DiskRoute {
     }
 
     fn saw_epoch(&self, epoch: u64) {
-        // A machine that reports a huge epoch must not use up all epochs.
+        // A computer that reports a huge epoch must not use up all epochs.
         let own = self
             .links
             .started

@@ -1,4 +1,4 @@
-//! How a connection of another server gets to one of this machine's disks.
+//! How a connection of another server gets to one of this computer's disks.
 
 use std::io;
 use std::sync::Arc;

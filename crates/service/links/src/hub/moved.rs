@@ -1,7 +1,7 @@
-//! `STATE/new-addresses.json`: where machines answer that have left the links in the roster.
+//! `STATE/new-addresses.json`: where computers answer that have left the links in the roster.
 //!
-//! Only a serving server changes the roster, and no server serves while the machines cannot find each other. So each machine
-//! keeps these addresses itself, until the roster has new links for that machine. A wrong address does no harm, because the
+//! Only a serving server changes the roster, and no server serves while the computers cannot find each other. So each computer
+//! keeps these addresses itself, until the roster has new links for that computer. A wrong address does no harm, because the
 //! certificate of the other end is checked.
 
 use std::net::SocketAddr;
@@ -46,15 +46,15 @@ impl Moved {
         }
     }
 
-    /// `links`, followed by the new addresses of a machine.
-    pub(super) fn after(&self, links: &[SocketAddr], machine: &Fingerprint) -> Vec<SocketAddr> {
+    /// `links`, followed by the new addresses of a computer.
+    pub(super) fn after(&self, links: &[SocketAddr], computer: &Fingerprint) -> Vec<SocketAddr> {
         let moves = self.moves.read();
-        let own = moves.iter().filter(|it| it.fingerprint == *machine);
+        let own = moves.iter().filter(|it| it.fingerprint == *computer);
         let new = own.flat_map(|it| &it.to).filter(|it| !links.contains(it));
         links.iter().chain(new).copied().collect()
     }
 
-    /// Forgets the addresses of the machines that have other links in `roster`, or have left it.
+    /// Forgets the addresses of the computers that have other links in `roster`, or have left it.
     pub(super) fn follow(&self, roster: &Roster) {
         let is_needed = |it: &Move| {
             roster
@@ -82,7 +82,7 @@ impl Links {
     /// Looks for `peer` at the addresses `to` from now on, also after a restart.
     ///
     /// # Errors
-    /// The machine answers at none of them. Nothing has changed then.
+    /// The computer answers at none of them. Nothing has changed then.
     pub fn note_move(&self, peer: &Peer, to: Vec<SocketAddr>) -> Result<(), Failure> {
         Channel::dial(
             &self.started()?.identity,

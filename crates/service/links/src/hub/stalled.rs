@@ -19,34 +19,34 @@ pub(super) struct Stalled(Mutex<BTreeMap<Fingerprint, Vec<SocketAddr>>>);
 
 impl Stalled {
     /// `link` was silent while the computer answered on another one.
-    pub(super) fn note(&self, machine: &Fingerprint, link: SocketAddr) {
+    pub(super) fn note(&self, computer: &Fingerprint, link: SocketAddr) {
         let mut all = self.0.lock();
-        let stalled = all.entry(machine.clone()).or_default();
+        let stalled = all.entry(computer.clone()).or_default();
         stalled.retain(|it| *it != link);
         stalled.push(link);
         stalled.drain(..stalled.len().saturating_sub(REMEMBERED));
     }
 
     /// Whether `link` has stalled.
-    pub(super) fn has(&self, machine: &Fingerprint, link: &SocketAddr) -> bool {
+    pub(super) fn has(&self, computer: &Fingerprint, link: &SocketAddr) -> bool {
         self.0
             .lock()
-            .get(machine)
+            .get(computer)
             .is_some_and(|it| it.contains(link))
     }
 
     /// Returns to the operator's order.
-    pub(super) fn forget(&self, machine: &Fingerprint) {
-        self.0.lock().remove(machine);
+    pub(super) fn forget(&self, computer: &Fingerprint) {
+        self.0.lock().remove(computer);
     }
 
     /// Moves the links that have stalled to the end.
     pub(super) fn last(
         &self,
-        machine: &Fingerprint,
+        computer: &Fingerprint,
         mut links: Vec<SocketAddr>,
     ) -> Vec<SocketAddr> {
-        if let Some(stalled) = self.0.lock().get(machine) {
+        if let Some(stalled) = self.0.lock().get(computer) {
             links.sort_by_key(|link| stalled.iter().position(|it| it == link));
         }
         links

@@ -29,36 +29,36 @@ pub struct LinkUse {
 }
 
 impl Traffic {
-    pub(super) fn add(&self, machine: &str, remote: &Arc<Remote>) {
+    pub(super) fn add(&self, computer: &str, remote: &Arc<Remote>) {
         let mut disks = self.disks.lock();
         disks.retain(|(_, it)| it.strong_count() > 0);
-        disks.push((machine.to_owned(), Arc::downgrade(remote)));
+        disks.push((computer.to_owned(), Arc::downgrade(remote)));
     }
 
-    pub(super) fn note(&self, machine: &str, link: SocketAddr, sample: Sample) {
+    pub(super) fn note(&self, computer: &str, link: SocketAddr, sample: Sample) {
         let (mut meters, now) = (self.meters.lock(), reactor::now());
         meters.retain(|_, it| !it.is_empty(now));
         meters
-            .entry((machine.to_owned(), link))
+            .entry((computer.to_owned(), link))
             .or_default()
             .note(sample, now);
     }
 
-    fn disks_of(&self, machine: &str) -> Vec<Arc<Remote>> {
+    fn disks_of(&self, computer: &str) -> Vec<Arc<Remote>> {
         let disks = self.disks.lock();
-        let own = disks.iter().filter(|it| it.0 == machine);
+        let own = disks.iter().filter(|it| it.0 == computer);
         own.filter_map(|it| it.1.upgrade()).collect()
     }
 
-    fn links_in_use(&self, machine: &str) -> Vec<SocketAddr> {
-        Vec::from_iter(self.disks_of(machine).iter().filter_map(|it| it.link()))
+    fn links_in_use(&self, computer: &str) -> Vec<SocketAddr> {
+        Vec::from_iter(self.disks_of(computer).iter().filter_map(|it| it.link()))
     }
 
-    fn quality(&self, machine: &str, counts: impl Fn(&SocketAddr) -> bool) -> Quality {
+    fn quality(&self, computer: &str, counts: impl Fn(&SocketAddr) -> bool) -> Quality {
         let (meters, now) = (self.meters.lock(), reactor::now());
         let own = meters
             .iter()
-            .filter(|((name, link), _)| name == machine && counts(link));
+            .filter(|((name, link), _)| name == computer && counts(link));
         own.map(|(_, it)| it.quality(now))
             .fold(Quality::default(), Quality::worst)
     }
@@ -66,10 +66,10 @@ impl Traffic {
 
 impl Links {
     /// How the connections to a computer are doing. A link that they have left for another one does not count.
-    pub fn quality(&self, machine: &str) -> Quality {
-        let used = self.traffic.links_in_use(machine);
+    pub fn quality(&self, computer: &str) -> Quality {
+        let used = self.traffic.links_in_use(computer);
         self.traffic
-            .quality(machine, |link| used.is_empty() || used.contains(link))
+            .quality(computer, |link| used.is_empty() || used.contains(link))
     }
 
     /// How one of the links of a computer is doing.

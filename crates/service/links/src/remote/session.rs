@@ -1,4 +1,4 @@
-//! The task of a disk in another machine. It has the main connection, and connects again when the link fails:
+//! The task of a disk in another computer. It has the main connection, and connects again when the link fails:
 //!
 //! | the lender is silent for | what happens |
 //! | --- | --- |
@@ -41,7 +41,7 @@ const MEASURE_EVERY: Duration = Duration::from_millis(250);
 pub(crate) struct Session {
     remote: Arc<Remote>,
     route: Arc<dyn Route>,
-    machine: String,
+    computer: String,
     opening: Cell<Uuid>,
     /// For new lanes. `None` during a take, and if the lender is too old for lanes.
     ticket: Cell<Option<Ticket>>,
@@ -69,13 +69,13 @@ impl Session {
     pub(crate) fn new(
         remote: Arc<Remote>,
         route: Arc<dyn Route>,
-        machine: String,
+        computer: String,
         opening: Uuid,
     ) -> Self {
         Self {
             remote,
             route,
-            machine,
+            computer,
             opening: Cell::new(opening),
             ticket: Cell::default(),
             lane_pause: Cell::default(),
@@ -98,7 +98,7 @@ impl Session {
             let talk = async {
                 match or(self.receive(&stream), self.send(&stream)).await {
                     Ok(end) => return Err(end),
-                    Err(error) => tracing::debug!(server = self.machine, %error, "a link broke"),
+                    Err(error) => tracing::debug!(server = self.computer, %error, "a link broke"),
                 }
                 self.is_broken.set(true);
                 std::future::pending().await
@@ -126,7 +126,7 @@ impl Session {
     }
 
     fn gone(&self, what: &str) -> End {
-        End::Disconnected(format!("{} {what}", self.machine))
+        End::Disconnected(format!("{} {what}", self.computer))
     }
 
     /// The ballot with which the disk was taken, if this server still serves with it.
@@ -250,7 +250,7 @@ impl Session {
                     _ if self.ticket.get() != Some(ticket) => {}
                     Ok((socket, permit)) => slot.lock().open(reactor, socket, permit),
                     Err(error) => {
-                        tracing::debug!(server = self.machine, %error, "a reactor gets no connection of its own to a lent disk");
+                        tracing::debug!(server = self.computer, %error, "a reactor gets no connection of its own to a lent disk");
                         self.lane_pause.set(LANE_PAUSE);
                     }
                 }
@@ -290,7 +290,7 @@ impl Session {
     async fn watch(&self) -> Result<Handshaken, End> {
         loop {
             reactor::sleep(TICK).await;
-            // By ticks and not by the clock: a pause of this machine says nothing about the other one.
+            // By ticks and not by the clock: a pause of this computer says nothing about the other one.
             self.silence.update(|silence| silence + TICK);
             self.remote
                 .is_reconnecting
@@ -349,7 +349,7 @@ impl Session {
                 {
                     return Err(self.gone("has stopped"));
                 }
-                Err(error) => tracing::debug!(server = self.machine, %error, "no new link yet"),
+                Err(error) => tracing::debug!(server = self.computer, %error, "no new link yet"),
             }
         }
     }

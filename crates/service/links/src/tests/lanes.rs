@@ -13,17 +13,17 @@ const REACTORS: usize = 3;
 struct Spread {
     disk: Disk,
     path: PathBuf,
-    machines: [Machine; 3],
+    computers: [Computer; 3],
     /// The numbers of the connections in the cable. The first is the main one.
     connections: Vec<usize>,
 }
 
 impl Spread {
     fn new() -> Self {
-        let machines = [REACTORS, 2, 1]
-            .map(|count| Machine::with_reactors(Arc::new(tempfile::tempdir().unwrap()), count));
-        introduce(machines.each_ref(), 1, true);
-        let [a, b, _] = &machines;
+        let computers = [REACTORS, 2, 1]
+            .map(|count| Computer::with_reactors(Arc::new(tempfile::tempdir().unwrap()), count));
+        introduce(computers.each_ref(), 1, true);
+        let [a, b, _] = &computers;
         b.cables[1].cut();
         let path = b.file("1");
         let disk = a.open("b", &path);
@@ -32,7 +32,7 @@ impl Spread {
         let mut spread = Self {
             disk,
             path,
-            machines,
+            computers,
             connections: Vec::new(),
         };
         spread.write_until_spread();
@@ -40,7 +40,7 @@ impl Spread {
     }
 
     fn cable(&self) -> &Cable {
-        &self.machines[1].cables[0]
+        &self.computers[1].cables[0]
     }
 
     /// Writes 1 until the writes of each reactor travel on a connection of their own.
@@ -67,7 +67,7 @@ impl Spread {
             reactor.spawn(reactor::yield_now).wait().unwrap();
             writing
         };
-        self.machines[0]
+        self.computers[0]
             .runtime
             .handles()
             .iter()
@@ -86,7 +86,7 @@ impl Spread {
         self.disk.0.close();
         self.cable().release();
         self.cable().end_connections();
-        let b = &self.machines[1];
+        let b = &self.computers[1];
         while b.links.ending.connections.load(SeqCst) > 0 {
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -147,7 +147,7 @@ fn a_take_by_the_same_server_fails_no_write_and_the_lanes_return() {
 #[test]
 fn a_fence_stops_the_writes_of_all_lanes_and_none_is_repeated() {
     let spread = Spread::new();
-    spread.machines[1].links.begin_term(2).unwrap();
+    spread.computers[1].links.begin_term(2).unwrap();
     for is_held in [false, true] {
         if is_held {
             spread.hold_lanes();

@@ -38,7 +38,7 @@ fn each_change_by_either_server_ends_what_was_vouched_for_its_bytes() {
                     has_checksums: true,
                     ..DataWrite::plain(wanted)
                 };
-                match disk.machine().unwrap().is_local {
+                match disk.computer().unwrap().is_local {
                     true => disk.write(at(number), data()).await.unwrap(),
                     false => _ = disk.write_remote(at(number), data(), how).await.unwrap(),
                 }

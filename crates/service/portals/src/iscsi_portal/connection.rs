@@ -230,7 +230,7 @@ pub(crate) async fn serve<D: BlockDevice>(
 }
 
 impl<D: BlockDevice> Connection<D> {
-    /// Feeds the machine and acts upon what it tells.
+    /// Feeds the computer and acts upon what it tells.
     async fn read(self: &Rc<Self>) -> End {
         let mut buf = BytesMut::with_capacity(RECEIVE_BYTES);
         let mut begins = true;
@@ -403,10 +403,10 @@ impl<D: BlockDevice> Connection<D> {
         self.output.call();
     }
 
-    /// Acts upon everything the machine has to tell.
+    /// Acts upon everything the computer has to tell.
     async fn dispatch(self: &Rc<Self>) -> Option<End> {
         loop {
-            // A command stays in the machine while it waits for room, so that a challenge holds it back too.
+            // A command stays in the computer while it waits for room, so that a challenge holds it back too.
             while self.machine.borrow().transmit_pending_bytes() > OUTGOING_LIMIT_BYTES
                 && self.machine.borrow().has_command()
             {

@@ -1,4 +1,4 @@
-//! An iSCSI connection ([`connection`]) has a reader that feeds the protocol machine and starts commands, a writer that sends
+//! An iSCSI connection ([`connection`]) has a reader that feeds the protocol computer and starts commands, a writer that sends
 //! what is queued, and a watcher for timers and for those who want the session to end.
 
 pub(crate) mod connection;

@@ -96,7 +96,7 @@ impl View<'_> {
                 .collect(),
             devices: Vec::new(),
             servers: Vec::new(),
-            machines: Vec::new(),
+            computers: Vec::new(),
         })
     }
 

@@ -67,7 +67,7 @@ impl View<'_> {
             },
             health: Some(health),
             servers: Vec::new(),
-            machines: Vec::new(),
+            computers: Vec::new(),
             web: None,
         })
     }

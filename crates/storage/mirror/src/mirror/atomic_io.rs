@@ -389,7 +389,7 @@ impl<D: BlockDevice> Layout<D> {
 /// Whether a request takes so long on a disk of this server that the space between the headers is better read too. On other
 /// disks and over a link, 400 KiB for each volume would cost more than three requests.
 fn prefers_one_long_read<D: BlockDevice>(device: &Device<D>) -> bool {
-    device.machine().is_some_and(|it| it.is_local) && device.best_probe() >= Some(SEEK_TIME)
+    device.computer().is_some_and(|it| it.is_local) && device.best_probe() >= Some(SEEK_TIME)
 }
 
 /// False also after an error or a delay, because a bad sector between the headers says nothing about them.

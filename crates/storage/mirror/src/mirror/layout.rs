@@ -189,7 +189,7 @@ impl<D: BlockDevice> Layout<D> {
         let is_remote = |plex: &PlexView| {
             let device = devices.get(&record.plexes[plex.position].log.device);
             device
-                .and_then(|it| it.machine())
+                .and_then(|it| it.computer())
                 .is_some_and(|it| !it.is_local)
         };
         let remote = (0..plexes.len())

@@ -197,7 +197,7 @@ mod tests {
     fn a_standby_learns_only_where_the_heartbeat_advances() {
         let mark = |opening, counter| Mark {
             server: Server {
-                machine: "stor1".into(),
+                computer: "stor1".into(),
                 boot: Uuid::nil(),
                 daemon: Uuid::nil(),
             },

@@ -381,7 +381,7 @@ fn a_witness_that_stayed_behind_is_replaced_and_one_that_is_not_needed_is_left()
         assert_eq!(volume.record().keys.len(), 3);
         pool.close().await.unwrap();
         drop((pool, volume));
-        // Carried to another machine without the witness.
+        // Carried to another computer without the witness.
         let (pool, events) = open(&world, &[0, 1]).await;
         keep(&pool);
         world.clock().sleep(Duration::from_secs(5)).await;

@@ -5,7 +5,7 @@ mod ancestry;
 use super::rolled_back::{
     RECORDED, Site, generation, is_current, landings, live, rollbacks, site, start, waits,
 };
-use super::shared_disks::machine;
+use super::shared_disks::computer;
 use super::*;
 use block::simulation::{Image, Stop};
 use pool_device::counter::{COUNTER_OFFSET_BYTES, Counters, DIVERGED, MAX_SPANS, ROLLED_BACK};
@@ -66,7 +66,7 @@ fn sources(world: &SimWorld, disks: &[usize]) -> Vec<DeviceSource<SimDevice>> {
     disks.iter().map(|disk| source(world, *disk)).collect()
 }
 
-/// Opens the pool on machine `number`, as a server or alone, and serves it.
+/// Opens the pool on computer `number`, as a server or alone, and serves it.
 async fn serve(
     world: &SimWorld,
     disks: &[usize],
@@ -83,7 +83,7 @@ async fn serve(
     }
     let server = Server {
         boot: BOOT,
-        ..machine(claim.unwrap_or(1))
+        ..computer(claim.unwrap_or(1))
     };
     let claim = claim.map(|key| ServerClaim {
         key,
@@ -284,9 +284,9 @@ fn a_whole_served_copy_waits_for_an_operator_whenever_the_power_fails() {
     }
 }
 
-/// Three machines, each with its own state directory, serve changing majorities of the disks until the power fails.
+/// Three computers, each with its own state directory, serve changing majorities of the disks until the power fails.
 #[test]
-fn no_crash_absence_or_change_of_machine_looks_like_another_history() {
+fn no_crash_absence_or_change_of_computer_looks_like_another_history() {
     // With nine disks, the recorded counters do not fit into a slot.
     for (seed, disks) in [(1060, 3), (1061, 3), (1062, 9)] {
         let mut world = SimWorld::seeded(seed);
@@ -301,9 +301,9 @@ fn no_crash_absence_or_change_of_machine_looks_like_another_history() {
                 _ => world.chance(0..disks as u64 + 1) as usize,
             };
             let here: Vec<usize> = (0..disks).filter(|disk| *disk != away).collect();
-            let machine = world.chance(0..3) as usize;
-            kept[machine] = world.run(async {
-                let (pool, events) = start(&world, &here, kept[machine].clone()).await;
+            let computer = world.chance(0..3) as usize;
+            kept[computer] = world.run(async {
+                let (pool, events) = start(&world, &here, kept[computer].clone()).await;
                 let landed = world.chance(1..12 * disks as u64);
                 or(world.landings(landed), world.clock().sleep(RECORDED)).await;
                 assert!(rollbacks(&events).is_empty(), "opening {opening}");
@@ -473,7 +473,7 @@ fn a_copy_of_an_idle_pool_stays_refused_after_a_restart_and_the_original_does_no
     let known = servers::counters(&site.pool);
     let next = mixed(&world, &copy, &ALL);
     next.run(async { waits(&start(&next, &ALL, known.clone()).await.0) });
-    // Another machine may even have served the original meanwhile.
+    // Another computer may even have served the original meanwhile.
     let mut back = mixed(&world, &own, &ALL);
     serve_once(&mut back, 3, &ALL, Counters::new());
     let back = back.after(Stop::Kill, 4);

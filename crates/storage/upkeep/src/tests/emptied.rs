@@ -239,7 +239,7 @@ fn a_dead_device_is_replaced_when_what_was_lost_with_it_is_deleted() {
     });
 }
 
-/// The machine stops between the end of the last job and the removal: the device would count for the majorities of the
+/// The computer stops between the end of the last job and the removal: the device would count for the majorities of the
 /// configuration for ever.
 #[test]
 fn a_replaced_device_leaves_the_pool_after_a_restart() {

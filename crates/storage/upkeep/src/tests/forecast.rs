@@ -61,7 +61,7 @@ async fn unserved_by_takeover(world: &SimWorld, disks: &[usize]) -> Option<Vec<S
         world.clock(),
     );
     let opened =
-        Pool::open_as_server(sources, shared_disks::machine(2), claim, clock.clone()).await;
+        Pool::open_as_server(sources, shared_disks::computer(2), claim, clock.clone()).await;
     let pool = Arc::new(opened.ok()?);
     pool.withhold(BTreeSet::new());
     let beating = pool.clone();

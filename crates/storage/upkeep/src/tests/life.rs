@@ -1,4 +1,4 @@
-//! Machines that reach the same devices, and the mark of the one that serves.
+//! Computers that reach the same devices, and the mark of the one that serves.
 
 use super::*;
 use block::simulation::Task;
@@ -6,9 +6,9 @@ use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server};
 use volume_manager::pool::Recovery;
 use volume_manager::pool::{devices, servers};
 
-fn machine(name: &str, number: u128) -> Server {
+fn computer(name: &str, number: u128) -> Server {
     Server {
-        machine: name.into(),
+        computer: name.into(),
         boot: Uuid::from_u128(number),
         daemon: Uuid::from_u128(1),
     }
@@ -29,7 +29,7 @@ fn live(pool: &TestPool) -> Task<()> {
 
 /// A pool on new disks, served by `stor1`.
 async fn served(world: &SimWorld, disks: usize) -> (TestPool, Task<()>) {
-    let pool = open_as(world, &[], machine("stor1", 1)).await.unwrap();
+    let pool = open_as(world, &[], computer("stor1", 1)).await.unwrap();
     let life = live(&pool);
     for disk in 0..disks {
         world.add(64 * MIB, 512);
@@ -47,25 +47,25 @@ fn mark(world: &SimWorld, disk: usize) -> Option<Mark> {
 
 fn refuses<T>(result: Result<T, PoolError>) {
     match result {
-        Err(PoolError::Served { machine, .. }) => assert_eq!(machine, "stor1"),
+        Err(PoolError::Served { computer, .. }) => assert_eq!(computer, "stor1"),
         Err(error) => panic!("{error}"),
         Ok(_) => panic!("two machines write"),
     }
 }
 
 #[test]
-fn what_a_machine_serves_no_other_one_takes() {
+fn what_a_computer_serves_no_other_one_takes() {
     let world = SimWorld::seeded(300);
     world.run(async {
         let (pool, _life) = served(&world, 3).await;
         pool.volume_create(request("v", 4, 2, &[])).await.unwrap();
         let before: Vec<_> = (0..3).map(|disk| world.image(disk)).collect();
-        refuses(open_as(&world, &[0, 1, 2], machine("stor2", 2)).await);
-        refuses(open_as(&world, &[2, 1], machine("stor2", 2)).await);
+        refuses(open_as(&world, &[0, 1, 2], computer("stor2", 2)).await);
+        refuses(open_as(&world, &[2, 1], computer("stor2", 2)).await);
         refuses(Recovery::survey(vec![source(&world, 0)], None, world.clock()).await);
 
         world.add(64 * MIB, 512);
-        let other = open_as(&world, &[], machine("stor2", 2)).await.unwrap();
+        let other = open_as(&world, &[], computer("stor2", 2)).await.unwrap();
         add(&other, &world, 3).await;
         let forced = devices::add_with(&other, "stolen", source(&world, 0), true);
         refuses(forced.await);
@@ -82,14 +82,16 @@ fn what_a_machine_serves_no_other_one_takes() {
 }
 
 #[test]
-fn a_device_that_another_machine_serves_does_not_come_back() {
+fn a_device_that_another_computer_serves_does_not_come_back() {
     let world = SimWorld::seeded(301);
     world.run(async {
         let (first, life) = served(&world, 3).await;
         life.cancel();
         drop(first);
-        // Cut off from two of its disks, the one machine serves what the other one goes on without.
-        let second = open_as(&world, &[0, 1], machine("stor2", 2)).await.unwrap();
+        // Cut off from two of its disks, the one computer serves what the other one goes on without.
+        let second = open_as(&world, &[0, 1], computer("stor2", 2))
+            .await
+            .unwrap();
         let _life = live(&second);
         let mut stolen = mark(&world, 2).unwrap();
         let writer = world.clone();
@@ -112,21 +114,21 @@ fn who_was_killed_is_back_at_once_and_others_wait_until_the_mark_stands_still() 
         life.cancel();
         drop(pool);
         let began = world.time();
-        let again = open_as(&world, &[0, 1, 2], machine("stor1", 1)).await;
+        let again = open_as(&world, &[0, 1, 2], computer("stor1", 1)).await;
         let took = world.time() - began;
         assert!(took < Duration::from_secs(1), "waited for itself: {took:?}");
         assert_eq!(mark(&world, 0).unwrap().opening, 2);
         drop(again);
         let began = world.time();
-        let other = open_as(&world, &[0, 1, 2], machine("stor2", 2)).await;
+        let other = open_as(&world, &[0, 1, 2], computer("stor2", 2)).await;
         let took = world.time() - began;
         assert!(other.is_ok() && took >= Duration::from_secs(3), "{took:?}");
-        assert_eq!(mark(&world, 0).unwrap().server.machine, "stor2");
+        assert_eq!(mark(&world, 0).unwrap().server.computer, "stor2");
     });
 }
 
 #[test]
-fn a_slow_first_write_is_not_mistaken_for_a_killed_machine_that_still_serves() {
+fn a_slow_first_write_is_not_mistaken_for_a_killed_computer_that_still_serves() {
     use block::simulation::{Effect, Fault, Operations};
     let world = SimWorld::seeded(306);
     world.run(async {
@@ -135,14 +137,14 @@ fn a_slow_first_write_is_not_mistaken_for_a_killed_machine_that_still_serves() {
         drop(pool);
         let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(6))));
         world.inject(1, slow.on(Operations::CHANGES).once());
-        let other = open_as(&world, &[0, 1, 2], machine("stor2", 2)).await;
+        let other = open_as(&world, &[0, 1, 2], computer("stor2", 2)).await;
         assert_eq!(other.err().map(|error| error.to_string()), None);
-        assert_eq!(mark(&world, 1).unwrap().server.machine, "stor2");
+        assert_eq!(mark(&world, 1).unwrap().server.computer, "stor2");
     });
 }
 
 #[test]
-fn a_first_write_that_lands_late_lets_no_second_machine_in() {
+fn a_first_write_that_lands_late_lets_no_second_computer_in() {
     use block::simulation::{Effect, Fault, Operations};
     for delay_ms in (2_000..9_000).step_by(250) {
         let world = SimWorld::seeded(307);
@@ -154,7 +156,7 @@ fn a_first_write_that_lands_late_lets_no_second_machine_in() {
             world.inject(0, late.on(Operations::CHANGES).once());
             let open = async |name, number, after| {
                 world.clock().sleep(Duration::from_millis(after)).await;
-                let pool = open_as(&world, &[0], machine(name, number)).await.ok()?;
+                let pool = open_as(&world, &[0], computer(name, number)).await.ok()?;
                 Some(live(&pool))
             };
             let (slow, other) =
@@ -185,14 +187,14 @@ fn a_stop_in_order_and_an_export_set_the_mark_free() {
                 assert!(!mark(&world, disk).unwrap().serving, "disk {disk}");
             }
             let began = world.time();
-            let other = open_as(&world, &[0, 1, 2], machine("stor2", 2)).await;
+            let other = open_as(&world, &[0, 1, 2], computer("stor2", 2)).await;
             assert!(other.is_ok() && world.time() - began < Duration::from_secs(3));
         });
     }
 }
 
 #[test]
-fn of_several_machines_that_come_together_one_at_most_goes_on() {
+fn of_several_computers_that_come_together_one_at_most_goes_on() {
     let mut went_on = 0;
     for seed in 0..40 {
         let world = SimWorld::seeded(seed);
@@ -205,7 +207,7 @@ fn of_several_machines_that_come_together_one_at_most_goes_on() {
                 spawn(async move {
                     let delay = Duration::from_micros(world.chance(0..3000));
                     world.clock().sleep(delay).await;
-                    let server = machine(&format!("stor{number}"), number);
+                    let server = computer(&format!("stor{number}"), number);
                     let pool = open_as(&world, &[0, 1, 2], server).await;
                     pool.map(|pool| (live(&pool), pool))
                 })
@@ -256,9 +258,9 @@ fn old_bytes_are_no_mark() {
         damaged[100] ^= 1;
         for bytes in [[0x5a; MARK_BYTES], damaged] {
             world.overwrite(0, MARK_OFFSET_BYTES, &bytes);
-            let pool = open_as(&world, &[0], machine("stor2", 2)).await.unwrap();
+            let pool = open_as(&world, &[0], computer("stor2", 2)).await.unwrap();
             servers::leave(&pool).await;
-            assert_eq!(mark(&world, 0).unwrap().server.machine, "stor2");
+            assert_eq!(mark(&world, 0).unwrap().server.computer, "stor2");
         }
     });
 }

@@ -34,7 +34,7 @@ pub(super) async fn start(
 
 async fn start_without_keeper(world: &SimWorld, disks: &[usize], known: Counters) -> TestPool {
     let server = Server {
-        machine: "stor1".into(),
+        computer: "stor1".into(),
         boot: BOOT,
         daemon: Uuid::from_u128(1),
     };

@@ -11,9 +11,9 @@ use volume_manager::standby::{self, PROMPT, Takeover, Watch};
 
 pub(super) const DISKS: usize = 3;
 
-pub(super) fn machine(number: u64) -> Server {
+pub(super) fn computer(number: u64) -> Server {
     Server {
-        machine: format!("stor{number}"),
+        computer: format!("stor{number}"),
         boot: Uuid::from_u128(number.into()),
         daemon: Uuid::from_u128(1),
     }
@@ -28,7 +28,7 @@ pub(super) async fn prepare(world: &SimWorld) {
     for _ in 0..DISKS {
         world.add(64 * MIB, 512);
     }
-    let pool = Pool::open_as(Vec::new(), machine(99), world.clock())
+    let pool = Pool::open_as(Vec::new(), computer(99), world.clock())
         .await
         .unwrap();
     let pool = Arc::new(pool);
@@ -72,7 +72,7 @@ pub(super) async fn turn(
 /// Stands by until this server serves.
 async fn take_over(world: &SimWorld, number: u64) -> TestPool {
     let disks: Vec<_> = (0..DISKS).map(|disk| world.device(disk)).collect();
-    let mut watch = Watch::new(machine(number), number);
+    let mut watch = Watch::new(computer(number), number);
     watch.has_devices(DISKS);
     loop {
         let Takeover { still, .. } = turn(world, &disks, &mut watch).await;
@@ -81,7 +81,7 @@ async fn take_over(world: &SimWorld, number: u64) -> TestPool {
             still,
             alone: false,
         };
-        match Pool::open_as_server(sources(world), machine(number), server, world.clock()).await {
+        match Pool::open_as_server(sources(world), computer(number), server, world.clock()).await {
             Ok(pool) => return Arc::new(pool),
             Err(_) => {
                 let pause = Duration::from_millis(world.chance(200..3000));
@@ -95,7 +95,7 @@ async fn take_over(world: &SimWorld, number: u64) -> TestPool {
 /// A server that serves, or thinks that it does.
 pub(super) struct Serving {
     number: u64,
-    /// As its machine knows it.
+    /// As its computer knows it.
     world: SimWorld,
     pub(super) pool: TestPool,
     lease: Arc<Lease>,
@@ -287,8 +287,8 @@ impl Truth {
     }
 }
 
-/// A machine: it stands by, serves until its disks are another server's, begins anew.
-async fn machine_lives(world: SimWorld, truth: Rc<Truth>, number: u64) {
+/// A computer: it stands by, serves until its disks are another server's, begins anew.
+async fn computer_lives(world: SimWorld, truth: Rc<Truth>, number: u64) {
     let clock = world.clock();
     loop {
         let pool = take_over(&world, number).await;
@@ -357,7 +357,7 @@ fn what_one_server_acknowledged_the_next_one_knows() {
                 let ahead = Duration::from_secs(world.chance(0..100_000));
                 let pace = world.chance(950..1051) as u32;
                 let its_own = world.with_clock(ahead, pace);
-                drop(spawn(machine_lives(its_own, truth.clone(), number)));
+                drop(spawn(computer_lives(its_own, truth.clone(), number)));
             }
             truth.ask_on(&world);
             for _ in 0..12 {
@@ -438,7 +438,7 @@ fn a_pool_is_shared_and_no_more() {
     let world = SimWorld::seeded(3);
     world.run(async {
         prepare(&world).await;
-        let pool = Pool::open_as(sources(&world), machine(1), world.clock())
+        let pool = Pool::open_as(sources(&world), computer(1), world.clock())
             .await
             .unwrap();
         let pool = Arc::new(pool);
@@ -482,7 +482,7 @@ fn a_pool_is_shared_and_no_more() {
 /// A pool that is not shared yet, and whose second disk takes so long for the next thing that it is asked.
 async fn with_slow_disk(world: &SimWorld, time: Option<Duration>) -> TestPool {
     prepare(world).await;
-    let pool = Pool::open_as(sources(world), machine(1), world.clock()).await;
+    let pool = Pool::open_as(sources(world), computer(1), world.clock()).await;
     let slow = Fault::new(Effect::Hang(time)).on(Operations::READS);
     world.inject(1, slow.once());
     Arc::new(pool.unwrap())
@@ -512,7 +512,7 @@ fn a_disk_that_is_being_added_is_taken_and_let_go_with_the_others() {
     let world = SimWorld::seeded(6);
     world.run(async {
         prepare(&world).await;
-        let pool = Pool::open_as(sources(&world), machine(1), world.clock()).await;
+        let pool = Pool::open_as(sources(&world), computer(1), world.clock()).await;
         let pool = Arc::new(pool.unwrap());
         for (disk, shares) in [(DISKS, true), (DISKS + 1, false)] {
             world.add(64 * MIB, 512);
@@ -537,7 +537,7 @@ fn a_disk_that_comes_back_during_a_join_is_taken_with_the_others() {
     let world = SimWorld::seeded(7);
     world.run(async {
         prepare(&world).await;
-        let pool = Pool::open_as(sources(&world), machine(1), world.clock()).await;
+        let pool = Pool::open_as(sources(&world), computer(1), world.clock()).await;
         let pool = Arc::new(pool.unwrap());
         devices::fail(&pool, "d2").await.unwrap();
         let slow = Fault::new(Effect::Hang(Some(Duration::from_secs(5))));

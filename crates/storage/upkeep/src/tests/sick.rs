@@ -14,7 +14,7 @@ async fn served(
     disks: usize,
 ) -> (TestPool, Arc<EventList>, Arc<Volume<SimDevice>>) {
     let me = Server {
-        machine: "a".into(),
+        computer: "a".into(),
         boot: BOOT,
         daemon: Uuid::from_u128(1),
     };

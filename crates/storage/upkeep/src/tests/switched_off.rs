@@ -3,15 +3,15 @@
 use futures_lite::future::or;
 
 use super::shared_disks::{
-    DISKS, Serving, Truth, machine, prepare, something_happens, sources, turn,
+    DISKS, Serving, Truth, computer, prepare, something_happens, sources, turn,
 };
 use super::*;
 use pool_device::mark::Server;
 use volume_manager::pool::{devices, servers};
 use volume_manager::standby::{Takeover, Watch};
 
-/// A machine with a switch that others reach.
-struct Machine {
+/// A computer with a switch that others reach.
+struct Computer {
     world: SimWorld,
     truth: Rc<Truth>,
     number: u64,
@@ -22,9 +22,9 @@ struct Machine {
     serving: RefCell<Option<Rc<Serving>>>,
 }
 
-impl Machine {
+impl Computer {
     fn new(world: &SimWorld, truth: &Rc<Truth>, number: u64) -> Rc<Self> {
-        Rc::new(Machine {
+        Rc::new(Computer {
             world: world.clone(),
             truth: truth.clone(),
             number,
@@ -65,7 +65,7 @@ impl Machine {
     }
 
     /// Switches the others off; whether that is certain.
-    async fn fence(&self, others: &[Rc<Machine>]) -> bool {
+    async fn fence(&self, others: &[Rc<Computer>]) -> bool {
         for other in others.iter().filter(|other| other.number != self.number) {
             self.pause(100..6000).await;
             let luck = self.world.chance(0..10);
@@ -80,11 +80,11 @@ impl Machine {
     }
 
     /// A process: it stands by, and serves until it ends.
-    async fn process(&self, all: &[Rc<Machine>]) {
+    async fn process(&self, all: &[Rc<Computer>]) {
         let boot = self.boot.get();
         let server = Server {
             boot: Uuid::from_u128(u128::from(self.number) << 64 | u128::from(boot)),
-            ..machine(self.number)
+            ..computer(self.number)
         };
         let mut watch = Watch::new(server.clone(), self.number);
         watch.has_devices(DISKS);
@@ -134,7 +134,7 @@ impl Machine {
     }
 
     /// Boots and processes, one after the other.
-    async fn live(self: Rc<Self>, all: Rc<Vec<Rc<Machine>>>) {
+    async fn live(self: Rc<Self>, all: Rc<Vec<Rc<Computer>>>) {
         loop {
             let boot = self.boot.get();
             let is_off = async {
@@ -163,11 +163,11 @@ fn who_is_switched_off_loses_nothing_that_was_acknowledged() {
             prepare(&world).await;
             (0..DISKS).for_each(|disk| world.without_reservations(disk));
             let truth = Rc::new(Truth::default());
-            let machines = 2 + seed % 2;
-            let machine = |number| Machine::new(&world, &truth, number);
-            let all: Rc<Vec<_>> = Rc::new((1..=machines).map(machine).collect());
-            for machine in all.iter() {
-                drop(spawn(machine.clone().live(all.clone())));
+            let computers = 2 + seed % 2;
+            let computer = |number| Computer::new(&world, &truth, number);
+            let all: Rc<Vec<_>> = Rc::new((1..=computers).map(computer).collect());
+            for computer in all.iter() {
+                drop(spawn(computer.clone().live(all.clone())));
             }
             truth.ask_on(&world);
             for _ in 0..12 {
@@ -203,7 +203,7 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
                 ..ServerClaim::default()
             };
             let opened =
-                Pool::open_as_server(sources(&world), machine(1), server, world.clock()).await;
+                Pool::open_as_server(sources(&world), computer(1), server, world.clock()).await;
             opened.unwrap()
         };
         let pool = open(false).await;
@@ -212,7 +212,7 @@ fn a_disk_that_others_cannot_be_kept_from_is_missing() {
             devices.iter().filter(|device| device.present).count()
         };
         assert_eq!(present(&pool).await, 2);
-        // One that is new has never been written by another machine for this pool.
+        // One that is new has never been written by another computer for this pool.
         let pool = Arc::new(pool);
         world.add(64 * MIB, 512);
         world.without_reservations(DISKS);

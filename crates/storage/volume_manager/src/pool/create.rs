@@ -499,7 +499,7 @@ fn draft<D: BlockDevice>(
         true => place::devices_of_slab(inner.config()?, &request),
         false => place::placement(inner, &request)?,
     };
-    inner.machines().check_named_keys(&request.keys_on)?;
+    inner.computers().check_named_keys(&request.keys_on)?;
     let keys_placement = inner.named(&request.keys_on, None)?;
     if keys_placement.len() < request.keys_on.len() {
         return Err(PoolError::KeysTwice {

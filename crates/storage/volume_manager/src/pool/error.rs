@@ -137,14 +137,14 @@ pub enum PoolError {
     },
     /// Another server serves the pool of a device.
     #[error(
-        "server {machine} is serving the pool on {path}, and a second writer would destroy it; stop ringfence there first, or release \
+        "server {computer} is serving the pool on {path}, and a second writer would destroy it; stop ringfence there first, or release \
          the pool there with `ringfence pool export`"
     )]
     Served {
         /// The device.
         path: String,
         /// The server's name.
-        machine: String,
+        computer: String,
     },
     /// It cannot be determined whether another server serves the pool of a device.
     #[error(
@@ -346,7 +346,7 @@ pub enum PoolError {
     },
     /// The request conflicts with the rules for a pool of local disks, such as surviving the loss of a server.
     #[error("{problem}")]
-    Machines {
+    Computers {
         /// Why.
         problem: String,
     },
@@ -591,7 +591,7 @@ impl PoolError {
             | PoolError::DeviceMissing { .. }
             | PoolError::DeviceUnusable { .. }
             | PoolError::TooFewDevices { .. }
-            | PoolError::Machines { .. }
+            | PoolError::Computers { .. }
             | PoolError::Foreign { .. }
             | PoolError::NotEmpty { .. }
             | PoolError::KeysHaveQuorum { .. }

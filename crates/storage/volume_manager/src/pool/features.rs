@@ -46,7 +46,7 @@ features! {
     /// Tokens, webhooks and CHAP accounts that are stored in the pool.
     PoolCredentials: "pool-credentials", "credentials in the pool";
     /// Devices that are the local disks of several servers.
-    Machines: "machines", "pools of local disks";
+    Computers: "machines", "pools of local disks";
     /// Snapshots of volumes, and their stores.
     Snapshots: "snapshots", "snapshots";
     /// Clones and views of snapshots.

@@ -181,9 +181,9 @@ pub async fn vital_disks<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
         BTreeSet::from_iter(view.records.keys().copied()),
         Vec::new(),
     );
-    let machines = &view.machines;
-    if !machines.exist()
-        || machines.is_spread()
+    let computers = &view.computers;
+    if !computers.exist()
+        || computers.is_spread()
         || disks.len() < 2
         || opens_with(pool, &all).await.is_none()
     {

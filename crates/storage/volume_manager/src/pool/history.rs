@@ -178,10 +178,10 @@ async fn check_enough_trusted_votes<D: BlockDevice>(
     older: &BTreeMap<Uuid, u64>,
 ) -> Result<(), PoolError> {
     let is_older = |l: &&&Labelled<D>| older.contains_key(&l.label.device);
-    let Some(machine) = labelled
+    let Some(computer) = labelled
         .iter()
         .filter(is_older)
-        .find_map(|l| l.device.machine())
+        .find_map(|l| l.device.computer())
     else {
         return Ok(());
     };
@@ -203,9 +203,9 @@ async fn check_enough_trusted_votes<D: BlockDevice>(
         let problem = format!(
             "a disk of {} went back to an older state, so the pool waits for the server or witness that is missing; if that is gone for good, see \
              docs/operators/two-servers.md",
-            machine.name
+            computer.name
         );
-        return Err(PoolError::Machines { problem });
+        return Err(PoolError::Computers { problem });
     }
     Ok(())
 }

@@ -129,7 +129,7 @@ pub use recover_pool::{Recovery, RecoveryInfo, Survivor};
 #[cfg(any(test, feature = "simulation"))]
 pub use region_logs::SmallLogs;
 pub use replicas::GroupChange;
-pub use servers::MachineState;
+pub use servers::ComputerState;
 pub use snapshots::{
     Arrival, IncomingChunk, KeepSnapshot, MAX_SNAPSHOTS, NewClone, NewSnapshot, SnapshotError,
     SnapshotStatus,

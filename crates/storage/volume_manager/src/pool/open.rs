@@ -260,7 +260,7 @@ impl<D: BlockDevice> Pool<D> {
         for (device, standing) in standings {
             let has_no_vote = handles
                 .get(&device)
-                .is_some_and(|it| it.machine().is_some())
+                .is_some_and(|it| it.computer().is_some())
                 && !config.members().contains(&device);
             if standing != Standing::Current && !has_no_vote {
                 let name = config

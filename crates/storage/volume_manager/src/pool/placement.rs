@@ -2,7 +2,7 @@
 //!
 //! The plexes of a volume never share a device; the caller lists the devices of the others in `avoid`. The columns of a stripe
 //! are on different devices. Nothing goes to a device that is missing, has failed or has abandoned operations. A tiebreaker
-//! gets only replicas of private regions. [`Machines`] has more rules. Among the devices that are allowed,
+//! gets only replicas of private regions. [`Computers`] has more rules. Among the devices that are allowed,
 //! [`Placing::choose`] decides for every caller.
 
 mod arrange;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 use volume::PLEX_LOG_BYTES;
 use volume::translate::STRIPE_UNIT_BYTES;
 
-use super::servers::Machines;
+use super::servers::Computers;
 use super::space::{Reserved, Taking, places};
 use super::{DEFAULT_STRIPE_UNIT_BYTES, Inner, LayoutRequest, MAX_COLUMNS, PoolError};
 use crate::allocator::DATA_UNIT_BYTES;
@@ -95,7 +95,7 @@ pub(super) struct Placing<'a> {
     pub(super) config: &'a Config,
     /// Devices that can be used, for data or not.
     usable: BTreeSet<Uuid>,
-    pub(super) machines: Machines,
+    pub(super) computers: Computers,
     disks: &'a BTreeMap<Uuid, DisksBelow>,
     taking: Taking,
     space: &'a super::space::Space,
@@ -121,7 +121,7 @@ impl<D: BlockDevice> Inner<D> {
                 .copied()
                 .filter(|uuid| self.is_usable(*uuid))
                 .collect(),
-            machines: self.machines(),
+            computers: self.computers(),
             disks: &self.disks,
             taking: self.space.take(),
             space: &self.space,
@@ -286,11 +286,11 @@ impl Placing<'_> {
     pub(super) fn plex(&mut self, request: &PlexRequest<'_>) -> Result<Plex, PoolError> {
         check_layout(request.layout)?;
         let mut candidates = self.candidates(request.on, request.avoid);
-        candidates.retain(|device| self.machines.allows_copy(*device, request.avoid));
-        if candidates.is_empty() && self.machines.separates_copies() && !request.avoid.is_empty() {
+        candidates.retain(|device| self.computers.allows_copy(*device, request.avoid));
+        if candidates.is_empty() && self.computers.separates_copies() && !request.avoid.is_empty() {
             let problem = "each copy of a volume requires a server of its own, and the devices that it may use are in too few servers; \
                 start any server that is down, or ask for fewer copies".into();
-            return Err(PoolError::Machines { problem });
+            return Err(PoolError::Computers { problem });
         }
         self.choose(&candidates, request.avoid, |this, devices| {
             this.plex_on(request, devices)

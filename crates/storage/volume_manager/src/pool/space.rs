@@ -450,7 +450,7 @@ mod tests {
             closed: false,
             replaced_by: None,
             released: false,
-            machine: None,
+            computer: None,
         };
         let config = Config {
             pool: PoolRecord::new(Uuid::from_u128(2)),

@@ -45,7 +45,7 @@ pub struct MisplacedStore {
 /// The stores that lie in other servers than their volumes. The keeper moves them, and keeps them or their volumes awake until
 /// then. A volume that has a job is left out, because its stores follow when the job has ended.
 pub async fn misplaced<D: BlockDevice>(pool: &Pool<D>) -> Vec<MisplacedStore> {
-    let machines = pool.inner.lock().await.machines();
+    let computers = pool.inner.lock().await.computers();
     let awake = pool.awake_volumes().into_iter();
     let owners = awake.map(|volume| pool.owner_of(&volume).unwrap_or(volume));
     let owners = BTreeMap::from_iter(owners.map(|owner| (owner.key(), owner)));
@@ -56,8 +56,8 @@ pub async fn misplaced<D: BlockDevice>(pool: &Pool<D>) -> Vec<MisplacedStore> {
             let store = store.record();
             let server = |one: &VolumeRecord, other: &VolumeRecord| {
                 Some(
-                    machines
-                        .of_plex(machines.apart(one, other).first()?)?
+                    computers
+                        .of_plex(computers.apart(one, other).first()?)?
                         .to_owned(),
                 )
             };
@@ -150,7 +150,7 @@ impl<D: BlockDevice> Pool<D> {
             let allowed = inner.data_devices(&record.placement)?;
             (
                 names(inner.data_devices(&own)?),
-                names(inner.machines().beside(attached.iter().copied(), allowed)),
+                names(inner.computers().beside(attached.iter().copied(), allowed)),
                 keys_on,
             )
         };

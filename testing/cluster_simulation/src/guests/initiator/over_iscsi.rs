@@ -22,7 +22,7 @@ const ALLOCATION_LENGTH: u16 = 4096;
 
 pub struct Iscsi {
     machine: initiator::Connection,
-    /// The machine's clock stands still, because the session keeps the time.
+    /// The computer's clock stands still, because the session keeps the time.
     instant: Instant,
 }
 
@@ -48,7 +48,7 @@ impl Protocol for Iscsi {
 
     fn submit(&mut self, message: Message) -> u32 {
         match message {
-            // A new machine has queued it.
+            // A new computer has queued it.
             Message::Login => {}
             Message::Ping => self.machine.ping_with(b"ping"),
             Message::Command(command) => return self.machine.submit(command),

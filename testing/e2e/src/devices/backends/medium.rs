@@ -1,4 +1,4 @@
-//! A file with a volatile write cache, for the backends that keep their disk in a file of this machine.
+//! A file with a volatile write cache, for the backends that keep their disk in a file of this computer.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -61,7 +61,7 @@ impl Namespaces {
             lab.network
                 .ip(computer, &["address", "add", &address, "dev", "front"])?;
         }
-        let disks = lab.machines[..2]
+        let disks = lab.computers[..2]
             .iter()
             .map(|server| LoopDevice::create(&server.path("disk.img"), DISK_MIB));
         Ok(Namespaces {
@@ -117,7 +117,7 @@ impl Namespaces {
     fn start_as_packaged(&mut self, number: usize) -> Result<()> {
         let lines = PACKAGED.lines().filter(|line| !line.starts_with('#'));
         let variables = Vec::from_iter(lines.filter_map(|line| line.split_once('=')));
-        self.lab.machines[number].start_with(&[], &variables)
+        self.lab.computers[number].start_with(&[], &variables)
     }
 }
 
@@ -141,7 +141,7 @@ impl Computers for Namespaces {
         let words: Vec<&str> = command.split_whitespace().collect();
         match (SERVERS.iter().position(|it| *it == computer), &words[..]) {
             (Some(number), ["ringfence", arguments @ ..]) => {
-                let finished = self.lab.machines[number].cli_finish(arguments)?;
+                let finished = self.lab.computers[number].cli_finish(arguments)?;
                 return Ok((finished.code == 0, finished.text()));
             }
             (

@@ -197,7 +197,7 @@ impl<'a> Rack<'a> {
 
     fn follow(&mut self, lines: &[page::Line]) -> Result<()> {
         let mut shells = Shells {
-            machines: &mut self.computers,
+            computers: &mut self.computers,
             assignments: Default::default(),
             invite_options: "",
         };

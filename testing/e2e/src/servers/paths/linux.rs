@@ -29,7 +29,7 @@ pub fn file_of_guide(first: &str) -> Result<String> {
 
 /// The commands of `volume connection` that begin with `program`.
 pub fn commands(lab: &Lab, volume: &str, program: &str) -> Result<String> {
-    let text = lab.machines[0].cli_ok(&["volume", "connection", volume])?;
+    let text = lab.computers[0].cli_ok(&["volume", "connection", volume])?;
     let lines = Vec::from_iter(
         text.lines()
             .map(str::trim)
@@ -126,7 +126,7 @@ pub fn run(context: &Context) -> Result<String> {
         "modprobe nvme-tcp && {}",
         commands(&lab, "fenced", "nvme")?
     ))?;
-    let connection = lab.machines[0].cli_json(&["volume", "connection", "fenced"])?;
+    let connection = lab.computers[0].cli_json(&["volume", "connection", "fenced"])?;
     let namespace = connection["nvme"]["device"]
         .as_str()
         .context("a device")?

@@ -63,7 +63,7 @@ impl Lab {
     fn with_paths(context: &Context, name: &str) -> Result<Self> {
         let mut lab = Lab::switched_off(context, name)?;
         (lab.has_nvme, lab.hides_witness) = (true, true);
-        (0..3).try_for_each(|machine| lab.start_machine(machine))?;
+        (0..3).try_for_each(|computer| lab.start_computer(computer))?;
         lab.set_up_without_address().with_context(|| lab.logs())?;
         Ok(lab)
     }
@@ -86,14 +86,14 @@ impl Lab {
         );
         match blow {
             Blow::PowerLoss => self.power_off(lost)?,
-            Blow::Freeze => self.machines[lost].signal(Signal::STOP)?,
+            Blow::Freeze => self.computers[lost].signal(Signal::STOP)?,
             Blow::CutOff => self.network.plug(NAMES[lost], &NETWORKS, false)?,
             Blow::LinkCut => self.network.cut(NAMES[lost], serving, &NETWORKS)?,
             Blow::Kill => self.kill(lost)?,
             Blow::Shutdown => self.shut_down(lost)?,
             Blow::Maintenance => {
                 let at = if role == Role::Witness { serving } else { lost };
-                self.machines[at].cli_ok(&["server", "maintenance", NAMES[lost]])?;
+                self.computers[at].cli_ok(&["server", "maintenance", NAMES[lost]])?;
                 ensure!(
                     self.serves(serving)?,
                     "the command has ended before the handover"
@@ -103,7 +103,8 @@ impl Lab {
         }
         self.wait_until_serving(serving)?;
         self.wait_until_missed(serving, lost)?;
-        let refused = self.machines[serving].cli_finish(&["server", "maintenance", "--dry-run"])?;
+        let refused =
+            self.computers[serving].cli_finish(&["server", "maintenance", "--dry-run"])?;
         ensure!(
             refused.code == 6,
             "the active server may be stopped too: {}",
@@ -111,7 +112,7 @@ impl Lab {
         );
         if blow == Blow::Maintenance && role != Role::Witness {
             eventually("the repair to wait", || {
-                let pool = self.machines[serving].cli_ok(&["pool", "show", "--json"])?;
+                let pool = self.computers[serving].cli_ok(&["pool", "show", "--json"])?;
                 ensure!(pool.contains("its server is in maintenance"), "{pool}");
                 Ok(())
             })?;
@@ -119,17 +120,17 @@ impl Lab {
         let result = meanwhile()?;
         match blow {
             Blow::PowerLoss => self.power_on(lost)?,
-            Blow::Freeze => self.machines[lost].signal(Signal::CONT)?,
+            Blow::Freeze => self.computers[lost].signal(Signal::CONT)?,
             Blow::CutOff => self.network.plug(NAMES[lost], &NETWORKS, true)?,
             Blow::LinkCut => self.network.reconnect(NAMES[lost])?,
-            Blow::Kill | Blow::Shutdown | Blow::Maintenance => self.start_machine(lost)?,
+            Blow::Kill | Blow::Shutdown | Blow::Maintenance => self.start_computer(lost)?,
         }
         self.wait_until_well().map(|_| result)
     }
 
     /// The registrations and the reservation of a volume, without the state of their sessions.
     pub(super) fn keys_of(&self, volume: &str) -> Result<String> {
-        let keys = self.machines[self.wait_until_well()?.active].cli_json(&["keys", volume])?;
+        let keys = self.computers[self.wait_until_well()?.active].cli_json(&["keys", volume])?;
         let registered = items(&keys["registrations"])
             .map(|it| format!("{} {} {}", it["initiator"], it["target_port"], it["key"]));
         Ok(format!(

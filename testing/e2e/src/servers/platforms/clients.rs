@@ -110,7 +110,7 @@ fn scenario(rig: &mut Rig, client: &Client) -> Result<()> {
     }
     // A standby passes the command on.
     for kind in ["proxmox san", "kubernetes", "pacemaker n1 --domain prod"] {
-        let printed = cli(&rig.lab.machines[1], &format!("client {kind}"))?;
+        let printed = cli(&rig.lab.computers[1], &format!("client {kind}"))?;
         client.run(rig, &printed.replace("\n#   pcs ", "\npcs "))?;
     }
     cli(rig.active(), "client pacemaker n2 --domain prod")?;
@@ -165,7 +165,7 @@ fn scenario(rig: &mut Rig, client: &Client) -> Result<()> {
 /// Neither the witness, nor a disk, a backup or a support file has the CA's key.
 fn only_servers_have_the_key(rig: &Rig) -> Result<()> {
     let stored = |server: usize| -> Result<String> {
-        let file = fs::read(rig.lab.machines[server].state().join("https.json"))?;
+        let file = fs::read(rig.lab.computers[server].state().join("https.json"))?;
         let stored: serde_json::Value = serde_json::from_slice(&file)?;
         let line = stored["keys"][0].as_str().and_then(|it| it.lines().nth(2));
         Ok(line.context("a key")?.to_owned())
@@ -190,7 +190,7 @@ fn only_servers_have_the_key(rig: &Rig) -> Result<()> {
             r#"tar -cS -C "$0" . 2>/dev/null | grep -acF -e "$1" || true"#,
         ],
     );
-    let found = run_command(search.arg(rig.lab.machines[2].state()).arg(&key))?;
+    let found = run_command(search.arg(rig.lab.computers[2].state()).arg(&key))?;
     ensure!(found.trim() == "0", "the witness has the key");
     Ok(())
 }

@@ -67,11 +67,11 @@ impl Rig {
     }
 
     fn active(&self) -> &Ringfence {
-        &self.lab.machines[self.active]
+        &self.lab.computers[self.active]
     }
 
     fn site(&self) -> &Ringfence {
-        &self.lab.machines[SITE]
+        &self.lab.computers[SITE]
     }
 
     fn ca_file(&self) -> PathBuf {
@@ -87,7 +87,7 @@ impl Rig {
                 .ip(computer, &["address", "add", &address, "dev", "front"])?;
         }
         let mut reader = Reader::default();
-        for (name, server) in SERVERS.iter().zip(&self.lab.machines[..2]) {
+        for (name, server) in SERVERS.iter().zip(&self.lab.computers[..2]) {
             let disk = LoopDevice::create(&server.path("disk.img"), 2048)?;
             reader
                 .own_names
@@ -135,7 +135,7 @@ impl Rig {
     }
 
     /// Starts a daemon as the package does, and with the lines of the manual for the operator's own CA.
-    fn start(&mut self, machine: usize) -> Result<()> {
+    fn start(&mut self, computer: usize) -> Result<()> {
         let lines = PACKAGED.lines().filter(|line| !line.starts_with('#'));
         let mut variables = Vec::from_iter(lines.filter_map(|line| line.split_once('=')));
         let files = self.tls.iter().flat_map(|tls| {
@@ -153,8 +153,8 @@ impl Rig {
                 .map(|(variable, file)| (*variable, file.as_str())),
         );
         variables.extend(self.tls.as_ref().map(|_| ("RINGFENCE_HTTP", "0.0.0.0")));
-        variables.extend((machine == SITE).then_some(("RINGFENCE_PORTAL", SITE_ADDRESS)));
-        self.lab.machines[machine].start_with(&[], &variables)
+        variables.extend((computer == SITE).then_some(("RINGFENCE_PORTAL", SITE_ADDRESS)));
+        self.lab.computers[computer].start_with(&[], &variables)
     }
 
     /// The active server falls silent, and closes no connection. This does not wait for the takeover.
@@ -175,7 +175,7 @@ impl Rig {
             .network
             .ip(NAMES[server], &["address", "flush", "to", POOL_ADDRESS])?;
         self.lab.network.plug(NAMES[server], &NETWORKS, true)?;
-        self.lab.machines[server].reboot()?;
+        self.lab.computers[server].reboot()?;
         self.start(server)?;
         self.active = self.lab.wait_until_well()?.active;
         Ok(())
@@ -184,15 +184,15 @@ impl Rig {
 
 impl Computers for Rig {
     fn run(&mut self, computer: &str, command: &str) -> Result<(bool, String)> {
-        let machine = NAMES
+        let number = NAMES
             .iter()
             .position(|it| *it == computer)
             .context("a server")?;
         let words: Vec<&str> = command.split_whitespace().collect();
         match &words[..] {
-            ["apt", "install", _] => self.start(machine).map(|()| (true, String::new())),
+            ["apt", "install", _] => self.start(number).map(|()| (true, String::new())),
             ["ringfence", arguments @ ..] => {
-                Ok((true, self.lab.machines[machine].cli_ok(arguments)?))
+                Ok((true, self.lab.computers[number].cli_ok(arguments)?))
             }
             _ => bail!("this test does not know the command {command}"),
         }

@@ -19,14 +19,14 @@ const IN_IMAGE: &str = r#"mount -o loop,ro "$0" "$1" && exec chroot "$@""#;
 pub fn run(context: &Context) -> Result<String> {
     let (image, root) = (Image::obtain_debian_13()?, context.folder("root")?);
     let mut lab = Lab::switched_off(context, "suite")?;
-    lab.machines = Vec::from_iter(
-        lab.machines
+    lab.computers = Vec::from_iter(
+        lab.computers
             .drain(..)
             .map(|it| it.with_sanitize_rate(SANITIZE_RATE)),
     );
-    (0..3).try_for_each(|machine| lab.start_machine(machine))?;
+    (0..3).try_for_each(|computer| lab.start_computer(computer))?;
     lab.set_up_without_address()?;
-    let active = &lab.machines[0];
+    let active = &lab.computers[0];
     let volume = active.cli_json(&[
         "volume",
         "create",

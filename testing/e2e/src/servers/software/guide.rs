@@ -69,7 +69,7 @@ impl Block<'_> {
                 return self.run_in_guests(scene, scene.guests.len());
             }
             "a" | "a server" => scene.active()?,
-            "remote" => &scene.pool.machines[scene.pool.spare()?],
+            "remote" => &scene.pool.computers[scene.pool.spare()?],
             other => bail!("unknown computer {other}"),
         };
         for line in self.script.lines() {

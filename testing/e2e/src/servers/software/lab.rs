@@ -159,7 +159,7 @@ impl Scene {
         eventually("an active server", || {
             let mut servers = self.pool.servers.into_iter();
             let active = servers.find(|it| matches!(self.pool.serves(*it), Ok(true)));
-            Ok(&self.pool.machines[active.context("no server is active")?])
+            Ok(&self.pool.computers[active.context("no server is active")?])
         })
     }
 
@@ -336,10 +336,10 @@ pub fn pool(context: &Context, name: &str) -> Result<Lab> {
     let disks = Arc::new(Disks::mount(&context.folder("disks")?)?);
     let mut lab = Lab::switched_off(context, name)?;
     (lab.has_nvme, lab.disks) = (true, Some(Arc::clone(&disks)));
-    (0..3).try_for_each(|machine| lab.start_machine(machine))?;
+    (0..3).try_for_each(|computer| lab.start_computer(computer))?;
     let add = |name, prefix, server| {
         let path = format!("{prefix}{}", disks.plug(server, DISK_MIB)?.display());
-        lab.machines[0].cli_ok(&["device", "add", name, &path])
+        lab.computers[0].cli_ok(&["device", "add", name, &path])
     };
     add("a1", "", 0)?;
     lab.join(0, 1, &[])?;

@@ -22,7 +22,7 @@ pub fn run(context: &Context) -> Result<String> {
     let mut lab = super::lab::pool(context, "load")?;
     let (roles, mut guests) = (lab.wait_until_well()?, Vec::new());
     for number in 0..GUESTS {
-        let (active, name) = (&lab.machines[roles.active], format!("v{number}"));
+        let (active, name) = (&lab.computers[roles.active], format!("v{number}"));
         let volume = active.cli_json(&["volume", "create", &name, "--size", "16M"])?;
         active.cli_ok(&["grant", &name, "*", "rw"])?;
         let url = format!(
@@ -61,7 +61,7 @@ pub fn run(context: &Context) -> Result<String> {
         })?;
         lab.shut_down(roles.witness)?;
         while !guests.iter().all(|it| it.is_finished()) {
-            let servers = lab.machines[roles.active].cli_json(&["head", "list"])?;
+            let servers = lab.computers[roles.active].cli_json(&["head", "list"])?;
             ensure!(
                 items(&servers)
                     .any(|it| it["head"] == NAMES[roles.active] && it["serving"] == true),

@@ -106,7 +106,7 @@ pub fn open_agent_ports(context: &Context, scene: &mut Scene) -> Result<String> 
     // Health warns while only one server has these options.
     let servers = pool.servers;
     servers.iter().try_for_each(|it| pool.shut_down(*it))?;
-    servers.iter().try_for_each(|it| pool.start_machine(*it))?;
+    servers.iter().try_for_each(|it| pool.start_computer(*it))?;
     pool.wait_until_well()?;
     for name in ["node.pem", "node.key", "ca.pem"] {
         let text = std::fs::read_to_string(folder.join(name))?;

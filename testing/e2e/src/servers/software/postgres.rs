@@ -142,8 +142,8 @@ fn start_clone(scene: &mut Scene, guide: &Guide, bench: &Bench) -> Result<()> {
 fn replicate(scene: &mut Scene, guide: &Guide) -> Result<()> {
     let spare = scene.pool.spare()?;
     scene.pool.names_target = false;
-    scene.pool.start_machine(spare)?;
-    let remote = &scene.pool.machines[spare];
+    scene.pool.start_computer(spare)?;
+    let remote = &scene.pool.computers[spare];
     remote.add_device("d1", "2G")?;
     let invitation = remote.cli_json(&["site", "invite", "home"])?;
     let invitation = invitation["invitation"].as_str().context("an invitation")?;

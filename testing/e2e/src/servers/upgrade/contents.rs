@@ -58,7 +58,7 @@ pub struct Contents {
 
 /// Runs a command on the active server.
 fn command(lab: &Lab, line: &str) -> Result<Value> {
-    let active = &lab.machines[lab.wait_until_well()?.active];
+    let active = &lab.computers[lab.wait_until_well()?.active];
     active.cli_json(&Vec::from_iter(line.split_whitespace()))
 }
 
@@ -148,7 +148,7 @@ impl Contents {
 
     /// Every volume and snapshot has its data, and the block after each write is still empty.
     pub fn check(&self, lab: &Lab) -> Result<()> {
-        let active = &lab.machines[lab.wait_until_well()?.active];
+        let active = &lab.computers[lab.wait_until_well()?.active];
         for volume in &self.volumes {
             let beside = volume.writes.iter().map(|(at, _)| (at + WRITE_BYTES, 0));
             let expected = Vec::from_iter(beside.chain(volume.writes.iter().copied()));

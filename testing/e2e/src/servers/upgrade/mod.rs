@@ -1,4 +1,4 @@
-//! A pool of two servers and a witness is upgraded from a released version, one machine at a time, while a guest writes.
+//! A pool of two servers and a witness is upgraded from a released version, one computer at a time, while a guest writes.
 
 mod contents;
 pub mod round_trip;
@@ -61,14 +61,14 @@ fn with_released_pool(
     trial.guest.end().map(drop)
 }
 
-/// The daemon of a machine runs this program.
-fn check_program(lab: &Lab, machine: usize, program: &Path) -> Result<()> {
-    let pid = lab.machines[machine].pid().context("a running daemon")?;
+/// The daemon of a computer runs this program.
+fn check_program(lab: &Lab, computer: usize, program: &Path) -> Result<()> {
+    let pid = lab.computers[computer].pid().context("a running daemon")?;
     let runs = std::fs::read_link(format!("/proc/{pid}/exe"))?;
     ensure!(
         runs == program.canonicalize()?,
         "{} runs {}",
-        NAMES[machine],
+        NAMES[computer],
         runs.display()
     );
     Ok(())
@@ -77,13 +77,13 @@ fn check_program(lab: &Lab, machine: usize, program: &Path) -> Result<()> {
 fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()> {
     let (binary, mut upgraded_servers) = (context.ringfence()?, 0);
     let mut has_transferred = false;
-    for machine in order {
+    for computer in order {
         let roles = trial.lab.wait_until_well()?;
         let role = Role::ALL
             .into_iter()
-            .find(|role| roles.of(*role) == machine);
+            .find(|role| roles.of(*role) == computer);
         let role = role.context("a member of the pool")?;
-        trial.lab.machines[machine].use_binary(binary);
+        trial.lab.computers[computer].use_binary(binary);
         let mut faults = vec![Fault::Down(role, How::Shutdown)];
         upgraded_servers += usize::from(role != Role::Witness);
         trial.lab.has_mixed_versions |= role != Role::Witness;
@@ -96,14 +96,14 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             faults.extend(mixed.into_iter().chain(mixed).chain([Fault::Switch; 2]));
         }
         for fault in faults {
-            let about = format!("{} is upgraded, {fault}", NAMES[machine]);
+            let about = format!("{} is upgraded, {fault}", NAMES[computer]);
             let measured = trial.round(fault).context(about.clone())?;
             with_qemu(&trial.lab, "read", POOL_ADDRESS)?;
             println!("{about}: {measured}");
             let roles = trial.lab.wait_until_well()?;
             if upgraded_servers == 1
                 && role != Role::Witness
-                && roles.standby == machine
+                && roles.standby == computer
                 && !has_transferred
             {
                 transfer_through_standby(&trial.lab, roles)
@@ -112,7 +112,7 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             }
         }
         trial.lab.has_mixed_versions = upgraded_servers == 1;
-        check_program(&trial.lab, machine, binary)?;
+        check_program(&trial.lab, computer, binary)?;
     }
     ensure!(
         has_transferred,
@@ -123,7 +123,7 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
 
 /// Sends a snapshot and receives it as a new volume, with commands that the new standby passes to the released server.
 fn transfer_through_standby(lab: &Lab, roles: Roles) -> Result<()> {
-    let (active, standby) = (&lab.machines[roles.active], &lab.machines[roles.standby]);
+    let (active, standby) = (&lab.computers[roles.active], &lab.computers[roles.standby]);
     let image = standby.path("sent.qcow2").to_string_lossy().into_owned();
     standby.cli_ok(&["snapshot", "create", "fenced@sent"])?;
     standby.cli_ok(&["snapshot", "send", "fenced@sent", &image])?;

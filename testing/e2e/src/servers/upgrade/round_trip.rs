@@ -60,24 +60,24 @@ fn install(trial: &mut Trial, contents: &mut Contents, program: &Path) -> Result
     Ok(())
 }
 
-/// The machine misses writes, which it must get with its new program.
+/// The computer misses writes, which it must get with its new program.
 fn install_on(
     trial: &mut Trial,
     contents: &mut Contents,
-    machine: usize,
+    computer: usize,
     program: &Path,
 ) -> Result<()> {
-    let (roles, name) = (trial.lab.wait_until_well()?, NAMES[machine]);
-    match machine == roles.witness {
-        true => trial.lab.machines[roles.active].cli_ok(&["server", "maintenance", name])?,
-        false => trial.lab.machines[machine].cli_ok(&["server", "maintenance"])?,
+    let (roles, name) = (trial.lab.wait_until_well()?, NAMES[computer]);
+    match computer == roles.witness {
+        true => trial.lab.computers[roles.active].cli_ok(&["server", "maintenance", name])?,
+        false => trial.lab.computers[computer].cli_ok(&["server", "maintenance"])?,
     };
-    trial.take_down(machine, How::Shutdown)?;
+    trial.take_down(computer, How::Shutdown)?;
     contents.write(&trial.lab)?;
-    trial.lab.machines[machine].use_binary(program);
-    trial.lab.start_machine(machine)?;
+    trial.lab.computers[computer].use_binary(program);
+    trial.lab.start_computer(computer)?;
     contents.check(&trial.lab)?;
-    check_program(&trial.lab, machine, program)?;
+    check_program(&trial.lab, computer, program)?;
     let pause = trial.guest.check()?;
     println!("{name} runs {}: pause {pause:.1?}", program.display());
     trial.resumes()

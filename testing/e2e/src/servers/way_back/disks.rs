@@ -15,7 +15,7 @@ const DISKS: [(usize, &str); 4] = [(A, "a1"), (B, "b1"), (A, "a2"), (B, "b2")];
 /// The name under which a server knows one of its disks.
 fn name_of(scene: &Scene, disk: usize) -> PathBuf {
     let (server, name) = DISKS[disk];
-    scene.lab.machines[server].path(name)
+    scene.lab.computers[server].path(name)
 }
 
 /// Makes the name of the disk `disk` lead to the loop device `to`, or nowhere.
@@ -57,7 +57,7 @@ pub fn renamed(scene: &mut Scene) -> Result<()> {
     }
     scene.switch_on(&[A, B, C])?;
     let active = scene.lab.wait_until_well()?.active;
-    let devices = scene.lab.machines[active].cli_json(&["device", "list"])?;
+    let devices = scene.lab.computers[active].cli_json(&["device", "list"])?;
     for (server, name) in DISKS {
         let is_home = |it: &serde_json::Value| it["name"] == name && it["head"] == NAMES[server];
         ensure!(items(&devices).any(is_home), "{devices}");
@@ -98,9 +98,9 @@ pub fn moved_files(scene: &mut Scene) -> Result<()> {
 /// A disk of the first server is away while the second one joins. It returns without any command.
 pub fn away_at_first_join(scene: &mut Scene) -> Result<()> {
     for name in ["a1", "a2", "a3"] {
-        scene.lab.machines[A].add_device(name, &format!("{DEVICE_MIB}M"))?;
+        scene.lab.computers[A].add_device(name, &format!("{DEVICE_MIB}M"))?;
     }
-    let [disk, away] = ["a3.img", "away"].map(|name| scene.lab.machines[A].path(name));
+    let [disk, away] = ["a3.img", "away"].map(|name| scene.lab.computers[A].path(name));
     scene.lab.shut_down(A)?;
     std::fs::rename(&disk, &away)?;
     scene.switch_on(&[A])?;
@@ -108,7 +108,7 @@ pub fn away_at_first_join(scene: &mut Scene) -> Result<()> {
     scene.lab.wait_until_serving(A)?;
     std::fs::rename(&away, &disk)?;
     eventually("the disk to return", || {
-        let device = scene.lab.machines[A].cli_json(&["device", "show", "a3"])?;
+        let device = scene.lab.computers[A].cli_json(&["device", "show", "a3"])?;
         ensure!(
             device["state"] == "online" && device["head"] == "a",
             "{device}"

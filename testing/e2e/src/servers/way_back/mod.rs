@@ -2,8 +2,8 @@
 //! what `health` or an error says. It ends with a healthy pool that has the newest surviving data, its old target name and its
 //! old address. `RINGFENCE_FAULTS=reinstalled` runs only the cases whose names contain that text.
 
+mod computers;
 mod disks;
-mod machines;
 mod recovery;
 mod scene;
 
@@ -22,16 +22,16 @@ const TOGETHER: usize = 3;
 type Case = (&'static str, fn(&mut Scene) -> Result<()>);
 
 const CASES: [Case; 20] = [
-    ("reinstalled server", machines::reinstalled_server),
+    ("reinstalled server", computers::reinstalled_server),
     ("renamed disks", disks::renamed),
     ("moved files", disks::moved_files),
     ("blank disk", disks::blank),
-    ("two machines off", machines::two_off),
-    ("two new addresses", machines::two_new_addresses),
-    ("all new addresses", machines::all_new_addresses),
-    ("lost witness", machines::lost_witness),
-    ("witness down", machines::witness_down),
-    ("lost server", machines::lost_server),
+    ("two machines off", computers::two_off),
+    ("two new addresses", computers::two_new_addresses),
+    ("all new addresses", computers::all_new_addresses),
+    ("lost witness", computers::lost_witness),
+    ("witness down", computers::witness_down),
+    ("lost server", computers::lost_server),
     ("two machines lost", recovery::two_lost),
     ("only current copy lost", recovery::only_current_copy_lost),
     ("only disks left", recovery::only_disks_left),
@@ -43,7 +43,7 @@ const CASES: [Case; 20] = [
     ("disk away at the first join", disks::away_at_first_join),
     (
         "addresses on the witness",
-        machines::new_addresses_on_witness,
+        computers::new_addresses_on_witness,
     ),
 ];
 

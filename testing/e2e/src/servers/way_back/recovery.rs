@@ -40,8 +40,8 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     clear_keys(scene, B)?;
     scene.write()?;
     scene.switch_on(&[A, C])?;
-    for machine in [A, C] {
-        scene.advised(machine, "server leave")?;
+    for computer in [A, C] {
+        scene.advised(computer, "server leave")?;
     }
     ensure!(
         !scene.lab.serves(A)?,
@@ -51,10 +51,10 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     eventually("the removed server to refuse commands as such", || {
         command_in(&scene.refused(A, &["volume", "list"])?, "server leave")
     })?;
-    for machine in [A, C] {
-        scene.follow(machine, "server leave")?;
+    for computer in [A, C] {
+        scene.follow(computer, "server leave")?;
         eventually("a machine without a pool", || {
-            scene.run(machine, &["device", "list"])
+            scene.run(computer, &["device", "list"])
         })?;
     }
     scene.lab.join(B, A, &[])?;
@@ -69,7 +69,7 @@ pub fn two_lost(scene: &mut Scene) -> Result<()> {
     ensure!(refusal.contains("may have newer writes"), "{refusal}");
     scene.run(B, &with(&add, &["--force"]))?;
     scene.follow(B, "pool protect")?;
-    let image = scene.lab.machines[B].path("image");
+    let image = scene.lab.computers[B].path("image");
     scene.run(
         B,
         &[
@@ -151,7 +151,7 @@ pub fn without_witness(scene: &mut Scene) -> Result<()> {
     scene.lab.shut_down(B)?;
     let disk = scene.file(A).display().to_string();
     let done =
-        scene.lab.machines[A].cli_json(&["pool", "recover", "--lost", "b", "--yes", &disk])?;
+        scene.lab.computers[A].cli_json(&["pool", "recover", "--lost", "b", "--yes", &disk])?;
     ensure!(
         done["has_majority"] == true && done["volumes"][0]["snapshots_kept"] == 1,
         "{done}"
@@ -208,10 +208,10 @@ pub fn crash(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[A, C])?;
     let recover = with(&scene.advised(B, "pool recover")?, &["--yes"]);
-    let file = scene.lab.machines[B].state().join("recovery.json");
+    let file = scene.lab.computers[B].state().join("recovery.json");
     let words: Vec<&str> = recover.iter().map(String::as_str).collect();
-    let log = scene.lab.machines[B].path("recover.log");
-    let mut command = tools::process::Background::start(&scene.lab.machines[B].cli(&words), &log)?;
+    let log = scene.lab.computers[B].path("recover.log");
+    let mut command = tools::process::Background::start(&scene.lab.computers[B].cli(&words), &log)?;
     let mut decision: serde_json::Value = poll("the commit", PATIENCE, QUICKLY, || {
         let decision: serde_json::Value = serde_json::from_slice(&std::fs::read(&file)?)?;
         ensure!(decision["is_committed"] == true, "{decision}");
@@ -232,23 +232,23 @@ pub fn crash(scene: &mut Scene) -> Result<()> {
     scene.grow(B)
 }
 
-/// Backs the pool up, and loses all machines and disks. Returns the words of the restore.
+/// Backs the pool up, and loses all computers and disks. Returns the words of the restore.
 fn lose_everything(scene: &mut Scene) -> Result<Vec<String>> {
     scene.set_up()?;
-    let backup = scene.lab.machines[A]
+    let backup = scene.lab.computers[A]
         .path("backup.json")
         .display()
         .to_string();
     scene.run(A, &["pool", "backup", &backup])?;
     scene.switch_off(&[A, B, C])?;
-    for machine in [A, B, C] {
-        // A machine that has lost its power has lost the pool's address too.
-        let (network, name) = (&scene.lab.network, super::super::NAMES[machine]);
+    for computer in [A, B, C] {
+        // A computer that has lost its power has lost the pool's address too.
+        let (network, name) = (&scene.lab.network, super::super::NAMES[computer]);
         network.ip(
             name,
             &["address", "flush", "dev", "front", "to", "10.79.0.100/32"],
         )?;
-        scene.renew(machine)?;
+        scene.renew(computer)?;
     }
     Ok(with(&[], &["pool", "restore", &backup]))
 }
@@ -269,10 +269,10 @@ fn restore(scene: &mut Scene, restore: &[String]) -> Result<()> {
         .map(String::as_str)
         .chain(["--yes"])
         .collect();
-    let ended = scene.lab.machines[A].cli_finish(&words)?;
+    let ended = scene.lab.computers[A].cli_finish(&words)?;
     ensure!(ended.code == 0, "{}", ended.text());
     scene.run(A, &line_in(&ended.text(), "pool address add")?)?;
-    let pool = scene.lab.machines[A].cli_json(&["pool", "show"])?;
+    let pool = scene.lab.computers[A].cli_json(&["pool", "show"])?;
     ensure!(
         pool["dirty_unlimited"] == true,
         "the restored pool has a dirty limit"
@@ -280,7 +280,7 @@ fn restore(scene: &mut Scene, restore: &[String]) -> Result<()> {
     scene.write()
 }
 
-/// The backup of two servers is restored on one, which then gets the other machines.
+/// The backup of two servers is restored on one, which then gets the other computers.
 pub fn restore_on_one(scene: &mut Scene) -> Result<()> {
     let words = lose_everything(scene)?;
     let refusal = scene.refused(A, &with(&words, &["--dry-run"]))?;
@@ -292,9 +292,9 @@ pub fn restore_on_one(scene: &mut Scene) -> Result<()> {
 /// The backup of two servers is restored on two new ones.
 pub fn restore_on_two(scene: &mut Scene) -> Result<()> {
     let words = lose_everything(scene)?;
-    scene.set_up_machines()?;
+    scene.set_up_computers()?;
     restore(scene, &words)?;
-    let volumes = scene.lab.machines[A].cli_json(&["volume", "list"])?;
+    let volumes = scene.lab.computers[A].cli_json(&["volume", "list"])?;
     ensure!(items(&volumes).count() == 1, "{volumes}");
     Ok(())
 }

@@ -23,7 +23,7 @@ const TARGET: &str = "iqn.2026-11.dev.ringfence:a";
 
 /// Daemons are dropped before their disks.
 pub struct Scene {
-    /// The machines.
+    /// The computers.
     pub lab: Lab,
     /// The block devices, in the cases that have any.
     pub loops: Vec<LoopDevice>,
@@ -44,7 +44,7 @@ pub fn command_in(text: &str, start: &str) -> Result<Vec<String>> {
 }
 
 impl Scene {
-    /// Three machines that know nothing of each other.
+    /// Three computers that know nothing of each other.
     pub fn start(context: &Context, name: &str) -> Result<Self> {
         let mut lab = Lab::switched_off(context, name)?;
         lab.names_target = false;
@@ -59,12 +59,12 @@ impl Scene {
 
     /// The guide's pool on one file in each server, with data.
     pub fn set_up(&mut self) -> Result<()> {
-        self.set_up_machines()?;
+        self.set_up_computers()?;
         self.set_up_volume()
     }
 
-    /// The guide's machines and devices.
-    pub fn set_up_machines(&self) -> Result<()> {
+    /// The guide's computers and devices.
+    pub fn set_up_computers(&self) -> Result<()> {
         self.lab.add_device_of(A, A)?;
         self.lab.join(A, B, &[])?;
         self.lab.join(A, C, &["--witness"])?;
@@ -87,49 +87,49 @@ impl Scene {
 
     /// The file of a server's first device.
     pub fn file(&self, server: usize) -> PathBuf {
-        self.lab.machines[server].path(&format!("{}1.img", NAMES[server]))
+        self.lab.computers[server].path(&format!("{}1.img", NAMES[server]))
     }
 
     /// Starts daemons.
-    pub fn switch_on(&mut self, machines: &[usize]) -> Result<()> {
-        machines
+    pub fn switch_on(&mut self, computers: &[usize]) -> Result<()> {
+        computers
             .iter()
-            .try_for_each(|it| self.lab.start_machine(*it))
+            .try_for_each(|it| self.lab.start_computer(*it))
     }
 
     /// Kills daemons. None of them notices the end of another.
-    pub fn switch_off(&mut self, machines: &[usize]) -> Result<()> {
-        for machine in machines {
-            self.lab.machines[*machine].signal(rustix::process::Signal::STOP)?;
+    pub fn switch_off(&mut self, computers: &[usize]) -> Result<()> {
+        for computer in computers {
+            self.lab.computers[*computer].signal(rustix::process::Signal::STOP)?;
         }
-        machines.iter().try_for_each(|it| self.lab.kill(*it))
+        computers.iter().try_for_each(|it| self.lab.kill(*it))
     }
 
-    /// A machine that is off comes back without its state directory. Its disks are as they were.
-    pub fn reinstall(&mut self, machine: usize) -> Result<()> {
-        self.lab.reinstall(machine)?;
-        self.lab.machines[machine].reboot()?;
-        self.switch_on(&[machine])
+    /// A computer that is off comes back without its state directory. Its disks are as they were.
+    pub fn reinstall(&mut self, computer: usize) -> Result<()> {
+        self.lab.reinstall(computer)?;
+        self.lab.computers[computer].reboot()?;
+        self.switch_on(&[computer])
     }
 
-    /// A machine that is off comes back without its state directory and without its disk.
-    pub fn renew(&mut self, machine: usize) -> Result<()> {
-        if machine != C {
-            std::fs::remove_file(self.file(machine))?;
+    /// A computer that is off comes back without its state directory and without its disk.
+    pub fn renew(&mut self, computer: usize) -> Result<()> {
+        if computer != C {
+            std::fs::remove_file(self.file(computer))?;
         }
-        self.reinstall(machine)
+        self.reinstall(computer)
     }
 
     /// Runs a command that must succeed.
     pub fn run(&self, on: usize, words: &[impl AsRef<str>]) -> Result<String> {
         let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
-        self.lab.machines[on].cli_ok(&words)
+        self.lab.computers[on].cli_ok(&words)
     }
 
     /// Runs a command that must be refused, and gives its message.
     pub fn refused(&self, on: usize, words: &[impl AsRef<str>]) -> Result<String> {
         let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
-        let ended = self.lab.machines[on].cli_finish(&words)?;
+        let ended = self.lab.computers[on].cli_finish(&words)?;
         ensure!(
             ended.code != 0,
             "{words:?} was not refused: {}",
@@ -188,7 +188,7 @@ impl Scene {
     /// Waits until `server` serves the pool without its volume, and checks that no guest gets the stale copy.
     pub fn wait_until_stale(&self, server: usize) -> Result<()> {
         self.lab.wait_until_serving(server)?;
-        let volume = self.lab.machines[server].cli_json(&["volume", "show", VOLUME])?;
+        let volume = self.lab.computers[server].cli_json(&["volume", "show", VOLUME])?;
         let health = &volume["health"];
         ensure!(
             health == "not-served" || health == "failed",
@@ -197,7 +197,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Lets new machines join the only server `on`: one as the second server, and c as the witness.
+    /// Lets new computers join the only server `on`: one as the second server, and c as the witness.
     pub fn grow(&self, on: usize) -> Result<()> {
         let other = self.lab.other_server(on);
         self.lab.join(on, other, &[])?;
@@ -223,7 +223,7 @@ impl Scene {
         self.lab.check_placement(roles)?;
         self.read()?;
         self.lab.verify(roles.active)?;
-        let devices = self.lab.machines[roles.active].cli_json(&["device", "list"])?;
+        let devices = self.lab.computers[roles.active].cli_json(&["device", "list"])?;
         ensure!(
             items(&devices).all(|it| it["state"] == "online"),
             "{devices}"

@@ -16,7 +16,7 @@ use super::super::guest::{BLOCK, TARGET};
 use super::super::lab::{A, B, Lab};
 use super::super::network::POOL_ADDRESS;
 use super::super::{PATIENCE, pool_portal};
-use super::paths::{guest_at, on_machines, on_servers};
+use super::paths::{guest_at, on_computers, on_servers};
 use super::until_health;
 use crate::context::Context;
 use crate::wait::{QUICKLY, poll};
@@ -36,8 +36,8 @@ fn create_mirror(server: &Daemon, name: &str, size: &str) -> Result<()> {
     server.cli_ok(&["grant", name, "*", "rw"]).map(drop)
 }
 
-/// Runs a case on one machine with the devices d1 and d2, which can fail, and a third for the majority.
-fn on_sick_machine(
+/// Runs a case on one computer with the devices d1 and d2, which can fail, and a third for the majority.
+fn on_sick_computer(
     context: &Context,
     name: &str,
     case: impl FnOnce(&Lab, &FailingFiles) -> Result<()>,
@@ -56,7 +56,7 @@ fn on_sick_machine(
 pub fn slow_disk(context: &Context, name: &str) -> Result<()> {
     let files = failing_files(context, name)?;
     on_servers(context, name, |lab| {
-        let server = &lab.machines[A];
+        let server = &lab.computers[A];
         server.add_device("d1", "128M")?;
         lab.join(A, B, &[])?;
         lab.join(A, lab.witness, &["--witness"])?;
@@ -106,7 +106,7 @@ pub fn slow_disk(context: &Context, name: &str) -> Result<()> {
 pub fn last_copy_dies(context: &Context, name: &str) -> Result<()> {
     const MIB: u64 = 32;
     const BLOCKS_IN_MIB: u32 = (1 << 20) / BLOCK;
-    on_sick_machine(context, name, |lab, files| {
+    on_sick_computer(context, name, |lab, files| {
         let (server, lun) = (&lab.servers[A], Lun::default());
         create_mirror(server, "v", &format!("{MIB}M"))?;
         let target = iscsi::initiator::Session::Normal {
@@ -170,7 +170,7 @@ pub fn last_copy_dies(context: &Context, name: &str) -> Result<()> {
 /// One disk with copies of several volumes fails. The guest continues, and health reports one incident.
 pub fn one_incident(context: &Context, name: &str) -> Result<()> {
     const VOLUMES: [&str; 4] = ["v1", "v2", "v3", "v4"];
-    on_sick_machine(context, name, |lab, files| {
+    on_sick_computer(context, name, |lab, files| {
         let server = &lab.servers[A];
         VOLUMES
             .iter()
@@ -204,7 +204,7 @@ pub fn clock_set_back(context: &Context, name: &str) -> Result<()> {
     let files = run(&mut command("dpkg", ["--listfiles", "libfaketime"]))?;
     let library = files.lines().find(|it| it.ends_with("/libfaketimeMT.so.1"));
     let library = library.context("the library of libfaketime")?;
-    on_machines(context, name, |lab| {
+    on_computers(context, name, |lab| {
         let (clock, unborn) = (lab.path("clock"), lab.path("clock.new"));
         // The time is near the start of an hour, so that no period ends by itself.
         let into_hour_s = jiff::Timestamp::now().as_second() % 3600;

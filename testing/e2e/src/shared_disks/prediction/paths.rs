@@ -30,8 +30,8 @@ pub(super) fn on_servers(
     case(&mut lab).map_err(|error| anyhow::anyhow!("{error:#}\n{}", lab.logs()))
 }
 
-/// Runs a case on two machines that share nothing. Machine a has a pool with one volume in a file.
-pub(super) fn on_machines(
+/// Runs a case on two computers that share nothing. Computer a has a pool with one volume in a file.
+pub(super) fn on_computers(
     context: &Context,
     name: &str,
     case: impl FnOnce(&mut Lab) -> Result<()>,
@@ -63,9 +63,9 @@ fn handovers(servers: &[Ringfence]) -> Result<usize> {
     servers[..2].iter().map(count).sum()
 }
 
-fn serving_machine(server: &Ringfence) -> Result<Value> {
-    let machines = server.cli_json(&["machine", "list"])?;
-    let mut all = machines.as_array().into_iter().flatten();
+fn serving_computer(server: &Ringfence) -> Result<Value> {
+    let computers = server.cli_json(&["machine", "list"])?;
+    let mut all = computers.as_array().into_iter().flatten();
     all.find(|it| it["serving"] == true)
         .cloned()
         .context("a serving machine")
@@ -83,22 +83,22 @@ pub fn own_address(context: &Context, name: &str) -> Result<()> {
         );
         lab.network
             .as_guest(|| Ok(local.insist(|it| it.read(lun, 0, 1, BLOCK))?))?;
-        let said = until_health(&lab.machines[A], "guests-at-own-address", true)?;
+        let said = until_health(&lab.computers[A], "guests-at-own-address", true)?;
         ensure!(
             said.contains(GUEST) && said.contains(&POOL_ADDRESS.to_string()),
             "{said}"
         );
-        ensure!(serving_machine(&lab.machines[A])?["survives_loss"] == false);
+        ensure!(serving_computer(&lab.computers[A])?["survives_loss"] == false);
 
         // The next server misses the guest until it has logged in again.
-        lab.machines[A].cli_ok(&["head", "switch", "b"])?;
-        let said = until_health(&lab.machines[B], "guests-left-behind", true)?;
+        lab.computers[A].cli_ok(&["head", "switch", "b"])?;
+        let said = until_health(&lab.computers[B], "guests-left-behind", true)?;
         ensure!(said.contains(GUEST), "{said}");
         // The old server forwards the guest, as long as it runs.
         lab.network
             .as_guest(|| Ok(local.insist(|it| it.read(lun, 0, 1, BLOCK))?))?;
-        until_health(&lab.machines[B], "guests-left-behind", false)?;
-        until_health(&lab.machines[B], "guests-at-own-address:a", true)?;
+        until_health(&lab.computers[B], "guests-left-behind", false)?;
+        until_health(&lab.computers[B], "guests-at-own-address:a", true)?;
 
         // With a path at the pool address, a second path at a server's own address does no harm.
         let mut local = disk(vec![lab.network.server_portal(B)], lun, GUEST);
@@ -122,12 +122,12 @@ pub fn dead_network(context: &Context, name: &str) -> Result<()> {
         lab.set_up()?;
         let mut guest = guest_at(&lab.network, pool_portal())?;
         lab.network.forward(NAMES[A], "front", false)?;
-        until_health(&lab.machines[A], "no answer at the pool address", true)?;
+        until_health(&lab.computers[A], "no answer at the pool address", true)?;
         lab.wait_until_serving(B)?;
         guest.check()?;
-        until_health(&lab.machines[B], "no guest and no gateway", true)?;
+        until_health(&lab.computers[B], "no guest and no gateway", true)?;
         lab.network.forward(NAMES[A], "front", true)?;
-        ensure!(lab.wait_until_well()?.active == B && handovers(&lab.machines)? == 1);
+        ensure!(lab.wait_until_well()?.active == B && handovers(&lab.computers)? == 1);
         guest.end().map(drop)
     })
 }
@@ -139,7 +139,7 @@ pub fn standby_mtu(context: &Context, name: &str) -> Result<()> {
         lab.names_links = true;
         for computer in 0..3 {
             lab.shut_down(computer)?;
-            lab.start_machine(computer)?;
+            lab.start_computer(computer)?;
         }
         lab.set_up()?;
         // A virtual port does not check the size of a packet that is still to be segmented.
@@ -147,9 +147,9 @@ pub fn standby_mtu(context: &Context, name: &str) -> Result<()> {
             .ip(NAMES[B], &["link", "set", "front", "gso_max_segs", "1"])?;
         let set_mtu = |mtu| lab.network.ip(HUB, &["link", "set", "b-front", "mtu", mtu]);
         set_mtu("1300")?;
-        until_health(&lab.machines[B], "its large packets", true)?;
-        until_health(&lab.machines[A], "its large packets", true)?;
-        until_health(&lab.machines[A], "machine-loss:a", true)?;
+        until_health(&lab.computers[B], "its large packets", true)?;
+        until_health(&lab.computers[A], "its large packets", true)?;
+        until_health(&lab.computers[A], "machine-loss:a", true)?;
         set_mtu("1500")?;
         lab.wait_until_well().map(drop)
     })
@@ -160,7 +160,7 @@ pub fn blocked_between_servers(context: &Context, name: &str) -> Result<()> {
     on_servers(context, name, |lab| {
         lab.set_up()?;
         // This address always answers. That must not count as proof for the other one.
-        lab.machines[A].cli_ok(&["pool", "address", "add", "10.79.0.99"])?;
+        lab.computers[A].cli_ok(&["pool", "address", "add", "10.79.0.99"])?;
         let mut guest = guest_at(&lab.network, pool_portal())?;
         let route = |verb: &str, route: &[&str]| {
             NAMES
@@ -170,21 +170,21 @@ pub fn blocked_between_servers(context: &Context, name: &str) -> Result<()> {
         let blocked = ["unreachable", &POOL_ADDRESS.to_string()];
         route("add", &["default", "via", "10.79.0.1"])?;
         route("add", &blocked)?;
-        until_health(&lab.machines[A], "firewall", true)?;
+        until_health(&lab.computers[A], "firewall", true)?;
         std::thread::sleep(SHOWS_AFTER);
         guest.check()?;
         ensure!(
-            handovers(&lab.machines)? == 0,
+            handovers(&lab.computers)? == 0,
             "the pool has left a guest that reached it"
         );
 
         // Without guests this looks like a dead network, but only once.
         guest.end()?;
         lab.wait_until_serving(B)?;
-        until_health(&lab.machines[B], "firewall", true)?;
+        until_health(&lab.computers[B], "firewall", true)?;
         std::thread::sleep(SHOWS_AFTER);
         ensure!(
-            handovers(&lab.machines)? == 1,
+            handovers(&lab.computers)? == 1,
             "the pool moves back and forth"
         );
         route("del", &blocked)?;
@@ -230,29 +230,29 @@ impl Drop for Tmpfs {
 pub fn state_full(context: &Context, name: &str) -> Result<()> {
     on_servers(context, name, |lab| {
         lab.shut_down(B)?;
-        let state = Tmpfs::mount(lab.machines[B].state())?;
-        lab.start_machine(B)?;
+        let state = Tmpfs::mount(lab.computers[B].state())?;
+        lab.start_computer(B)?;
         lab.set_up()?;
         let mut guest = guest_at(&lab.network, pool_portal())?;
         state.fill()?;
-        until_health(&lab.machines[A], "its state directory", true)?;
+        until_health(&lab.computers[A], "its state directory", true)?;
         // The promise is withdrawn while a disk answers late.
         eventually("the promise of a takeover", || {
-            let active = serving_machine(&lab.machines[A])?;
+            let active = serving_computer(&lab.computers[A])?;
             ensure!(active["survives_loss"] == true, "{active}");
             Ok(())
         })?;
         lab.kill(A)?;
         lab.wait_until_serving(B)?;
         guest.check()?;
-        until_health(&lab.machines[B], "state-directory", true)?;
+        until_health(&lab.computers[B], "state-directory", true)?;
 
         // It has the only current copy now, so it must also start again.
         lab.kill(B)?;
         state.fill()?;
-        lab.start_machine(B)?;
+        lab.start_computer(B)?;
         lab.wait_until_serving(B)?;
-        lab.start_machine(A)?;
+        lab.start_computer(A)?;
         guest.check()?;
         std::fs::remove_file(state.0.join("logs"))?;
         lab.wait_until_well()?;
@@ -262,7 +262,7 @@ pub fn state_full(context: &Context, name: &str) -> Result<()> {
 
 /// The addresses that stand for a whole network are refused, whatever prefix is given with them.
 pub fn broadcast_address(context: &Context, name: &str) -> Result<()> {
-    on_machines(context, name, |lab| {
+    on_computers(context, name, |lab| {
         for (address, words) in [
             ("10.79.0.255", "broadcast address"),
             ("10.79.0.255/16", "broadcast address"),
@@ -285,9 +285,9 @@ pub fn broadcast_address(context: &Context, name: &str) -> Result<()> {
     })
 }
 
-/// A pool with an address moves to another running machine, which has no target name of its own, and back.
+/// A pool with an address moves to another running computer, which has no target name of its own, and back.
 pub fn export_and_import(context: &Context, name: &str) -> Result<()> {
-    on_machines(context, name, |lab| {
+    on_computers(context, name, |lab| {
         lab.servers[B].terminate()?;
         let portal = lab.network.server_portal(B).to_string();
         lab.servers[B].start_with(&["--portal", &portal, "--reactors", "1"], &[])?;
@@ -313,7 +313,7 @@ pub fn export_and_import(context: &Context, name: &str) -> Result<()> {
         ensure!(lab.servers[B].cli_json(&["status"])?["target_name"] == TARGET);
         guest.end()?;
 
-        // An address that another machine still has is not taken from it.
+        // An address that another computer still has is not taken from it.
         lab.servers[B].cli_ok(&["pool", "export", "--force"])?;
         let stray = |verb| {
             lab.network.ip(
@@ -337,7 +337,7 @@ pub fn export_and_import(context: &Context, name: &str) -> Result<()> {
 
 /// The holder of a reservation keeps its address while other portals and pool addresses come and go.
 pub fn portals_change(context: &Context, name: &str) -> Result<()> {
-    on_machines(context, name, |lab| {
+    on_computers(context, name, |lab| {
         let (holder, other) = (lab.network.server_portal(A), "10.79.1.11:3260");
         let restart = |lab: &mut Lab, portals: &[&str]| {
             lab.servers[A].terminate()?;

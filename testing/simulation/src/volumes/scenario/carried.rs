@@ -1,9 +1,9 @@
-//! The disks come to another machine, all of them or without one.
+//! The disks come to another computer, all of them or without one.
 //!
 //! Invariants:
 //! - What was exported in order is there: every acknowledged write, and every registration, also those made without APTPL.
 //! - Without an export the way is a power cut; where an export was interrupted, it is one or the other, for each volume.
-//! - An import that is interrupted is as good as none: the next one on this machine finds the same.
+//! - An import that is interrupted is as good as none: the next one on this computer finds the same.
 //! - A majority of the disks comes up, with every volume that has a whole plex and a majority of its keys there. A minority
 //!   does not come up, and looking at it changes nothing.
 //! - When everything is together again, everything is served, and nothing of what the missing disk held is believed before.
@@ -25,7 +25,7 @@ use crate::volumes::state::boot_id;
 use crate::volumes::verify::{Opened, path_of};
 use crate::volumes::violation::{trace, violation};
 
-/// How the pool left its machine.
+/// How the pool left its computer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Left {
     Exported,
@@ -83,7 +83,7 @@ pub(super) fn scenario(branch: &mut Branch<'_>) {
     branch.everything_is_back();
 }
 
-/// What happens on the first machine.
+/// What happens on the first computer.
 async fn leave(branch: &mut Branch<'_>, away: &BTreeSet<usize>) -> Option<(Left, BTreeSet<u32>)> {
     let opened = branch.open(&BTreeSet::new()).await?;
     let keeping = Keeping::new(&opened.pool);
@@ -163,7 +163,7 @@ async fn export(pool: &Pool<block::simulation::SimDevice>, keeping: Keeping) -> 
     Left::Exported
 }
 
-/// To the other machine: another boot.
+/// To the other computer: another boot.
 fn move_over(branch: &mut Branch<'_>, left: Left) {
     let now = branch.counters.tick();
     let keys: Vec<_> = branch
@@ -178,7 +178,7 @@ fn move_over(branch: &mut Branch<'_>, left: Left) {
         })
         .collect();
     branch.stop_by(Stop::PowerCut);
-    branch.machine = "/mnt";
+    branch.computer = "/mnt";
     for (number, keys) in keys {
         let Some(volume) = branch.model.volumes.get_mut(&number) else {
             continue;

@@ -1,4 +1,4 @@
-//! Other futures of a pool than a crash at home: it is carried to another machine, parts of it rot, its keys or disks are
+//! Other futures of a pool than a crash at home: it is carried to another computer, parts of it rot, its keys or disks are
 //! lost, it gets a witness, a disk returns with other content, a write arrives late.
 //! Each runs beside the history, on a copy of the disks and of the model, with chance of its own: the
 //! history goes on as if nothing had been.
@@ -42,7 +42,7 @@ pub(crate) struct Branch<'a> {
     counters: &'a Counters,
     random: &'a mut Random,
     boot: u64,
-    machine: &'static str,
+    computer: &'static str,
 }
 
 /// Now and then looks at one of these futures.
@@ -61,7 +61,7 @@ pub fn perhaps(life: &Life, random: &mut Random, boot: u64) {
         model: life.model.borrow().fork(),
         counters: &life.counters,
         boot,
-        machine: "",
+        computer: "",
         random,
     };
     branch.stop();
@@ -110,7 +110,7 @@ impl Branch<'_> {
         trace!("  opened as boot {} without {away:?}", self.boot);
         let opening = Opening {
             boot: self.boot,
-            machine: self.machine,
+            computer: self.computer,
             away: away.clone(),
             claim: None,
         };

@@ -1,4 +1,4 @@
-//! The shared call, whether or not it is worth it on this machine.
+//! The shared call, whether or not it is worth it on this computer.
 
 use block::Data;
 use random::Random;

@@ -38,7 +38,7 @@ commands! { $
         fn only_local(&self) -> Option<&'static str> {
             match &self.to {
                 Destination::Command(_) => Some("alert programs can be set"),
-                // With TLS the receiver must prove its name, so nothing else can be reached through this machine.
+                // With TLS the receiver must prove its name, so nothing else can be reached through this computer.
                 Destination::Webhook(url) if !url.starts_with("https://") => Some("webhooks without https can be set"),
                 Destination::Webhook(_) => self.ca.is_some().then_some("webhooks with their own CA can be set"),
             }

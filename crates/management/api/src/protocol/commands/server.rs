@@ -40,17 +40,18 @@ commands! { $
     PoolAccept {
         /// The invitation.
         invitation: String,
-    } -> Vec<model::Machine>,
+    } -> Vec<model::Computer>,
     route: POST "/pool/accept", role: Admin, runs_on: Serving;
 
     /// Lists the servers and the witness of a pool that is made of local disks, by name.
-    MachineList {} -> Vec<model::Machine>,
+    MachineList {} -> Vec<model::Computer>,
     route: GET "/machines", role: Read, runs_on: Serving;
 
     /// Tells this server or witness where another one is now. It works while no server is active.
     MachineAddress {
         /// The name of the other server, or of the witness.
-        machine: String,
+        #[serde(rename = "machine")]
+        computer: String,
         /// Where it listens.
         links: Vec<SocketAddr>,
     } -> (),

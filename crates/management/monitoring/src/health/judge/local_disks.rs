@@ -1,22 +1,25 @@
-//! What is wrong with the machines of a pool that is made of local disks.
+//! What is wrong with the computers of a pool that is made of local disks.
 
 use api::health::Level;
 use api::health::incident::kind_and_object;
-use api::model::{DeviceCause, DeviceStatus, Machine, MachineRole, Reachability, RiskCause};
+use api::model::{Computer, ComputerRole, DeviceCause, DeviceStatus, Reachability, RiskCause};
 
 use super::{Facts, Finding};
 use crate::health::causes::behind_link_of;
 
 /// The active server, if there are several other computers and `is_troubled` holds for each. One fault at its end explains that.
-fn common_end(machines: &[Machine], is_troubled: impl Fn(&Machine) -> bool) -> Option<&Machine> {
-    let others = Vec::from_iter(machines.iter().filter(|it| !it.serving));
-    let active = machines.iter().find(|it| it.serving);
+fn common_end(
+    computers: &[Computer],
+    is_troubled: impl Fn(&Computer) -> bool,
+) -> Option<&Computer> {
+    let others = Vec::from_iter(computers.iter().filter(|it| !it.serving));
+    let active = computers.iter().find(|it| it.serving);
     active.filter(|_| others.len() >= 2 && others.into_iter().all(is_troubled))
 }
 
 /// The addresses at which a computer does not answer, although it does at another.
-fn down(machine: &Machine) -> String {
-    let links = machine.links.iter().filter(|_| machine.reason.is_none());
+fn down(computer: &Computer) -> String {
+    let links = computer.links.iter().filter(|_| computer.reason.is_none());
     let down = links.filter(|link| link.state == Reachability::Unreachable);
     Vec::from_iter(down.map(|link| link.address.to_string())).join(", ")
 }
@@ -26,14 +29,14 @@ pub(super) fn check_cable(name: &str) -> String {
 }
 
 /// Links that lose packets or are slow.
-fn bad_links(machines: &[Machine]) -> Vec<Finding> {
-    let loses_packets = |it: &Machine| it.links.iter().any(|link| link.loses_packets);
+fn bad_links(computers: &[Computer]) -> Vec<Finding> {
+    let loses_packets = |it: &Computer| it.links.iter().any(|link| link.loses_packets);
     let finding = |name: &str, what| {
         Finding::new("link-bad", name, Level::Warning, what).advise(check_cable(name))
     };
     // A link that loses half of its packets may count as down.
-    if let Some(active) = common_end(machines, |it| loses_packets(it) || !down(it).is_empty())
-        && machines.iter().any(loses_packets)
+    if let Some(active) = common_end(computers, |it| loses_packets(it) || !down(it).is_empty())
+        && computers.iter().any(loses_packets)
     {
         let what = format!(
             "the links of {} to all other computers lose packets",
@@ -41,11 +44,11 @@ fn bad_links(machines: &[Machine]) -> Vec<Finding> {
         );
         return vec![finding(&active.name, what)];
     }
-    let reachable = machines
+    let reachable = computers
         .iter()
         .filter(|it| !it.serving && it.reason.is_none());
-    let bad = reachable.filter_map(|machine| {
-        let link = machine
+    let bad = reachable.filter_map(|computer| {
+        let link = computer
             .links
             .iter()
             .find(|it| it.loses_packets || it.slow)?;
@@ -53,25 +56,25 @@ fn bad_links(machines: &[Machine]) -> Vec<Finding> {
             true => "loses packets",
             false => "takes 0.1 s or more for a round trip",
         };
-        let what = format!("the link to {} at {} {how}", machine.name, link.address);
-        Some(finding(&machine.name, what))
+        let what = format!("the link to {} at {} {how}", computer.name, link.address);
+        Some(finding(&computer.name, what))
     });
     bad.collect()
 }
 
 /// Links that do not work, to computers that answer on another one.
-fn dead_links(machines: &[Machine]) -> Vec<Finding> {
+fn dead_links(computers: &[Computer]) -> Vec<Finding> {
     let finding = |name: &str, what| Finding::new("machine-link", name, Level::Warning, what);
-    let dead = machines.iter().filter(|it| !down(it).is_empty());
-    if let Some(Machine { name, .. }) = common_end(machines, |it| !down(it).is_empty()) {
+    let dead = computers.iter().filter(|it| !down(it).is_empty());
+    if let Some(Computer { name, .. }) = common_end(computers, |it| !down(it).is_empty()) {
         let down = Vec::from_iter(dead.map(down)).join(", ");
         let what = format!(
             "one link of {name} reaches no other computer ({down}), or loses large packets"
         );
         return vec![finding(name, what).advise(format!("{}, and its MTU", check_cable(name)))];
     }
-    let each = dead.map(|machine| {
-        let (name, down) = (&machine.name, down(machine));
+    let each = dead.map(|computer| {
+        let (name, down) = (&computer.name, down(computer));
         let what =
             format!("{name} does not answer at {down}, or large packets are lost on that link");
         finding(name, what).advise("check the cable, the switch, the MTU and the firewall")
@@ -81,15 +84,15 @@ fn dead_links(machines: &[Machine]) -> Vec<Finding> {
 
 /// Gives the problems of the computers and disks behind a bad link the advice for that link. Their own advice would blame them.
 pub(super) fn advise_behind_bad_links(found: &mut [Finding], facts: &Facts) {
-    let machines = &facts.machines;
+    let computers = &facts.computers;
     let is_cut_off = |name: &str| {
         let mut named = facts.devices.iter().filter(|it| it.name == name);
         named
             .any(|it| it.state == DeviceStatus::Hung || it.cause == Some(DeviceCause::Disconnected))
     };
-    for link in bad_links(machines) {
+    for link in bad_links(computers) {
         let (_, sick) = kind_and_object(&link.id);
-        let behind = Vec::from_iter(behind_link_of(sick, machines));
+        let behind = Vec::from_iter(behind_link_of(sick, computers));
         for finding in &mut *found {
             let is_behind = match kind_and_object(&finding.id) {
                 ("machine" | "machine-link" | "head-silent" | "head-fenced", name) => {
@@ -108,20 +111,23 @@ pub(super) fn advise_behind_bad_links(found: &mut [Finding], facts: &Facts) {
     }
 }
 
-pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
-    let (machines, mut found) = (&facts.machines, quorum_devices(facts));
-    found.extend(bad_links(machines));
-    found.extend(dead_links(machines));
-    let is_spread = machines.iter().filter(|machine| machine.votes).count() > 1;
-    if machines.len() > 1 && !is_spread {
+pub(super) fn computers(facts: &Facts) -> Vec<Finding> {
+    let (computers, mut found) = (&facts.computers, quorum_devices(facts));
+    found.extend(bad_links(computers));
+    found.extend(dead_links(computers));
+    let is_spread = computers.iter().filter(|computer| computer.votes).count() > 1;
+    if computers.len() > 1 && !is_spread {
         let what = "all votes are on one server, so there is no failover".to_owned();
-        let advice = match machines.iter().find(|machine| machine.devices.is_empty()) {
-            _ if machines.len() < 3
-                && machines.iter().any(|it| it.role == MachineRole::Witness) =>
+        let advice = match computers
+            .iter()
+            .find(|computer| computer.devices.is_empty())
+        {
+            _ if computers.len() < 3
+                && computers.iter().any(|it| it.role == ComputerRole::Witness) =>
             {
                 "add a second server: 'ringfence server invite'".to_owned()
             }
-            _ if machines.len() < 3 => {
+            _ if computers.len() < 3 => {
                 "add a witness: 'ringfence server invite --witness'".to_owned()
             }
             Some(empty) => format!(
@@ -136,16 +142,16 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
         };
         found.push(Finding::new("machines-votes", "", Level::Warning, what).advise(advice));
     }
-    for machine in machines {
-        let (name, role) = (&machine.name, machine.role);
+    for computer in computers {
+        let (name, role) = (&computer.name, computer.role);
         let one = |kind: &str, what| Finding::new(kind, name, Level::Warning, what);
-        if let Some(reason) = &machine.reason {
+        if let Some(reason) = &computer.reason {
             let reinstalled = match role {
-                MachineRole::Server => format!(
+                ComputerRole::Server => format!(
                     "if it was reinstalled and still has its disks: '{}'; ",
                     advice::command!("server invite --replace {}", name)
                 ),
-                MachineRole::Witness => String::new(),
+                ComputerRole::Witness => String::new(),
             };
             found.push(one("machine", format!("{role} {name} is unreachable ({reason})")).advise(format!(
                 "check that ringfence runs there, and the network between the two; if it has a new address: '{}'; {reinstalled}if it is permanently gone: '{}'",
@@ -156,17 +162,17 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
         }
         // Guests have findings of their own.
         let is_about_guests = matches!(
-            machine.risk_cause,
+            computer.risk_cause,
             Some(RiskCause::GuestsAtOwnAddress | RiskCause::GuestsLockedOut)
         );
-        let at_risk = machine.at_risk.as_ref();
+        let at_risk = computer.at_risk.as_ref();
         if let Some(at_risk) = at_risk.filter(|_| is_spread && !is_about_guests) {
             let finding = one("machine-loss", format!("if {name} failed now, {at_risk}"));
-            let advice = match machine.risk_cause {
-                _ if machine.resync_source => {
+            let advice = match computer.risk_cause {
+                _ if computer.resync_source => {
                     "wait for the resync ('ringfence job list'), and do not stop this server until then"
                 }
-                _ if machines.iter().any(|other| other.reason.is_some()) => {
+                _ if computers.iter().any(|other| other.reason.is_some()) => {
                     "bring the unreachable server or witness back"
                 }
                 Some(RiskCause::NoMajority) => {
@@ -185,9 +191,9 @@ pub(super) fn machines(facts: &Facts) -> Vec<Finding> {
 
 /// A quorum device in a server fails together with the guests of that server, which is when it is needed.
 fn quorum_devices(facts: &Facts) -> Vec<Finding> {
-    let is_witness = |machine: &&Machine| machine.role == MachineRole::Witness;
-    let witnesses = facts.machines.iter().filter(is_witness);
-    let witnesses: Vec<&String> = witnesses.flat_map(|machine| &machine.devices).collect();
+    let is_witness = |computer: &&Computer| computer.role == ComputerRole::Witness;
+    let witnesses = facts.computers.iter().filter(is_witness);
+    let witnesses: Vec<&String> = witnesses.flat_map(|computer| &computer.devices).collect();
     let found = facts.domains.iter().filter_map(|domain| {
         let (name, device) = (&domain.name, domain.quorum.as_ref()?.device.as_ref()?);
         let witness = witnesses.first().filter(|_| !witnesses.contains(&device))?;
@@ -210,12 +216,12 @@ fn evacuated(facts: &Facts) -> Option<String> {
             matches!(it.state, DeviceStatus::Evacuating | DeviceStatus::Evacuated)
         })
     };
-    let mut machines = facts.machines.iter();
-    let machine = machines.find(|it| it.devices.iter().all(is_closed))?;
-    let name = &machine.name;
+    let mut computers = facts.computers.iter();
+    let computer = computers.find(|it| it.devices.iter().all(is_closed))?;
+    let name = &computer.name;
     Some(format!(
         "all devices of {name} are evacuated; to finish its removal: '{}'; to keep it: '{}' for each of them, and then 'ringfence pool protect'",
         advice::command!("server remove {}", name),
-        advice::command!("device online {}", machine.devices.first()?)
+        advice::command!("device online {}", computer.devices.first()?)
     ))
 }

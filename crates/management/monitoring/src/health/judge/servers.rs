@@ -56,7 +56,7 @@ pub(super) fn sharing(sharing: &Sharing) -> Vec<Finding> {
 }
 
 pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
-    let (servers, machines) = (&facts.servers, &facts.machines);
+    let (servers, computers) = (&facts.servers, &facts.computers);
     // A firewall of the active server stops only the connections that others open.
     let has_cut_off_disk = |name: &str| {
         let mut own = facts
@@ -65,10 +65,10 @@ pub(super) fn servers(facts: &Facts) -> Vec<Finding> {
             .filter(|it| it.server.as_deref() == Some(name));
         own.any(|it| it.state == DeviceStatus::Missing)
     };
-    // In a pool of several machines, their findings say more exactly why no server would take over.
-    let needs_standby = machines.len() < 2;
+    // In a pool of several computers, their findings say more exactly why no server would take over.
+    let needs_standby = computers.len() < 2;
     let answers = |name: &str| {
-        let mut online = machines
+        let mut online = computers
             .iter()
             .filter(|it| it.state == Reachability::Online);
         online.any(|it| it.name == name)

@@ -1,7 +1,7 @@
 //! What is wrong with the state directories of the servers and the witness.
 
 use api::health::Level;
-use api::model::MachineRole;
+use api::model::ComputerRole;
 use host::state_file::probe::Fault;
 
 use super::{Facts, Finding};
@@ -21,8 +21,8 @@ pub fn own(computer: &str, fault: &Fault) -> Finding {
 
 pub(super) fn of_others(facts: &Facts) -> Vec<Finding> {
     let finding = |(name, fault): &(String, Fault)| {
-        let mut machines = facts.machines.iter();
-        let is_witness = machines.any(|it| it.name == *name && it.role == MachineRole::Witness);
+        let mut computers = facts.computers.iter();
+        let is_witness = computers.any(|it| it.name == *name && it.role == ComputerRole::Witness);
         let takes_over = facts
             .servers
             .iter()

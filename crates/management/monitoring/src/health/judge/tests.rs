@@ -69,7 +69,7 @@ fn a_snapshot_store_counts_like_a_volume() {
 
 #[test]
 fn an_interrupted_removal_of_a_server_names_both_ways_out() {
-    let machine = |name: &str| {
+    let computer = |name: &str| {
         let whole = json!({
             "name": name, "role": "server", "state": "online", "reason": null, "serving": name == "a", "votes": name == "a",
             "devices": [format!("{name}1")], "links": [], "encrypted": true, "survives_loss": true, "at_risk": null,
@@ -79,7 +79,7 @@ fn an_interrupted_removal_of_a_server_names_both_ways_out() {
     };
     let advice = |state: &str| {
         let facts = Facts {
-            machines: ["a", "b", "c"].map(machine).into(),
+            computers: ["a", "b", "c"].map(computer).into(),
             devices: vec![
                 device(json!({"name": "a1"})),
                 device(json!({"name": "b1", "state": state})),
@@ -87,7 +87,7 @@ fn an_interrupted_removal_of_a_server_names_both_ways_out() {
             ],
             ..Facts::default()
         };
-        let finding = local_disks::machines(&facts).remove(0);
+        let finding = local_disks::computers(&facts).remove(0);
         assert_eq!(finding.id, "machines-votes");
         finding.advice.unwrap()
     };
@@ -209,7 +209,7 @@ fn each_state_of_a_device_and_a_volume() {
 }
 
 #[test]
-fn domains_certificates_and_the_machine() {
+fn domains_certificates_and_the_computer() {
     use Level::{Critical, Warning};
     let quorum =
         json!({"device": "d1", "server": null, "votes": 1, "votes_fixed": true, "state": "lost"});
@@ -234,7 +234,7 @@ fn domains_certificates_and_the_machine() {
             certificate("later", 300, false),
             certificate("stolen", -1, true),
         ],
-        crash: Some((now() - SignedDuration::from_mins(59), Crash::Machine)),
+        crash: Some((now() - SignedDuration::from_mins(59), Crash::Computer)),
         event_ahead: Some(now() + SignedDuration::from_mins(5)),
         ..Facts::default()
     };
@@ -268,7 +268,7 @@ fn domains_certificates_and_the_machine() {
         assert_eq!(told.as_deref(), said);
     }
     let old = Facts {
-        crash: Some((now() - SignedDuration::from_mins(61), Crash::Machine)),
+        crash: Some((now() - SignedDuration::from_mins(61), Crash::Computer)),
         ..Facts::default()
     };
     assert_eq!(found(&old), []);
@@ -455,18 +455,18 @@ fn the_cause_of_a_device_decides_and_not_its_words() {
 
 #[test]
 fn a_standby_that_answers_but_cannot_report_is_not_to_be_removed() {
-    let advice = |machine_state: &str| {
+    let advice = |computer_state: &str| {
         let server = |name: &str, state: &str| {
             let server = json!({"head": name, "state": state, "methods": [], "serving": state == "active", "automatic": false});
             serde_json::from_value(server).unwrap()
         };
-        let machine = json!({
-            "name": "b", "role": "server", "state": machine_state, "reason": null, "serving": false, "votes": true, "devices": [],
+        let computer = json!({
+            "name": "b", "role": "server", "state": computer_state, "reason": null, "serving": false, "votes": true, "devices": [],
             "links": [], "encrypted": true, "survives_loss": true, "at_risk": null, "resync_source": false,
         });
         let facts = Facts {
             servers: vec![server("a", "active"), server("b", "silent")],
-            machines: vec![serde_json::from_value(machine).unwrap()],
+            computers: vec![serde_json::from_value(computer).unwrap()],
             ..Facts::default()
         };
         let mut findings = judge(&facts, now()).into_iter();
@@ -496,22 +496,22 @@ fn trouble_with_all_other_computers_is_the_fault_of_the_active_server() {
         (["silent", "silent"],      &[("machine:b", "ringfence runs"), ("machine:c", "ringfence runs")]),
     ];
     for ([b, c], expected) in table {
-        let machine = |(name, link): (&str, &str)| {
+        let computer = |(name, link): (&str, &str)| {
             let state = if link == "down" {
                 "unreachable"
             } else {
                 "online"
             };
             let links = json!([{"address": "192.0.2.1:3264", "state": state, "loses_packets": matches!(link, "lossy" | "broken")}]);
-            let machine = json!({
+            let computer = json!({
                 "name": name, "role": "server", "state": "online", "reason": matches!(link, "silent" | "broken").then_some("no answer"),
                 "serving": name == "a", "votes": true, "devices": [], "links": links, "encrypted": true, "survives_loss": true,
                 "at_risk": null, "resync_source": false,
             });
-            serde_json::from_value(machine).unwrap()
+            serde_json::from_value(computer).unwrap()
         };
         let facts = Facts {
-            machines: [("a", "well"), ("b", b), ("c", c)].map(machine).into(),
+            computers: [("a", "well"), ("b", b), ("c", c)].map(computer).into(),
             ..Facts::default()
         };
         let found = judge(&facts, now());

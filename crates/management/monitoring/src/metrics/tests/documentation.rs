@@ -16,7 +16,7 @@ fn complete() -> Metrics {
         "name": "acme", "uuid": "", "target": "", "nqn": "", "quota_bytes": 1, "used_bytes": 1, "volumes": 1, "volumes_max": 1,
         "sessions": 1, "sessions_max": 1, "iops": 1, "rate_bytes_per_second": 1, "limited_ms": 1, "from": [], "chap_accounts": 0,
     })));
-    facts.machines.push(model(json!({
+    facts.computers.push(model(json!({
         "name": "a", "role": "server", "state": "online", "serving": true, "votes": true, "devices": [], "encrypted": true,
         "links": [{"address": "192.0.2.1:3264", "state": "online"}], "survives_loss": true, "resync_source": false,
     })));

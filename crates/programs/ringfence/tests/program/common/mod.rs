@@ -310,7 +310,7 @@ pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     wait_for(what, || done().then_some(()));
 }
 
-/// Waits until a counter has reached `goal`. Each step has its own time limit, so a slow machine passes and a stall does not.
+/// Waits until a counter has reached `goal`. Each step has its own time limit, so a slow computer passes and a stall does not.
 pub fn wait_for_count(what: &str, counter: &AtomicUsize, goal: usize) {
     for count in 1..=goal {
         wait_until(what, || counter.load(SeqCst) >= count);

@@ -6,7 +6,7 @@ use tools::daemon::Daemon;
 use super::{check_records, log_in_at, namespaces, still_said};
 use crate::common::wait_for;
 
-/// The sample names its disks by paths below this folder, and its machines by fixed ports.
+/// The sample names its disks by paths below this folder, and its computers by fixed ports.
 const FOLDER: &str = "/srv/ringfence-released/servers";
 const PORTAL_PORT: u16 = 13260;
 const LINK_PORT: u16 = 13264;
@@ -19,14 +19,14 @@ fn servers_of_a_released_version_open_whole_and_fail_over() {
 
 fn in_namespaces() {
     let said = namespaces::unpack("servers-00fb285", FOLDER);
-    let mut machines = [("a", 0), ("b", 1), ("c", 2)].map(|(name, number)| {
+    let mut computers = [("a", 0), ("b", 1), ("c", 2)].map(|(name, number)| {
         namespaces::start(FOLDER, name, LINK_PORT + number, PORTAL_PORT + number)
     });
     let is_ready =
-        |machine: &Value| machine["survives_loss"] == true && machine["state"] == "online";
+        |computer: &Value| computer["survives_loss"] == true && computer["state"] == "online";
     let listed = wait_for("a pool that survives the loss of each machine", || {
-        let listed = machines[0].cli_json(&["machine", "list"]).ok()?;
-        let volume = machines[0].cli_json(&["volume", "show", "shared"]).ok()?;
+        let listed = computers[0].cli_json(&["machine", "list"]).ok()?;
+        let volume = computers[0].cli_json(&["volume", "show", "shared"]).ok()?;
         (listed.as_array()?.iter().all(is_ready) && volume["health"] == "good").then_some(listed)
     });
     for (then, now) in said["machines"]
@@ -55,17 +55,17 @@ fn in_namespaces() {
     still_said(
         "volumes",
         &said["volumes"],
-        &machines[serving].cli_json(&["volume", "list"]).unwrap(),
+        &computers[serving].cli_json(&["volume", "list"]).unwrap(),
     );
     still_said(
         "keys",
         &said["keys shared"],
-        &machines[serving].cli_json(&["keys", "shared"]).unwrap(),
+        &computers[serving].cli_json(&["keys", "shared"]).unwrap(),
     );
-    check(&machines[serving], serving);
+    check(&computers[serving], serving);
 
-    machines[serving].kill().unwrap();
-    let other = &machines[1 - serving];
+    computers[serving].kill().unwrap();
+    let other = &computers[1 - serving];
     super::namespaces::await_active(other);
     check(other, 1 - serving);
     assert_eq!(

@@ -99,7 +99,7 @@ impl ActiveServer {
         let is_other = |name: &String| name != self.name();
         let has_other_server = match self.parts.links.roster() {
             Some(roster) => roster
-                .machines
+                .computers
                 .iter()
                 .any(|it| !it.is_witness && is_other(&it.name)),
             None => self.is_shared() && record.servers.iter().any(|it| is_other(&it.name)),

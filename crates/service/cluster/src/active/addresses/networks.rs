@@ -29,7 +29,7 @@ impl ActiveServer {
     pub(super) fn one_network_finding(&self) -> Option<Finding> {
         let (roster, me) = (self.parts.links.roster()?, self.parts.links.me()?);
         let (witnesses, servers): (Vec<_>, Vec<_>) =
-            roster.machines.into_iter().partition(|it| it.is_witness);
+            roster.computers.into_iter().partition(|it| it.is_witness);
         if servers.len() < 2 || !me.links_are_named {
             return None;
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use api::events::{Event, Operator, ServerEvent};
 use api::failure::Failure;
-use api::model::{self, Machine};
+use api::model::{self, Computer};
 use api::names::object_name;
 use disks::disk::{Address, address, lent};
 use jiff::Timestamp;
@@ -53,7 +53,7 @@ impl Members {
             Timestamp::now(),
         )?;
         let (role, by) = (role(is_witness), by.clone());
-        self.log.record(Event::Server(ServerEvent::MachineInvited {
+        self.log.record(Event::Server(ServerEvent::ComputerInvited {
             role: role.to_string(),
             by,
         }));
@@ -151,7 +151,7 @@ impl Members {
             pool,
             revision,
             encrypted,
-            machines: vec![self.own_peer()?],
+            computers: vec![self.own_peer()?],
         })
     }
 
@@ -215,13 +215,13 @@ impl Members {
             (peer.name, server.name) = (old.name.clone(), old.name.clone());
             if roster.with(&old.fingerprint).is_some() {
                 self.replaceable(&old.name, peer.is_witness)?;
-                roster.machines.retain(|other| other.name != old.name);
+                roster.computers.retain(|other| other.name != old.name);
             }
         }
         let rename = "give this computer another name (ringfence serve --server NAME), and use the same invitation again";
         object_name(&peer.name).map_err(|why| Failure::usage(why).advise(rename))?;
         let same = |other: &&Peer| other.name == peer.name || other.fingerprint == peer.fingerprint;
-        match roster.machines.iter().find(same) {
+        match roster.computers.iter().find(same) {
             None => check_room(&roster)?,
             // It has missed the answer.
             Some(known)
@@ -273,8 +273,8 @@ impl Members {
             name: peer.name.clone(),
             ..known_as(&server)
         };
-        let joined = ServerEvent::MachineJoined {
-            machine: peer.name.clone(),
+        let joined = ServerEvent::ComputerJoined {
+            computer: peer.name.clone(),
             role: role(peer.is_witness).to_string(),
         };
         self.enrol((!peer.is_witness).then_some(&new))?;
@@ -284,7 +284,7 @@ impl Members {
         let lent = |path: String| match address(path.as_ref()) {
             Ok(Some(Address::Lent(_))) => PathBuf::from(path),
             _ => links::Address {
-                machine: self.active.name().to_owned(),
+                computer: self.active.name().to_owned(),
                 path: path.into(),
             }
             .into(),
@@ -307,7 +307,7 @@ impl Members {
     pub(super) fn accept_invitation(
         &self,
         invitation: Invitation,
-    ) -> Result<Vec<Machine>, Failure> {
+    ) -> Result<Vec<Computer>, Failure> {
         if self
             .links
             .fingerprint()
@@ -336,7 +336,7 @@ impl Members {
 }
 
 fn check_room(roster: &Roster) -> Result<(), Failure> {
-    match roster.machines.len() < MOST_COMPUTERS {
+    match roster.computers.len() < MOST_COMPUTERS {
         true => Ok(()),
         false => Err(Failure::refused(format!(
             "a pool can have at most {MOST_COMPUTERS} servers and witnesses"

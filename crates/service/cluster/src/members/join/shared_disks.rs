@@ -127,7 +127,7 @@ impl Members {
         let asked = match &text {
             None => Err(Failure::refused(format!(
                 "server {} serves the pool, and its version does not support multiple servers",
-                mark.server.machine
+                mark.server.computer
             ))
             .advise("upgrade it first")),
             Some(notice) => talk::ask(
@@ -182,7 +182,7 @@ impl Members {
         let reply = self.enrol(Some(server)).and_then(|()| {
             self.active.note_report(from.clone(), counter);
             let server = server.name.clone();
-            let joined = Event::Server(ServerEvent::ServerJoined { server: server });
+            let joined = Event::Server(ServerEvent::ServerJoined { server });
             self.log.record(joined);
             self.active.server_list()
         });

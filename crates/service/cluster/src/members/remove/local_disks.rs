@@ -51,7 +51,7 @@ impl Members {
     pub(super) fn remove_from_roster(&self, peer: &Peer) -> Result<(), Failure> {
         crate::local_disks::invitation::withdraw(&self.state, &peer.fingerprint, Timestamp::now())?;
         if let Some(mut roster) = self.links.roster() {
-            roster.machines.retain(|other| other.name != peer.name);
+            roster.computers.retain(|other| other.name != peer.name);
             self.change_roster(roster)?;
         }
         Ok(())
@@ -59,7 +59,7 @@ impl Members {
 
     /// What to do about a computer that the pool still needs.
     fn way_to_remove(&self, name: &str) -> String {
-        let mut computers = self.links.roster().into_iter().flat_map(|it| it.machines);
+        let mut computers = self.links.roster().into_iter().flat_map(|it| it.computers);
         if computers.any(|it| it.name == name && it.is_witness) {
             return format!(
                 "for each domain that has its quorum device on {name}, run '{}' or '{}', and give the command again",
@@ -89,7 +89,7 @@ impl Members {
             .links
             .roster()
             .into_iter()
-            .flat_map(|roster| roster.machines);
+            .flat_map(|roster| roster.computers);
         let others: Vec<String> = computers
             .map(|peer| peer.name)
             .filter(|name| *name != self.active.name())

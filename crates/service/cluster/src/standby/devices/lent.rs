@@ -28,7 +28,7 @@ pub(super) fn known(pool: Uuid, notice: &Notice) -> Known {
 }
 
 fn computer_of(path: &Path) -> Option<String> {
-    lent(path).map(|address| address.machine)
+    lent(path).map(|address| address.computer)
 }
 
 impl PoolOpener {
@@ -73,7 +73,7 @@ impl Devices {
         let search = |path: &PathBuf| {
             let address = lent(path)?;
             let is_there =
-                |it: &&KnownDevice| computer_of(&it.path).as_ref() == Some(&address.machine);
+                |it: &&KnownDevice| computer_of(&it.path).as_ref() == Some(&address.computer);
             let there = known.iter().flat_map(|it| &it.devices).filter(is_there);
             let there: Vec<Uuid> = there.map(|it| it.uuid).collect();
             let search = Search {

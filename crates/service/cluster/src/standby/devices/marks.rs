@@ -120,9 +120,9 @@ impl Devices {
         if self.watch.is_any_free(reactor::now()) {
             // Reading the configuration over a lossy link would delay the takeover.
             let is_prompt = |open: &&OpenDevice| {
-                let machine = open.disk.machine();
+                let computer = open.disk.computer();
                 open.is_answering
-                    && machine.is_none_or(|it| !self.links.quality(&it.name).has_trouble)
+                    && computer.is_none_or(|it| !self.links.quality(&it.name).has_trouble)
             };
             let answering = self.open.iter().filter(is_prompt);
             let disks = answering.map(|open| (open.label.clone(), Arc::clone(&open.disk)));
@@ -161,7 +161,7 @@ impl Devices {
         let known = self.notice.iter().flat_map(|notice| &notice.servers);
         let named = known.clone().find(|server| server.key == last.key).cloned();
         Some(named.unwrap_or_else(|| KnownServer {
-            name: last.server.machine.clone(),
+            name: last.server.computer.clone(),
             key: last.key,
             ..KnownServer::default()
         }))

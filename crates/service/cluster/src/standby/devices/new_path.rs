@@ -29,7 +29,7 @@ impl PoolOpener {
             ));
         }
         let address = Address {
-            machine: server.to_owned(),
+            computer: server.to_owned(),
             path: path.clone(),
         };
         let opened = self.open(&Entry::shared(address.into()));
@@ -93,7 +93,7 @@ impl Devices {
         let home = self
             .known_devices()
             .and_then(|known| lent(&known.get(offered.uuid)?.path));
-        if home.is_none_or(|home| home.machine != self.name) {
+        if home.is_none_or(|home| home.computer != self.name) {
             return Err(
                 Failure::refused(format!("device {name} is not a device of this server"))
                     .advise("run the command on the server that the device belongs to"),

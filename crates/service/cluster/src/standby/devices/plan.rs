@@ -61,12 +61,12 @@ impl Devices {
     /// A server whose link loses packets, while those to the other computers do not. Opening the pool with its disks would keep
     /// the guests waiting, so they are taken back afterwards.
     fn server_with_bad_cable(&self) -> Option<String> {
-        let mut troubled = self.links.roster()?.machines;
+        let mut troubled = self.links.roster()?.computers;
         troubled.retain(|it| self.links.quality(&it.name).has_trouble);
         let [server] = <[_; 1]>::try_from(troubled).ok()?;
         let voters = self.watch.voters();
         let is_elsewhere =
-            |it: &&OpenDevice| it.disk.machine().is_some_and(|it| it.name != server.name);
+            |it: &&OpenDevice| it.disk.computer().is_some_and(|it| it.name != server.name);
         let others = self.open.iter().filter(is_elsewhere);
         let votes = others
             .filter(|it| it.is_answering && voters.contains(&it.uuid))
@@ -80,7 +80,7 @@ impl Devices {
         let shunned = self.server_with_bad_cable().filter(|_| !has_failed);
         let is_shunned = |it: &&OpenDevice| {
             it.disk
-                .machine()
+                .computer()
                 .is_some_and(|it| Some(&it.name) == shunned.as_ref())
         };
         let (late, ready): (Vec<_>, Vec<_>) = self

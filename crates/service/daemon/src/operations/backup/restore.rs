@@ -155,7 +155,7 @@ impl BackupOps {
         })
     }
 
-    /// A disk of the same identity beside its old one, or under a machine that still has the old one in its caches, is how
+    /// A disk of the same identity beside its old one, or under a computer that still has the old one in its caches, is how
     /// data is lost.
     fn check_nothing_is_there(&self) -> Result<(), Failure> {
         let volumes = self.pool.volumes();
@@ -350,7 +350,7 @@ fn how_to_add(device: &BackupDevice, links: &links::Links) -> String {
     let BackupDevice { name, path, .. } = device;
     let in_server = lent(path);
     let path = in_server.as_ref().map_or(path, |it| &it.path);
-    let server = in_server.as_ref().map(|it| &it.machine);
+    let server = in_server.as_ref().map(|it| &it.computer);
     let server = server.filter(|server| links.peer(server).is_ok());
     let server = server.map_or_else(String::new, |server| format!("{server}:"));
     let is_disk = path.starts_with("/dev") || address(path).is_ok_and(|there| there.is_some());

@@ -80,7 +80,7 @@ impl DeviceOps {
         new_file::create(&file, WITNESS_BYTES, Space::Sparse)?;
         let path = match self.links.me() {
             Some(me) => PathBuf::from(links::Address {
-                machine: me.name,
+                computer: me.name,
                 path: file.clone(),
             }),
             None => file.clone(),
@@ -138,7 +138,7 @@ impl DeviceOps {
             return Ok(());
         }
         list.remove(path).map_err(|error| unwritten(&error))?;
-        let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.machine));
+        let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.computer));
         let path = own.as_ref().map_or(path, |own| &own.path);
         // Nothing but a file that this daemon made is ever deleted.
         if crate::operations::pool::is_tiebreaker(&self.state, path)

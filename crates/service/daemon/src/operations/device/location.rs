@@ -213,14 +213,14 @@ impl DeviceOps {
 impl DeviceOps {
     /// Where a new device is, as the pool records it. `head` is the server that an operator has named.
     pub(super) fn place_on(&self, server: Option<&str>, path: PathBuf) -> Result<PathBuf, Failure> {
-        let machine = server.unwrap_or(self.servers.name()).to_owned();
-        if !self.links.is_in_pool() && machine == self.servers.name() {
+        let computer = server.unwrap_or(self.servers.name()).to_owned();
+        if !self.links.is_in_pool() && computer == self.servers.name() {
             return Ok(path);
         }
         let address = match address(&path)? {
-            None => links::Address { machine, path },
+            None => links::Address { computer, path },
             Some(Address::Lent(address))
-                if server.is_none_or(|server| server == address.machine) =>
+                if server.is_none_or(|server| server == address.computer) =>
             {
                 address
             }
@@ -230,19 +230,19 @@ impl DeviceOps {
                 ));
             }
         };
-        cluster::local_disks::files::server(&self.links, &address.machine)?;
+        cluster::local_disks::files::server(&self.links, &address.computer)?;
         Ok(address.into())
     }
 
     /// Refuses to empty or remove the file of a witness, which would end the failover unnoticed.
     pub(super) fn check_not_witness(&self, device: &str) -> Result<(), Failure> {
-        let machine = lent(
+        let computer = lent(
             lookup::device_info(&self.pool, &self.threads, device)?
                 .path
                 .as_ref(),
         )
-        .map(|it| it.machine);
-        match machine.filter(|name| self.links.peer(name).is_ok_and(|peer| peer.is_witness)) {
+        .map(|it| it.computer);
+        match computer.filter(|name| self.links.peer(name).is_ok_and(|peer| peer.is_witness)) {
             Some(name) => Err(Failure::refused(format!("device {device} is the vote of the witness {name}")).advise(format!(
                 "to replace the witness, let another one join ('ringfence server invite --witness'), then run '{}'",
                 advice::command!("server remove {}", name)

@@ -42,7 +42,7 @@ pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<Stri
             Some(format!(
                 "the file of the witness was deleted or moved, and its vote ends with its next start: run '{}', and let it \
              join again",
-                advice::command!("server remove {}", witness.machine)
+                advice::command!("server remove {}", witness.computer)
             ))
         }
         Place::Deleted | Place::Moved(None) if info.role == DeviceRole::Witness => {
@@ -98,7 +98,7 @@ fn move_back(now: &str, path: &str) -> String {
         Some(it) => format!(
             "{} on {}",
             advice::other_program!("mv {} {}", now, it.path.display()).set_off(),
-            it.machine
+            it.computer
         ),
         None => advice::other_program!("mv {} {}", now, path).set_off(),
     }
@@ -181,7 +181,7 @@ fn state(info: &DeviceInfo, condition: Option<&Condition>) -> (DeviceStatus, Opt
     {
         return (
             DeviceStatus::Missing,
-            Some(format!("there is no connection to {}", address.machine)),
+            Some(format!("there is no connection to {}", address.computer)),
         );
     }
     if !info.present {
@@ -291,8 +291,8 @@ impl DeviceOps {
     fn with_cause(&self, mut device: Device) -> Device {
         if device.state == DeviceStatus::Missing {
             let place = match device.server.clone() {
-                Some(machine) => links::Address {
-                    machine,
+                Some(computer) => links::Address {
+                    computer,
                     path: device.path.clone(),
                 }
                 .into(),
@@ -327,7 +327,7 @@ pub(in crate::operations) fn describe_briefly(
     let lent = lent(Path::new(&info.path));
     let shown = |text: String| api::server_path::for_people(&text).into_owned();
     Device {
-        server: lent.as_ref().map(|it| it.machine.clone()),
+        server: lent.as_ref().map(|it| it.computer.clone()),
         direct: false,
         reason: reason.map(shown),
         warnings: warnings.into_iter().map(shown).collect(),

@@ -115,7 +115,7 @@ impl HealthOps {
                     ..server.clone()
                 })
                 .collect(),
-            machines: facts.machines.clone(),
+            computers: facts.computers.clone(),
         };
         Ok((summary, unwell.collect()))
     }

@@ -49,7 +49,7 @@ impl PoolOps {
             DirtyLimit {
                 bytes: region_logs::limit_bytes(&pool),
                 is_unlimited: region_logs::is_unlimited(&pool)
-                    && pool.is_needed(Feature::Machines).await,
+                    && pool.is_needed(Feature::Computers).await,
             }
         })
     }

@@ -146,7 +146,7 @@ impl VolumeOps {
             Err(PoolError::NoSpace { .. } | PoolError::TooFewDevices { .. })
         );
         let lacks_server =
-            kind == CommandKind::AddCopy && matches!(begun, Err(PoolError::Machines { .. }));
+            kind == CommandKind::AddCopy && matches!(begun, Err(PoolError::Computers { .. }));
         let skipped = begun.as_ref().ok().and_then(|it| it.why_no_checksums);
         let mut jobs = self.begun(begun.map(|it| vec![it.job])).map_err(|failure| {
             if confined && no_room {

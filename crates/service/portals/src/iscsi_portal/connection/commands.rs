@@ -22,7 +22,7 @@ impl<D: BlockDevice> Connection<D> {
         let nexus = session.as_ref().and_then(|session| session.nexus.as_ref());
         let itt = command.itt;
         let (Some(nexus), Some(attribute)) = (nexus, command.attribute) else {
-            // A discovery session has no commands (the machine rejects them), and attributes 5 to 7 mean nothing.
+            // A discovery session has no commands (the computer rejects them), and attributes 5 to 7 mean nothing.
             let sense =
                 scsi::Sense::illegal_request(scsi::sense::AdditionalSense::INVALID_MESSAGE_ERROR);
             let sense = sense.encode(scsi::sense::SenseFormat::Fixed);
@@ -174,7 +174,7 @@ impl<D: BlockDevice> Connection<D> {
     }
 
     fn respond(&self, itt: u32, response: ScsiResponse) {
-        // A task that is gone was ended by the machine itself, which has answered it.
+        // A task that is gone was ended by the computer itself, which has answered it.
         let _ = self.machine.borrow_mut().respond(itt, response);
     }
 

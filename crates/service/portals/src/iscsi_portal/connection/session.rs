@@ -13,7 +13,7 @@ use crate::RefusedLogin;
 use crate::iscsi_portal::login;
 
 impl<D: BlockDevice> Connection<D> {
-    /// Records a login that the protocol machine refused by itself; [`login`](Self::login) records the others.
+    /// Records a login that the protocol computer refused by itself; [`login`](Self::login) records the others.
     pub(super) fn login_refused(&self, reason: &CloseReason) {
         let machine = self.machine.borrow();
         match reason {

@@ -35,7 +35,7 @@ pub(super) fn reason_to_skip(obstacle: PoolError) -> Result<&'static str, PoolEr
         PoolError::NoSpace { .. }
         | PoolError::Overcommitted(_)
         | PoolError::TooFewDevices { .. }
-        | PoolError::Machines { .. } => "there is no room for them",
+        | PoolError::Computers { .. } => "there is no room for them",
         other => return Err(other),
     })
 }

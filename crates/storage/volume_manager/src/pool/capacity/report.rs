@@ -345,7 +345,7 @@ fn open_devices<D: BlockDevice>(
         let empty_bytes = slabs.empty_bytes.get(&record.uuid).copied().unwrap_or(0);
         Open {
             uuid: record.uuid,
-            server: record.machine.clone(),
+            server: record.computer.clone(),
             is_usable: inner.is_usable(record.uuid),
             size_bytes: record.data_length_bytes,
             free_bytes: (free_of(record.uuid).for_data + empty_bytes)
@@ -355,7 +355,7 @@ fn open_devices<D: BlockDevice>(
     });
     let devices = OpenDevices {
         all: open.collect(),
-        by_server: inner.machines().separates_copies(),
+        by_server: inner.computers().separates_copies(),
     };
     for record in data {
         let free_bytes = free_of(record.uuid).all;

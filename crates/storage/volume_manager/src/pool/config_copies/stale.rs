@@ -106,7 +106,7 @@ pub(super) async fn config_place<D: BlockDevice>(device: &Arc<Device<D>>) -> Opt
 
 /// Gives a copy to every device that has none and can have one now.
 pub async fn spread<D: BlockDevice>(pool: &Pool<D>) {
-    if pool.inner.lock().await.has_machines() {
+    if pool.inner.lock().await.has_computers() {
         return voters::adjust_voters(pool).await;
     }
     loop {

@@ -79,7 +79,7 @@ pub async fn find_disconnected<D: BlockDevice>(
     let asked = devices.values().filter(|it| {
         it.is_online()
             && !pool.keeper.hangs(it.uuid())
-            && it.machine().is_some_and(|it| !it.is_local)
+            && it.computer().is_some_and(|it| !it.is_local)
     });
     let asking = asked.map(|device| {
         boxed(async move {
@@ -130,24 +130,27 @@ async fn change_one_voter<D: BlockDevice>(pool: &Pool<D>) -> Result<bool, PoolEr
 
 fn next_voter<D: BlockDevice>(pool: &Pool<D>, inner: &Inner<D>, config: &Config) -> Option<Step> {
     let (lease, now) = (servers::lease(pool), pool.clock.now());
-    let awaits_voter = |machine: &Option<String>| {
-        let mut own = config.devices.values().filter(|it| it.machine == *machine);
+    let awaits_voter = |computer: &Option<String>| {
+        let mut own = config
+            .devices
+            .values()
+            .filter(|it| it.computer == *computer);
         own.any(|it| inner.votes(it.uuid) && servers::is_awaited(pool, it))
     };
     let candidates = config.devices.values().filter_map(|record| {
         let (device, votes) = (record.uuid, inner.votes(record.uuid));
-        let machine = inner.devices.get(&device).and_then(|it| it.machine());
+        let computer = inner.devices.get(&device).and_then(|it| it.computer());
         // A new voter needs a heartbeat, or the lease would lapse when it begins to count.
         let is_ready = lease.is_signed(device, now)
             && stale::device_fit_for_config(pool, inner, device).is_some()
-            && !awaits_voter(&record.machine);
+            && !awaits_voter(&record.computer);
         let is_well = inner.devices.get(&device).is_some_and(|it| it.is_online())
             && !pool.keeper.hangs(device);
         let gives_vote_up = pool.keeper.device(device).gives_vote_up;
         Some(Candidate {
             device,
-            machine: record.machine.as_deref()?,
-            is_local: machine.is_some_and(|it| it.is_local),
+            computer: record.computer.as_deref()?,
+            is_local: computer.is_some_and(|it| it.is_local),
             is_witness: record.role == DeviceRole::Witness,
             is_closed: record.closed || gives_vote_up,
             has_failed: record.failed.is_some(),

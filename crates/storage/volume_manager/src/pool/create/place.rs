@@ -95,7 +95,7 @@ pub(super) fn place<D: BlockDevice>(
             Err(
                 PoolError::NoSpace { .. }
                 | PoolError::TooFewDevices { .. }
-                | PoolError::Machines { .. },
+                | PoolError::Computers { .. },
             ) if copies > fewest => copies -= 1,
             placed => break placed?,
         }
@@ -116,23 +116,23 @@ pub(super) fn place<D: BlockDevice>(
     // A store opens with any one place of its keys, so two are better than one. A pool of two devices needs both anyway.
     // While the witness is away, both servers are needed anyway, and the keys must survive the loss of a disk.
     if let ([only], 2..) = (&keys[..], plexes.len())
-        && (key.kind.is_some() || placing.machines.lacks_only_witness())
+        && (key.kind.is_some() || placing.computers.lacks_only_witness())
         && keys_placement.is_empty()
         && inner.config()?.devices.len() > 2
     {
         let mut others = first;
-        others.retain(|it| placing.machines.allows_keys(*it, [only.extent.device]));
+        others.retain(|it| placing.computers.allows_keys(*it, [only.extent.device]));
         let second = placing.keys(&others, &BTreeSet::from([only.extent.device]));
         keys.extend(second.ok());
     }
     // The keys of a store are empty, and are made again if they are lost. The keeper adds the replicas that are missing.
     let refused = request.refused_keys.last();
-    let keys_may_wait = placing.machines.lacks_only_witness() && keys.len() > 1
-        || request.allow_degraded && (placing.machines.is_any_away() || refused.is_some());
+    let keys_may_wait = placing.computers.lacks_only_witness() && keys.len() > 1
+        || request.allow_degraded && (placing.computers.is_any_away() || refused.is_some());
     if key.kind.is_none() && !keys_may_wait {
-        let checked = placing.machines.check_keys(plexes.len(), keys.len());
+        let checked = placing.computers.check_keys(plexes.len(), keys.len());
         checked.map_err(|error| match refused {
-            Some(refused) => PoolError::Machines {
+            Some(refused) => PoolError::Computers {
                 problem: format!("the keys of a mirrored volume require three copies, and one cannot be made: {}", refused.reason),
             },
             None => error,
@@ -166,11 +166,13 @@ fn fewest_copies<D: BlockDevice>(
         LayoutRequest::Linear => 1,
         LayoutRequest::Striped { columns, .. } => columns.unwrap_or(2),
     };
-    let machines = inner.machines();
-    if machines.most_copies(&[usable, &down].concat(), columns) < wanted {
+    let computers = inner.computers();
+    if computers.most_copies(&[usable, &down].concat(), columns) < wanted {
         return Ok(wanted);
     }
-    Ok(wanted.saturating_sub(machines.most_copies(&down, 1)).max(1))
+    Ok(wanted
+        .saturating_sub(computers.most_copies(&down, 1))
+        .max(1))
 }
 
 /// Whether the devices of a volume that is placed, but not committed, have room for a map with as many copies.
@@ -235,7 +237,7 @@ pub(in crate::pool) fn place_plexes(
         let placed = placing.together(|placing| place_all(placing, size, layout, mirrors, on));
         match placed {
             Err(PoolError::NoSpace { .. }) if most > 2 => most -= 1,
-            Err(PoolError::TooFewDevices { .. }) if most > 2 && placing.machines.exist() => {
+            Err(PoolError::TooFewDevices { .. }) if most > 2 && placing.computers.exist() => {
                 most -= 1
             }
             placed => return placed,
@@ -263,7 +265,7 @@ fn place_all(
     };
     let needed = each.saturating_mul(mirrors);
     let candidates = placing.candidates(on, &BTreeSet::new());
-    let is_apart = placing.machines.separates_copies();
+    let is_apart = placing.computers.separates_copies();
     if mirrors > 1 && !is_apart && candidates.len() < needed {
         return Err(PoolError::TooFewDevices {
             what: match each {

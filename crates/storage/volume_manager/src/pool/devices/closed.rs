@@ -8,7 +8,7 @@
 //!
 //! A device that is being replaced records its replacement. It leaves the pool when it is empty, even across restarts.
 //!
-//! A device whose machine is [released](crate::pool::servers::release) stays closed until it is removed or an operator
+//! A device whose computer is [released](crate::pool::servers::release) stays closed until it is removed or an operator
 //! opens it. The keeper empties it without a job.
 //!
 //! So a closed device is being emptied or is empty. [`complete`] enforces this in every commit, so the state is durable

@@ -147,7 +147,7 @@ async fn join<D: BlockDevice>(
         path: path.clone(),
         size_bytes,
     })?;
-    let machine = device.machine().map(|machine| machine.name);
+    let computer = device.computer().map(|computer| computer.name);
     let joining = Joining {
         device,
         record: DeviceRecord {
@@ -163,7 +163,7 @@ async fn join<D: BlockDevice>(
             closed: false,
             replaced_by: None,
             released: false,
-            machine,
+            computer,
         },
         areas,
     };
@@ -208,7 +208,7 @@ async fn join<D: BlockDevice>(
         Some(config) if config.config().pool.uuid == pool_id => {
             let change = Change::Device(joining.record.clone());
             // In a pool of local disks, the keeper decides whether it votes.
-            let added = match joining.record.machine {
+            let added = match joining.record.computer {
                 Some(_) => config.commit(vec![change]).await,
                 None => config.add_replica(joining.replica(), vec![change]).await,
             };
@@ -274,7 +274,7 @@ fn joined<D: BlockDevice>(
     inner.devices.insert(joining.record.uuid, joining.device);
     inner.space.forget();
     servers::count_voters(pool, inner);
-    if inner.has_machines() {
+    if inner.has_computers() {
         pool.keeper.voters_may_change();
     }
     info(inner, joining.record.uuid).ok_or(PoolError::NoSuchDevice { name })
@@ -386,7 +386,7 @@ pub async fn remove_despite<D: BlockDevice>(
 async fn pass_vote_on<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<(), PoolError> {
     let mut inner = pool.settled().await?;
     let config = inner.config.as_ref().map(ConfigStore::config);
-    let Some(config) = config.filter(|_| inner.has_machines()) else {
+    let Some(config) = config.filter(|_| inner.has_computers()) else {
         return Ok(());
     };
     let (found, rest): (Vec<_>, Vec<_>) = config.devices.values().partition(|it| it.name == name);
@@ -547,7 +547,7 @@ async fn prepare<D: BlockDevice>(
     if claim == Claim::Erase {
         erase(&joining.device).await?;
     }
-    if joining.record.machine.is_some() {
+    if joining.record.computer.is_some() {
         // It gets no copy of the configuration yet, and an old one must not be read.
         let replica = joining.replica();
         let erased = joining
@@ -593,7 +593,7 @@ fn info_without_volumes<D: BlockDevice>(inner: &Inner<D>, uuid: Uuid) -> Option<
         .devices
         .get(&uuid)
         .filter(|device| !device.is_disconnected());
-    let needs_config = record.machine.is_none() || inner.votes(uuid);
+    let needs_config = record.computer.is_none() || inner.votes(uuid);
     Some(DeviceInfo {
         uuid,
         name: record.name.clone(),

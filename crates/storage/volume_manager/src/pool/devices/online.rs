@@ -208,7 +208,9 @@ pub async fn online<D: BlockDevice>(
     if !same_areas(&record, label.areas) {
         return Err(wrong("its areas are not those of the configuration".into()).into());
     }
-    if record.machine.is_some() && offered.machine().map(|machine| machine.name) != record.machine {
+    if record.computer.is_some()
+        && offered.computer().map(|computer| computer.name) != record.computer
+    {
         return Err(wrong("it is in another server than before".into()).into());
     }
     offered.report_to(&servers::lease(pool));
@@ -491,7 +493,7 @@ async fn take_back<D: BlockDevice>(
     }
     // A device that an operator brings online is opened, unless a job is emptying it. A device that returns with its server
     // stays as it was.
-    let has_returned = record.machine.is_some() && record.failed.is_none();
+    let has_returned = record.computer.is_some() && record.failed.is_none();
     let changed = DeviceRecord {
         path: source.path.clone(),
         failed: None,
@@ -551,7 +553,7 @@ impl<D: BlockDevice> Inner<D> {
     /// Adds a device that was missing, and its copy of the configuration, which may restore the majority.
     async fn take_in(&mut self, copy: Replica<D>) {
         self.devices.insert(copy.uuid, copy.device.clone());
-        if (self.votes(copy.uuid) || !self.has_machines())
+        if (self.votes(copy.uuid) || !self.has_computers())
             && let Some(config) = &mut self.config
             && let Err(error) = config.rejoin(copy).await
         {

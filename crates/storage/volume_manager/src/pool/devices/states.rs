@@ -38,7 +38,7 @@ pub fn hung_local_disk<D: BlockDevice>(pool: &Pool<D>) -> Option<String> {
     let mut local = published
         .devices
         .values()
-        .filter(|it| it.machine().is_some_and(|it| it.is_local));
+        .filter(|it| it.computer().is_some_and(|it| it.is_local));
     local
         .find(|it| it.diagnosis().hangs || it.abandoned() > 0 || holds_heartbeat(it))
         .map(|it| it.name())

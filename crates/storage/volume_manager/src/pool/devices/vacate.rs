@@ -23,12 +23,12 @@ pub(super) async fn vacate<D: BlockDevice>(pool: &Pool<D>, device: Uuid) {
     let works = |uuid| view.unusable(uuid).is_none() && !pool.keeper.is_left_out(uuid);
     let has_neighbour = view.records.values().any(|it| {
         it.uuid != device
-            && it.machine.as_deref() == view.machines.of(device)
+            && it.computer.as_deref() == view.computers.of(device)
             && it.role == DeviceRole::Data
             && !it.closed
             && works(it.uuid)
     });
-    if !view.machines.is_spread() || !works(device) || !has_neighbour {
+    if !view.computers.is_spread() || !works(device) || !has_neighbour {
         return;
     }
     pool.keeper.device(device).gives_vote_up = true;

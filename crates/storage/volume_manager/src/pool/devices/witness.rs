@@ -35,20 +35,22 @@ impl<D: BlockDevice> Inner<D> {
     /// The active server, if it has all votes of a pool of local disks.
     fn only_voter(&self) -> Option<String> {
         let store = self.config.as_ref()?;
-        let mut machines = self.devices.values().filter_map(|it| it.machine());
-        let own = machines.find(|it| it.is_local)?.name;
+        let mut computers = self.devices.values().filter_map(|it| it.computer());
+        let own = computers.find(|it| it.is_local)?.name;
         let mut voters = store
             .members()
             .iter()
             .map(|it| store.config().devices.get(it));
-        let is_own = |it: &DeviceRecord| it.machine.as_ref() == Some(&own);
+        let is_own = |it: &DeviceRecord| it.computer.as_ref() == Some(&own);
         voters.all(|it| it.is_some_and(is_own)).then_some(own)
     }
 
     /// Whether a tiebreaker works on `server`, which is `None` in a pool without local disks.
     fn has_witness_on(&self, server: Option<&String>) -> bool {
         let mut all = self.of_role(DeviceRole::Witness);
-        all.any(|it| self.is_usable(it.uuid) && (server.is_none() || it.machine.as_ref() == server))
+        all.any(|it| {
+            self.is_usable(it.uuid) && (server.is_none() || it.computer.as_ref() == server)
+        })
     }
 
     fn witness_wanted(&self) -> bool {
@@ -130,18 +132,18 @@ pub async fn witnesses_to_remove<D: BlockDevice>(pool: &Pool<D>) -> Vec<DeviceIn
     let inner = pool.inner.lock().await;
     let kept = inner.witness_to_keep().filter(|_| !pool.life.is_server());
     let home = inner.only_voter().filter(|_| inner.witness_wanted());
-    let is_surplus = |witness: &&DeviceRecord| match &witness.machine {
+    let is_surplus = |witness: &&DeviceRecord| match &witness.computer {
         None => Some(witness.uuid) != kept,
         // A new one is about to get its vote, and replaces one that was lost.
-        machine if *machine == home => {
+        computer if *computer == home => {
             !inner.is_usable(witness.uuid) && inner.has_witness_on(home.as_ref())
         }
         // A server's own witness file is of no use once its vote is gone.
-        machine => {
+        computer => {
             !inner.votes(witness.uuid)
                 && inner
                     .of_role(DeviceRole::Data)
-                    .any(|disk| disk.machine == *machine)
+                    .any(|disk| disk.computer == *computer)
         }
     };
     let mut surplus: Vec<&DeviceRecord> = inner

@@ -151,11 +151,11 @@ fn grow_plexes<D: BlockDevice>(
             other.replaces == Some(plex.uuid) || plex.replaces == Some(other.uuid)
         });
         if twin.is_some_and(|twin| {
-            placing.machines.of_plex(&before.plexes[twin]) != placing.machines.of_plex(plex)
+            placing.computers.of_plex(&before.plexes[twin]) != placing.computers.of_plex(plex)
         }) {
             let problem =
                 "a copy is moving to another server; grow the volume when that job is done".into();
-            return Err(PoolError::Machines { problem });
+            return Err(PoolError::Computers { problem });
         }
         if let Some(twin) = twin.filter(|twin| *twin < index) {
             let added = added(&before.plexes[twin], &record.plexes[twin]);
@@ -221,7 +221,7 @@ fn avoided(
 ) -> BTreeSet<Uuid> {
     let plex = &record.plexes[index];
     let mut avoid = off.get(index).cloned().unwrap_or_default();
-    avoid.extend(placing.machines.outside(plex));
+    avoid.extend(placing.computers.outside(plex));
     let job = record.job.as_ref();
     // A plex that a job fills may share devices with one that it retires, because only one of them remains.
     let apart = |a: &Plex, b: &Plex| {
@@ -280,9 +280,9 @@ fn absent_devices<D: BlockDevice>(
     let devices = &inner.config()?.devices;
     let server = devices
         .get(&plex.log.device)
-        .and_then(|it| it.machine.as_ref());
+        .and_then(|it| it.computer.as_ref());
     let absent = devices.values().filter(|it| {
-        server.is_some_and(|server| it.machine.as_ref() == Some(server))
+        server.is_some_and(|server| it.computer.as_ref() == Some(server))
             && it.role == DeviceRole::Data
             && !it.closed
             && it.failed.is_none()

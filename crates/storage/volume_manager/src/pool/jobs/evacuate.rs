@@ -525,7 +525,7 @@ pub(super) fn draft_move<D: BlockDevice>(
                 let kept = inner.data_devices(&job.placement)?;
                 match placing.replacement(plex, &[from], &kept, &avoid) {
                     // It must leave, so other devices will do if those of its placement have no room.
-                    Err(PoolError::NoSpace { .. } | PoolError::Machines { .. })
+                    Err(PoolError::NoSpace { .. } | PoolError::Computers { .. })
                         if !job.placement.is_empty() =>
                     {
                         let any = inner.data_devices(&[])?;
@@ -551,7 +551,7 @@ pub(super) fn draft_move<D: BlockDevice>(
         targets.extend(inner.keys_devices(&job.keys_placement, &[])?);
         let staying = taken.iter().copied().filter(|device| *device != from);
         targets.retain(|device| {
-            *device != from && placing.machines.allows_keys(*device, staying.clone())
+            *device != from && placing.computers.allows_keys(*device, staying.clone())
         });
         if !targets.is_empty() {
             let new = placing.keys(&targets, &staying.collect())?;
@@ -569,7 +569,7 @@ pub(super) fn draft_move<D: BlockDevice>(
     }
     if keys.len() < job.keys_retire.len() && inner.is_usable(from) {
         let left = record.keys.len() + keys.len() - job.keys_retire.len();
-        placing.machines.check_keys(record.plexes.len(), left)?;
+        placing.computers.check_keys(record.plexes.len(), left)?;
     }
     Ok(Draft { fresh, keys, job })
 }

@@ -301,7 +301,7 @@ pub(super) fn draft_copy<D: BlockDevice>(
     let plex = match placing.plex(&request) {
         // The other server, or the devices that have returned, may be too few for the columns of the stripe.
         Err(PoolError::TooFewDevices { .. })
-            if placing.machines.separates_copies() || record.queued_copies() > 0 =>
+            if placing.computers.separates_copies() || record.queued_copies() > 0 =>
         {
             placing.plex(&PlexRequest {
                 layout: LayoutRequest::Linear,
@@ -381,7 +381,7 @@ pub(in crate::pool) fn draft_migration<D: BlockDevice>(
     let Draft { fresh, mut job, .. } =
         draft_new_plexes(placing, record, layout, mirrors, &to, to.clone())?;
     job.rate_bytes_per_second = request.rate;
-    placing.machines.check_named_keys(&request.keys_to)?;
+    placing.computers.check_named_keys(&request.keys_to)?;
     job.keys_placement = inner.named(&request.keys_to, None)?;
     if job.keys_placement.len() < request.keys_to.len() {
         let name = twice(&request.keys_to);
@@ -391,7 +391,7 @@ pub(in crate::pool) fn draft_migration<D: BlockDevice>(
     let others = keys_beside(inner, record, &to)?;
     let keys = move_keys(placing, record, &others, &mut job)?;
     let after = record.keys.len() + keys.len() - job.keys_retire.len();
-    placing.machines.check_keys(mirrors, after)?;
+    placing.computers.check_keys(mirrors, after)?;
     Ok(Draft { fresh, keys, job })
 }
 

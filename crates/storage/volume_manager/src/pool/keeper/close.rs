@@ -135,7 +135,7 @@ impl<D: BlockDevice> Pool<D> {
     /// They are shut for good, because no write may follow.
     pub(in crate::pool) async fn undo_needless_detaches(&self) -> Result<(), PoolError> {
         let view = self.device_view().await;
-        if !self.keeper.is_closing() || !view.machines.exist() {
+        if !self.keeper.is_closing() || !view.computers.exist() {
             return Ok(());
         }
         let is_absent = |device| {

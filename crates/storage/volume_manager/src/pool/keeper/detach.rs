@@ -300,8 +300,8 @@ pub(in crate::pool) async fn commit_detach<D: BlockDevice>(
                 pool.clock.sleep(MAJORITY_AGAIN).await;
             } else {
                 // A silent server may answer again, and renew the lease before the error is delivered.
-                let has_machines = pool.inner.lock().await.has_machines();
-                let patience = MAJORITY_PATIENCE * u32::from(has_machines);
+                let has_computers = pool.inner.lock().await.has_computers();
+                let patience = MAJORITY_PATIENCE * u32::from(has_computers);
                 patient_until = Some(pool.clock.now() + patience);
             }
             // A stale copy of the configuration on a working device may restore the majority.

@@ -23,7 +23,7 @@ fn witness_is_needed(devices: &BTreeMap<Uuid, DeviceRecord>) -> bool {
 /// The replicas on a tiebreaker that is not needed or is being removed, unless an operator named it. In a pool of local disks,
 /// the replicas that belong elsewhere.
 pub fn unneeded_keys<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRecord) -> Vec<Uuid> {
-    if snapshot.machines.exist() {
+    if snapshot.computers.exist() {
         let is_open = |device| {
             snapshot
                 .records
@@ -38,7 +38,7 @@ pub fn unneeded_keys<D: BlockDevice>(snapshot: &DeviceView<D>, record: &VolumeRe
             .is_some_and(|job| !job.keys_fresh.is_empty() || !job.keys_retire.is_empty())
         {
             true => Vec::new(),
-            false => snapshot.machines.misplaced_keys(record, works),
+            false => snapshot.computers.misplaced_keys(record, works),
         };
     }
     let is_needed = witness_is_needed(&snapshot.records) && !snapshot.is_shared;
@@ -90,9 +90,9 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let candidates = inner.keys_devices(&record.keys_placement, &data)?;
         let taken: BTreeSet<Uuid> = record.keys.iter().map(|keys| keys.extent.device).collect();
         let devices = &inner.config()?.devices;
-        let machines = inner.machines();
+        let computers = inner.computers();
         let witness_is_needed =
-            machines.exist() || witness_is_needed(devices) && !self.pool.life.is_server();
+            computers.exist() || witness_is_needed(devices) && !self.pool.life.is_server();
         let staying = record
             .keys
             .iter()
@@ -107,18 +107,18 @@ impl<D: BlockDevice> KeysChange<'_, D> {
             .filter(|device| {
                 let named = record.keys_placement.contains(device);
                 !taken.contains(device)
-                    && machines.allows_keys(*device, staying.clone())
+                    && computers.allows_keys(*device, staying.clone())
                     && (named || !home && (witness_is_needed || is_data(device)))
             })
             .collect();
         // Without room for a third replica, a second one would only make the keys depend on two servers or two disks. Keys that
         // return to one server therefore leave the others without waiting for room. Spread keys take any replacement that fits.
-        if machines.exist() && (dead.is_empty() || !machines.is_spread()) {
+        if computers.exist() && (dead.is_empty() || !computers.is_spread()) {
             let mut placing = inner.placing()?;
             free.retain(|device| placing.has_room_for_keys(*device).unwrap_or(false));
         }
-        let places = machines.keys_places(free.iter().copied());
-        let goal = keys_goal(machines.keys_wanted(record.keys_wanted), good + places);
+        let places = computers.keys_places(free.iter().copied());
+        let goal = keys_goal(computers.keys_wanted(record.keys_wanted), good + places);
         // A dead replica is always worth replacing. Otherwise an even number is no better than the odd one below it.
         if free.is_empty() || (good >= goal || dead.is_empty() && good + 1 > goal) {
             return Ok(None);
@@ -159,10 +159,10 @@ impl<D: BlockDevice> KeysChange<'_, D> {
 
     /// The one of `members` that is in the same computer as `candidate`, if each computer may have only one.
     pub async fn neighbour(&self, candidate: Uuid, members: &[Uuid]) -> Option<Uuid> {
-        let (machines, record) = (self.pool.device_view().await.machines, self.record());
+        let (computers, record) = (self.pool.device_view().await.computers, self.record());
         let computer =
-            |uuid| machines.of(record.keys.iter().find(|it| it.uuid == uuid)?.extent.device);
-        let own = computer(candidate).filter(|_| machines.is_spread())?;
+            |uuid| computers.of(record.keys.iter().find(|it| it.uuid == uuid)?.extent.device);
+        let own = computer(candidate).filter(|_| computers.is_spread())?;
         members
             .iter()
             .copied()

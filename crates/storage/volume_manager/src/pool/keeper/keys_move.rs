@@ -126,7 +126,7 @@ impl<D: BlockDevice> KeysChange<'_, D> {
         let (members, devices) = (self.members().await?, self.pool.device_view().await);
         let mut staying = members.clone();
         staying.retain(|it| !go.contains(it) && Some(*it) != *temporary);
-        if staying.len() == 2 && members.len() > 2 && !devices.machines.exist() {
+        if staying.len() == 2 && members.len() > 2 && !devices.computers.exist() {
             // The keeper would remove a tiebreaker beside the only disk right after the job.
             let unneeded = unneeded_keys(&devices, &self.record());
             go.extend(

@@ -50,7 +50,7 @@ use volume::reports::Reports;
 use super::Pool;
 use super::jobs::JobControl;
 use super::repair::RepairMemory;
-use super::servers::Machines;
+use super::servers::Computers;
 use super::space::Reserved;
 use pending_free::Returns;
 use state::{MetadataRound, State};
@@ -150,7 +150,7 @@ pub struct DeviceView<D> {
     /// Several servers share the pool.
     pub is_shared: bool,
     /// The servers of a pool of local disks.
-    pub machines: Machines,
+    pub computers: Computers,
 }
 
 impl<D: BlockDevice> DeviceView<D> {
@@ -217,7 +217,7 @@ impl<D: BlockDevice> Pool<D> {
                 .witness_to_keep()
                 .filter(|witness| inner.is_usable(*witness) && !self.life.is_server()),
             is_shared: self.life.is_server(),
-            machines: inner.machines(),
+            computers: inner.computers(),
         }
     }
 }

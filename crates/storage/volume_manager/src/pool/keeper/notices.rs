@@ -15,7 +15,7 @@ use volume::Volume;
 use super::DeviceView;
 use crate::allocator::{DATA_UNIT_BYTES, PRIVATE_UNIT_BYTES};
 use crate::pool::placement::keys_goal;
-use crate::pool::servers::Machines;
+use crate::pool::servers::Computers;
 use crate::pool::{Inner, Pool, PoolError};
 
 /// Bytes of a device that one copy of a volume's keys takes.
@@ -66,15 +66,15 @@ fn size_for(device: &DeviceRecord, copies: usize) -> u64 {
 }
 
 /// Whether a volume should have more copies of its keys, given the devices that are open for them.
-fn lacks_keys(record: &VolumeRecord, open: &[Uuid], machines: &Machines) -> bool {
+fn lacks_keys(record: &VolumeRecord, open: &[Uuid], computers: &Computers) -> bool {
     let has = record.keys.len();
-    let wanted = machines.keys_wanted(record.keys_wanted);
+    let wanted = computers.keys_wanted(record.keys_wanted);
     let used = record.keys.iter().map(|keys| keys.extent.device);
     has < wanted
         && has
             < keys_goal(
                 wanted,
-                machines.keys_places(used.chain(open.iter().copied())),
+                computers.keys_places(used.chain(open.iter().copied())),
             )
 }
 
@@ -108,7 +108,7 @@ impl<D: BlockDevice> Pool<D> {
             mark(
                 &mut notices.few_keys,
                 record.key(),
-                lacks_keys(&record, &open, &snapshot.machines),
+                lacks_keys(&record, &open, &snapshot.computers),
             );
         }
     }
@@ -153,9 +153,9 @@ impl<D: BlockDevice> Pool<D> {
     async fn keys_shortage_with(&self, one: Option<&Arc<Volume<D>>>) -> Option<KeysShortage> {
         let inner = self.inner.lock().await;
         let open = inner.keys_devices(&[], &[]).ok()?;
-        let machines = inner.machines();
+        let computers = inner.computers();
         if let Some(volume) = one {
-            if !lacks_keys(&volume.record(), &open, &machines) {
+            if !lacks_keys(&volume.record(), &open, &computers) {
                 return None;
             }
             self.keeper.state.notices().few_keys.insert(volume.key());
@@ -164,7 +164,7 @@ impl<D: BlockDevice> Pool<D> {
         let served = volumes.iter().filter(|volume| volume.fault().is_none());
         let records = served.map(|volume| volume.record());
         let records: Vec<_> = records
-            .filter(|record| lacks_keys(record, &open, &machines))
+            .filter(|record| lacks_keys(record, &open, &computers))
             .collect();
         if records.is_empty() {
             return None;
@@ -191,10 +191,10 @@ impl<D: BlockDevice> Inner<D> {
         records: &[Arc<VolumeRecord>],
         open: &[Uuid],
     ) -> Result<Option<FullDevice>, PoolError> {
-        let (mut placing, machines) = (self.placing()?, self.machines());
+        let (mut placing, computers) = (self.placing()?, self.computers());
         let mut worst: Option<(usize, &DeviceRecord)> = None;
         for device in self.config()?.devices.values() {
-            let takes_keys = open.contains(&device.uuid) && machines.allows_keys(device.uuid, []);
+            let takes_keys = open.contains(&device.uuid) && computers.allows_keys(device.uuid, []);
             if !takes_keys || placing.has_room_for_keys(device.uuid)? {
                 continue;
             }

@@ -156,7 +156,7 @@ impl SickParts {
     /// Whether the link to a computer has had trouble lately, and none of its disks is connected now.
     fn has_broken<D: BlockDevice>(&self, pool: &Pool<D>, computer: &str, link: &Quality) -> bool {
         let is_connected = |it: &Arc<Device<D>>| {
-            !it.is_disconnected() && it.machine().is_some_and(|it| it.name == computer)
+            !it.is_disconnected() && it.computer().is_some_and(|it| it.name == computer)
         };
         let (mut troubled_at, now) = (self.troubled_at.lock(), pool.clock.now());
         if link.has_trouble {
@@ -233,7 +233,7 @@ fn judge_disks<D: BlockDevice>(pool: &Pool<D>) {
         .retain(|uuid, _| published.records.contains_key(uuid));
     for (uuid, device) in devices {
         let connection = device
-            .machine()
+            .computer()
             .and_then(|it| qualities.get(&it.name).copied());
         let hangs = pool.keeper.hangs(*uuid);
         let mut disks = sick.disks.lock();
@@ -269,7 +269,7 @@ fn judge_disks<D: BlockDevice>(pool: &Pool<D>) {
                 .max();
             (partner, is_idle) = (best.unwrap_or_default(), best.is_none());
         }
-        let link = (sick.connections.get()).zip(device.machine());
+        let link = (sick.connections.get()).zip(device.computer());
         let link = link.filter(|(all, to)| !write_wait.is_zero() && all.has_spare_link(&to.name));
         let (facts, hangs, trouble) = {
             let mut disks = sick.disks.lock();
@@ -468,7 +468,7 @@ fn has_all_current_copies<D: BlockDevice>(pool: &Pool<D>, server: &str) -> bool 
     let (published, mut has_some) = (pool.inner.published(), false);
     let is_there = |plex: &&Plex| {
         let device = published.records.get(&plex.log.device);
-        device.is_some_and(|it| it.machine.as_deref() == Some(server))
+        device.is_some_and(|it| it.computer.as_deref() == Some(server))
     };
     let are_current = pool.volumes_and_stores().iter().all(|volume| {
         let record = volume.record();

@@ -157,13 +157,15 @@ impl<D: BlockDevice> Trial<'_, D> {
             match place_plexes(&mut self.placing, size, LayoutRequest::Linear, copies, &on) {
                 Ok(_) => left_bytes = left_bytes.saturating_sub(piece_bytes),
                 // Slabs get fewer copies while devices are out of use.
-                Err(PoolError::TooFewDevices { .. } | PoolError::Machines { .. }) if copies > 1 => {
+                Err(PoolError::TooFewDevices { .. } | PoolError::Computers { .. })
+                    if copies > 1 =>
+                {
                     copies -= 1
                 }
                 Err(
                     PoolError::NoSpace { .. }
                     | PoolError::TooFewDevices { .. }
-                    | PoolError::Machines { .. },
+                    | PoolError::Computers { .. },
                 ) => {
                     return Ok(false);
                 }
@@ -192,7 +194,7 @@ impl<D: BlockDevice> Trial<'_, D> {
                 Err(
                     PoolError::NoSpace { .. }
                     | PoolError::TooFewDevices { .. }
-                    | PoolError::Machines { .. },
+                    | PoolError::Computers { .. },
                 ) => {
                     let sizes = sizes.iter().map(|it| it.total_bytes() + PLEX_LOG_BYTES);
                     return Ok(Some(sizes.sum()));
@@ -219,7 +221,7 @@ impl<D: BlockDevice> Trial<'_, D> {
                 Err(
                     PoolError::NoSpace { .. }
                     | PoolError::TooFewDevices { .. }
-                    | PoolError::Machines { .. },
+                    | PoolError::Computers { .. },
                 ) => {
                     let sizes = slabs
                         .iter()

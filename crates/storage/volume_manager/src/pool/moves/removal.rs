@@ -116,7 +116,7 @@ pub fn by_preference<D: BlockDevice>(
     device: Option<Uuid>,
 ) -> Vec<Plex> {
     let (record, server_of) = (part.record(), |device: Uuid| {
-        config.devices.get(&device).map(|it| &it.machine)
+        config.devices.get(&device).map(|it| &it.computer)
     });
     let mut plexes = record.plexes.clone();
     plexes.retain(|plex| {

@@ -62,7 +62,7 @@ impl Placing<'_> {
             .intersection(&self.disks.get(&b)?.names);
         common
             .next()
-            .filter(|_| self.machines.of(a) == self.machines.of(b))
+            .filter(|_| self.computers.of(a) == self.computers.of(b))
     }
 
     pub(in crate::pool) fn is_failing(&self, device: Uuid) -> bool {
@@ -73,7 +73,7 @@ impl Placing<'_> {
     pub(super) fn risk(&self, device: Uuid, others: &BTreeSet<Uuid>) -> Risk {
         let beside = others
             .iter()
-            .filter(|it| self.machines.of(**it) == self.machines.of(device));
+            .filter(|it| self.computers.of(**it) == self.computers.of(device));
         let disks = beside.filter_map(|it| self.disks.get(it));
         self.disks
             .get(&device)
@@ -99,7 +99,7 @@ impl Placing<'_> {
         let (mut accepted, mut offers) = (Vec::new(), Vec::new());
         for more in by_risk.into_values() {
             accepted.extend(more);
-            offers.extend(self.machines.groups(&accepted));
+            offers.extend(self.computers.groups(&accepted));
         }
         let last = offers.pop().unwrap_or_default();
         for offer in offers {

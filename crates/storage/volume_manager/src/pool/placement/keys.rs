@@ -159,7 +159,7 @@ impl Placing<'_> {
         others: &[Uuid],
         wanted: u8,
     ) -> Result<Vec<KeysReplica>, PoolError> {
-        let wanted = self.machines.keys_wanted(wanted).max(1);
+        let wanted = self.computers.keys_wanted(wanted).max(1);
         let mut keys: Vec<KeysReplica> = Vec::with_capacity(wanted);
         let mut before_last = self.taking.mark();
         let mut order = [named, others].concat();
@@ -174,7 +174,7 @@ impl Placing<'_> {
             let device = &order[position];
             let is_on = |replica: &&KeysReplica| replica.extent.device == *device;
             if !self
-                .machines
+                .computers
                 .allows_keys(*device, keys.iter().map(|it| it.extent.device))
             {
                 continue;

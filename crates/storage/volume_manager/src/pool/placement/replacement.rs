@@ -27,15 +27,15 @@ impl Placing<'_> {
         let allowed = to
             .iter()
             .copied()
-            .filter(|device| self.machines.allows_move(old, from, *device, avoid));
+            .filter(|device| self.computers.allows_move(old, from, *device, avoid));
         let mut allowed: Vec<Uuid> = allowed.filter(|device| !from.contains(device)).collect();
-        if allowed.is_empty() && self.machines.separates_copies() {
+        if allowed.is_empty() && self.computers.separates_copies() {
             let problem =
                 "a copy must stay on its server, or move as a whole to a server that has no copy; add a device there"
                     .into();
-            return Err(PoolError::Machines { problem });
+            return Err(PoolError::Computers { problem });
         }
-        allowed.sort_by_key(|device| self.machines.of(*device) != self.machines.of_plex(old));
+        allowed.sort_by_key(|device| self.computers.of(*device) != self.computers.of_plex(old));
         self.choose(&allowed, avoid, |this, to| {
             this.replacement_on(old, from, &to, avoid)
         })

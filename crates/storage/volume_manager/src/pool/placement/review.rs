@@ -181,7 +181,7 @@ pub async fn shared_disks<D: BlockDevice>(pool: &Pool<D>) -> Result<Vec<SharedDi
         };
         let better = open.iter().zip(&rooms).find(|(other, room)| {
             **room >= needed_bytes
-                && placing.machines.of(**other) == placing.machines.of(device)
+                && placing.computers.of(**other) == placing.computers.of(device)
                 && placing.risk(**other, &used) == Risk::default()
         });
         if let Some((better, _)) = better {

@@ -38,7 +38,7 @@ pub struct Survivor<D> {
     store: ConfigStore<D>,
     changes: Vec<Change>,
     /// The server that the devices belong in.
-    pub machine: String,
+    pub computer: String,
     /// The devices that are used, and where they were opened.
     pub paths: BTreeMap<Uuid, String>,
     /// The number of the configuration's last commit.
@@ -50,7 +50,7 @@ pub struct Survivor<D> {
 }
 
 fn refused(problem: &str) -> PoolError {
-    PoolError::Machines {
+    PoolError::Computers {
         problem: problem.to_owned(),
     }
 }
@@ -60,7 +60,7 @@ impl<D: BlockDevice> Survivor<D> {
     /// before it [commits](Self::go_on). Without a majority, snapshots stay only with `keep_snapshots`.
     ///
     /// # Errors
-    /// [`PoolError::Machines`] if they are not the devices of one server, or have no configuration; [`PoolError::Diverged`].
+    /// [`PoolError::Computers`] if they are not the devices of one server, or have no configuration; [`PoolError::Diverged`].
     pub async fn survey(
         devices: Vec<DeviceSource<D>>,
         keep_snapshots: bool,
@@ -112,8 +112,9 @@ impl<D: BlockDevice> Survivor<D> {
             .devices
             .values()
             .filter(|it| here.contains_key(&it.uuid));
-        let mut machines: BTreeSet<Option<String>> = records.map(|it| it.machine.clone()).collect();
-        let (Some(Some(machine)), true) = (machines.pop_first(), machines.is_empty()) else {
+        let mut computers: BTreeSet<Option<String>> =
+            records.map(|it| it.computer.clone()).collect();
+        let (Some(Some(computer)), true) = (computers.pop_first(), computers.is_empty()) else {
             return Err(refused(
                 "these are not the disks of one server of a pool of several servers",
             ));
@@ -136,7 +137,7 @@ impl<D: BlockDevice> Survivor<D> {
             sequence: newest.sequence,
             store,
             changes,
-            machine,
+            computer,
             paths,
             has_majority,
             volumes,

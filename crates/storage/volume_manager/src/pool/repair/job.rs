@@ -14,7 +14,7 @@ use volume::Volume;
 
 use crate::pool::jobs::{self, Draft, JobError, devices_of, new_job, stale_in_replacement};
 use crate::pool::placement::Placing;
-use crate::pool::servers::Machines;
+use crate::pool::servers::Computers;
 use crate::pool::{Feature, Inner, Pool, PoolError};
 
 /// The devices of `usable` that the replacement of `plex` may go to, in their order. They are in the volume's placement, and
@@ -24,7 +24,7 @@ pub(super) fn repair_targets(
     plex: &Plex,
     from: &[Uuid],
     usable: &[Uuid],
-    machines: &Machines,
+    computers: &Computers,
 ) -> Vec<Uuid> {
     let is_striped = plex.columns.len() > 1;
     let plexes = record.plexes.iter();
@@ -35,7 +35,7 @@ pub(super) fn repair_targets(
     let usable = usable
         .iter()
         .copied()
-        .filter(|device| machines.allows_move(plex, from, *device, &others));
+        .filter(|device| computers.allows_move(plex, from, *device, &others));
     usable
         .filter(|device| is_allowed(device) && !taken.contains(device))
         .collect()
@@ -88,7 +88,7 @@ pub(super) async fn start<D: BlockDevice>(
             let device = *from.first().ok_or_else(changed)?;
             let mut usable = inner.data_devices(&[])?;
             usable.retain(works);
-            let mut to = repair_targets(record, old, &from, &usable, &placing.machines);
+            let mut to = repair_targets(record, old, &from, &usable, &placing.computers);
             let first = attempt.checked_rem(to.len()).unwrap_or(0);
             to.rotate_left(first);
             let others = devices_of(record.plexes.iter().filter(|it| it.uuid != old.uuid));

@@ -94,7 +94,7 @@ impl<D: BlockDevice> Survey<D> {
         let area = plex.checksums.as_ref().filter(|_| !moved.is_empty());
         let needed_bytes = moved.iter().sum::<u64>() + area.map_or(0, ChecksumArea::length_bytes);
         let from: Vec<Uuid> = self.down.keys().copied().collect();
-        let targets = repair_targets(record, plex, &from, &self.usable, &self.snapshot.machines);
+        let targets = repair_targets(record, plex, &from, &self.usable, &self.snapshot.computers);
         let room: u64 = targets
             .iter()
             .filter_map(|device| self.room.get(device))

@@ -31,7 +31,7 @@ use uuid::Uuid;
 
 use super::majority::on_majority;
 use super::takeover::{ServerClaim, Unreserved};
-use super::{counters, machines};
+use super::{computers, counters};
 use crate::pool::{Pool, PoolError};
 use crate::standby;
 
@@ -351,7 +351,7 @@ impl Life {
         let is_late = self.clock.now().saturating_sub(began) >= PATIENCE;
         let mine = |mark: &Mark| {
             let server = &mark.server;
-            server.daemon == me.daemon && server.machine == me.machine
+            server.daemon == me.daemon && server.computer == me.computer
         };
         if !found.is_empty() && found.iter().all(mine) {
             return Ok(all());
@@ -472,7 +472,7 @@ pub async fn run_heartbeat<D: BlockDevice>(pool: &Pool<D>) {
         if let Some(inner) = pool.inner.try_lock()
             && let Ok(config) = inner.config()
         {
-            machines::count_voters(pool, &inner);
+            computers::count_voters(pool, &inner);
             pool.recorded
                 .retain(|device| config.devices.contains_key(device));
         }
@@ -577,9 +577,9 @@ async fn watch<D: BlockDevice>(
         still += u32::from(device.clock().now().saturating_sub(began) <= PROMPT);
         if still >= PROMPT_READS {
             if let Some(mark) = &mark {
-                let (machine, path) = (name_of(mark), device.path());
+                let (computer, path) = (name_of(mark), device.path());
                 tracing::warn!(
-                    server = machine,
+                    server = computer,
                     path,
                     "served the pool last and did not release it"
                 );
@@ -598,12 +598,12 @@ fn maybe_served<D: BlockDevice>(device: &Device<D>) -> PoolError {
 
 /// The server's name in a mark, escaped because the bytes are untrusted.
 fn name_of(mark: &Mark) -> String {
-    mark.server.machine.escape_debug().to_string()
+    mark.server.computer.escape_debug().to_string()
 }
 
 pub(super) fn served<D: BlockDevice>(device: &Device<D>, mark: &Mark) -> PoolError {
     PoolError::Served {
         path: device.path(),
-        machine: name_of(mark),
+        computer: name_of(mark),
     }
 }

@@ -25,9 +25,9 @@ pub async fn remember_like_others<D: BlockDevice>(
     pool: &Pool<D>,
     volume: &Arc<Volume<D>>,
 ) -> Result<(), PoolError> {
-    let machines = pool.inner.lock().await.machines();
-    let waits = |it: &Arc<Volume<D>>| machines.lacks_server_for(&it.record());
-    if !machines.exist() || machines.separates_copies() || !pool.volumes().iter().any(waits) {
+    let computers = pool.inner.lock().await.computers();
+    let waits = |it: &Arc<Volume<D>>| computers.lacks_server_for(&it.record());
+    if !computers.exist() || computers.separates_copies() || !pool.volumes().iter().any(waits) {
         return Ok(());
     }
     let remember = |record: &mut VolumeRecord| {
@@ -46,28 +46,28 @@ pub async fn queue_remembered<D: BlockDevice>(
     volume: &Arc<Volume<D>>,
 ) -> Result<(), PoolError> {
     let view = pool.device_view().await;
-    let machines = &view.machines;
+    let computers = &view.computers;
     pool.require(Feature::QueuedJobs, "copies that are added later")?;
     let queue = |record: &mut VolumeRecord| {
-        if machines.lacks_server_for(record) {
+        if computers.lacks_server_for(record) {
             return Ok(());
         }
         let wanted = std::mem::take(&mut record.resume.remembered_copies);
         let later = jobs::later_copies(record.planned_copies(), wanted);
-        if later.is_empty() || !machines.exist() {
+        if later.is_empty() || !computers.exist() {
             return Ok(());
         }
         record.resume.queue.extend(later);
         // A volume that is confined to named devices would have none on the new server.
         if !record.placement.is_empty() {
-            let named = Vec::from_iter(record.placement.iter().map(|it| machines.of(*it)));
+            let named = Vec::from_iter(record.placement.iter().map(|it| computers.of(*it)));
             let disks = view
                 .records
                 .values()
                 .filter(|it| it.role == DeviceRole::Data && !it.closed);
             let new = disks
                 .map(|it| it.uuid)
-                .filter(|it| !named.contains(&machines.of(*it)));
+                .filter(|it| !named.contains(&computers.of(*it)));
             record.placement.extend(new);
         }
         Ok(())

@@ -1,25 +1,25 @@
 //! The servers of a pool. [`life`] is the heartbeat and the lease, and [`servers`] shares the pool with standbys. In a pool of
-//! local disks, [`machines`] decides which servers hold copies and keys, and which devices vote.
+//! local disks, [`computers`] decides which servers hold copies and keys, and which devices vote.
 
+mod computers;
 mod counters;
 mod life;
 mod lost_copies;
-mod machines;
 mod majority;
 mod report;
 mod returning;
 mod takeover;
 pub(super) mod votes;
 
+pub use computers::{Computers, default_mirrors, most_copies};
+pub(super) use computers::{count_voters, end_lease_if_cut_off, relocations};
 pub use counters::{begin_counters, counters};
 pub(super) use counters::{finish_counter, finish_counters};
 pub(super) use life::{Life, check_no_other_server};
 pub use life::{leave, run_heartbeat};
 pub use lost_copies::{queue_remembered, remember_like_others};
-pub use machines::{Machines, default_mirrors, most_copies};
-pub(super) use machines::{count_voters, end_lease_if_cut_off, relocations};
 pub use report::{
-    MachineState, devices_behind, release, states, states_except, unprotected_volumes,
+    ComputerState, devices_behind, release, states, states_except, unprotected_volumes,
 };
 pub use returning::is_awaited;
 pub(super) use returning::{await_other_disks, awaited_for};

@@ -12,7 +12,7 @@ use crate::pool::{Forecast, Pool, PoolError, forecast, thin};
 
 /// A server or witness that has devices in the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MachineState {
+pub struct ComputerState {
     /// Its name.
     pub name: String,
     /// The names of its devices.
@@ -26,17 +26,20 @@ pub struct MachineState {
 }
 
 /// The servers and witnesses that have devices, sorted by name.
-pub async fn states<D: BlockDevice>(pool: &Pool<D>) -> Vec<MachineState> {
+pub async fn states<D: BlockDevice>(pool: &Pool<D>) -> Vec<ComputerState> {
     states_except(pool, &[]).await
 }
 
 /// The same, if the volumes with the names `paused` need not be served.
-pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) -> Vec<MachineState> {
+pub async fn states_except<D: BlockDevice>(
+    pool: &Pool<D>,
+    paused: &[String],
+) -> Vec<ComputerState> {
     let snapshot = pool.device_view().await;
-    let mut by_machine: BTreeMap<&str, Vec<&DeviceRecord>> = BTreeMap::new();
+    let mut by_computer: BTreeMap<&str, Vec<&DeviceRecord>> = BTreeMap::new();
     for record in snapshot.records.values() {
-        if let Some(machine) = &record.machine {
-            by_machine.entry(machine).or_default().push(record);
+        if let Some(computer) = &record.computer {
+            by_computer.entry(computer).or_default().push(record);
         }
     }
     // No resync can begin for such a copy.
@@ -56,24 +59,24 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
             .filter(|plex| snapshot.plex_unusable(plex).is_none() && !is_left_out(plex));
         let (current, behind): (Vec<_>, Vec<_>) =
             reachable.partition(|plex| is_current(volume, &record, plex));
-        let machines = |plexes: &[&Plex]| -> BTreeSet<_> {
+        let computers = |plexes: &[&Plex]| -> BTreeSet<_> {
             plexes
                 .iter()
-                .filter_map(|plex| snapshot.machines.of_plex(plex))
+                .filter_map(|plex| snapshot.computers.of_plex(plex))
                 .collect()
         };
-        let current = machines(&current);
-        if current.len() == 1 && !machines(&behind).is_subset(&current) {
+        let current = computers(&current);
+        if current.len() == 1 && !computers(&behind).is_subset(&current) {
             sources.extend(current);
         }
     }
     let mut states = Vec::new();
-    for (name, own) in by_machine {
+    for (name, own) in by_computer {
         let others = snapshot
             .devices
             .iter()
             .filter(|(uuid, device)| {
-                snapshot.machines.of(**uuid) != Some(name) && !device.diagnosis().hangs
+                snapshot.computers.of(**uuid) != Some(name) && !device.diagnosis().hangs
             })
             .map(|(uuid, _)| uuid);
         let mut devices: Vec<String> = own.iter().map(|device| device.name.clone()).collect();
@@ -81,7 +84,7 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
         let inner = pool.inner.lock().await;
         let votes = own.iter().any(|device| inner.votes(device.uuid));
         drop(inner);
-        states.push(MachineState {
+        states.push(ComputerState {
             name: name.to_owned(),
             devices,
             votes,
@@ -96,7 +99,7 @@ pub async fn states_except<D: BlockDevice>(pool: &Pool<D>, paused: &[String]) ->
 /// Copies on devices that are failed or left out do not count. It visits every volume.
 pub async fn devices_behind<D: BlockDevice>(pool: &Pool<D>, name: &str) -> BTreeSet<Uuid> {
     let snapshot = pool.device_view().await;
-    let is_own = |plex: &&Plex| snapshot.machines.of_plex(plex) == Some(name);
+    let is_own = |plex: &&Plex| snapshot.computers.of_plex(plex) == Some(name);
     let can_return = |device: &Uuid| {
         snapshot
             .records
@@ -128,7 +131,7 @@ pub async fn devices_behind<D: BlockDevice>(pool: &Pool<D>, name: &str) -> BTree
 
 /// The slabs and then the volumes whose copies are all in one server. It visits every volume.
 pub async fn unprotected_volumes<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
-    let machines = pool.inner.lock().await.machines();
+    let computers = pool.inner.lock().await.computers();
     let slabs = thin::slabs(pool).into_iter();
     let slabs = slabs.filter_map(|slab| thin::slab(pool, slab.number));
     let records = slabs.chain(pool.volumes()).map(|volume| volume.record());
@@ -136,7 +139,7 @@ pub async fn unprotected_volumes<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> 
         let used: BTreeSet<_> = record
             .plexes
             .iter()
-            .map(|plex| machines.of_plex(plex))
+            .map(|plex| computers.of_plex(plex))
             .collect();
         used.len() < 2
     });
@@ -147,12 +150,12 @@ pub async fn unprotected_volumes<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> 
 /// keeper then moves its vote and its keys. Returns the names of its devices, each of which can be removed once it is empty.
 ///
 /// # Errors
-/// [`PoolError::Machines`] if something exists only there; nothing has changed then. After the error of a commit, it can be
+/// [`PoolError::Computers`] if something exists only there; nothing has changed then. After the error of a commit, it can be
 /// called again.
 pub async fn release<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<Vec<String>, PoolError> {
     let inner = pool.settled().await?;
-    let (machines, config) = (inner.machines(), inner.config()?);
-    let is_there = |device: &Uuid| machines.of(*device) == Some(name);
+    let (computers, config) = (inner.computers(), inner.config()?);
+    let is_there = |device: &Uuid| computers.of(*device) == Some(name);
     let mut needed: Vec<String> = config
         .devices
         .keys()
@@ -188,7 +191,7 @@ pub async fn release<D: BlockDevice>(pool: &Pool<D>, name: &str) -> Result<Vec<S
         let more = needed.split_off(needed.len().min(8)).len();
         needed.extend((more > 0).then(|| format!("{more} more")));
         let problem = format!("{name} is still needed by {}", needed.join(", "));
-        return Err(PoolError::Machines { problem });
+        return Err(PoolError::Computers { problem });
     }
     let mut inner = pool.settled().await?;
     let own = inner

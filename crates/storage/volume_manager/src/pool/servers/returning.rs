@@ -15,12 +15,12 @@ pub(in crate::pool) async fn await_other_disks<D: BlockDevice>(
     pool: &Pool<D>,
     returning: &DeviceRecord,
 ) {
-    if returning.machine.is_none() || returning.failed.is_some() {
+    if returning.computer.is_none() || returning.failed.is_some() {
         return;
     }
     let view = pool.device_view().await;
     for other in view.records.values() {
-        if other.machine == returning.machine
+        if other.computer == returning.computer
             && other.uuid != returning.uuid
             && view.unusable(other.uuid).is_some()
         {

@@ -27,8 +27,8 @@ use pool_device::mark::{Mark, Server};
 use pool_device::notice::MAX_TEXT_BYTES;
 use uuid::Uuid;
 
+use super::computers;
 use super::life::{Life, mark_of, served};
-use super::machines;
 use crate::pool::lock::PoolGuard;
 use crate::pool::{Pool, PoolError, devices};
 
@@ -162,7 +162,7 @@ impl Life {
         // With local disks, this server's lender has fenced the predecessor already, so giving up would leave nobody serving. A
         // lossy link lets a last heartbeat reach some disks after it has stopped on the voters.
         let is_deposed = |device: &Device<D>, mark: &Mark| {
-            device.machine().is_some() && self.still.iter().any(|it| it.opening == mark.opening)
+            device.computer().is_some() && self.still.iter().any(|it| it.opening == mark.opening)
         };
         let alive = Vec::from_iter(
             marks().filter(|(device, mark)| is_alive(mark) && !is_deposed(device, mark)),
@@ -187,8 +187,8 @@ impl Life {
         let is_handover = marks().any(|(_, it)| !it.serving && it.opening == opening - 1);
         let patience = |device: &Device<D>| {
             let has_answered = marks().any(|(it, _)| it.uuid() == device.uuid());
-            match device.machine() {
-                Some(machine) if !machine.is_local && has_answered && is_handover => {
+            match device.computer() {
+                Some(computer) if !computer.is_local && has_answered && is_handover => {
                     HANDOVER_PATIENCE
                 }
                 _ => PATIENCE,
@@ -279,7 +279,7 @@ pub async fn share<D: BlockDevice>(pool: &Pool<D>, key: u64) -> Result<(), PoolE
     let inner = take_all(pool, key).await.inspect_err(|_| {
         unreserved.alone.store(false, Ordering::SeqCst);
     })?;
-    machines::count_voters(pool, &inner);
+    computers::count_voters(pool, &inner);
     pool.life.key.store(key, Ordering::SeqCst);
     pool.life.lease.limit(true);
     Ok(())

@@ -1,7 +1,7 @@
 //! Which devices vote in a pool of local disks. A device votes if its copy of the configuration counts. The lease and a
 //! takeover count the same devices.
 //!
-//! With three or more machines, one device of each votes. With fewer, all devices of one machine vote, as in a pool on a single
+//! With three or more computers, one device of each votes. With fewer, all devices of one computer vote, as in a pool on a single
 //! server. [`next`] is pure, and changes one voter at a time.
 
 use std::collections::BTreeSet;
@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 use page_store::verdict::majority;
 use uuid::Uuid;
 
-/// From this many machines on, each has one vote.
+/// From this many computers on, each has one vote.
 pub(super) const SPREAD: usize = 3;
 
 /// What is known of a device.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::pool) struct Candidate<'a> {
     pub(in crate::pool) device: Uuid,
-    pub(in crate::pool) machine: &'a str,
+    pub(in crate::pool) computer: &'a str,
     /// It is in the active server.
     pub(in crate::pool) is_local: bool,
     pub(in crate::pool) is_witness: bool,
@@ -59,40 +59,40 @@ pub(in crate::pool) fn next(devices: &[Candidate<'_>]) -> Option<Step> {
 
 /// The devices that should vote.
 fn wanted(devices: &[Candidate<'_>]) -> Option<BTreeSet<Uuid>> {
-    let in_machine = |machine| devices.iter().filter(move |it| it.machine == machine);
+    let in_computer = |computer| devices.iter().filter(move |it| it.computer == computer);
     let open = devices
         .iter()
         .filter(|it| !it.is_closed)
-        .map(|it| it.machine);
+        .map(|it| it.computer);
     let open: BTreeSet<&str> = open.collect();
-    // A machine keeps its vote while it is down, but does not get one then.
-    let voter_of = |machine| {
-        let able = in_machine(machine).filter(|it| it.votes || it.works && !it.is_closed);
+    // A computer keeps its vote while it is down, but does not get one then.
+    let voter_of = |computer| {
+        let able = in_computer(computer).filter(|it| it.votes || it.works && !it.is_closed);
         able.max_by_key(|it| (it.works, !it.is_closed, !it.is_witness, it.votes, it.device))
     };
     let mut spread: Vec<&Candidate<'_>> = open.iter().copied().filter_map(voter_of).collect();
-    // A failed voter only makes the majority larger, if enough machines are left without it.
+    // A failed voter only makes the majority larger, if enough computers are left without it.
     if spread.iter().filter(|it| !it.has_failed).count() >= SPREAD {
         spread.retain(|it| !it.has_failed);
     }
     if spread.len() >= SPREAD {
         return Some(spread.iter().map(|it| it.device).collect());
     }
-    let has_disk = |machine: &&str| {
-        let mut disks = devices.iter().filter(|it| it.machine == *machine);
+    let has_disk = |computer: &&str| {
+        let mut disks = devices.iter().filter(|it| it.computer == *computer);
         disks.any(|it| !it.is_witness && !it.is_closed && it.works)
     };
     let home = open
         .iter()
         .copied()
         .filter(has_disk)
-        .max_by_key(|machine| {
-            let votes = in_machine(machine).filter(|it| it.votes).count();
-            (votes, in_machine(machine).any(|it| it.is_local))
+        .max_by_key(|computer| {
+            let votes = in_computer(computer).filter(|it| it.votes).count();
+            (votes, in_computer(computer).any(|it| it.is_local))
         })?;
-    // A dead disk of that machine must not keep the votes of the others from ending.
-    let is_alone = devices.iter().all(|it| !it.votes || it.machine == home);
-    let own = in_machine(home).filter(|it| it.works || is_alone);
+    // A dead disk of that computer must not keep the votes of the others from ending.
+    let is_alone = devices.iter().all(|it| !it.votes || it.computer == home);
+    let own = in_computer(home).filter(|it| it.works || is_alone);
     Some(own.map(|it| it.device).collect())
 }
 
@@ -100,14 +100,14 @@ fn wanted(devices: &[Candidate<'_>]) -> Option<BTreeSet<Uuid>> {
 mod tests {
     use super::*;
 
-    /// One word for each device: its machine, then `*` if it votes, `!` if it is down, `!!` if it has failed and `-` if it is
-    /// closed. Machine `a` serves, and `w` is a witness.
+    /// One word for each device: its computer, then `*` if it votes, `!` if it is down, `!!` if it has failed and `-` if it is
+    /// closed. Computer `a` serves, and `w` is a witness.
     fn parse(text: &str) -> Vec<Candidate<'_>> {
         let words = text.split(' ').zip(0..);
         words
             .map(|(word, number)| Candidate {
                 device: Uuid::from_u128(number),
-                machine: &word[..1],
+                computer: &word[..1],
                 is_local: word.starts_with('a'),
                 is_witness: word.starts_with('w'),
                 is_closed: word.contains('-'),
@@ -122,7 +122,7 @@ mod tests {
         let voters = devices.iter().filter(|it| it.votes);
         let left = voters
             .clone()
-            .filter(|it| it.works && it.machine != without);
+            .filter(|it| it.works && it.computer != without);
         2 * left.count() > voters.count()
     }
 
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_voters_follow_the_machines() {
+    fn the_voters_follow_the_computers() {
         for (before, after) in [
             ("a* b", "a"),
             ("a* a* a b b w!", "aaa"),
@@ -163,14 +163,14 @@ mod tests {
         ] {
             let mut devices = parse(before);
             settle(&mut devices);
-            let voters = devices.iter().filter(|it| it.votes).map(|it| it.machine);
+            let voters = devices.iter().filter(|it| it.votes).map(|it| it.computer);
             assert_eq!(voters.collect::<String>(), after, "{before}");
         }
     }
 
     #[test]
-    fn from_every_state_with_a_quorum_the_steps_end_and_three_healthy_machines_survive_any_loss() {
-        let machines = ["a", "a", "b", "b", "w"];
+    fn from_every_state_with_a_quorum_the_steps_end_and_three_healthy_computers_survive_any_loss() {
+        let computers = ["a", "a", "b", "b", "w"];
         for state in 0..8_u32.pow(5) {
             let mut devices = parse("a a b b w");
             for (at, device) in devices.iter_mut().enumerate() {
@@ -182,14 +182,14 @@ mod tests {
                 continue;
             }
             settle(&mut devices);
-            let is_healthy = |machine: &&str| {
+            let is_healthy = |computer: &&str| {
                 devices
                     .iter()
-                    .any(|it| it.machine == *machine && it.works && !it.is_closed)
+                    .any(|it| it.computer == *computer && it.works && !it.is_closed)
             };
-            if machines.iter().all(is_healthy) {
+            if computers.iter().all(is_healthy) {
                 assert!(
-                    machines.iter().all(|lost| has_quorum(&devices, lost)),
+                    computers.iter().all(|lost| has_quorum(&devices, lost)),
                     "{devices:?}"
                 );
             }

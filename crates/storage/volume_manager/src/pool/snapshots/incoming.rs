@@ -159,7 +159,7 @@ fn is_lack_of_room(error: &PoolError) -> bool {
         PoolError::NoSpace { .. }
             | PoolError::OverQuota { .. }
             | PoolError::TooFewDevices { .. }
-            | PoolError::Machines { .. }
+            | PoolError::Computers { .. }
             | PoolError::Snapshot(SnapshotError::NoRoom { .. })
     )
 }

@@ -124,7 +124,7 @@ fn a_failed_import_leaves_the_pool_empty() {
     });
 }
 
-/// The machine may lose power at any moment of the way from one to the other: the keys come along in any case once the
+/// The computer may lose power at any moment of the way from one to the other: the keys come along in any case once the
 /// export has returned, and are never found in between with nobody's boot identity.
 #[test]
 fn a_crash_at_any_moment_of_a_handover() {
@@ -151,8 +151,8 @@ fn a_crash_at_any_moment_of_a_handover() {
         points += 1;
         let world = world.with_images(crash.images);
         block_on(async {
-            // Who comes next: the same machine without a reboot, or another one.
-            for (boot, same_machine) in [(BOOT, true), (Uuid::from_u128(0xabc), false)] {
+            // Who comes next: the same computer without a reboot, or another one.
+            for (boot, same_computer) in [(BOOT, true), (Uuid::from_u128(0xabc), false)] {
                 let images = (0..3).map(|disk| world.image(disk)).collect();
                 let world = world.with_images(images);
                 let sources = (0..3).map(|disk| source(&world, disk)).collect();
@@ -169,8 +169,8 @@ fn a_crash_at_any_moment_of_a_handover() {
                     "all or none: {kept:?}"
                 );
                 match crash.mark {
-                    // Not exported yet, or perhaps: a restart of the same machine loses nothing.
-                    None if same_machine => assert_eq!(kept, [true; 2]),
+                    // Not exported yet, or perhaps: a restart of the same computer loses nothing.
+                    None if same_computer => assert_eq!(kept, [true; 2]),
                     None => {}
                     // Exported, and perhaps imported: kept until the import has returned.
                     Some(1) => stamps += usize::from(kept == [true; 2]),

@@ -35,7 +35,7 @@ pub(in crate::pool) fn add_slab(
         let own = devices
             .values()
             .filter(|it| plex.devices.contains(&it.name));
-        own.filter_map(|it| it.machine.as_deref()).collect()
+        own.filter_map(|it| it.computer.as_deref()).collect()
     };
     let likeness = |copy: &PlexInfo, plex: &PlexInfo| {
         (

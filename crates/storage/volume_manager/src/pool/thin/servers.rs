@@ -23,7 +23,7 @@ pub(super) enum Reach {
 }
 
 fn servers_of(config: &Config, devices: impl IntoIterator<Item = Uuid>) -> BTreeSet<&str> {
-    let server = |device| config.devices.get(&device)?.machine.as_deref();
+    let server = |device| config.devices.get(&device)?.computer.as_deref();
     devices.into_iter().filter_map(server).collect()
 }
 
@@ -70,7 +70,7 @@ pub(in crate::pool) fn in_own_servers(
 /// The names of the volumes with one copy whose slabs lie in several servers. Those that are moving are left out.
 pub async fn on_two_servers<D: BlockDevice>(pool: &Pool<D>) -> Vec<String> {
     let mut inner = pool.inner.lock().await;
-    let Some(store) = inner.config.as_ref().filter(|_| inner.has_machines()) else {
+    let Some(store) = inner.config.as_ref().filter(|_| inner.has_computers()) else {
         return Vec::new();
     };
     // The records are read again only after a commit.

@@ -425,7 +425,7 @@ async fn add_slab<D: BlockDevice>(
         for size_bytes in sizes.next_slab(group_bytes, room.bytes).filter(fits) {
             match boxed(create_slab(pool, group, &room, layout, size_bytes)).await {
                 Err(PoolError::NoSpace { .. }) => {}
-                Err(PoolError::TooFewDevices { .. } | PoolError::Machines { .. }) => break,
+                Err(PoolError::TooFewDevices { .. } | PoolError::Computers { .. }) => break,
                 created => return created.map(|()| true),
             }
         }
@@ -466,14 +466,14 @@ fn room<D: BlockDevice>(
     if is_small {
         inner.prefer_home(group, &mut usable)?;
     }
-    let (machines, free) = (inner.machines(), inner.space.free_bytes(config)?);
+    let (computers, free) = (inner.computers(), inner.space.free_bytes(config)?);
     let (sizes, mut devices) = (super::sizes(pool), Vec::new());
     // The places that can each hold one copy.
     let mut places: BTreeMap<&str, u64> = BTreeMap::new();
     for record in usable.iter().filter_map(|uuid| config.devices.get(uuid)) {
-        let server = machines
+        let server = computers
             .of(record.uuid)
-            .filter(|_| machines.separates_copies());
+            .filter(|_| computers.separates_copies());
         let free_bytes = free.get(&record.uuid).map_or(0, |it| it.for_data);
         let spare_bytes = sizes.spare_bytes(record.data_length_bytes);
         *places.entry(server.unwrap_or(&record.name)).or_default() +=

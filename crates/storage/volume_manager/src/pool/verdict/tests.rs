@@ -64,7 +64,7 @@ fn config(text: &str) -> Config {
                 closed: false,
                 replaced_by: None,
                 released: false,
-                machine: None,
+                computer: None,
             };
             (uuid, record)
         })

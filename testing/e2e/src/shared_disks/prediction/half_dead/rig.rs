@@ -92,7 +92,7 @@ impl Rig {
             | Fault::NarrowPort => {}
         }
         (lab.hides_witness, lab.names_links) = (distance.is_some(), distance.is_none());
-        (A..=C).try_for_each(|computer| lab.start_machine(computer))?;
+        (A..=C).try_for_each(|computer| lab.start_computer(computer))?;
         let ready = match case.has_address {
             true => lab.set_up(),
             false => lab.set_up_without_address(),
@@ -110,7 +110,7 @@ impl Rig {
 
     pub(super) fn daemon(&self, computer: usize) -> &Ringfence {
         match self {
-            Self::Local(lab, _) => &lab.machines[computer],
+            Self::Local(lab, _) => &lab.computers[computer],
             Self::Shared(lab) => &lab.servers[computer],
         }
     }

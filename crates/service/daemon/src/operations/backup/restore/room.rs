@@ -86,7 +86,7 @@ impl BackupOps {
             plan::check(request, backup.placement.get(&request.name))
                 .map_err(|error| planned.about(position, &error))?;
         }
-        // The search knows nothing of machines. Their pool places the volumes one by one, by its own rules.
+        // The search knows nothing of computers. Their pool places the volumes one by one, by its own rules.
         if !self.links.is_in_pool() {
             let pool = Arc::clone(&self.pool);
             let rooms = self

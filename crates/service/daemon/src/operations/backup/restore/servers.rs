@@ -66,7 +66,7 @@ fn volumes(backup: &mut Backup) -> impl Iterator<Item = &mut VolumeCreate> {
 /// How many servers hold data on these devices. One that is down counts: its volumes must not silently lose a copy.
 fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
     let data = devices.filter(|it| it.role == DeviceRole::Data);
-    let servers = data.filter_map(|it| Some(lent(it.path.as_ref())?.machine));
+    let servers = data.filter_map(|it| Some(lent(it.path.as_ref())?.computer));
     servers.collect::<BTreeSet<_>>().len()
 }
 

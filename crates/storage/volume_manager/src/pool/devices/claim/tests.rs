@@ -29,7 +29,7 @@ fn config() -> Config {
         closed: false,
         replaced_by: None,
         released: false,
-        machine: None,
+        computer: None,
     };
     Config {
         pool: PoolRecord {

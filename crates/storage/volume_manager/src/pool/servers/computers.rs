@@ -1,9 +1,9 @@
 //! Pools that are made of the local disks of several servers. Copies and keys are spread over servers, not over devices. In
-//! this module's names, a *machine* is a server or the witness.
+//! this module's names, a *computer* is a server or the witness.
 //!
 //! - A plex lies within one server, and the plexes of a volume are on different servers.
-//! - While fewer than three machines vote, all keys are on the one that has the votes. With three or more, each replica of a
-//!   volume's keys is on a different voting machine.
+//! - While fewer than three computers vote, all keys are on the one that has the votes. With three or more, each replica of a
+//!   volume's keys is on a different voting computer.
 //!
 //! `votes` decides which devices vote. In other pools every device is independent of all others.
 
@@ -18,20 +18,20 @@ use uuid::Uuid;
 use super::{takeover, votes};
 use crate::pool::{DEFAULT_KEYS_REPLICAS, Inner, Pool, PoolError};
 
-/// Which machine each device is in, and which machines vote.
+/// Which computer each device is in, and which computers vote.
 #[derive(Clone, Debug, Default)]
-pub struct Machines {
+pub struct Computers {
     /// Empty in a pool that is not made of local disks.
     of: BTreeMap<Uuid, String>,
     /// How many servers have a device that new data may go to.
     servers: usize,
-    /// The machines that keys belong on: one, or at least three.
+    /// The computers that keys belong on: one, or at least three.
     voting: BTreeSet<String>,
-    /// Two machines vote. That happens only between two steps of a change, when the final voters are not known yet.
+    /// Two computers vote. That happens only between two steps of a change, when the final voters are not known yet.
     is_changing: bool,
     /// The witnesses, which have no data device.
     witnesses: BTreeSet<String>,
-    /// The machines that vote and have no usable device.
+    /// The computers that vote and have no usable device.
     away: BTreeSet<String>,
 }
 
@@ -39,22 +39,22 @@ pub struct Machines {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder<'a> {
     Device(Uuid),
-    Machine(&'a str),
+    Computer(&'a str),
 }
 
-impl Machines {
+impl Computers {
     /// `members` are the devices whose copies of the configuration count.
     pub(in crate::pool) fn new(config: &Config, members: &[Uuid]) -> Self {
         let devices = config.devices.values();
         let of: BTreeMap<Uuid, String> = devices
             .clone()
-            .filter_map(|device| Some((device.uuid, device.machine.clone()?)))
+            .filter_map(|device| Some((device.uuid, device.computer.clone()?)))
             .collect();
         let open = devices.filter(|device| device.role == DeviceRole::Data && !device.closed);
-        let servers: BTreeSet<_> = open.filter_map(|device| device.machine.as_ref()).collect();
+        let servers: BTreeSet<_> = open.filter_map(|device| device.computer.as_ref()).collect();
         let mut votes: BTreeMap<&String, usize> = BTreeMap::new();
-        for machine in members.iter().filter_map(|member| of.get(member)) {
-            *votes.entry(machine).or_default() += 1;
+        for computer in members.iter().filter_map(|member| of.get(member)) {
+            *votes.entry(computer).or_default() += 1;
         }
         let is_changing = votes.len() == 2;
         if is_changing {
@@ -69,8 +69,8 @@ impl Machines {
         }
         let mut witnesses: BTreeSet<String> = of.values().cloned().collect();
         for device in config.devices.values() {
-            if let (DeviceRole::Data, Some(machine)) = (device.role, &device.machine) {
-                witnesses.remove(machine);
+            if let (DeviceRole::Data, Some(computer)) = (device.role, &device.computer) {
+                witnesses.remove(computer);
             }
         }
         Self {
@@ -88,12 +88,12 @@ impl Machines {
         !self.of.is_empty()
     }
 
-    /// Whether at least three machines vote.
+    /// Whether at least three computers vote.
     pub fn is_spread(&self) -> bool {
         self.voting.len() >= votes::SPREAD
     }
 
-    /// Whether a machine that votes has no usable device.
+    /// Whether a computer that votes has no usable device.
     pub(in crate::pool) fn is_any_away(&self) -> bool {
         !self.away.is_empty()
     }
@@ -128,7 +128,7 @@ impl Machines {
         let others = self
             .of
             .iter()
-            .filter(move |(_, machine)| Some(machine.as_str()) != own);
+            .filter(move |(_, computer)| Some(computer.as_str()) != own);
         others.map(|(device, _)| *device)
     }
 
@@ -172,7 +172,7 @@ impl Machines {
         self.of(device) == self.of_plex(old) || is_whole && self.allows_copy(device, others)
     }
 
-    /// `devices` by machine, in their order. Without machines they are one group.
+    /// `devices` by computer, in their order. Without computers they are one group.
     pub(in crate::pool) fn groups(&self, devices: &[Uuid]) -> Vec<Vec<Uuid>> {
         let mut groups: Vec<Vec<Uuid>> = Vec::new();
         for device in devices {
@@ -198,8 +198,8 @@ impl Machines {
     /// `None` if no keys belong on the device.
     fn holder(&self, device: Uuid) -> Option<Holder<'_>> {
         match self.of(device) {
-            Some(machine) if !self.voting.contains(machine) => None,
-            Some(machine) if self.is_spread() => Some(Holder::Machine(machine)),
+            Some(computer) if !self.voting.contains(computer) => None,
+            Some(computer) if self.is_spread() => Some(Holder::Computer(computer)),
             _ => Some(Holder::Device(device)),
         }
     }
@@ -228,7 +228,7 @@ impl Machines {
         }
     }
 
-    /// The replicas of a volume's keys that belong elsewhere. Of two in one machine, one that `works` stays.
+    /// The replicas of a volume's keys that belong elsewhere. Of two in one computer, one that `works` stays.
     pub(in crate::pool) fn misplaced_keys(
         &self,
         record: &VolumeRecord,
@@ -249,8 +249,8 @@ impl Machines {
         misplaced
     }
 
-    /// Whether a replica of keys on `device` is removed even without a replacement, because its machine has no vote. Any other
-    /// replica waits for its machine to return.
+    /// Whether a replica of keys on `device` is removed even without a replacement, because its computer has no vote. Any other
+    /// replica waits for its computer to return.
     pub fn gives_keys_up(&self, device: Uuid) -> bool {
         !self.is_changing && self.holder(device).is_none()
     }
@@ -260,7 +260,7 @@ impl Machines {
         if self.exist() && !named.is_empty() {
             let problem =
                 "the keys go to the servers and the witness that vote, so no devices can be named for them".into();
-            return Err(PoolError::Machines { problem });
+            return Err(PoolError::Computers { problem });
         }
         Ok(())
     }
@@ -281,31 +281,31 @@ impl Machines {
                 }
                 None => "the keys of a mirrored volume require two servers and a witness, or three servers, and the third has no usable device with room".into(),
             };
-            return Err(PoolError::Machines { problem });
+            return Err(PoolError::Computers { problem });
         }
         Ok(())
     }
 }
 
 impl<D: BlockDevice> Inner<D> {
-    pub(in crate::pool) fn machines(&self) -> Machines {
+    pub(in crate::pool) fn computers(&self) -> Computers {
         let store = self.config.as_ref();
-        let mut machines = store.map_or_else(Machines::default, |store| {
-            Machines::new(store.config(), store.members())
+        let mut computers = store.map_or_else(Computers::default, |store| {
+            Computers::new(store.config(), store.members())
         });
-        machines.away = machines.voting.clone();
-        for (device, machine) in &machines.of {
+        computers.away = computers.voting.clone();
+        for (device, computer) in &computers.of {
             if self.is_usable(*device) {
-                machines.away.remove(machine);
+                computers.away.remove(computer);
             }
         }
-        machines
+        computers
     }
 
-    /// As [`Machines::exist`], without collecting anything.
-    pub(in crate::pool) fn has_machines(&self) -> bool {
+    /// As [`Computers::exist`], without collecting anything.
+    pub(in crate::pool) fn has_computers(&self) -> bool {
         let config = self.config.as_ref().map(|store| store.config());
-        config.is_some_and(|config| config.devices.values().any(|it| it.machine.is_some()))
+        config.is_some_and(|config| config.devices.values().any(|it| it.computer.is_some()))
     }
 
     /// Whether the copy of the configuration on a device counts.
@@ -321,7 +321,7 @@ pub(in crate::pool) fn count_voters<D: BlockDevice>(pool: &Pool<D>, inner: &Inne
     let (Some(store), lease) = (&inner.config, takeover::lease(pool)) else {
         return;
     };
-    match inner.has_machines() {
+    match inner.has_computers() {
         true => lease.devices(store.members().iter().copied()),
         false => lease.devices(store.config().devices.keys().copied()),
     }
@@ -330,7 +330,7 @@ pub(in crate::pool) fn count_voters<D: BlockDevice>(pool: &Pool<D>, inner: &Inne
         .values()
         .for_each(|device| device.report_to(&lease));
     let budget = &pool.keeper.reports().active_budget;
-    budget.set_has_failover(inner.machines().is_spread());
+    budget.set_has_failover(inner.computers().is_spread());
 }
 
 /// Call this when the configuration cannot be reopened. If a server is away, it may be needed by an interrupted change of
@@ -356,9 +356,9 @@ pub async fn default_mirrors<D: BlockDevice>(pool: &Pool<D>, on: &[String]) -> u
         .flat_map(|it| it.devices.values());
     let named: BTreeSet<_> = devices
         .filter(|it| on.contains(&it.name))
-        .map(|it| &it.machine)
+        .map(|it| &it.computer)
         .collect();
-    1 + usize::from(inner.machines().separates_copies() && named.len() != 1)
+    1 + usize::from(inner.computers().separates_copies() && named.len() != 1)
 }
 
 /// How many copies of a volume the devices with these names can hold. With several servers, each copy needs one of its own.
@@ -369,8 +369,8 @@ pub async fn most_copies<D: BlockDevice>(pool: &Pool<D>, on: &[String]) -> usize
         .into_iter()
         .flat_map(|it| it.devices.values());
     let named = devices.filter(|it| on.contains(&it.name));
-    match inner.machines().separates_copies() {
-        true => BTreeSet::from_iter(named.map(|it| &it.machine)).len(),
+    match inner.computers().separates_copies() {
+        true => BTreeSet::from_iter(named.map(|it| &it.computer)).len(),
         false => named.count(),
     }
 }
@@ -380,39 +380,39 @@ pub(in crate::pool) fn relocations<D: BlockDevice>(
     config: &Config,
     opened: &BTreeMap<Uuid, Arc<Device<D>>>,
 ) -> Vec<Change> {
-    let has_machines = opened.values().any(|device| device.machine().is_some());
+    let has_computers = opened.values().any(|device| device.computer().is_some());
     // A device of the server that was single until now. The other server may be the first to open the pool.
     let was_single = |uuid: &Uuid| {
         config
             .devices
             .get(uuid)
-            .is_some_and(|it| it.machine.is_none())
+            .is_some_and(|it| it.computer.is_none())
     };
     let first = opened.iter().find(|(uuid, _)| was_single(uuid));
     let home = first.map(|(_, device)| device).or_else(|| {
         let mut devices = opened.values();
-        devices.find(|device| device.machine().is_some_and(|it| it.is_local))
+        devices.find(|device| device.computer().is_some_and(|it| it.is_local))
     });
     let moved = config.devices.values().filter_map(|before| {
         let mut record = before.clone();
         match opened.get(&record.uuid) {
             Some(device) => {
                 record.path = device.path();
-                record.machine = device.machine().map(|machine| machine.name);
+                record.computer = device.computer().map(|computer| computer.name);
             }
             // It was missing when the second server joined.
-            None if has_machines && record.machine.is_none() => {
-                record.machine = home.and_then(|it| it.machine()).map(|it| it.name);
+            None if has_computers && record.computer.is_none() => {
+                record.computer = home.and_then(|it| it.computer()).map(|it| it.name);
                 // It is searched for at its path, which must therefore name its server as the other paths do.
-                if let (Some(home), Some(machine)) = (home, &record.machine)
+                if let (Some(home), Some(computer)) = (home, &record.computer)
                     && let Some((scheme, _)) = home.path().split_once("://")
                     && record.path.starts_with('/')
                 {
-                    record.path = format!("{scheme}://{machine}{}", record.path);
+                    record.path = format!("{scheme}://{computer}{}", record.path);
                 }
             }
-            None if has_machines => {}
-            None => record.machine = None,
+            None if has_computers => {}
+            None => record.computer = None,
         }
         (record != *before).then_some(Change::Device(record))
     });

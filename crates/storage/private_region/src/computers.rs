@@ -18,7 +18,7 @@ impl<D: BlockDevice> PrivateRegion<D> {
         let inner = self.inner.lock().await;
         let mut devices = inner.replicas.iter().map(|replica| &replica.device);
         let Some(clock) = devices
-            .find(|it| it.machine().is_some())
+            .find(|it| it.computer().is_some())
             .map(|it| it.clock().clone())
         else {
             return Err(error);

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use block::{Announcement, BlockDevice, ListName, Machine, Moment, Ranges, Recalled, Statement};
+use block::{Announcement, BlockDevice, Computer, ListName, Moment, Ranges, Recalled, Statement};
 
 use uuid::Uuid;
 
@@ -13,14 +13,14 @@ use crate::error::VolumeError;
 use crate::lease::Lease;
 
 impl<D: BlockDevice> Device<D> {
-    /// See [`BlockDevice::machine`].
-    pub fn machine(&self) -> Option<Machine> {
-        self.opened.load().inner.machine().cloned()
+    /// See [`BlockDevice::computer`].
+    pub fn computer(&self) -> Option<Computer> {
+        self.opened.load().inner.computer().cloned()
     }
 
     /// Whether a server of the pool lends it.
     pub fn is_lent(&self) -> bool {
-        self.opened.load().inner.machine().is_some()
+        self.opened.load().inner.computer().is_some()
     }
 
     /// See [`BlockDevice::vouch`]. It does not touch the disk, so an error is not counted against the device.

@@ -1,4 +1,4 @@
-//! The daemons of the machines: they stand by, take over, serve, and take devices back as the real ones do.
+//! The daemons of the computers: they stand by, take over, serve, and take devices back as the real ones do.
 
 use block::Disconnected;
 use block::join::{boxed, join_all};
@@ -13,7 +13,7 @@ use volume_manager::standby::{self, PROMPT, Watch};
 /// A daemon that has opened the pool.
 #[derive(Clone)]
 pub(super) struct Server {
-    pub(super) machine: char,
+    pub(super) computer: char,
     pub(super) pool: LentPool,
     pub(super) events: Arc<EventList>,
     net: Net,
@@ -22,7 +22,7 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn is_alive(&self) -> bool {
-        self.net.run(self.machine) == Some(self.run)
+        self.net.run(self.computer) == Some(self.run)
     }
 
     /// What the server answers to `work`: nothing without its lease, and `None` if it ends first.
@@ -47,9 +47,9 @@ impl Server {
     pub(super) async fn add(&self, name: &str) -> Result<(), PoolError> {
         let source = self
             .net
-            .open(self.machine, name)
+            .open(self.computer, name)
             .ok_or(PoolError::NoDevice)?;
-        let added = match machine_of(name) {
+        let added = match computer_of(name) {
             'w' => devices::witness_add(&self.pool, source).await,
             _ => devices::add_with(&self.pool, name, source, true).await,
         };
@@ -59,15 +59,15 @@ impl Server {
     pub(super) async fn bring_online(&self, name: &str, path: &str) -> Result<(), PoolError> {
         let source = self
             .net
-            .open(self.machine, path)
+            .open(self.computer, path)
             .ok_or(PoolError::NoDevice)?;
         devices::release(&self.pool, name).await?;
         devices::online(&self.pool, name, source).await.map(drop)
     }
 
     /// As `ringfence head remove`.
-    pub(super) async fn remove(&self, machine: char) -> Result<(), PoolError> {
-        let devices = servers::release(&self.pool, &machine.to_string()).await?;
+    pub(super) async fn remove(&self, computer: char) -> Result<(), PoolError> {
+        let devices = servers::release(&self.pool, &computer.to_string()).await?;
         let deadline = self.net.world.time() + ms(20_000);
         for name in devices {
             while !devices::get(&self.pool, &name).await?.volumes.is_empty()
@@ -88,7 +88,7 @@ impl Server {
                 if !device.present
                     && device.failed.is_none()
                     && !rests.contains_key(&device.path)
-                    && self.net.reaches(self.machine, machine_of(&device.path))
+                    && self.net.reaches(self.computer, computer_of(&device.path))
                     && let Err(error) = self.bring_online(&device.name, &device.path).await
                 {
                     site.note(format!("{} stays away: {error}", device.path));
@@ -102,12 +102,12 @@ impl Server {
 
 type OnOpening = Box<dyn Fn(&Server)>;
 
-/// The machines of one pool.
+/// The computers of one pool.
 pub(super) struct Site {
     pub(super) net: Net,
     daemons: RefCell<BTreeMap<char, block::simulation::Task<()>>>,
     servers: RefCell<BTreeMap<char, Server>>,
-    /// What each machine has in its state directory.
+    /// What each computer has in its state directory.
     counters: RefCell<BTreeMap<char, Counters>>,
     pub(super) takeovers: Cell<u64>,
     /// The logs that each server uses when it opens the pool.
@@ -152,7 +152,7 @@ impl Site {
         })
     }
 
-    /// A copy in which all machines have lost power at this moment. No daemon runs in it.
+    /// A copy in which all computers have lost power at this moment. No daemon runs in it.
     pub(super) fn after_power_loss(&self, seed: u64) -> Rc<Site> {
         let site = Site::of(self.net.after_power_loss(seed), vec![self.story()]);
         site.counters.replace(self.counters.borrow().clone());
@@ -209,11 +209,11 @@ impl Site {
         lines[lines.len().saturating_sub(60)..].join("\n")
     }
 
-    fn identity(&self, machine: char) -> pool_device::mark::Server {
+    fn identity(&self, computer: char) -> pool_device::mark::Server {
         pool_device::mark::Server {
-            machine: machine.to_string(),
-            boot: Uuid::from_u64_pair(machine.into(), self.net.boots(machine)),
-            daemon: Uuid::from_u128(machine.into()),
+            computer: computer.to_string(),
+            boot: Uuid::from_u64_pair(computer.into(), self.net.boots(computer)),
+            daemon: Uuid::from_u128(computer.into()),
         }
     }
 
@@ -239,7 +239,7 @@ impl Site {
         }
         let mut state = String::new();
         for server in self.servers() {
-            state += &format!("\n{}: {}", server.machine, Places::of(&server.pool).await);
+            state += &format!("\n{}: {}", server.computer, Places::of(&server.pool).await);
             let volumes = server.pool.volumes();
             state.extend(volumes.iter().filter_map(|it| it.fault()));
         }
@@ -250,8 +250,8 @@ impl Site {
         self.until("a head serves", async |_| true).await
     }
 
-    /// Runs the daemon of a machine from now on. A witness needs none, but it must be started again after it was killed.
-    pub(super) fn start(self: &Rc<Self>, machine: char) {
+    /// Runs the daemon of a computer from now on. A witness needs none, but it must be started again after it was killed.
+    pub(super) fn start(self: &Rc<Self>, computer: char) {
         let (site, net) = (self.clone(), self.net.clone());
         // Far from the other clocks, and up to a twentieth too fast or too slow.
         let ahead = Duration::from_secs(net.world.chance(0..100_000));
@@ -260,28 +260,28 @@ impl Site {
             .with_clock(ahead, net.world.chance(950..1051) as u32);
         let daemon = spawn(async move {
             loop {
-                if let Some(run) = net.run(machine) {
+                if let Some(run) = net.run(computer) {
                     let ended = async {
-                        while net.run(machine) == Some(run) {
+                        while net.run(computer) == Some(run) {
                             net.sleep(ms(100)).await;
                         }
                     };
-                    or(ended, Box::pin(site.daemon(machine, run, &own))).await;
-                    site.servers.borrow_mut().remove(&machine);
-                    site.note(format!("{machine} has ended"));
+                    or(ended, Box::pin(site.daemon(computer, run, &own))).await;
+                    site.servers.borrow_mut().remove(&computer);
+                    site.note(format!("{computer} has ended"));
                 }
                 net.sleep(ms(net.world.chance(50..700))).await;
-                net.start(machine);
+                net.start(computer);
             }
         });
-        self.daemons.borrow_mut().insert(machine, daemon);
+        self.daemons.borrow_mut().insert(computer, daemon);
     }
 
     /// Opens the pool on `machine` while no daemon runs, with the disks that it reaches. It renews its lease, but has no keeper.
-    pub(super) async fn open_at_once(&self, machine: char) -> Option<Server> {
+    pub(super) async fn open_at_once(&self, computer: char) -> Option<Server> {
         let (net, clock) = (self.net.clone(), self.net.world.clock());
         let (mut sources, mut still) = (Vec::new(), Vec::new());
-        for source in net.names().iter().filter_map(|it| net.open(machine, it)) {
+        for source in net.names().iter().filter_map(|it| net.open(computer, it)) {
             let label =
                 standby::identify(source.path.clone(), source.device.clone(), clock.clone());
             if label.await.is_ok() {
@@ -293,15 +293,15 @@ impl Site {
             still,
             alone: false,
         };
-        let pool = Arc::new(self.take_over(machine, sources, takeover, clock).await?);
+        let pool = Arc::new(self.take_over(computer, sources, takeover, clock).await?);
         pool.withhold(BTreeSet::new());
         let living = pool.clone();
         spawn(async move { servers::run_heartbeat(&living).await });
         let server = Server {
-            machine,
+            computer,
             pool,
             events: Arc::default(),
-            run: net.run(machine)?,
+            run: net.run(computer)?,
             net,
         };
         self.note_opening(&server);
@@ -310,49 +310,49 @@ impl Site {
 
     async fn take_over(
         &self,
-        machine: char,
+        computer: char,
         sources: Vec<DeviceSource<Lent>>,
         standby::Takeover { still, alone }: standby::Takeover,
         clock: block::Clock,
     ) -> Option<Pool<Lent>> {
-        self.net.begin_term(machine);
-        let key = u64::from(machine);
+        self.net.begin_term(computer);
+        let key = u64::from(computer);
         let claim = Some(volume_manager::pool::servers::ServerClaim { key, still, alone });
-        let counters = self.counters.borrow().get(&machine).cloned();
-        let (server, counters) = (self.identity(machine), counters.unwrap_or_default());
+        let counters = self.counters.borrow().get(&computer).cloned();
+        let (server, counters) = (self.identity(computer), counters.unwrap_or_default());
         let opened = Box::pin(Pool::open_knowing(sources, server, claim, counters, clock)).await;
         if let Err(error) = &opened {
-            self.note(format!("{machine} does not take over: {error}"));
-            self.net.end_term(machine);
+            self.note(format!("{computer} does not take over: {error}"));
+            self.net.end_term(computer);
         }
         opened.ok()
     }
 
-    /// Ends the standby of a machine for good. Its lender continues.
-    pub(super) fn stop(&self, machine: char) {
-        let daemon = self.daemons.borrow_mut().remove(&machine);
+    /// Ends the standby of a computer for good. Its lender continues.
+    pub(super) fn stop(&self, computer: char) {
+        let daemon = self.daemons.borrow_mut().remove(&computer);
         daemon.unwrap().cancel();
     }
 
-    async fn daemon(&self, machine: char, run: u64, own: &SimWorld) {
-        if machine == 'w' {
+    async fn daemon(&self, computer: char, run: u64, own: &SimWorld) {
+        if computer == 'w' {
             return std::future::pending().await;
         }
-        let pool = Arc::new(self.stand_by(machine, own).await);
+        let pool = Arc::new(self.stand_by(computer, own).await);
         pool.withhold(BTreeSet::new());
-        self.note(format!("{machine} serves: {}", Places::of(&pool).await));
+        self.note(format!("{computer} serves: {}", Places::of(&pool).await));
         self.takeovers.set(self.takeovers.get() + 1);
         let (events, net) = (Arc::<EventList>::default(), self.net.clone());
-        pool.set_events(Told(machine, self.story.clone(), events.clone()));
+        pool.set_events(Told(computer, self.story.clone(), events.clone()));
         let server = Server {
-            machine,
+            computer,
             pool,
             events,
             net,
             run,
         };
         self.note_opening(&server);
-        self.servers.borrow_mut().insert(machine, server.clone());
+        self.servers.borrow_mut().insert(computer, server.clone());
         let pool = &server.pool;
         let restart = async {
             while !servers::lease(pool).has_ended()
@@ -360,11 +360,11 @@ impl Site {
             {
                 self.counters
                     .borrow_mut()
-                    .insert(machine, servers::counters(pool));
+                    .insert(computer, servers::counters(pool));
                 self.net.sleep(ms(100)).await;
             }
             if server.is_alive() {
-                self.net.kill(machine);
+                self.net.kill(computer);
             }
         };
         let keeping = or(
@@ -378,8 +378,8 @@ impl Site {
         .await;
     }
 
-    async fn stand_by(&self, machine: char, own: &SimWorld) -> Pool<Lent> {
-        let (clock, server, key) = (own.clock(), self.identity(machine), u64::from(machine));
+    async fn stand_by(&self, computer: char, own: &SimWorld) -> Pool<Lent> {
+        let (clock, server, key) = (own.clock(), self.identity(computer), u64::from(computer));
         let mut watch = Watch::new(server, key);
         let mut members: BTreeMap<String, (Label, Arc<Lent>)> = BTreeMap::new();
         loop {
@@ -391,7 +391,7 @@ impl Site {
                 let known = members.get(name).map(|it| it.1.clone());
                 let clock = &clock;
                 boxed(async move {
-                    let disk = known.or_else(|| Some(self.net.open(machine, name)?.device))?;
+                    let disk = known.or_else(|| Some(self.net.open(computer, name)?.device))?;
                     let label = standby::identify(name.clone(), disk.clone(), clock.clone());
                     Some((clock.at_most(ms(50), label).await?.ok(), disk))
                 })
@@ -443,7 +443,7 @@ impl Site {
                     path: name.clone(),
                     device: disk.clone(),
                 });
-                let opened = self.take_over(machine, sources.collect(), takeover, clock.clone());
+                let opened = self.take_over(computer, sources.collect(), takeover, clock.clone());
                 if let Some(pool) = opened.await {
                     return pool;
                 }

@@ -147,14 +147,14 @@ impl Database {
     }
 
     /// Ends all daemons, and checks that `machine` has every acknowledged write and its checksum on its own.
-    async fn assert_complete_on(&self, machine: char) {
+    async fn assert_complete_on(&self, computer: char) {
         let server = self.site.until("the resync has ended", is_protected).await;
         assert!(self.has_equal_copies(&server), "{:?}", self.kind);
         server.pool.close().await.unwrap();
         self.site
             .net
-            .power_off(if machine == 'a' { 'b' } else { 'a' });
-        self.site.net.kill(machine);
+            .power_off(if computer == 'a' { 'b' } else { 'a' });
+        self.site.net.kill(computer);
         let server = self.site.server().await;
         let volume = server.pool.volume("db").unwrap();
         let acknowledged = self.acknowledged.borrow().clone();

@@ -48,7 +48,7 @@ fn a_mirror_on_a_hard_disk_ends_unmapping_and_zeroes_survive_a_takeover() {
         let serves =
             async |pool: &LentPool| pool.volume("large").is_ok_and(|it| it.fault().is_none());
         let next = site.until("the other server serves", serves).await;
-        assert_eq!(next.machine, 'b');
+        assert_eq!(next.computer, 'b');
         let volume = next.pool.volume("large").unwrap();
         assert_eq!(number_at(&volume, last).await, Ok(0));
     });

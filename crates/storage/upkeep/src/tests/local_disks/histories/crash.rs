@@ -1,4 +1,4 @@
-//! Crash points. At a random moment of a history, all machines lose power in a copy of it. The history itself continues.
+//! Crash points. At a random moment of a history, all computers lose power in a copy of it. The history itself continues.
 //!
 //! The copy is opened, usually with a partition. What it serves must not be older than what was acknowledged. Most copies end
 //! there. In the others, the daemons start, clients write a little, and the partition ends. Then all copies must become equal.
@@ -12,9 +12,9 @@ const LANDINGS: [u64; 2] = [100, 14];
 const ACKNOWLEDGEMENTS: u64 = 15;
 /// One of so many crash points is followed by a full restart. That takes as long as ten openings.
 const RESTARTS: u64 = 20;
-/// Longer than two machines need to open the pool.
+/// Longer than two computers need to open the pool.
 const OPENING: Duration = Duration::from_secs(6);
-/// The links that are cut when the machines start again.
+/// The links that are cut when the computers start again.
 const PARTITIONS: [&[(char, char)]; 7] = [
     &[],
     &[('a', 'b')],
@@ -105,14 +105,16 @@ impl History {
     }
 
     /// Opens the pool on `machine`, which does not reach `absent`. Checks what it serves, and returns whether that is everything.
-    async fn open(&self, machine: char, absent: Option<char>) -> bool {
+    async fn open(&self, computer: char, absent: Option<char>) -> bool {
         let (site, net) = (&self.site, &self.site.net);
         let _watching = self.audit.auditor.watch();
         site.note(format!(
-            "ALL LOSE POWER, and {machine} starts without {absent:?}"
+            "ALL LOSE POWER, and {computer} starts without {absent:?}"
         ));
-        absent.into_iter().for_each(|other| net.cut(machine, other));
-        let Some(server) = site.open_at_once(machine).await else {
+        absent
+            .into_iter()
+            .for_each(|other| net.cut(computer, other));
+        let Some(server) = site.open_at_once(computer).await else {
             return false;
         };
         let reads = async {
@@ -152,14 +154,16 @@ impl History {
         items
     }
 
-    /// Starts all machines, and checks everything. Returns whether they started with a partition.
+    /// Starts all computers, and checks everything. Returns whether they started with a partition.
     async fn restart(&self) -> bool {
         let (site, net) = (&self.site, &self.site.net);
         let _watching = self.audit.auditor.watch();
         let cuts = self.pick(&PARTITIONS).unwrap();
         site.note(format!("ALL LOSE POWER, and start without {cuts:?}"));
         cuts.iter().for_each(|(one, other)| net.cut(*one, *other));
-        MACHINES.into_iter().for_each(|machine| site.start(machine));
+        COMPUTERS
+            .into_iter()
+            .for_each(|computer| site.start(computer));
         let mut seen = Seen::new();
         if !cuts.is_empty() {
             let clock = net.world.clock();
@@ -187,7 +191,7 @@ impl History {
         self.fail("not everything is served after a crash".to_owned())
     }
 
-    /// Reads and writes at random, so that some regions are still untouched when the missing machine returns.
+    /// Reads and writes at random, so that some regions are still untouched when the missing computer returns.
     async fn use_what_is_served(&self, seen: &mut Seen) {
         let server = self.site.server().await;
         let reads_one_in = self.pick(&[1, 4]).unwrap();

@@ -1,4 +1,4 @@
-//! Random histories of two servers and a witness. Links are cut, daemons die, and machines freeze and lose power, while an
+//! Random histories of two servers and a witness. Links are cut, daemons die, and computers freeze and lose power, while an
 //! operator sets the pool up and changes its voters.
 //!
 //! Clients check every answer that a server gives under its lease:
@@ -25,7 +25,7 @@ mod silent;
 use clients::{Item, Numbers, VOLUMES};
 use silent::{Audit, Checksums};
 
-const MACHINES: [char; 3] = ['a', 'b', 'w'];
+const COMPUTERS: [char; 3] = ['a', 'b', 'w'];
 
 /// From the first of these on, the history of each even seed has thin volumes.
 const CONVERTING_SEEDS: std::ops::Range<u64> = 200..400;
@@ -33,13 +33,13 @@ const CONVERTING_SEEDS: std::ops::Range<u64> = 200..400;
 #[derive(Debug, Default)]
 struct Counts {
     histories: u64,
-    /// Power losses of all machines, each followed by a start and a check of all items. The faults below are not among them.
+    /// Power losses of all computers, each followed by a start and a check of all items. The faults below are not among them.
     crash_points: u64,
     /// Crash points between the landing of a write and its answer. The others directly follow an acknowledgement.
     crashes_in_writes: u64,
-    /// Crash points while a link was cut, or a machine was down or frozen.
+    /// Crash points while a link was cut, or a computer was down or frozen.
     crashes_in_faults: u64,
-    /// Crash points after which the machines started with cut links.
+    /// Crash points after which the computers started with cut links.
     partitioned_starts: u64,
     /// Those of them whose opening served everything in spite of the partition.
     served_in_partitions: u64,
@@ -50,7 +50,7 @@ struct Counts {
     cuts: u64,
     freezes: u64,
     dead_disks: u64,
-    /// Faults that struck while the voters were not three disks of three machines.
+    /// Faults that struck while the voters were not three disks of three computers.
     between_voters: u64,
     removals: u64,
     conversions: u64,
@@ -77,7 +77,7 @@ struct History {
     is_safe: Cell<bool>,
     /// The operator converts the volumes.
     converts: bool,
-    /// The machine that the operator is removing.
+    /// The computer that the operator is removing.
     leaving: Cell<Option<char>>,
     /// One of so many crash points is checked. The copy that a crash point makes has none of its own.
     checks_one_in: Option<u64>,
@@ -122,15 +122,16 @@ impl History {
         panic!("seed {}: {what}\n{}", self.seed, self.site.story());
     }
 
-    /// What an operator does next to get a protected pool of all disks, or to remove a machine.
+    /// What an operator does next to get a protected pool of all disks, or to remove a computer.
     async fn operate(&self, server: &Server) -> Result<(), PoolError> {
         let (pool, net) = (&server.pool, &self.site.net);
-        if let Some(machine) = self.leaving.get() {
-            let removed = match machine == server.machine {
+        if let Some(computer) = self.leaving.get() {
+            let removed = match computer == server.computer {
                 true => Err(PoolError::NoDevice),
-                false => server.remove(machine).await,
+                false => server.remove(computer).await,
             };
-            self.site.note(format!("removal of {machine}: {removed:?}"));
+            self.site
+                .note(format!("removal of {computer}: {removed:?}"));
             self.counts.borrow_mut().removals += u64::from(removed.is_ok());
             self.leaving.set(None);
         }
@@ -258,9 +259,9 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
     let disks = format!("{own} {} w1", ["b1", "b1", "b1 b2"][seed as usize % 3]);
     world.run(async {
         let site = Site::new(&world, &disks, if converts { 96 } else { 48 }, own).await;
-        // In two of five histories, one or all of the machines have hard disks.
+        // In two of five histories, one or all of the computers have hard disks.
         for name in disks.split(' ') {
-            if seed % 5 == 1 || seed % 5 == 2 && machine_of(name) == 'b' {
+            if seed % 5 == 1 || seed % 5 == 2 && computer_of(name) == 'b' {
                 world.hard_disk(site.net.disk(name), 40_000_000);
             }
         }
@@ -308,7 +309,7 @@ fn run(seed: u64, checks_one_in: u64, counts: &Rc<RefCell<Counts>>) {
                     history.is_safe.set(false);
                 }
                 1 => {
-                    history.leaving.set(history.pick(&MACHINES));
+                    history.leaving.set(history.pick(&COMPUTERS));
                     history.storm().await;
                 }
                 _ => {

@@ -29,7 +29,7 @@ pub struct Boot {
     pub time: Duration,
 }
 
-pub struct Machine {
+pub struct Computer {
     pub name: String,
     /// One for each interface.
     pub addresses: Vec<Ipv4Addr>,
@@ -45,7 +45,7 @@ pub struct Machine {
     pub disk_used: Notify,
 }
 
-impl Machine {
+impl Computer {
     pub fn new(name: &str, addresses: &[Ipv4Addr]) -> Self {
         Self {
             name: name.to_owned(),

@@ -1,16 +1,16 @@
-//! Scripted cases: where votes and keys are, and what happens when a disk or a machine fails.
+//! Scripted cases: where votes and keys are, and what happens when a disk or a computer fails.
 
 use super::*;
 use volume_manager::pool::Recovery;
 use volume_manager::pool::repair::RepairAfter;
 use volume_manager::pool::{devices, jobs, recover_keys, repair, servers};
 
-/// The machines of `paths`.
+/// The computers of `paths`.
 fn letters(paths: &[String]) -> String {
-    paths.iter().map(|path| machine_of(path)).collect()
+    paths.iter().map(|path| computer_of(path)).collect()
 }
 
-/// Waits until the votes, and the keys of `v`, are on these machines.
+/// Waits until the votes, and the keys of `v`, are on these computers.
 async fn settles(site: &Site, votes: &str, keys: &str) -> Server {
     let is_so = async |pool: &LentPool| {
         let places = Places::of(pool).await;
@@ -78,7 +78,7 @@ pub(super) async fn traffic(server: &Server, name: &str) -> (u64, u64) {
 }
 
 #[test]
-fn votes_and_keys_stay_on_the_first_server_until_there_are_three_machines() {
+fn votes_and_keys_stay_on_the_first_server_until_there_are_three_computers() {
     // A server with two disks has a witness file of its own.
     for (seed, (own, home)) in (0..).zip([("a1", "a"), ("a1 a2", "aaa"), ("a1 a2 a3", "aaa")]) {
         let world = SimWorld::seeded(seed);
@@ -105,14 +105,14 @@ fn votes_and_keys_stay_on_the_first_server_until_there_are_three_machines() {
             site.start('b');
             site.net.power_off('a');
             let next = site.server().await;
-            assert_eq!((next.machine, read(&next, 0).await), ('b', 1));
+            assert_eq!((next.computer, read(&next, 0).await), ('b', 1));
             assert_eq!(keys_generation(&next).await, 8);
         });
     }
 }
 
 #[test]
-fn votes_and_keys_return_to_one_server_when_a_machine_is_removed() {
+fn votes_and_keys_return_to_one_server_when_a_computer_is_removed() {
     let cases = [('w', false), ('w', true), ('b', false), ('b', true)];
     for (seed, (leaving, is_off)) in (0..).zip(cases) {
         let world = SimWorld::seeded(seed);
@@ -142,7 +142,7 @@ fn votes_and_keys_return_to_one_server_when_a_machine_is_removed() {
 }
 
 #[test]
-fn a_full_disk_does_not_hold_up_the_removal_of_a_machine() {
+fn a_full_disk_does_not_hold_up_the_removal_of_a_computer() {
     for (seed, leaving) in (0..).zip(['w', 'b']) {
         let world = SimWorld::seeded(seed);
         world.run(async {
@@ -170,7 +170,7 @@ fn a_full_disk_does_not_hold_up_the_removal_of_a_machine() {
 
 /// The silence is not noticed yet when the removal begins.
 #[test]
-fn a_removal_does_not_make_the_pool_depend_on_a_machine_that_has_just_fallen_silent() {
+fn a_removal_does_not_make_the_pool_depend_on_a_computer_that_has_just_fallen_silent() {
     for (seed, (leaving, silent)) in (0..).zip([('b', 'w'), ('w', 'b')]) {
         let world = SimWorld::seeded(seed);
         world.run(async {
@@ -185,7 +185,7 @@ fn a_removal_does_not_make_the_pool_depend_on_a_machine_that_has_just_fallen_sil
 }
 
 #[test]
-fn a_machine_that_is_being_removed_stays_closed_when_it_returns() {
+fn a_computer_that_is_being_removed_stays_closed_when_it_returns() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (site, server) = protected(&world, "a1 b1 c1 w1").await;
@@ -205,7 +205,7 @@ fn a_machine_that_is_being_removed_stays_closed_when_it_returns() {
 }
 
 #[test]
-fn a_machine_with_the_only_copy_is_not_released() {
+fn a_computer_with_the_only_copy_is_not_released() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (_site, server) = protected(&world, "a1 b1 w1").await;
@@ -219,7 +219,7 @@ fn a_machine_with_the_only_copy_is_not_released() {
 }
 
 #[test]
-fn an_evacuated_disk_stays_closed_when_its_machine_restarts() {
+fn an_evacuated_disk_stays_closed_when_its_computer_restarts() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (site, server) = protected(&world, "a1 b1 b2 w1").await;
@@ -235,7 +235,7 @@ fn an_evacuated_disk_stays_closed_when_its_machine_restarts() {
 }
 
 #[test]
-fn a_dead_voter_is_replaced_by_another_disk_of_its_machine() {
+fn a_dead_voter_is_replaced_by_another_disk_of_its_computer() {
     for (seed, (dead, sibling)) in (0..).zip([("a1", "a2"), ("b1", "b2")]) {
         let world = SimWorld::seeded(seed);
         world.run(async {
@@ -257,7 +257,7 @@ fn a_dead_voter_is_replaced_by_another_disk_of_its_machine() {
 }
 
 #[test]
-fn a_fourth_machine_loses_its_vote_with_its_last_disk() {
+fn a_fourth_computer_loses_its_vote_with_its_last_disk() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (site, server) = protected(&world, "a1 b1 c1 w1").await;
@@ -285,12 +285,12 @@ fn a_voter_passes_its_vote_on_before_it_is_removed() {
 }
 
 #[test]
-fn the_keys_of_a_mirror_are_not_evacuated_from_their_third_machine() {
+fn the_keys_of_a_mirror_are_not_evacuated_from_their_third_computer() {
     let world = SimWorld::seeded(1);
     world.run(async {
         let (_site, server) = protected(&world, "a1 b1 c1").await;
         let refused = jobs::evacuate(&server.pool, "c1", None).await;
-        assert!(matches!(refused, Err(PoolError::Machines { .. })));
+        assert!(matches!(refused, Err(PoolError::Computers { .. })));
     });
 }
 
@@ -301,7 +301,7 @@ fn each_server_reads_its_own_copy() {
         let (site, mut server) = protected(&world, "a1 b1 w1").await;
         site.start('b');
         for (near, far) in [("a1", "b1"), ("b1", "a1")] {
-            assert_eq!(server.machine, machine_of(near));
+            assert_eq!(server.computer, computer_of(near));
             let before = (
                 traffic(&server, near).await.0,
                 traffic(&server, far).await.0,
@@ -311,9 +311,9 @@ fn each_server_reads_its_own_copy() {
             assert!(block::join::join_all(reads).await.iter().all(Result::is_ok));
             assert!(traffic(&server, near).await.0 >= before.0 + 64 * BLOCK);
             assert_eq!(traffic(&server, far).await.0, before.1);
-            site.net.power_off(server.machine);
+            site.net.power_off(server.computer);
             site.server().await;
-            site.net.power_on(server.machine);
+            site.net.power_on(server.computer);
             server = site.until("the pool is protected", is_protected).await;
         }
     });
@@ -383,7 +383,7 @@ fn a_stale_copy_is_not_served_and_a_lone_server_falls_silent() {
         site.net.mend('a', 'b');
         let is_served = async |pool: &LentPool| pool.volume("v").unwrap().fault().is_none();
         let next = site.until("v is served", is_served).await;
-        assert_eq!((next.machine, read(&next, 0).await), ('b', 1));
+        assert_eq!((next.computer, read(&next, 0).await), ('b', 1));
     });
 }
 

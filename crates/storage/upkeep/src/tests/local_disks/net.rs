@@ -1,6 +1,6 @@
-//! The lenders of several machines and the links between them, as the crate `links` has them.
+//! The lenders of several computers and the links between them, as the crate `links` has them.
 //!
-//! - A machine has one fence for all its disks. A take raises it, and is answered when earlier writes have ended and were
+//! - A computer has one fence for all its disks. A take raises it, and is answered when earlier writes have ended and were
 //!   flushed.
 //! - A daemon that meets a higher ballot restarts. Its lender restarts with it.
 //! - An operation waits while its link is silent, and its handle is disconnected after two seconds. A write that has failed so
@@ -9,7 +9,7 @@
 use std::sync::atomic::AtomicU64;
 
 use block::simulation::Stop;
-use block::{Announced, Machine, Moment, Recalled, WriteMemory};
+use block::{Announced, Computer, Moment, Recalled, WriteMemory};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::*;
@@ -77,28 +77,28 @@ impl Disk {
 struct State {
     hosts: BTreeMap<char, Host>,
     disks: Vec<Disk>,
-    /// Since when the first machine cannot use the disks of the second.
+    /// Since when the first computer cannot use the disks of the second.
     cuts: BTreeMap<(char, char), Duration>,
     last_token: u64,
 }
 
 impl State {
-    fn host(&mut self, machine: char) -> &mut Host {
-        self.hosts.entry(machine).or_default()
+    fn host(&mut self, computer: char) -> &mut Host {
+        self.hosts.entry(computer).or_default()
     }
 
-    fn disks_of(&mut self, machine: char) -> impl Iterator<Item = (usize, &mut Disk)> {
+    fn disks_of(&mut self, computer: char) -> impl Iterator<Item = (usize, &mut Disk)> {
         let disks = self.disks.iter_mut().enumerate();
-        disks.filter(move |(_, disk)| machine_of(&disk.name) == machine)
+        disks.filter(move |(_, disk)| computer_of(&disk.name) == computer)
     }
 
-    fn raise(&mut self, machine: char, ballot: Ballot) {
-        self.host(machine).fence = ballot;
-        self.disks_of(machine).for_each(|(_, it)| it.writer = 0);
+    fn raise(&mut self, computer: char, ballot: Ballot) {
+        self.host(computer).fence = ballot;
+        self.disks_of(computer).for_each(|(_, it)| it.writer = 0);
     }
 
-    fn stop(&mut self, machine: char, power: Power, now: Duration) {
-        let host = self.host(machine);
+    fn stop(&mut self, computer: char, power: Power, now: Duration) {
+        let host = self.host(computer);
         if host.power == Power::Runs {
             (host.run, host.since, host.term) = (host.run + 1, now, None);
             host.announced = None;
@@ -107,7 +107,7 @@ impl State {
             host.power = power;
         }
         let first = Moment(host.run << 32);
-        for (_, disk) in self.disks_of(machine) {
+        for (_, disk) in self.disks_of(computer) {
             (disk.writer, disk.memory) = (0, Arc::new(WriteMemory::new(first)));
         }
     }
@@ -118,7 +118,7 @@ impl State {
     }
 }
 
-/// All machines. Clones are the same ones.
+/// All computers. Clones are the same ones.
 #[derive(Clone)]
 pub(super) struct Net {
     pub(super) world: SimWorld,
@@ -147,12 +147,12 @@ impl Net {
         self.world.clock().sleep(duration).await;
     }
 
-    /// A copy in which all machines have lost power at this moment, and have it again. All links work.
+    /// A copy in which all computers have lost power at this moment, and have it again. All links work.
     pub(super) fn after_power_loss(&self, seed: u64) -> Net {
         let net = Net::new(&self.world.after(Stop::PowerCut, seed));
         let (old, mut new) = (self.lock(), net.lock());
-        for (machine, host) in &old.hosts {
-            let new = new.host(*machine);
+        for (computer, host) in &old.hosts {
+            let new = new.host(*computer);
             (new.boots, new.fence) = (host.boots + 1, host.fence);
         }
         let disks = old.disks.iter().enumerate();
@@ -163,14 +163,14 @@ impl Net {
         net
     }
 
-    /// Whether a link is cut, or a machine is down or frozen.
+    /// Whether a link is cut, or a computer is down or frozen.
     pub(super) fn is_disturbed(&self) -> bool {
         let state = self.lock();
         let is_away = |host: &Host| host.power != Power::Runs || host.frozen.is_some();
         !state.cuts.is_empty() || state.hosts.values().any(is_away)
     }
 
-    /// Puts an empty disk into the machine that its name begins with.
+    /// Puts an empty disk into the computer that its name begins with.
     pub(super) fn plug(&self, name: &str, mib: u64) {
         let file = self.world.add(mib * MIB, 512);
         self.lock().disks.push(Disk::new(name, file));
@@ -186,50 +186,51 @@ impl Net {
         number.unwrap()
     }
 
-    /// What a machine remembers of some blocks, if it lends their disk.
+    /// What a computer remembers of some blocks, if it lends their disk.
     pub(super) fn recall(
         &self,
-        machine: char,
+        computer: char,
         disk: usize,
         bytes: &std::ops::Range<u64>,
     ) -> Vec<(std::ops::Range<u64>, Recalled)> {
         let disk = &self.lock().disks[disk];
-        match machine_of(&disk.name) == machine {
+        match computer_of(&disk.name) == computer {
             true => disk.memory.recall(bytes),
             false => Vec::new(),
         }
     }
 
-    /// Which start of a machine's daemon runs, if any does.
-    pub(super) fn run(&self, machine: char) -> Option<u64> {
+    /// Which start of a computer's daemon runs, if any does.
+    pub(super) fn run(&self, computer: char) -> Option<u64> {
         let mut state = self.lock();
-        let host = state.host(machine);
+        let host = state.host(computer);
         (host.power == Power::Runs).then_some(host.run)
     }
 
-    pub(super) fn boots(&self, machine: char) -> u64 {
-        self.lock().host(machine).boots
+    pub(super) fn boots(&self, computer: char) -> u64 {
+        self.lock().host(computer).boots
     }
 
-    /// Ends the daemon of a machine.
-    pub(super) fn kill(&self, machine: char) {
-        self.lock().stop(machine, Power::Stopped, self.world.time());
+    /// Ends the daemon of a computer.
+    pub(super) fn kill(&self, computer: char) {
+        self.lock()
+            .stop(computer, Power::Stopped, self.world.time());
     }
 
-    /// Starts the daemon if it has ended and the machine has power.
-    pub(super) fn start(&self, machine: char) {
+    /// Starts the daemon if it has ended and the computer has power.
+    pub(super) fn start(&self, computer: char) {
         let mut state = self.lock();
-        let host = state.host(machine);
+        let host = state.host(computer);
         if host.power == Power::Stopped {
             host.power = Power::Runs;
         }
     }
 
-    pub(super) fn power_off(&self, machine: char) {
+    pub(super) fn power_off(&self, computer: char) {
         let mut state = self.lock();
-        state.stop(machine, Power::Off, self.world.time());
-        state.host(machine).boots += 1;
-        for (number, disk) in state.disks_of(machine) {
+        state.stop(computer, Power::Off, self.world.time());
+        state.host(computer).boots += 1;
+        for (number, disk) in state.disks_of(computer) {
             let is_dead = self.world.is_dead(number);
             self.world.power_cycle(number);
             if is_dead {
@@ -239,21 +240,21 @@ impl Net {
         }
     }
 
-    pub(super) fn power_on(&self, machine: char) {
-        self.lock().host(machine).power = Power::Runs;
+    pub(super) fn power_on(&self, computer: char) {
+        self.lock().host(computer).power = Power::Runs;
     }
 
-    pub(super) fn freeze(&self, machine: char) {
+    pub(super) fn freeze(&self, computer: char) {
         let now = self.world.time();
-        self.lock().host(machine).frozen.get_or_insert(now);
+        self.lock().host(computer).frozen.get_or_insert(now);
     }
 
-    pub(super) fn thaw(&self, machine: char) {
-        self.lock().host(machine).frozen = None;
+    pub(super) fn thaw(&self, computer: char) {
+        self.lock().host(computer).frozen = None;
     }
 
-    pub(super) fn slow_down(&self, machine: char, round_trip: Duration) {
-        self.lock().host(machine).delay = round_trip / 2;
+    pub(super) fn slow_down(&self, computer: char, round_trip: Duration) {
+        self.lock().host(computer).delay = round_trip / 2;
     }
 
     /// Lets the lender of a disk forget what some bytes have, as after a write that has failed.
@@ -282,41 +283,41 @@ impl Net {
         self.lock().reaches(from, to)
     }
 
-    /// Fences a machine with a ballot for its own server, above all that it can see.
-    pub(super) fn begin_term(&self, machine: char) {
+    /// Fences a computer with a ballot for its own server, above all that it can see.
+    pub(super) fn begin_term(&self, computer: char) {
         let mut state = self.lock();
         let mut seen: Vec<char> = state.hosts.keys().copied().collect();
-        seen.retain(|other| state.reaches(machine, *other));
+        seen.retain(|other| state.reaches(computer, *other));
         let epochs = seen.into_iter().map(|other| state.host(other).fence.0);
-        let ballot = (epochs.max().unwrap_or(0) + 1, u64::from(machine));
-        state.raise(machine, ballot);
-        state.host(machine).term = Some(ballot);
+        let ballot = (epochs.max().unwrap_or(0) + 1, u64::from(computer));
+        state.raise(computer, ballot);
+        state.host(computer).term = Some(ballot);
     }
 
-    /// Whether no other machine serves the pool, or tries to.
-    pub(super) fn is_only_term(&self, machine: char) -> bool {
+    /// Whether no other computer serves the pool, or tries to.
+    pub(super) fn is_only_term(&self, computer: char) -> bool {
         self.lock()
             .hosts
             .iter()
-            .all(|(other, host)| *other == machine || host.term.is_none())
+            .all(|(other, host)| *other == computer || host.term.is_none())
     }
 
-    pub(super) fn end_term(&self, machine: char) {
-        self.lock().host(machine).term = None;
+    pub(super) fn end_term(&self, computer: char) {
+        self.lock().host(computer).term = None;
     }
 
     /// Opens a disk for the daemon of `from`, if its lender answers.
     pub(super) fn open(&self, from: char, name: &str) -> Option<DeviceSource<Lent>> {
-        let machine = Machine {
-            name: machine_of(name).to_string(),
-            is_local: machine_of(name) == from,
+        let computer = Computer {
+            name: computer_of(name).to_string(),
+            is_local: computer_of(name) == from,
         };
-        let reaches = self.reaches(from, machine_of(name));
-        reaches.then(|| self.source(from, name, Some(machine)))
+        let reaches = self.reaches(from, computer_of(name));
+        reaches.then(|| self.source(from, name, Some(computer)))
     }
 
     /// Opens a disk as a single server does: without its lender.
     pub(super) fn plain(&self, name: &str) -> DeviceSource<Lent> {
-        self.source(machine_of(name), name, None)
+        self.source(computer_of(name), name, None)
     }
 }

@@ -28,7 +28,7 @@ const AWAY: Duration = Duration::from_secs(10);
 const SERVES: &str = "ringfence --state /srv/state pool show";
 const CLUE: &str = "ringfence --state /srv/state status; cat /run/daemon.log";
 
-/// What happens to the machine that serves.
+/// What happens to the computer that serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Blow {
     /// Nobody says goodbye. It starts again later, with nothing but what its disks know.
@@ -41,8 +41,8 @@ enum Blow {
 
 const BLOWS: [Blow; 3] = [Blow::PowerLoss, Blow::Pause, Blow::CutOff];
 
-/// The servers, and what they share. Machines are dropped before their network.
-struct Machines<'a> {
+/// The servers, and what they share. Computers are dropped before their network.
+struct Computers<'a> {
     servers: Vec<Guest>,
     image: &'a Image,
     accelerator: Accelerator,
@@ -55,7 +55,7 @@ struct Machines<'a> {
     network: Network,
 }
 
-impl<'a> Machines<'a> {
+impl<'a> Computers<'a> {
     fn start(context: &Context, image: &'a Image) -> Result<Self> {
         let folder = context.folder("machines")?;
         let network = Network::create()?;
@@ -76,7 +76,7 @@ impl<'a> Machines<'a> {
             let (address, _) = seat.addresses[0].split_once('/').context("an address")?;
             Ok(SocketAddr::new(address.parse()?, 3260))
         });
-        let mut machines = Machines {
+        let mut computers = Computers {
             servers: Vec::new(),
             accelerator: accelerator::choose(image, &folder),
             program: GuestDisk::program(context.ringfence()?, &folder)?,
@@ -89,23 +89,23 @@ impl<'a> Machines<'a> {
             network,
         };
         for number in 0..NAMES.len() {
-            let server = machines.boot(number)?;
-            machines.servers.push(server);
+            let server = computers.boot(number)?;
+            computers.servers.push(server);
         }
-        for (number, server) in machines.servers.iter_mut().enumerate() {
-            machines.paths = prepare(server, machines.storage.portals())?;
-            serve(server, NAMES[number], machines.portals[number])?;
+        for (number, server) in computers.servers.iter_mut().enumerate() {
+            computers.paths = prepare(server, computers.storage.portals())?;
+            serve(server, NAMES[number], computers.portals[number])?;
         }
-        let first = &mut machines.servers[0];
-        for (number, path) in machines.paths.iter().enumerate() {
+        let first = &mut computers.servers[0];
+        for (number, path) in computers.paths.iter().enumerate() {
             first.ok(&format!("{CLI} device add san{number} {path}"))?;
         }
         first.ok(&format!(
             "{CLI} volume create v --size 16M --mirrors 2 && {CLI} grant v '*' rw"
         ))?;
-        machines.join(1)?;
-        machines.wait_until_well()?;
-        Ok(machines)
+        computers.join(1)?;
+        computers.wait_until_well()?;
+        Ok(computers)
     }
 
     fn boot(&self, number: usize) -> Result<Guest> {
@@ -172,7 +172,7 @@ impl<'a> Machines<'a> {
     }
 }
 
-/// Gives a machine that has booted the program and its disks; says where they are.
+/// Gives a computer that has booted the program and its disks; says where they are.
 fn prepare(server: &mut Guest, portals: &[SocketAddr]) -> Result<Vec<String>> {
     server.wait_ready()?;
     let discovery = format!("iscsiadm -m discovery -t sendtargets -p {}", portals[0]);
@@ -201,14 +201,14 @@ fn serve(server: &mut Guest, name: &str, portal: SocketAddr) -> Result<()> {
 /// Something that was answered is not there, or the other server does not serve.
 pub fn run(context: &Context) -> Result<String> {
     let image = Image::obtain()?;
-    let mut machines = Machines::start(context, &image)?;
-    let hub = machines.network.hub()?;
-    let mut client = Client::start_at(hub, machines.portals.clone())?;
+    let mut computers = Computers::start(context, &image)?;
+    let hub = computers.network.hub()?;
+    let mut client = Client::start_at(hub, computers.portals.clone())?;
     client.check()?;
     let rounds = context.rounds.unwrap_or(BLOWS.len() as u32); // a few
     let mut pauses = Vec::new();
     for blow in BLOWS.into_iter().cycle().take(rounds as usize) {
-        let done = machines.strike(blow).and_then(|()| client.check());
+        let done = computers.strike(blow).and_then(|()| client.check());
         let pause = done.with_context(|| format!("round {} ({blow:?})", pauses.len()))?;
         pauses.push((blow, pause));
     }

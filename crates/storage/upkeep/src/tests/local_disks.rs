@@ -1,4 +1,4 @@
-//! Pools that are made of the local disks of several machines.
+//! Pools that are made of the local disks of several computers.
 //!
 //! [`net`] simulates the lenders and their links, and [`site`] the daemons. This module has the oracle. It uses only the records
 //! and the real places of the disks, and none of the pool's rules.
@@ -32,7 +32,7 @@ fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A volume as the daemon creates it in a pool of machines.
+/// A volume as the daemon creates it in a pool of computers.
 fn durable(name: &str, mib: u64, mirrors: usize, on: &[&str]) -> CreateVolume {
     CreateVolume {
         writes: Writes::Durable,
@@ -40,8 +40,8 @@ fn durable(name: &str, mib: u64, mirrors: usize, on: &[&str]) -> CreateVolume {
     }
 }
 
-/// The path of a disk is its name in the test, such as `a1`. The letter is its machine.
-fn machine_of(path: &str) -> char {
+/// The path of a disk is its name in the test, such as `a1`. The letter is its computer.
+fn computer_of(path: &str) -> char {
     path.chars().next().unwrap()
 }
 
@@ -85,28 +85,30 @@ impl Places {
         paths
     }
 
-    fn machines(&self, plex: &Plex) -> BTreeSet<char> {
+    fn computers(&self, plex: &Plex) -> BTreeSet<char> {
         let paths = plex.extents().map(|extent| self.path(extent));
-        paths.map(|path| machine_of(&path)).collect()
+        paths.map(|path| computer_of(&path)).collect()
     }
 
-    /// The machine of each copy, sorted.
+    /// The computer of each copy, sorted.
     fn copies(&self, volume: &str) -> String {
         let plexes = self.volume(volume).plexes.iter();
-        let mut all: Vec<char> = plexes.flat_map(|plex| self.machines(plex)).collect();
+        let mut all: Vec<char> = plexes.flat_map(|plex| self.computers(plex)).collect();
         all.sort_unstable();
         all.into_iter().collect()
     }
 
-    /// Whether the loss of any one machine leaves a majority of `paths` online.
+    /// Whether the loss of any one computer leaves a majority of `paths` online.
     fn survives(&self, paths: &[String]) -> bool {
         paths.iter().all(|lost| {
-            let left = paths.iter().filter(|it| machine_of(it) != machine_of(lost));
+            let left = paths
+                .iter()
+                .filter(|it| computer_of(it) != computer_of(lost));
             2 * left.filter(|it| self.online.contains(*it)).count() > paths.len()
         })
     }
 
-    /// Whether the configuration and all keys keep a majority without any one machine.
+    /// Whether the configuration and all keys keep a majority without any one computer.
     fn quorums_survive(&self) -> bool {
         let mut volumes = self.config.volumes.values();
         self.survives(&self.voters) && volumes.all(|it| self.survives(&self.keys(&it.name)))
@@ -144,7 +146,7 @@ async fn is_current(volume: &Volume<Lent>) -> bool {
         && health.iter().all(|it| it.health == ReplicaHealth::Current)
 }
 
-/// Whether the pool would serve every volume without any one machine.
+/// Whether the pool would serve every volume without any one computer.
 async fn is_protected(pool: &LentPool) -> bool {
     let places = Places::of(pool).await;
     for volume in pool

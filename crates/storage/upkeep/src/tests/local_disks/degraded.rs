@@ -74,7 +74,7 @@ fn they_get_their_copies_later_and_then_survive_the_loss_of_the_first_server() {
             })
             .await;
             site.net.sleep(ms(10_000)).await;
-            site.net.power_off(server.machine);
+            site.net.power_off(server.computer);
             let next = site.server().await;
             for name in all {
                 assert_holds(&next.pool.volume(name).unwrap(), 0..2, 1).await;

@@ -33,13 +33,13 @@ async fn in_snapshot(server: &Server) -> u64 {
     number_of(&volume.read_snapshot(uuid, 0, BLOCK as usize).await.unwrap())
 }
 
-/// Waits until the store is current, and has its copies on these machines.
-async fn store_settles_on(site: &Site, machines: &str) {
+/// Waits until the store is current, and has its copies on these computers.
+async fn store_settles_on(site: &Site, computers: &str) {
     let is_so = async |pool: &LentPool| {
-        Places::of(pool).await.copies(STORE) == machines
+        Places::of(pool).await.copies(STORE) == computers
             && is_current(&pool.volume(STORE).unwrap()).await
     };
-    site.until(&format!("the store is on {machines}"), is_so)
+    site.until(&format!("the store is on {computers}"), is_so)
         .await;
 }
 
@@ -216,7 +216,7 @@ fn a_failover_during_the_resync_of_the_store_costs_no_snapshot() {
         site.start('b');
         site.net.power_off('a');
         let server = site.server().await;
-        assert_eq!((server.machine, read(&server, 0).await), ('b', 1));
+        assert_eq!((server.computer, read(&server, 0).await), ('b', 1));
         write_waits_for(&site, &server, async { site.net.power_on('a') }).await;
         assert_eq!(in_snapshot(&server).await, 1);
     });
@@ -293,11 +293,11 @@ fn a_store_gets_and_loses_copies_on_the_servers_where_its_volume_does() {
         let (site, server) = with_snapshot(world, "a1 b1 w1").await;
         site.net.plug("c1", 128);
         server.add("c1").await.unwrap();
-        let follows_to = async |machines: &str| {
+        let follows_to = async |computers: &str| {
             let is_settled = async |pool: &LentPool| {
                 let copies = Places::of(pool).await.copies(STORE);
                 assert!(!copies.contains('c'), "{}", site.story());
-                copies == machines && is_current(&pool.volume(STORE).unwrap()).await
+                copies == computers && is_current(&pool.volume(STORE).unwrap()).await
             };
             site.until("the store follows", is_settled).await;
         };

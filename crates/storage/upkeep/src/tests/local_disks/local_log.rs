@@ -129,9 +129,9 @@ fn the_write_is_undone_after_a_power_cut_at_any_step_of_the_return() {
             net.sleep(ms(1)).await;
         }
         net.world.landings(seed % 16).await;
-        for machine in ['a', 'b'] {
-            net.power_off(machine);
-            net.power_on(machine);
+        for computer in ['a', 'b'] {
+            net.power_off(computer);
+            net.power_on(computer);
         }
         assert_eq!(copies.settled().await, 0);
     });

@@ -1,17 +1,17 @@
-//! Disks inside one machine, which other machines reach through it.
+//! Disks inside one computer, which other computers reach through it.
 
 use std::{fmt, io};
 
-/// The machine that a disk is in.
+/// The computer that a disk is in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Machine {
+pub struct Computer {
     /// Its name.
     pub name: String,
-    /// Whether it is the machine that this process runs on.
+    /// Whether it is the computer that this process runs on.
     pub is_local: bool,
 }
 
-/// The machine that a disk is in no longer answers. It holds the reason, for people.
+/// The computer that a disk is in no longer answers. It holds the reason, for people.
 ///
 /// The disk itself may be healthy. The handle is of no more use: all its operations fail. One that failed may still complete
 /// on the disk, but not after the disk was [taken](crate::BlockDevice::take) through another handle.

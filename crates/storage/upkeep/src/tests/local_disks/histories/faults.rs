@@ -8,8 +8,8 @@ impl History {
         let (net, site) = (&self.site.net, &self.site);
         let at = self.chance(0..3) as usize;
         let (one, other) = (
-            MACHINES[at],
-            MACHINES[(at + self.chance(1..3) as usize) % 3],
+            COMPUTERS[at],
+            COMPUTERS[(at + self.chance(1..3) as usize) % 3],
         );
         let lasts = ms(self.chance(0..[1500, 5000, 12_000][self.chance(0..3) as usize]));
         let counts = || self.counts.borrow_mut();
@@ -39,7 +39,7 @@ impl History {
                 net.power_on(one);
             }
             5 if one != 'w' && self.is_safe.get() => {
-                let own = self.disks.iter().filter(|it| machine_of(it) == one);
+                let own = self.disks.iter().filter(|it| computer_of(it) == one);
                 let disk = net.disk(self.pick(&own.collect::<Vec<_>>()).unwrap());
                 counts().dead_disks += 1;
                 note(format!("disk {disk} is dead"));
@@ -57,7 +57,7 @@ impl History {
             6 | 7 => {
                 counts().cuts += 1;
                 note(format!("{one} is cut off"));
-                let others = MACHINES.iter().filter(|it| **it != one);
+                let others = COMPUTERS.iter().filter(|it| **it != one);
                 others.clone().for_each(|it| net.cut(one, *it));
                 net.sleep(lasts).await;
                 others.for_each(|it| net.mend(one, *it));

@@ -63,7 +63,7 @@ async fn with_stored_block(world: &SimWorld) -> (Rc<Site>, Server) {
 
 /// The first block rots on the standby, and a guest writes this number next to it.
 async fn rot_beside_a_write(site: &Site, server: &Server, number: u64) {
-    let (plex, disk) = if server.machine == 'a' {
+    let (plex, disk) = if server.computer == 'a' {
         (1, "b1")
     } else {
         (0, "a1")

@@ -1,4 +1,4 @@
-//! Machines that are off, reinstalled or lost, or have new addresses.
+//! Computers that are off, reinstalled or lost, or have new addresses.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -35,11 +35,12 @@ pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
         );
     }
     // No server can take a disk that is not there, so only the join can have raised the fence.
-    let (disk, away) = (scene.file(A), scene.lab.machines[A].path("away"));
+    let (disk, away) = (scene.file(A), scene.lab.computers[A].path("away"));
     std::fs::rename(&disk, &away)?;
     let since = jiff::Timestamp::now().to_string();
     scene.paste(A, &scene.run(B, &invite)?)?;
-    let fence = |machine: usize| std::fs::read(scene.lab.machines[machine].state().join("fence"));
+    let fence =
+        |computer: usize| std::fs::read(scene.lab.computers[computer].state().join("fence"));
     ensure!(
         fence(A)? == fence(B)?,
         "the new fence does not have the serving head's ballot"
@@ -73,13 +74,13 @@ pub fn reinstalled_server(scene: &mut Scene) -> Result<()> {
     Ok(())
 }
 
-/// Two machines are off. The third one shows them, promises no takeover, and says to start one.
+/// Two computers are off. The third one shows them, promises no takeover, and says to start one.
 pub fn two_off(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[A, C])?;
     scene.advised(B, "pool recover")?;
     eventually("machine list to show both as unreachable", || {
-        let listed = scene.lab.machines[B].cli_json(&["machine", "list"])?;
+        let listed = scene.lab.computers[B].cli_json(&["machine", "list"])?;
         let states: Vec<&Value> = items(&listed).map(|it| &it["state"]).collect();
         ensure!(
             states == ["unreachable", "online", "unreachable"],
@@ -105,18 +106,18 @@ pub fn two_off(scene: &mut Scene) -> Result<()> {
     scene.switch_on(&[A])
 }
 
-/// Gives a machine that is off new addresses on both networks. Returns the one on the guests' network.
-fn renumber(scene: &Scene, machine: usize) -> Result<String> {
-    let (network, name) = (&scene.lab.network, NAMES[machine]);
+/// Gives a computer that is off new addresses on both networks. Returns the one on the guests' network.
+fn renumber(scene: &Scene, computer: usize) -> Result<String> {
+    let (network, name) = (&scene.lab.network, NAMES[computer]);
     for (interface, subnet) in [("front", 0), ("san", 1)] {
         network.ip(name, &["address", "flush", "dev", interface])?;
-        let address = format!("10.79.{subnet}.{}/24", 21 + machine);
+        let address = format!("10.79.{subnet}.{}/24", 21 + computer);
         network.ip(name, &["address", "add", &address, "dev", interface])?;
     }
-    Ok(format!("10.79.0.{}", 21 + machine))
+    Ok(format!("10.79.0.{}", 21 + computer))
 }
 
-/// Renumbers `moved` while all machines are off, and tells the server a of each other one as it advises.
+/// Renumbers `moved` while all computers are off, and tells the server a of each other one as it advises.
 fn new_addresses(scene: &mut Scene, moved: &[usize]) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[A, B, C])?;
@@ -124,11 +125,11 @@ fn new_addresses(scene: &mut Scene, moved: &[usize]) -> Result<()> {
     let addresses: Vec<(usize, String)> = addresses.collect::<Result<_>>()?;
     scene.lab.renumbered = moved.to_vec();
     scene.switch_on(&[A, B, C])?;
-    let own = addresses.iter().find(|(machine, _)| *machine == A);
+    let own = addresses.iter().find(|(computer, _)| *computer == A);
     let (_, own) = own.context("a has moved")?;
     let mut commands = Vec::new();
-    for (machine, address) in addresses.iter().filter(|(machine, _)| *machine != A) {
-        let start = format!("server address {}", NAMES[*machine]);
+    for (computer, address) in addresses.iter().filter(|(computer, _)| *computer != A) {
+        let start = format!("server address {}", NAMES[*computer]);
         commands.push((scene.advised(A, &start)?, address));
     }
     for (words, address) in commands {
@@ -142,7 +143,7 @@ fn new_addresses(scene: &mut Scene, moved: &[usize]) -> Result<()> {
     // The pool itself has the new addresses in the end.
     let active = scene.lab.wait_until_well()?.active;
     eventually("the new addresses in the roster", || {
-        let listed = scene.lab.machines[active]
+        let listed = scene.lab.computers[active]
             .cli_json(&["machine", "list"])?
             .to_string();
         ensure!(
@@ -158,12 +159,12 @@ pub fn two_new_addresses(scene: &mut Scene) -> Result<()> {
     new_addresses(scene, &[A, B])
 }
 
-/// No machine finds another.
+/// No computer finds another.
 pub fn all_new_addresses(scene: &mut Scene) -> Result<()> {
     new_addresses(scene, &[A, B, C])
 }
 
-/// No machine finds another, and the operator begins on the witness. The servers do not learn the addresses from it.
+/// No computer finds another, and the operator begins on the witness. The servers do not learn the addresses from it.
 pub fn new_addresses_on_witness(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[A, B, C])?;
@@ -199,7 +200,7 @@ pub fn witness_down(scene: &mut Scene) -> Result<()> {
     let (snapshot, old) = (format!("{VOLUME}@old"), scene.newest);
     scene.run(A, &["snapshot", "create", &snapshot])?;
     scene.write()?;
-    let image = scene.lab.machines[A].path("old.qcow2");
+    let image = scene.lab.computers[A].path("old.qcow2");
     let image = image.to_string_lossy();
     scene.run(A, &["snapshot", "send", &snapshot, &image])?;
     qemu_io(&image, "qcow2", &[&format!("read -P {old} 1M 1M")])?;
@@ -213,7 +214,7 @@ pub fn lost_witness(scene: &mut Scene) -> Result<()> {
     scene.set_up()?;
     scene.switch_off(&[C])?;
     scene.lab.wait_until_missed(A, C)?;
-    let listed = scene.lab.machines[A].cli_json(&["machine", "list"])?;
+    let listed = scene.lab.computers[A].cli_json(&["machine", "list"])?;
     let witness = items(&listed).filter(|it| it["name"] == NAMES[C]);
     let links: Vec<&Value> = witness.flat_map(|it| items(&it["links"])).collect();
     ensure!(

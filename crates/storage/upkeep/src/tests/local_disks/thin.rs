@@ -27,7 +27,7 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
         };
         assert_eq!(copies(&server.pool), [2]);
 
-        site.net.power_off(server.machine);
+        site.net.power_off(server.computer);
         let next = site.server().await;
         prepare(&next.pool).await;
         let t = next.pool.volume("t").unwrap();
@@ -35,14 +35,14 @@ fn the_other_server_takes_over_and_its_new_slabs_get_their_second_copy_later() {
         put(&t, 4..40, 2).await;
         assert_eq!(copies(&next.pool), [2, 1]);
 
-        site.net.power_on(server.machine);
+        site.net.power_on(server.computer);
         site.until("every slab is on both servers", async |pool| {
             let is_busy = !jobs::list(pool).await.is_empty();
             copies(pool) == [2, 2] && !is_busy
         })
         .await;
         site.net.sleep(ms(10_000)).await;
-        site.net.power_off(next.machine);
+        site.net.power_off(next.computer);
         assert_holds(&site.server().await.pool.volume("t").unwrap(), 4..40, 2).await;
     });
 }
@@ -204,7 +204,7 @@ fn a_copy_stays_within_one_server_until_that_is_full() {
 }
 
 #[test]
-fn the_first_write_succeeds_with_a_slow_standby_and_without_either_other_machine() {
+fn the_first_write_succeeds_with_a_slow_standby_and_without_either_other_computer() {
     for down in [None, Some('b'), Some('w')] {
         let world = SimWorld::seeded(5403);
         world.run(async {
@@ -217,7 +217,7 @@ fn the_first_write_succeeds_with_a_slow_standby_and_without_either_other_machine
             };
             let t = server.pool.volume_create(request).await.unwrap();
             match down {
-                Some(machine) => site.net.power_off(machine),
+                Some(computer) => site.net.power_off(computer),
                 None => site.net.slow_down('b', ms(700)),
             }
             let began = world.time();

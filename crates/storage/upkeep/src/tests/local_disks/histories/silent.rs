@@ -96,7 +96,7 @@ impl Scene for Stage {
         let (server, block) = (self.server.borrow(), offset_bytes..offset_bytes + 4096);
         server
             .iter()
-            .any(|it| !self.net.recall(it.machine, disk, &block).is_empty())
+            .any(|it| !self.net.recall(it.computer, disk, &block).is_empty())
     }
 
     /// While another server opens the pool, the records of this one are outdated.
@@ -104,7 +104,7 @@ impl Scene for Stage {
         self.server
             .borrow()
             .as_ref()
-            .is_some_and(|server| server.is_alive() && self.net.is_only_term(server.machine))
+            .is_some_and(|server| server.is_alive() && self.net.is_only_term(server.computer))
     }
 
     fn count(&self, kind: &'static str, times: u64) {

@@ -80,7 +80,7 @@ impl History {
             server.pool.handle_of(device).is_some_and(|device| {
                 let path = device.path();
                 device.is_online()
-                    && net.reaches(server.machine, machine_of(&path))
+                    && net.reaches(server.computer, computer_of(&path))
                     && !net.world.is_dead(net.disk(&path))
             })
         };
@@ -178,9 +178,9 @@ impl History {
         );
         let answer = server.answer(Box::pin(work)).await?;
         let fail = |why: String| -> ! {
-            let (machine, time) = (server.machine, self.site.net.world.time());
+            let (computer, time) = (server.computer, self.site.net.world.time());
             self.fail(format!(
-                "at {time:?}, {machine} answers {answer:?} for {item:?} (write: {is_write}), {why}"
+                "at {time:?}, {computer} answers {answer:?} for {item:?} (write: {is_write}), {why}"
             ))
         };
         let Ok(found) = &answer else {
@@ -227,9 +227,9 @@ impl History {
     /// Asks every server that thinks that it serves, and does not wait. A server has at most one write and one read of an item.
     fn ask_all(self: &Rc<Self>, item: Item, is_write: bool) {
         for server in self.site.servers() {
-            let request = (server.machine, item, is_write);
+            let request = (server.computer, item, is_write);
             // A write would hold up the reads of a frozen server, which only its lease may stop.
-            let is_frozen = !self.site.net.reaches(server.machine, server.machine);
+            let is_frozen = !self.site.net.reaches(server.computer, server.computer);
             if !(is_frozen && is_write) && self.unanswered.borrow_mut().insert(request) {
                 let this = self.clone();
                 spawn(async move {
@@ -273,11 +273,11 @@ impl History {
     }
 }
 
-/// Whether the keys are following the votes back to one server. For a moment they need two particular machines.
+/// Whether the keys are following the votes back to one server. For a moment they need two particular computers.
 async fn are_keys_gathered(server: &Server, volume: &str) -> bool {
     let places = Places::of(&server.pool).await;
-    let machines = |paths: &[String]| BTreeSet::from_iter(paths.iter().map(|it| machine_of(it)));
-    machines(&places.voters).len() == 1 && machines(&places.keys(volume)).len() > 1
+    let computers = |paths: &[String]| BTreeSet::from_iter(paths.iter().map(|it| computer_of(it)));
+    computers(&places.voters).len() == 1 && computers(&places.keys(volume)).len() > 1
 }
 
 fn numbers_of(data: &[u8]) -> Vec<u64> {

@@ -19,9 +19,9 @@ impl Net {
         &self,
         from: char,
         name: &str,
-        machine: Option<Machine>,
+        computer: Option<Computer>,
     ) -> DeviceSource<Lent> {
-        let (disk, to) = (self.disk(name), machine_of(name));
+        let (disk, to) = (self.disk(name), computer_of(name));
         let mut state = self.lock();
         let session = Session {
             opening: state.host(to).run,
@@ -33,7 +33,7 @@ impl Net {
             size_bytes: state.disks[disk].file.size_bytes(),
             session: Mutex::new(session),
             counts: Arc::default(),
-            machine,
+            computer,
             from,
             to,
             disk,
@@ -71,7 +71,7 @@ type Receipt = Arc<Mutex<Option<answer::Asked<ListName>>>>;
 
 struct Link {
     net: Net,
-    machine: Option<Machine>,
+    computer: Option<Computer>,
     from: char,
     /// The run of the daemon that has opened it.
     run: u64,
@@ -234,7 +234,7 @@ impl Link {
     fn admit(&self) -> io::Result<()> {
         let mut state = self.net.lock();
         match self.session.lock().taken {
-            _ if self.machine.is_none() => Ok(()),
+            _ if self.computer.is_none() => Ok(()),
             Some((_, token)) if token == state.disks[self.disk].writer => Ok(()),
             Some((ballot, _)) if ballot < state.host(self.to).fence => Err(Taken.into()),
             _ => Err(io::Error::other("this head has not taken the disk")),
@@ -301,7 +301,7 @@ impl Link {
     }
 }
 
-/// A disk that a machine lends.
+/// A disk that a computer lends.
 pub(in super::super) struct Lent(Arc<Link>);
 
 impl Lent {
@@ -328,8 +328,8 @@ impl BlockDevice for Lent {
         512
     }
 
-    fn machine(&self) -> Option<&Machine> {
-        self.0.machine.as_ref()
+    fn computer(&self) -> Option<&Computer> {
+        self.0.computer.as_ref()
     }
 
     async fn read(&self, offset_bytes: u64, mut buf: BytesMut) -> (io::Result<()>, BytesMut) {

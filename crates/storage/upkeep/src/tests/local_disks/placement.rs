@@ -1,4 +1,4 @@
-//! Random commands on 2 to 4 servers with 1 to 3 disks. After each, the loss of any one machine must leave every mirror a whole
+//! Random commands on 2 to 4 servers with 1 to 3 disks. After each, the loss of any one computer must leave every mirror a whole
 //! copy, and every quorum a majority.
 
 use super::*;
@@ -172,7 +172,8 @@ impl Trial<'_> {
         }
         let is_safe = async |pool: &LentPool| {
             let places = Places::of(pool).await;
-            let machines: BTreeSet<char> = places.online.iter().map(|it| machine_of(it)).collect();
+            let computers: BTreeSet<char> =
+                places.online.iter().map(|it| computer_of(it)).collect();
             let is_behind = |record: &VolumeRecord| {
                 let is_online = |it: &Extent| places.online.contains(&places.path(it));
                 let volume = pool.volume(&record.name).unwrap();
@@ -187,7 +188,7 @@ impl Trial<'_> {
             is_quiet(pool).await
                 && !places.config.volumes.values().any(moves_keys)
                 && !places.config.volumes.values().any(is_behind)
-                && (machines.len() < 3 || places.quorums_survive() || self.is_full(pool).await)
+                && (computers.len() < 3 || places.quorums_survive() || self.is_full(pool).await)
         };
         self.site
             .until("the quorums survive any machine", is_safe)
@@ -209,16 +210,16 @@ impl Trial<'_> {
                 .any(|it| it.online && has_no_room(it.free_bytes))
     }
 
-    /// Each copy is in one machine, and the copies that remain after a job are in different ones.
+    /// Each copy is in one computer, and the copies that remain after a job are in different ones.
     async fn check_copies(&self) {
         let places = Places::of(&self.server.pool).await;
         for record in places.config.volumes.values() {
             let retire = record.job.iter().flat_map(|job| &job.retire);
             let mut used = BTreeSet::new();
             for plex in &record.plexes {
-                let machines = places.machines(plex);
+                let computers = places.computers(plex);
                 let stays = retire.clone().all(|it| *it != plex.uuid);
-                let is_apart = machines.len() == 1 && (!stays || used.insert(machines));
+                let is_apart = computers.len() == 1 && (!stays || used.insert(computers));
                 assert!(is_apart, "{}\n{places}", self.site.story());
             }
         }
@@ -256,8 +257,8 @@ fn run(seed: u64, counts: &mut BTreeMap<&'static str, (u64, u64)>) {
     let world = SimWorld::seeded(seed);
     let mut disks = Vec::new();
     let servers = 2 + seed as usize % 3;
-    for machine in "abcd".chars().take(servers) {
-        disks.extend((1..=world.chance(1..4)).map(|number| format!("{machine}{number}")));
+    for computer in "abcd".chars().take(servers) {
+        disks.extend((1..=world.chance(1..4)).map(|number| format!("{computer}{number}")));
     }
     let mut all = disks.clone();
     all.extend((servers == 2 || world.chance(0..2) == 0).then(|| "w1".to_owned()));
@@ -308,7 +309,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&'static str, (u64, u64)>) {
 }
 
 #[test]
-fn no_command_and_no_repair_makes_a_pool_depend_on_one_machine() {
+fn no_command_and_no_repair_makes_a_pool_depend_on_one_computer() {
     let mut counts = BTreeMap::new();
     for seed in random::any_seeds(0..300, 4) {
         run(seed, &mut counts);

@@ -1,4 +1,4 @@
-//! The machines of a pool that is made of local disks.
+//! The computers of a pool that is made of local disks.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,8 @@ use super::words::words;
 
 words! {
     /// Whether a computer of the pool is a server or a witness.
-    pub enum MachineRole {
+    #[schemars(rename = "MachineRole")]
+    pub enum ComputerRole {
         /// It is a server, and may have disks.
         Server => "server",
         /// It only votes. It holds the configuration and keys, no data, and never serves.
@@ -32,11 +33,12 @@ words! {
 
 /// A server or a witness of a pool of local disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Machine {
+#[schemars(rename = "Machine")]
+pub struct Computer {
     /// Its name.
     pub name: String,
     /// What it does for the pool.
-    pub role: MachineRole,
+    pub role: ComputerRole,
     /// Whether it answers.
     pub state: Reachability,
     /// Why it is unreachable.
@@ -110,7 +112,7 @@ pub struct Invitation {
     /// The text for `server join --invitation`. It is a secret, and works once.
     pub invitation: String,
     /// What the invited computer becomes.
-    pub role: MachineRole,
+    pub role: ComputerRole,
     /// When it expires.
     pub expires: Timestamp,
 }

@@ -1,4 +1,4 @@
-//! A machine is silent for a moment, too short to be disconnected, and another one dies meanwhile.
+//! A computer is silent for a moment, too short to be disconnected, and another one dies meanwhile.
 
 use super::*;
 use volume_manager::pool::repair::RepairAfter;
