@@ -4,7 +4,7 @@ use crate::events::Operator;
 use crate::failure::{Code, Failure};
 use crate::model::TokenRole;
 use crate::protocol::Request;
-use crate::protocol::command::{CertificateRole, Role};
+use crate::protocol::command::{AccessRole, CertificateRole};
 
 /// An authenticated client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,15 +76,15 @@ impl Caller {
             return self.may(&about.request);
         }
         match (request.definition().role, request.only_local()) {
-            (Role::Local(what), _) | (_, Some(what)) => {
+            (AccessRole::Local(what), _) | (_, Some(what)) => {
                 Err(denied(format!("{what} only on the server"))
                     .advise("run the command there, as root"))
             }
-            (Role::Certificate, None) => Err(denied(
+            (AccessRole::Certificate, None) => Err(denied(
                 "quorum votes can be requested only over 'serve --api'",
             )),
             (_, None) if matches!(request, Request::PoolRestore(restore) if !restore.backup.tenants.is_empty()) => {
-                self.may_change(Role::Admin)
+                self.may_change(AccessRole::Admin)
             }
             (role, None) => self.may_change(role),
         }
@@ -103,15 +103,15 @@ impl Caller {
     ///
     /// # Errors
     /// The failure says who may.
-    pub fn may_change(&self, role: Role) -> Result<(), Failure> {
+    pub fn may_change(&self, role: AccessRole) -> Result<(), Failure> {
         let (roles, needed): (&[TokenRole], _) = match role {
-            Role::Read | Role::Local(_) | Role::Certificate => return Ok(()),
-            Role::Volumes => (
+            AccessRole::Read | AccessRole::Local(_) | AccessRole::Certificate => return Ok(()),
+            AccessRole::Volumes => (
                 &[TokenRole::Operate, TokenRole::Volumes, TokenRole::Admin],
                 "operate or volumes",
             ),
-            Role::Operate => (&[TokenRole::Operate, TokenRole::Admin], "operate"),
-            Role::Admin => (&[TokenRole::Admin], "admin"),
+            AccessRole::Operate => (&[TokenRole::Operate, TokenRole::Admin], "operate"),
+            AccessRole::Admin => (&[TokenRole::Admin], "admin"),
         };
         let advice = match &self.rights {
             Rights::Local => return Ok(()),
@@ -226,7 +226,7 @@ mod tests {
         let caller = token(TokenRole::Volumes);
         let changes = commands::ALL
             .iter()
-            .filter(|command| matches!(command.role, Role::Volumes | Role::Operate));
+            .filter(|command| matches!(command.role, AccessRole::Volumes | AccessRole::Operate));
         let allowed: Vec<String> = changes
             .filter(|command| caller.may_change(command.role).is_ok())
             .map(|command| command.op())

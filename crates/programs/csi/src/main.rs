@@ -27,11 +27,11 @@ use crate::grpc::Routes;
 #[command(name = "ringfence-csi", version)]
 struct Arguments {
     #[command(subcommand)]
-    role: Role,
+    role: DriverRole,
 }
 
 #[derive(Subcommand)]
-enum Role {
+enum DriverRole {
     /// Create, attach and snapshot volumes, through the daemon's API
     Controller {
         #[command(flatten)]
@@ -136,14 +136,14 @@ fn serve(
     })
 }
 
-fn run(role: Role) -> Result<(), String> {
+fn run(role: DriverRole) -> Result<(), String> {
     match role {
-        Role::Controller { socket, pools } => {
+        DriverRole::Controller { socket, pools } => {
             let mut routes = identity::routes(socket.topology);
             controller::add_routes(&mut routes, pools)?;
             serve(&socket, routes, || Ok(()))
         }
-        Role::Node {
+        DriverRole::Node {
             socket,
             host_root,
             registration,
@@ -166,7 +166,7 @@ fn run(role: Role) -> Result<(), String> {
                 })
             })
         }
-        Role::InRoot {
+        DriverRole::InRoot {
             root,
             program,
             arguments,

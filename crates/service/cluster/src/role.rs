@@ -1,8 +1,8 @@
 //! The role of this server in its pool, for the whole process.
 //!
-//! [`Role`] decides, and has no I/O. This module keeps the one value that all threads share, and carries out the one action that
-//! cannot wait: the restart of a fenced server. [`standby`](crate::standby) carries out the steps of a takeover, and the daemon
-//! closes the pool for a handover.
+//! [`ServerRole`] decides, and has no I/O. This module keeps the one value that all threads share, and carries out the one action
+//! that cannot wait: the restart of a fenced server. [`standby`](crate::standby) carries out the steps of a takeover, and the
+//! daemon closes the pool for a handover.
 
 mod machine;
 #[cfg(test)]
@@ -13,9 +13,9 @@ use std::fmt::Display;
 use daemon_process::restart;
 use parking_lot::Mutex;
 
-pub use machine::{Action, Due, Input, Role};
+pub use machine::{Action, Due, Input, ServerRole};
 
-static ROLE: Mutex<Role> = Mutex::new(Role::new());
+static ROLE: Mutex<ServerRole> = Mutex::new(ServerRole::new());
 
 /// Passes an input to this server's role, and returns what the caller must do next.
 pub fn handle(input: Input) -> Option<Action> {

@@ -24,7 +24,7 @@ pub(super) use handles_credentials;
 
 /// What a server has in common with other servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum SharingRole {
     /// Its pool is not shared.
     Alone,
     /// It serves a shared pool.
@@ -43,7 +43,7 @@ pub struct Commands<'a> {
     /// Merges this server's copy with the pool.
     pub share: &'a dyn Fn() -> Result<Sharing, Failure>,
     /// What this server is.
-    pub role: Role,
+    pub role: SharingRole,
     /// The event log.
     pub log: &'a EventLog,
 }
@@ -90,12 +90,12 @@ api::handles! { Commands<'_> (self, operator, sink):
         let end = |seconds| jiff::Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
         let expires = lifetime_s.map(end).transpose().map_err(|_| Failure::usage("a token cannot last that long"))?;
         // A standby's own token would work on no other server, and its name may be taken.
-        if self.role == Role::Standby && (self.share)()? != Sharing::Stored {
+        if self.role == SharingRole::Standby && (self.share)()? != Sharing::Stored {
             return Err(older_server());
         }
         let added = self.credentials.add_token(&name, role, expires)?;
         if let Err(failure) = (self.share)()
-            && self.role != Role::Alone
+            && self.role != SharingRole::Alone
         {
             self.credentials.remove_token(&added.name)?;
             return Err(failure.about("the token was not added"));
@@ -152,16 +152,16 @@ impl Commands<'_> {
             _ if format.is_some() => {
                 Err(Failure::usage("an alert has either a format or a template"))
             }
-            Role::Alone
-            | Role::Serving {
+            SharingRole::Alone
+            | SharingRole::Serving {
                 knows_templates: true,
             } => Ok(()),
-            Role::Serving { .. } => Err(Failure::refused(
+            SharingRole::Serving { .. } => Err(Failure::refused(
                 "a server of the pool runs a version without templates for alerts",
             )
             .with_code(api::failure::Code::ServerTooOld)
             .advise("upgrade all servers ('ringfence server list')")),
-            Role::Standby => Err(Failure::refused(
+            SharingRole::Standby => Err(Failure::refused(
                 "an alert with a template can be added only on the active server",
             )
             .advise(
@@ -172,7 +172,7 @@ impl Commands<'_> {
 
     /// Fetches what was added elsewhere a moment ago, so that a standby can remove it.
     fn refresh(&self) {
-        if self.role == Role::Standby {
+        if self.role == SharingRole::Standby {
             // If this fails, so does `finish`, which says why.
             let _ = (self.share)();
         }
@@ -186,7 +186,7 @@ impl Commands<'_> {
             Ok(Sharing::Withheld) => older_server(),
             Err(failure) => failure,
         };
-        if other_servers_need_it && self.role != Role::Alone {
+        if other_servers_need_it && self.role != SharingRole::Alone {
             return Err(Failure::failed(format!("the change is in force on this server only: {failure}"))
                 .advise("the change reaches the pool automatically when the cause is fixed; until then, run the command on each server"));
         }

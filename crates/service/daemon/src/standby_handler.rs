@@ -28,7 +28,7 @@ use links::Links;
 use monitoring::health::{Facts, with_alerts};
 use parking_lot::Mutex;
 
-use super::credentials::{Commands, Role};
+use super::credentials::{Commands, SharingRole};
 use super::operations::stream_events;
 use super::witness_handler::{leave_local_disks, metrics_without_pool, status_without_pool};
 use crate::credentials::handles_credentials;
@@ -66,7 +66,7 @@ impl StandbyHandler {
         command(&Commands {
             credentials: &self.credentials,
             share: &|| self.credentials.exchange(),
-            role: Role::Standby,
+            role: SharingRole::Standby,
             log: &self.log,
         })
     }

@@ -5,7 +5,7 @@ use fencing::Quorum;
 use volume_manager::Feature;
 
 use crate::error::{ReplicaError, Result};
-use crate::group::{Group, Role};
+use crate::group::{Group, SiteRole};
 use crate::replicator::{Replicator, snapshot_of};
 use crate::services::Services;
 
@@ -89,7 +89,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             self.pool.require(Feature::ReplicaRules, "--pause")?;
         }
         if let Some(quorum) = &change.quorum {
-            if group.role == Role::Primary || group.domain.is_none() {
+            if group.role == SiteRole::Primary || group.domain.is_none() {
                 return Err(ReplicaError::refused(
                     format!(
                         "group {} has no fence domain that this site would take over",
@@ -168,7 +168,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     }
 
     fn check_may_drop_points(&self, group: &Group) -> Result<()> {
-        if group.role != Role::Replica {
+        if group.role != SiteRole::Replica {
             return Err(ReplicaError::refused(
                 format!("this site does not receive group {}", group.name),
                 format!("run the command at site {}", group.site),

@@ -6,7 +6,7 @@ use block::BlockDevice;
 use volume_manager::Feature;
 
 use crate::error::Result;
-use crate::group::{Group, Role};
+use crate::group::{Group, SiteRole};
 use crate::replicator::Replicator;
 use crate::services::Services;
 
@@ -35,7 +35,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     pub fn left_out(&self, group: &Group) -> Vec<String> {
         let mut names = group.deleted.clone();
         names.retain(|name| {
-            group.role == Role::Primary
+            group.role == SiteRole::Primary
                 && self
                     .pool
                     .own_volume(name)

@@ -30,7 +30,7 @@ pub struct Group {
     /// When this site got it, in milliseconds since 1970.
     pub created_ms: i64,
     /// This site's role.
-    pub role: Role,
+    pub role: SiteRole,
     /// It rises whenever the other site gets the right to serve.
     pub epoch: u64,
     /// The other site's epoch, while that site has data of its own.
@@ -91,7 +91,7 @@ pub struct Standing {
 /// What a site does with a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Role {
+pub enum SiteRole {
     /// It serves the volumes, and sends them.
     Primary,
     /// It has stopped serving for a planned switch, and can still cancel that.
@@ -191,7 +191,7 @@ pub(crate) fn outgoing_points(config: &Config) -> BTreeSet<Uuid> {
     let documents = config.documents.values().filter(|it| it.kind == GROUP_KIND);
     documents
         .filter_map(|it| GROUPS.decode(it).ok())
-        .filter(|group| group.role == Role::Primary)
+        .filter(|group| group.role == SiteRole::Primary)
         .flat_map(|group| group.points)
         .map(|point| point.uuid)
         .collect()
@@ -212,10 +212,10 @@ pub struct OwnDomain {
     pub mailbox: Uuid,
 }
 
-impl Role {
+impl SiteRole {
     /// Whether the site may have writes that the other one lacks.
     pub fn has_own_data(self) -> bool {
-        !matches!(self, Role::Offering | Role::Replica)
+        !matches!(self, SiteRole::Offering | SiteRole::Replica)
     }
 }
 
@@ -224,7 +224,7 @@ impl Group {
     pub(crate) fn new(
         id: GroupId,
         site: &str,
-        role: Role,
+        role: SiteRole,
         settings: Settings,
         now_ms: i64,
     ) -> Group {
@@ -233,7 +233,7 @@ impl Group {
             name: id.name,
             document: pool_device::fresh_uuid::fresh_uuid(),
             site: site.to_owned(),
-            is_accepted: role == Role::Replica,
+            is_accepted: role == SiteRole::Replica,
             created_ms: now_ms,
             role,
             epoch: 1,
@@ -308,19 +308,19 @@ impl Group {
     /// Takes in what the other site says about itself. An answer is current, but a request may have been delayed.
     pub(crate) fn meet(&mut self, other: Standing, is_answer: bool) {
         match self.role {
-            Role::Replica => {}
-            Role::Offering if other.has_own_data && other.epoch >= self.epoch => {
-                self.role = Role::Replica
+            SiteRole::Replica => {}
+            SiteRole::Offering if other.has_own_data && other.epoch >= self.epoch => {
+                self.role = SiteRole::Replica
             }
-            Role::Offering => {}
+            SiteRole::Offering => {}
             _ if other.has_own_data || other.epoch > self.epoch => {
                 self.rival = self.rival.filter(|_| !is_answer).max(Some(other.epoch));
             }
             _ if is_answer => self.rival = None,
             _ => {}
         }
-        if matches!(self.role, Role::Leaving { .. }) && self.is_superseded() {
-            self.role = Role::Superseded;
+        if matches!(self.role, SiteRole::Leaving { .. }) && self.is_superseded() {
+            self.role = SiteRole::Superseded;
         }
     }
 }

@@ -49,7 +49,7 @@ pub mod wire;
 pub use change::Change;
 pub use domain::{LocalDomain, Mailbox, SharedDomain};
 pub use error::{Cause, ReplicaError};
-pub use group::{GROUP_KIND, Group, Point, Role, Settings};
+pub use group::{GROUP_KIND, Group, Point, Settings, SiteRole};
 pub use manage::{NewGroup, Subject};
 pub use manifest::{MAX_VOLUMES, SiteFacts};
 pub use promotion::{Promoted, Promotion};

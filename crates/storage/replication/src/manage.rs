@@ -10,7 +10,7 @@ use volume_manager::pool::{GroupChange, documents, replicas, snapshots};
 use volume_manager::{PoolError, VolumeRecord};
 
 use crate::error::{ReplicaError, Result};
-use crate::group::{Group, GroupId, OwnDomain, Role, Settings};
+use crate::group::{Group, GroupId, OwnDomain, Settings, SiteRole};
 use crate::manifest::{MAX_VOLUMES, is_plain_name};
 use crate::replicator::{Replicator, Volumes, snapshot_of};
 use crate::services::{Peer, Services};
@@ -61,7 +61,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let mut group = Group::new(
             id,
             &new.site,
-            Role::Primary,
+            SiteRole::Primary,
             new.settings,
             self.services.now_ms(),
         );
@@ -177,7 +177,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let slot = self.slot(name);
         let _turn = slot.interrupt().await;
         let mut locked = self.lock(&slot, name).await?;
-        if !force && !matches!(locked.group.role, Role::Primary | Role::Replica) {
+        if !force && !matches!(locked.group.role, SiteRole::Primary | SiteRole::Replica) {
             return Err(ReplicaError::refused(
                 format!(
                     "no site may be serving group {name}, and its volumes would stay closed here"
@@ -209,7 +209,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// Removes a group, and its replicas that have never had data.
     pub(crate) async fn discard(&self, mut group: Group) -> Result<()> {
         // The other site may use these volumes for a new group.
-        let gives_up_data = group.role != Role::Primary && group.role.has_own_data();
+        let gives_up_data = group.role != SiteRole::Primary && group.role.has_own_data();
         if gives_up_data {
             crate::roles::check_unprotected(&self.volumes(&group))?;
         }
@@ -217,7 +217,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         if gives_up_data {
             self.become_replica(&mut group).await?;
         }
-        if group.role == Role::Primary {
+        if group.role == SiteRole::Primary {
             let volumes = self.find(&(&group.volumes | &group.others));
             for point in &group.points {
                 self.delete_point(&group, &volumes, point).await?;

@@ -15,7 +15,7 @@ use volume_manager::{Access, VolumeRecord};
 
 use self::plan::{Opening, to_roll_back};
 use crate::error::{ReplicaError, Result};
-use crate::group::{OwnDomain, Point, Role};
+use crate::group::{OwnDomain, Point, SiteRole};
 use crate::keys;
 use crate::replicator::{Locked, Replicator};
 use crate::roles::{set_keys, uuids_of};
@@ -99,7 +99,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// [`ReplicaError`]. The site may be asked again.
     pub async fn promote(&self, name: &str, wanted: &Promotion) -> Result<Promoted> {
         let slot = self.slot(name);
-        if let Some(group) = self.group(name).ok().filter(|it| it.role == Role::Primary) {
+        if let Some(group) = self
+            .group(name)
+            .ok()
+            .filter(|it| it.role == SiteRole::Primary)
+        {
             // A refusal must not interrupt the transfer.
             Box::pin(self.plan_promotion(&group, wanted)).await?;
         }
@@ -116,13 +120,13 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         if wanted.dry_run {
             return preview(&plan).await;
         }
-        if locked.group.role == Role::Primary && plan.forced.is_some() {
+        if locked.group.role == SiteRole::Primary && plan.forced.is_some() {
             // A primary that went back in time has old keys and fences. So it stops, and starts closed like any promoted site.
-            self.close(&mut locked.group, Role::Superseded).await?;
+            self.close(&mut locked.group, SiteRole::Superseded).await?;
             self.retire_domain(&mut locked.group).await?;
             plan = Box::pin(self.plan_promotion(&locked.group, wanted)).await?;
         }
-        if locked.group.role == Role::Primary {
+        if locked.group.role == SiteRole::Primary {
             // It serves already. Now the other site is the one that has to rejoin.
             locked.group.epoch = plan.epoch;
             return self
@@ -173,7 +177,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
                 .await
                 .map_err(ReplicaError::Service)?;
         }
-        (group.role, group.epoch, group.sending) = (Role::Primary, epoch, None);
+        (group.role, group.epoch, group.sending) = (SiteRole::Primary, epoch, None);
         group.end_spans(self.services.now_ms());
         group.set_volumes(
             volumes

@@ -14,7 +14,7 @@ use volume_manager::{Volume, VolumeRecord};
 
 use crate::domain::{LocalDomain, cut_off_member};
 use crate::error::{ReplicaError, Result};
-use crate::group::{Group, Point, Role};
+use crate::group::{Group, Point, SiteRole};
 use crate::protocol::LackLevel;
 use crate::replicator::{Replicator, snapshot_of};
 use crate::services::{Happening, Services};
@@ -57,23 +57,23 @@ impl Group {
     pub fn check_primary(&self) -> Result<()> {
         let (name, site) = (&self.name, &self.site);
         let (what, advice) = match self.role {
-            Role::Primary => return Ok(()),
-            Role::Replica => (
+            SiteRole::Primary => return Ok(()),
+            SiteRole::Replica => (
                 "has only the replica of",
                 format!("run the command at site {site}"),
             ),
-            Role::Leaving { .. } => (
+            SiteRole::Leaving { .. } => (
                 "is switching",
                 format!(
                     "wait, or run '{}'",
                     advice::command!("replica switch {} --cancel", name)
                 ),
             ),
-            Role::Offering => (
+            SiteRole::Offering => (
                 "has given up",
                 format!("wait until site {site} has taken it over"),
             ),
-            Role::Superseded => (
+            SiteRole::Superseded => (
                 "has stopped serving",
                 "'ringfence health' says what to do".to_owned(),
             ),
@@ -159,7 +159,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let _turn = slot.interrupt().await;
         let mut locked = self.lock(&slot, name).await?;
         self.plan_switch(&locked.group)?;
-        self.close(&mut locked.group, Role::Leaving { last: None })
+        self.close(&mut locked.group, SiteRole::Leaving { last: None })
             .await
     }
 
@@ -184,15 +184,15 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
     /// Stops serving a group, because the other site has newer data.
     pub(crate) async fn give_way(&self, group: &mut Group) -> Result<()> {
-        self.close(group, Role::Superseded).await?;
+        self.close(group, SiteRole::Superseded).await?;
         self.services.record(group, Happening::Closed);
         Ok(())
     }
 
-    pub(crate) async fn close(&self, group: &mut Group, role: Role) -> Result<()> {
+    pub(crate) async fn close(&self, group: &mut Group, role: SiteRole) -> Result<()> {
         let _joining = self.joining.lock().await;
         let volumes = match role {
-            Role::Superseded => self
+            SiteRole::Superseded => self
                 .present_volumes(group)
                 .unwrap_or_else(|_| self.volumes(group)),
             _ => self.present_volumes(group)?,
@@ -217,7 +217,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// are final.
     pub(crate) async fn retire_domain(&self, group: &mut Group) -> Result<()> {
         let service = ReplicaError::Service;
-        if group.role == Role::Primary {
+        if group.role == SiteRole::Primary {
             return Ok(());
         }
         if group.role.has_own_data() {
@@ -251,7 +251,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
     /// Gives the group up, after the other site has confirmed its last point.
     pub(crate) async fn offer(&self, group: &mut Group, point: Uuid) -> Result<()> {
-        (group.role, group.epoch) = (Role::Offering, group.epoch + 1);
+        (group.role, group.epoch) = (SiteRole::Offering, group.epoch + 1);
         group.keep_own_points(self.services.now_ms());
         let note = |record: &mut VolumeRecord| {
             let is_good = snapshot_of(record, point).is_some_and(|snapshot| snapshot.is_good());
@@ -269,7 +269,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     pub(crate) async fn become_replica(&self, group: &mut Group) -> Result<Point> {
         let (volumes, now_ms) = (self.volumes(group), self.services.now_ms());
         let kept = self.new_point(group, &volumes, "diverged", fresh_uuid(), now_ms, None);
-        (group.role, group.rival) = (Role::Replica, None);
+        (group.role, group.rival) = (SiteRole::Replica, None);
         group.keep_own_points(now_ms);
         group.note_diverged(&kept);
         let hold = |record: &mut VolumeRecord| {
@@ -304,8 +304,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ));
         };
         check_unprotected(&self.volumes(group))?;
-        if group.role == Role::Primary {
-            self.close(group, Role::Superseded).await?;
+        if group.role == SiteRole::Primary {
+            self.close(group, SiteRole::Superseded).await?;
         }
         self.retire_domain(group).await?;
         group.epoch = epoch;

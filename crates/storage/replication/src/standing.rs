@@ -11,7 +11,7 @@ use uuid::Uuid;
 use volume_manager::VolumeRecord;
 
 use crate::error::{ReplicaError, Result};
-use crate::group::{Group, Role, Standing};
+use crate::group::{Group, SiteRole, Standing};
 use crate::history::{HELD_POINTS, hold};
 use crate::replicator::{Activity, Replicator};
 use crate::services::{Happening, Services};
@@ -65,10 +65,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         Standing {
             epoch: group.epoch,
             has_own_data: group.role.has_own_data(),
-            is_offering: group.role == Role::Offering,
+            is_offering: group.role == SiteRole::Offering,
             now_ms: Some(self.services.now_ms()),
             point: match group.role {
-                Role::Replica => group.base,
+                SiteRole::Replica => group.base,
                 _ => self.activity(&group.name).forgotten_point,
             },
         }
@@ -83,12 +83,14 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// the other site could then stop production at will.
     pub(crate) fn started_behind(&self, group: &Group) -> bool {
         let activity = self.activity(&group.name);
-        group.role == Role::Primary && !activity.has_answered && activity.source_went_back(group)
+        group.role == SiteRole::Primary
+            && !activity.has_answered
+            && activity.source_went_back(group)
     }
 
     /// Whether this site serves a group of which the other site is known to have newer data.
     pub fn is_outdated(&self, group: &Group) -> bool {
-        group.role == Role::Primary && group.is_superseded() || self.started_behind(group)
+        group.role == SiteRole::Primary && group.is_superseded() || self.started_behind(group)
     }
 
     /// Notes what the other site has said. The group has its new role already.

@@ -488,7 +488,7 @@ pub const ROWS: &[Row] = &[
 mod tests {
     use std::collections::BTreeSet;
 
-    use api::protocol::command::Role;
+    use api::protocol::command::AccessRole;
 
     /// The commands without a row, and the reasons.
     #[rustfmt::skip]
@@ -523,7 +523,7 @@ mod tests {
     fn each_command_has_a_row_or_a_reason_for_none() {
         let changing = api::protocol::commands::ALL
             .iter()
-            .filter(|it| it.role != Role::Read);
+            .filter(|it| it.role != AccessRole::Read);
         let defined = BTreeSet::from_iter(changing.map(|it| it.op()));
         let lists = super::ROWS
             .iter()

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use jiff::Timestamp;
 
 use super::faults::How;
-use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
+use super::lab::{Lab, LabRole, NAMES, Roles, eventually, items};
 use super::outages::TAKEOVER;
 use super::round::Trial;
 use crate::shared_disks::guest::AROUND_A_FAULT;
@@ -95,7 +95,7 @@ impl Trial {
             }
         }
         let roles = self.lab.wait_until_well()?;
-        let ways = Role::ORDERS.map(|[from, to, _]| (roles.of(from), roles.of(to)));
+        let ways = LabRole::ORDERS.map(|[from, to, _]| (roles.of(from), roles.of(to)));
         for network in ["san", "front"] {
             self.guest.check()?;
             let since = Timestamp::now();

@@ -4,7 +4,7 @@ use anyhow::Result;
 use std::fmt;
 
 use super::cuts::both_ways;
-use super::lab::{Role, Roles};
+use super::lab::{LabRole, Roles};
 use super::round::Trial;
 
 /// How a computer goes down.
@@ -33,19 +33,19 @@ pub enum Swap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// One computer is down until the others have noticed.
-    Down(Role, How),
+    Down(LabRole, How),
     /// Two computers are down, each in any way. They return in any order.
-    Two(Role, Role),
+    Two(LabRole, LabRole),
     /// All computers lose power at the same moment, and start in this order.
-    AllDown([Role; 3]),
+    AllDown([LabRole; 3]),
     /// The standby dies and misses writes. Then the server dies, and the standby returns first.
     Stale,
     /// The same, but the witness dies too, and they start in this order.
-    AllDownStale([Role; 3]),
+    AllDownStale([LabRole; 3]),
     /// Two computers do not reach each other.
-    Cut(Role, Role),
+    Cut(LabRole, LabRole),
     /// What the first sends to the second is lost.
-    OneWay(Role, Role),
+    OneWay(LabRole, LabRole),
     /// The server reaches neither other computer, but still the guests.
     ServerCutOff,
     /// The link between the servers stalls for a second.
@@ -67,13 +67,13 @@ pub enum Fault {
     /// The same while all computers are down.
     RollbackWhileAllDown,
     /// The disks of a server are swapped while all computers are down.
-    Swap(Role, Swap),
+    Swap(LabRole, Swap),
     /// The server is told to shut down while the standby still copies from it.
     ShutdownDuringResync,
     /// A server with only stale copies serves when the other server returns behind a cut link.
     Handover,
     /// The spare computer takes the place of this one, which is running or gone.
-    Replace(Role),
+    Replace(LabRole),
 }
 
 impl Fault {
@@ -85,7 +85,7 @@ impl Fault {
                 | Fault::AllDownStale(_)
                 | Fault::RollbackWhileAllDown
                 | Fault::Handover
-                | Fault::Two(Role::Active, Role::Standby)
+                | Fault::Two(LabRole::Active, LabRole::Standby)
         )
     }
 
@@ -142,7 +142,7 @@ impl Trial {
             Fault::Down(role, how) => {
                 let (computer, serving) = (
                     roles.of(role),
-                    if role == Role::Active {
+                    if role == LabRole::Active {
                         standby
                     } else {
                         active

@@ -9,7 +9,7 @@ use scsi::Lun;
 
 use super::disks::Disks;
 use super::faults::{Fault, How};
-use super::lab::{Lab, Role, eventually, items};
+use super::lab::{Lab, LabRole, eventually, items};
 use super::round::Trial;
 use super::{report, with_qemu};
 use crate::context::Context;
@@ -38,7 +38,7 @@ pub fn run(context: &Context) -> Result<String> {
     let mut trial = Trial::begin(lab, context.seed)?;
     let mut measured = Vec::new();
     for (fault, byte) in [
-        (Fault::Down(Role::Active, How::PowerLoss), 1),
+        (Fault::Down(LabRole::Active, How::PowerLoss), 1),
         (Fault::Switch, 2),
     ] {
         trial.lab.network.as_guest(|| new.scatter(byte))?;

@@ -21,7 +21,7 @@ pub const PATIENCE: Duration = Duration::from_secs(180);
 
 /// What a computer is when a round begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub enum LabRole {
     /// The server that serves.
     Active,
     /// The other server.
@@ -30,21 +30,21 @@ pub enum Role {
     Witness,
 }
 
-impl Role {
+impl LabRole {
     /// All three.
-    pub const ALL: [Role; 3] = [Role::Active, Role::Standby, Role::Witness];
+    pub const ALL: [LabRole; 3] = [LabRole::Active, LabRole::Standby, LabRole::Witness];
     /// All three, in every order.
-    pub const ORDERS: [[Role; 3]; 6] = [
-        [Role::Active, Role::Standby, Role::Witness],
-        [Role::Active, Role::Witness, Role::Standby],
-        [Role::Standby, Role::Active, Role::Witness],
-        [Role::Standby, Role::Witness, Role::Active],
-        [Role::Witness, Role::Active, Role::Standby],
-        [Role::Witness, Role::Standby, Role::Active],
+    pub const ORDERS: [[LabRole; 3]; 6] = [
+        [LabRole::Active, LabRole::Standby, LabRole::Witness],
+        [LabRole::Active, LabRole::Witness, LabRole::Standby],
+        [LabRole::Standby, LabRole::Active, LabRole::Witness],
+        [LabRole::Standby, LabRole::Witness, LabRole::Active],
+        [LabRole::Witness, LabRole::Active, LabRole::Standby],
+        [LabRole::Witness, LabRole::Standby, LabRole::Active],
     ];
 }
 
-impl std::fmt::Display for Role {
+impl std::fmt::Display for LabRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(["head", "standby", "witness"][*self as usize])
     }
@@ -53,17 +53,17 @@ impl std::fmt::Display for Role {
 /// The number of the computer in each role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Roles {
-    /// See [`Role::Active`].
+    /// See [`LabRole::Active`].
     pub active: usize,
-    /// See [`Role::Standby`].
+    /// See [`LabRole::Standby`].
     pub standby: usize,
-    /// See [`Role::Witness`].
+    /// See [`LabRole::Witness`].
     pub witness: usize,
 }
 
 impl Roles {
     /// The computer in a role.
-    pub fn of(self, role: Role) -> usize {
+    pub fn of(self, role: LabRole) -> usize {
         self.all()[role as usize]
     }
 

@@ -4,18 +4,18 @@ use anyhow::{Context as _, Result};
 use tools::guest_image::Image;
 
 use super::faults::{Fault, How};
-use super::lab::{Lab, Role};
+use super::lab::{Lab, LabRole};
 use crate::context::Context;
 use crate::shared_disks::writing_guest;
 use crate::vm::writer::Pauses;
 
 /// How often each fault happens.
 const ROUNDS: u32 = 3;
-const FAULTS: [(Role, How); 4] = [
-    (Role::Active, How::PowerLoss),
-    (Role::Active, How::Shutdown),
-    (Role::Standby, How::PowerLoss),
-    (Role::Standby, How::Shutdown),
+const FAULTS: [(LabRole, How); 4] = [
+    (LabRole::Active, How::PowerLoss),
+    (LabRole::Active, How::Shutdown),
+    (LabRole::Standby, How::PowerLoss),
+    (LabRole::Standby, How::Shutdown),
 ];
 
 /// Reports the guest's pauses.

@@ -40,7 +40,7 @@ pub use self::hard_disks::run as run_on_hard_disks;
 pub use self::installed::{
     compare as compare_with_drbd, hypervisors::run as run_hypervisors, run as run_installed,
 };
-use self::lab::Role;
+use self::lab::LabRole;
 pub use self::lab::{Lab, NAMES};
 pub use self::linux::run as run_linux;
 pub(crate) use self::paths::Client;
@@ -61,16 +61,16 @@ const ONLY: &str = "RINGFENCE_FAULTS";
 fn common() -> Vec<Fault> {
     let mut faults = vec![Fault::CommandsOnStandby, Fault::Switch];
     for how in [How::Kill, How::Shutdown, How::Freeze] {
-        faults.extend(Role::ALL.map(|role| Fault::Down(role, how)));
+        faults.extend(LabRole::ALL.map(|role| Fault::Down(role, how)));
     }
     faults.extend([
-        Fault::Cut(Role::Active, Role::Standby),
+        Fault::Cut(LabRole::Active, LabRole::Standby),
         Fault::ServerCutOff,
         Fault::Snapshot,
         Fault::Conversion,
-        Fault::OneWay(Role::Standby, Role::Active),
+        Fault::OneWay(LabRole::Standby, LabRole::Active),
         Fault::Stale,
-        Fault::AllDown([Role::Standby, Role::Witness, Role::Active]),
+        Fault::AllDown([LabRole::Standby, LabRole::Witness, LabRole::Active]),
     ]);
     faults
 }
@@ -82,15 +82,15 @@ fn rare() -> Vec<Fault> {
         Fault::SecondLink,
         Fault::Rollback,
         Fault::RollbackWhileAllDown,
-        Fault::Swap(Role::Active, Swap::Blank),
-        Fault::Swap(Role::Standby, Swap::Foreign),
+        Fault::Swap(LabRole::Active, Swap::Blank),
+        Fault::Swap(LabRole::Standby, Swap::Foreign),
         Fault::ShutdownDuringResync,
         Fault::Handover,
         Fault::SwitchWithoutWitness,
-        Fault::Replace(Role::Witness),
-        Fault::Replace(Role::Standby),
+        Fault::Replace(LabRole::Witness),
+        Fault::Replace(LabRole::Standby),
     ];
-    for [first, second, third] in Role::ORDERS {
+    for [first, second, third] in LabRole::ORDERS {
         let order = [first, second, third];
         faults.extend([
             Fault::AllDown(order),
@@ -101,7 +101,7 @@ fn rare() -> Vec<Fault> {
             faults.extend([Fault::Two(first, second), Fault::Cut(first, second)]);
         }
     }
-    faults.extend(Role::ALL.map(|role| Fault::Down(role, How::PowerLoss)));
+    faults.extend(LabRole::ALL.map(|role| Fault::Down(role, How::PowerLoss)));
     let common = common();
     faults.retain(|fault| !common.contains(fault));
     faults

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use jiff::Timestamp;
 
 use super::faults::How;
-use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
+use super::lab::{Lab, LabRole, NAMES, Roles, eventually, items};
 use super::round::Trial;
 use crate::copies::Copies;
 
@@ -157,7 +157,7 @@ impl Trial {
     }
 
     /// The section "Replace a machine" of the guide. The old computer is the spare one afterwards.
-    pub fn replace(&mut self, roles: Roles, role: Role) -> Result<()> {
+    pub fn replace(&mut self, roles: Roles, role: LabRole) -> Result<()> {
         let (active, old, new) = (roles.active, roles.of(role), self.lab.spare()?);
         let is_gone = self.random.one_in(2);
         println!(
@@ -171,7 +171,7 @@ impl Trial {
             self.continues_without(active, old)?;
         }
         self.lab.start_computer(new)?;
-        if role == Role::Witness {
+        if role == LabRole::Witness {
             self.lab.join(active, new, &["--witness"])?;
             self.lab.computers[active].cli_ok(&["head", "remove", NAMES[old]])?;
             self.lab.witness = new;

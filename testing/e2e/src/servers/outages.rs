@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tools::process::wait_paced;
 
 use super::faults::How;
-use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
+use super::lab::{Lab, LabRole, NAMES, Roles, eventually, items};
 use super::round::Trial;
 use crate::shared_disks::guest::AROUND_A_FAULT;
 use crate::shared_disks::network::NETWORKS;
@@ -66,7 +66,7 @@ impl Trial {
     }
 
     /// Two computers are down. Nothing is served until one of them is back.
-    pub fn two_down(&mut self, roles: Roles, pair: [Role; 2]) -> Result<()> {
+    pub fn two_down(&mut self, roles: Roles, pair: [LabRole; 2]) -> Result<()> {
         let ways = [How::Kill, How::PowerLoss, How::Shutdown, How::Freeze];
         let mut down = pair.map(|role| (roles.of(role), *self.random.one_of(&ways)));
         self.random.shuffle(&mut down);
@@ -94,7 +94,7 @@ impl Trial {
         self.random.shuffle(&mut down);
         let [first, second] = down;
         self.bring_up(first.0, first.1)?;
-        if pair.contains(&Role::Witness) {
+        if pair.contains(&LabRole::Witness) {
             self.resumes()?;
             return self.bring_back(second.0, second.1);
         }

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use tools::process::{command, run};
 
 use super::faults::{How, Swap};
-use super::lab::{Lab, NAMES, Role, Roles, eventually, items};
+use super::lab::{Lab, LabRole, NAMES, Roles, eventually, items};
 use super::round::Trial;
 use super::setup::{DEVICE_MIB, VOLUMES};
 
@@ -51,7 +51,7 @@ impl Trial {
 
     /// All disks of a server are swapped while all computers are down. The other server's copies are served, and nothing is
     /// written to the wrong disks. Then the right ones are put back. In the end their server serves, so that they are read.
-    pub fn swap(&mut self, roles: Roles, role: Role, swap: Swap) -> Result<usize> {
+    pub fn swap(&mut self, roles: Roles, role: LabRole, swap: Swap) -> Result<usize> {
         let server = roles.of(role);
         let other = roles.active + roles.standby - server;
         let wrong = self.lab.wrong_disk(swap)?;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use block::aligned_buffer;
-use replication::{Point, Role};
+use replication::{Point, SiteRole};
 use uuid::Uuid;
 
 use super::life::{Cluster, Data, Forced, HANG, Life, SLOTS};
@@ -229,8 +229,8 @@ pub async fn role(life: &Life, site: &Site) -> bool {
     }
     one_serves(life);
     // The document in memory follows the commit a moment later.
-    if group.role != Role::Primary || known.served_in == Some(group.epoch) {
-        return group.role == Role::Primary;
+    if group.role != SiteRole::Primary || known.served_in == Some(group.epoch) {
+        return group.role == SiteRole::Primary;
     }
     let found = cluster(life, site).await;
     let offer = life.model.borrow().sites[1 - site.number]
@@ -318,7 +318,7 @@ pub async fn all(life: &Life, site: &Site) {
             ));
         }
     }
-    if group.role == Role::Replica
+    if group.role == SiteRole::Replica
         && group
             .points
             .last()

@@ -9,7 +9,7 @@ use fencing::domain::{DEFAULT_ATTEMPT_TIMEOUT_MS, DEFAULT_ATTEMPTS, DEFAULT_WIND
 use fencing::{Domain, DomainState, Method, Prefer, Secret};
 use futures_lite::future::or;
 use random::Random;
-use replication::{NewGroup, Role, Settings, Subject};
+use replication::{NewGroup, Settings, SiteRole, Subject};
 use uuid::Uuid;
 use volume_manager::{CreateVolume, Writes};
 
@@ -250,7 +250,7 @@ async fn live(life: &Rc<Life>) -> Crash {
 async fn disaster(life: &Rc<Life>) {
     for site in [life.site(0), life.site(1)] {
         let group = site.group();
-        let has_received = group.role == Role::Replica
+        let has_received = group.role == SiteRole::Replica
             && group
                 .points
                 .last()

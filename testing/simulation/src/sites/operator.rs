@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use replication::{Promotion, ReplicaError, Role};
+use replication::{Promotion, ReplicaError, SiteRole};
 use volume_manager::pool::snapshots;
 
 use super::check::{self, MEMBERS};
@@ -62,8 +62,8 @@ pub async fn run(life: Rc<Life>, site: Rc<Site>) {
         let group = site.group();
         let _ = match (life.chance(0..8), group.role) {
             (0..4, _) if group.rival.is_some() => rejoin(&life, &site).await,
-            (0 | 1, Role::Primary) => switch(&life, &site).await,
-            (2, Role::Primary) => {
+            (0 | 1, SiteRole::Primary) => switch(&life, &site).await,
+            (2, SiteRole::Primary) => {
                 life.attempt(
                     &site,
                     "sync",
@@ -71,10 +71,11 @@ pub async fn run(life: Rc<Life>, site: Rc<Site>) {
                 )
                 .await
             }
-            (3, Role::Primary) => lose_points(&life, &site).await,
-            (0..4, Role::Leaving { .. } | Role::Superseded) => cancel(&life, &site).await,
+            (3, SiteRole::Primary) => lose_points(&life, &site).await,
+            (0..4, SiteRole::Leaving { .. } | SiteRole::Superseded) => cancel(&life, &site).await,
             (4, _)
-                if life.plan.forces && (group.role != Role::Primary || group.rival.is_some()) =>
+                if life.plan.forces
+                    && (group.role != SiteRole::Primary || group.rival.is_some()) =>
             {
                 force(&life, &site).await
             }
@@ -125,7 +126,7 @@ async fn lose_points(life: &Life, site: &Site) -> Result<(), ReplicaError> {
     for snapshot in record
         .snapshots
         .iter()
-        .filter(|it| !it.held && site.group().role == Role::Primary)
+        .filter(|it| !it.held && site.group().role == SiteRole::Primary)
     {
         life.attempt(
             site,
@@ -226,9 +227,9 @@ pub async fn heal(life: &Rc<Life>) {
         let (is_serving, group) = (check::role(life, &site).await, site.group());
         let result = match (group.role, other.group().role) {
             _ if group.is_superseded() => rejoin(life, &site).await,
-            (Role::Superseded, _) if group.rival.is_none() => cancel(life, &site).await,
-            (Role::Replica, Role::Replica) => force_as_advised(life, &site).await,
-            (Role::Primary, Role::Replica) if is_serving && stepped.is_ok() => {
+            (SiteRole::Superseded, _) if group.rival.is_none() => cancel(life, &site).await,
+            (SiteRole::Replica, SiteRole::Replica) => force_as_advised(life, &site).await,
+            (SiteRole::Primary, SiteRole::Replica) if is_serving && stepped.is_ok() => {
                 return last_write_arrives(life, &site, &other).await;
             }
             _ => stepped,

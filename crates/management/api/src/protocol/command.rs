@@ -62,7 +62,7 @@ pub struct Definition {
     /// The name of its struct.
     pub name: &'static str,
     /// Who may send it.
-    pub role: Role,
+    pub role: AccessRole,
     /// Its address in the HTTP API.
     pub route: Option<Route>,
 }
@@ -82,8 +82,8 @@ impl Definition {
             "TransferResume",
         ];
         // The other commands of an admin carry secrets, or must work without a pool.
-        let is_of_tenants = self.role == Role::Admin && self.name.starts_with("Tenant");
-        (is_of_tenants || matches!(self.role, Role::Volumes | Role::Operate))
+        let is_of_tenants = self.role == AccessRole::Admin && self.name.starts_with("Tenant");
+        (is_of_tenants || matches!(self.role, AccessRole::Volumes | AccessRole::Operate))
             && !excluded.contains(&self.name)
     }
 
@@ -127,7 +127,7 @@ pub enum HttpMethod {
 
 /// Who may send a command over HTTP. A user of the control socket may send every command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum AccessRole {
     /// Any token, or a local program without one.
     Read,
     /// A token with the role `volumes`, or a higher one.
@@ -245,7 +245,7 @@ macro_rules! commands {
                 type RunsOn = $crate::protocol::command::$runs_on;
                 const DEFINITION: $crate::protocol::command::Definition = $crate::protocol::command::Definition {
                     name: stringify!($name),
-                    role: $crate::protocol::command::Role::$role $(($what))?,
+                    role: $crate::protocol::command::AccessRole::$role $(($what))?,
                     route: $crate::protocol::command::commands!(@route $name $reply $(, $method $path)?),
                 };
                 $($($rules)*)?

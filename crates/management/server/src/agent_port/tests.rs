@@ -8,7 +8,7 @@ use api::commands;
 use api::events::Operator;
 use api::failure::{Failure, FailureKind};
 use api::names::host_and_port;
-use api::protocol::command::CertificateRole as Role;
+use api::protocol::command::CertificateRole as AccessRole;
 use api::protocol::{Answer, Handler, Request, Sink};
 use client::agent_port::RemoteClient;
 use tls::Identity;
@@ -57,7 +57,7 @@ fn members() -> Request {
 
 const LONG: Duration = Duration::from_secs(20);
 
-fn client(role: Role, domain: Option<&str>) -> Purpose {
+fn client(role: AccessRole, domain: Option<&str>) -> Purpose {
     Purpose::Client {
         role,
         domain: domain.map(str::to_owned),
@@ -98,24 +98,24 @@ fn who_has_a_certificate_may_do_what_it_is_for() {
     };
 
     assert_eq!(
-        ask("any", &client(Role::Fence, None), members()),
+        ask("any", &client(AccessRole::Fence, None), members()),
         Ok(Answer::Members(Vec::new()))
     );
-    assert!(ask("prod", &client(Role::Fence, Some("prod")), members()).is_ok());
-    let other = ask("test", &client(Role::Fence, Some("test")), members()).unwrap_err();
+    assert!(ask("prod", &client(AccessRole::Fence, Some("prod")), members()).is_ok());
+    let other = ask("test", &client(AccessRole::Fence, Some("test")), members()).unwrap_err();
     assert!(other.message.contains("for the domain test"), "{other:?}");
-    let quorum = ask("q", &client(Role::Quorum, None), members()).unwrap_err();
+    let quorum = ask("q", &client(AccessRole::Quorum, None), members()).unwrap_err();
     assert_eq!(quorum.kind, FailureKind::Refused);
     let told = ask(
         "node1",
-        &client(Role::Fence, None),
+        &client(AccessRole::Fence, None),
         commands::HeadList {}.into(),
     )
     .unwrap_err();
     assert!(told.message.starts_with("node1 (127.0.0.1:"), "{told:?}");
 
     server.close();
-    let late = ask("late", &client(Role::Fence, None), members()).unwrap_err();
+    let late = ask("late", &client(AccessRole::Fence, None), members()).unwrap_err();
     assert_eq!(late.kind, FailureKind::Unreachable);
 }
 
@@ -128,8 +128,14 @@ fn strangers_stay_outside() {
     let here = Purpose::Server(vec!["127.0.0.1".into()]);
     let own = issue(ours.path(), "head", &here, 30).unwrap();
     let (_server, address) = serve(&own);
-    let friend = issue(ours.path(), "friend", &client(Role::Fence, None), 30).unwrap();
-    let stranger = issue(theirs.path(), "stranger", &client(Role::Fence, None), 30).unwrap();
+    let friend = issue(ours.path(), "friend", &client(AccessRole::Fence, None), 30).unwrap();
+    let stranger = issue(
+        theirs.path(),
+        "stranger",
+        &client(AccessRole::Fence, None),
+        30,
+    )
+    .unwrap();
     let ask = |identity: &Identity, address: &str| {
         RemoteClient::new(identity)
             .unwrap()
@@ -189,7 +195,7 @@ fn one_that_is_refused_asks_in_vain_and_one_of_strangers_is_heard_of() {
     )
     .unwrap();
     let ask = |directory: &tempfile::TempDir, name: &str| {
-        let identity = issue(directory.path(), name, &client(Role::Fence, None), 30).unwrap();
+        let identity = issue(directory.path(), name, &client(AccessRole::Fence, None), 30).unwrap();
         let fooled = Identity {
             authority: own.authority.clone(),
             ..identity
@@ -231,12 +237,12 @@ fn one_that_is_refused_asks_in_vain_and_one_of_strangers_is_heard_of() {
 fn files_are_kept_and_errors_say_which() {
     let directory = tempfile::tempdir().unwrap();
     let at = directory.path();
-    let failure = issue(at, "x", &client(Role::Fence, None), 30).unwrap_err();
+    let failure = issue(at, "x", &client(AccessRole::Fence, None), 30).unwrap_err();
     assert!(failure.advice.unwrap().contains("certificate init"));
     init(at, 30).unwrap();
     assert!(init(at, 30).unwrap_err().message.contains("ca.key"));
-    let identity = issue(at, "x", &client(Role::Fence, None), 30).unwrap();
-    assert!(issue(at, "x", &client(Role::Fence, None), 30).is_err());
+    let identity = issue(at, "x", &client(AccessRole::Fence, None), 30).unwrap();
+    assert!(issue(at, "x", &client(AccessRole::Fence, None), 30).is_err());
     let swapped = Identity {
         key: identity.certificate.clone(),
         ..identity
@@ -276,7 +282,7 @@ fn connections_without_a_handshake_keep_no_agent_out() {
     let at = directory.path();
     init(at, 30).unwrap();
     let own = issue(at, "head", &Purpose::Server(vec!["127.0.0.1".into()]), 30).unwrap();
-    let agent = issue(at, "agent", &client(Role::Fence, None), 30).unwrap();
+    let agent = issue(at, "agent", &client(AccessRole::Fence, None), 30).unwrap();
     let (_server, address) = serve(&own);
     let connect = |_| std::net::TcpStream::connect(&address).unwrap();
     let _silent: Vec<_> = (0..130).map(connect).collect();

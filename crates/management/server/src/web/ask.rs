@@ -8,7 +8,7 @@ use std::time::Duration;
 use api::access::{Caller, Rights};
 use api::commands;
 use api::failure::Failure;
-use api::protocol::command::Role;
+use api::protocol::command::AccessRole;
 use api::protocol::{Answer, Frame, Handler, Request, Sink};
 use host::token::Tokens;
 use parking_lot::Mutex;
@@ -149,7 +149,7 @@ impl Daemon {
             .tenant()
             .map(|tenant| self.place_of(tenant, &request))
             .transpose()?;
-        let is_read = request.innermost().definition().role == Role::Read;
+        let is_read = request.innermost().definition().role == AccessRole::Read;
         // Who may fence does not stand in line behind those who look.
         if is_read {
             self.turn().await;

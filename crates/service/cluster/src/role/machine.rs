@@ -28,7 +28,7 @@ const AFTER_RIVAL: Duration = Duration::from_secs(60);
 /// Any other input leaves the state as it is. Nothing leads from `HandingOver` or `Fenced` back to `StandingBy`: the process
 /// restarts, and begins with a new role.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Role {
+pub struct ServerRole {
     pub(super) state: State,
     /// See [`Input::Shared`]. It stays set after a takeover that has failed.
     is_shared: bool,
@@ -121,7 +121,7 @@ pub enum Action {
     RestartAtOnce,
 }
 
-impl Role {
+impl ServerRole {
     /// The role of a process that has just started.
     pub(super) const fn new() -> Self {
         Self {

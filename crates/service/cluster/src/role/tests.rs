@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::machine::State;
-use super::{Action, Due, Input, Role};
+use super::{Action, Due, Input, ServerRole};
 
 const FENCE: Option<Action> = Some(Action::FenceOthers);
 const OPEN_ALONE: Option<Action> = Some(Action::Open { alone: true });
@@ -16,19 +16,19 @@ fn due(change: impl FnOnce(&mut Due)) -> Input {
     Input::Due(due)
 }
 
-fn at(role: &mut Role, ms: u64, input: Input) -> Option<Action> {
+fn at(role: &mut ServerRole, ms: u64, input: Input) -> Option<Action> {
     role.handle(input, Duration::from_millis(ms))
 }
 
-fn after(inputs: &[Input]) -> Role {
-    let mut role = Role::new();
+fn after(inputs: &[Input]) -> ServerRole {
+    let mut role = ServerRole::new();
     for input in inputs {
         at(&mut role, 0, *input);
     }
     role
 }
 
-fn letter(role: &Role) -> char {
+fn letter(role: &ServerRole) -> char {
     match role.state {
         State::StandingBy => 'S',
         State::TakingOver { .. } => 'T',
@@ -89,7 +89,7 @@ fn a_standby_lets_others_go_first_for_a_limited_time() {
         (due(|it| it.has_better_standby = true), 5000),
         (due(|it| it.rivals = 2), 120_000),
     ] {
-        let mut role = Role::new();
+        let mut role = ServerRole::new();
         // The time before it knows that it is a member does not count. Neither does that of an earlier takeover.
         at(&mut role, 0, input);
         at(&mut role, 500, Input::NotDue);
@@ -103,7 +103,7 @@ fn a_standby_lets_others_go_first_for_a_limited_time() {
 
 #[test]
 fn a_crashed_server_continues_only_if_the_standby_that_knows_more_does_not_take_over() {
-    let mut role = Role::new();
+    let mut role = ServerRole::new();
     let input = due(|it| (it.alone, it.standby_knows_more) = (true, true));
     for (ms, action) in [(1000, None), (5999, None), (6000, OPEN_ALONE)] {
         assert_eq!(at(&mut role, ms, input), action, "{ms}");
@@ -112,7 +112,7 @@ fn a_crashed_server_continues_only_if_the_standby_that_knows_more_does_not_take_
 
 #[test]
 fn a_server_that_may_be_removed_never_takes_over_even_alone() {
-    let mut role = Role::new();
+    let mut role = ServerRole::new();
     let input = due(|it| (it.alone, it.may_be_removed) = (true, true));
     for ms in [0, 86_400_000] {
         assert_eq!(at(&mut role, ms, input), None);

@@ -7,7 +7,7 @@ use api::failure::{Code, Failure};
 use api::protocol::{Answer, Call, Handler, Request, Sink, WantedPool};
 
 use super::Operations;
-use crate::credentials::{Commands, Role, handles_credentials};
+use crate::credentials::{Commands, SharingRole, handles_credentials};
 
 impl Handler for Operations {
     fn handle(
@@ -70,11 +70,11 @@ impl Operations {
             credentials: &self.credentials,
             share: &|| self.servers.share_and_tell(),
             role: if self.servers.is_shared() {
-                Role::Serving {
+                SharingRole::Serving {
                     knows_templates: self.pool.may_write(volume_manager::Feature::AlertTemplates),
                 }
             } else {
-                Role::Alone
+                SharingRole::Alone
             },
             log: self.audit.log(),
         };

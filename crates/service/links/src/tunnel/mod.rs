@@ -42,14 +42,14 @@ const PATIENCE: Duration = EXPIRY.saturating_add(Duration::from_millis(250));
 /// How long an end that has closed waits for the other one.
 const CLOSING: Duration = Duration::from_secs(5);
 
-enum Role {
+enum TunnelRole {
     Active(Expiry),
     /// With the time of the last ping.
     Standby(Duration),
 }
 
 struct State {
-    role: Role,
+    role: TunnelRole,
     received: VecDeque<Bytes>,
     /// The bytes that the other end may still send.
     room_bytes: usize,
@@ -71,8 +71,8 @@ struct State {
 impl State {
     fn deadline(&self) -> Duration {
         let of_pings = match &self.role {
-            Role::Active(expiry) => expiry.deadline(),
-            Role::Standby(pinged) => *pinged + PATIENCE,
+            TunnelRole::Active(expiry) => expiry.deadline(),
+            TunnelRole::Standby(pinged) => *pinged + PATIENCE,
         };
         self.closed
             .map_or(of_pings, |closed| of_pings.min(closed + CLOSING))
@@ -80,8 +80,8 @@ impl State {
 
     fn expired(&self) -> io::Error {
         let who = match self.role {
-            Role::Active(_) => "the standby that forwards it",
-            Role::Standby(_) => "the active server",
+            TunnelRole::Active(_) => "the standby that forwards it",
+            TunnelRole::Standby(_) => "the active server",
         };
         io::Error::new(
             io::ErrorKind::TimedOut,
@@ -117,7 +117,7 @@ impl Tunnel {
     pub fn of_active(opened: Opened) -> io::Result<Self> {
         Ok(Self::start(
             opened.0.into_stream()?,
-            Role::Active(Expiry::new(reactor::now())),
+            TunnelRole::Active(Expiry::new(reactor::now())),
         ))
     }
 
@@ -126,7 +126,7 @@ impl Tunnel {
         let stream = opened.0.into_stream()?;
         // If this process dies, the kernel must not send the guest's writes again later.
         stream.reset_when_dropped()?;
-        let tunnel = Self::start(stream, Role::Standby(reactor::now()));
+        let tunnel = Self::start(stream, TunnelRole::Standby(reactor::now()));
         tunnel.0.queue(
             &mut tunnel.0.state.borrow_mut(),
             Frame::new(Kind::Credit, 0, 0),
@@ -134,7 +134,7 @@ impl Tunnel {
         Ok(tunnel)
     }
 
-    fn start(stream: Stream, role: Role) -> Self {
+    fn start(stream: Stream, role: TunnelRole) -> Self {
         let shared = Rc::new(Shared {
             stream,
             state: RefCell::new(State {
@@ -261,7 +261,7 @@ impl Shared {
     /// `None` if nothing has arrived.
     fn take(&self, state: &mut State, limit_bytes: usize) -> io::Result<Option<Bytes>> {
         // A standby still passes on the last responses. The active server takes nothing from a tunnel that has failed.
-        if !(state.is_closed_there && matches!(state.role, Role::Standby(_))) {
+        if !(state.is_closed_there && matches!(state.role, TunnelRole::Standby(_))) {
             state.check()?;
         }
         let Some(first) = state.received.front_mut() else {
@@ -344,14 +344,14 @@ impl Shared {
                 state.is_stopping |= frame.a == 1;
                 self.queued.notify(1);
             }
-            (Kind::Ping, Role::Standby(pinged)) => {
+            (Kind::Ping, TunnelRole::Standby(pinged)) => {
                 *pinged = now;
                 // Once the guest has closed its connection, it may repeat its commands on another path.
                 if state.closed.is_none() {
                     self.queue(state, Frame::new(Kind::Pong, frame.a, 0));
                 }
             }
-            (Kind::Pong, Role::Active(expiry)) => self
+            (Kind::Pong, TunnelRole::Active(expiry)) => self
                 .challenges
                 .note_met(expiry.pong(now, frame.a).ok_or_else(invalid)?),
             _ => return Err(invalid()),
@@ -388,7 +388,7 @@ impl Shared {
                 let state = &mut *self.state.borrow_mut();
                 state.check()?;
                 match &mut state.role {
-                    Role::Active(expiry) if state.has_begun => {
+                    TunnelRole::Active(expiry) if state.has_begun => {
                         if now >= next_ping || challenge > challenged {
                             let ping = Frame::new(Kind::Ping, expiry.ping(now, challenge), 0);
                             self.queue(state, ping);

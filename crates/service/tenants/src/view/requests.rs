@@ -61,7 +61,7 @@ pub(super) fn is_for_suspended(request: &Request) -> bool {
         // They tell the names of what can be removed.
         R::TokenList(_) | R::ChapList(_) => true,
         R::Warnings(about) => is_for_suspended(&about.request),
-        other => other.definition().role == api::protocol::command::Role::Read,
+        other => other.definition().role == api::protocol::command::AccessRole::Read,
     }
 }
 

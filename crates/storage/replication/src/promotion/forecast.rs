@@ -6,7 +6,7 @@ use volume_manager::pool::{capacity, devices, replicas, snapshots};
 
 use super::Promotion;
 use super::plan::to_roll_back;
-use crate::group::{Group, Point, Role};
+use crate::group::{Group, Point, SiteRole};
 use crate::protocol::Lack;
 use crate::replicator::Replicator;
 use crate::roles::changed_bytes;
@@ -35,7 +35,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             ..Promotion::default()
         };
         // A domain that is still here has its room, and a promotion removes it before it plans.
-        let obstacle = if group.role == Role::Primary || group.own_domain.is_some() {
+        let obstacle = if group.role == SiteRole::Primary || group.own_domain.is_some() {
             None
         } else if group.points.is_empty() {
             Box::pin(self.plan_domain(&group, &self.volumes(&group)))
@@ -50,7 +50,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// Estimates the room that thick replicas lack to return to their oldest point. The plan of that promotion would hold up
     /// transfers, and would take room from guests for a moment.
     pub async fn forecast_rollback(&self, name: &str) {
-        let Some(group) = self.group(name).ok().filter(|it| it.role == Role::Replica) else {
+        let Some(group) = self
+            .group(name)
+            .ok()
+            .filter(|it| it.role == SiteRole::Replica)
+        else {
             return;
         };
         let mut needed_bytes = 0;
@@ -103,7 +107,11 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
     /// The lacks for an answer to the other site.
     pub(crate) async fn present_lacks(&self, name: &str) -> Vec<Lack> {
-        let Some(group) = self.group(name).ok().filter(|it| it.role == Role::Replica) else {
+        let Some(group) = self
+            .group(name)
+            .ok()
+            .filter(|it| it.role == SiteRole::Replica)
+        else {
             return Vec::new();
         };
         self.forecast(name).await;

@@ -16,7 +16,7 @@ use volume_manager::{Access, CreateVolume, Feature, PoolError, VolumeIdentity, V
 use super::{Promoted, Promotion};
 use crate::domain::{SharedDomain, fence_all_but};
 use crate::error::{ReplicaError, Result, may_fit_with_fewer_copies};
-use crate::group::{Group, Point, Role};
+use crate::group::{Group, Point, SiteRole};
 use crate::names::keeps_name;
 use crate::replicator::{Replicator, Volumes, names_of, snapshot_of};
 use crate::roles::uuids_of;
@@ -64,9 +64,10 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             return Err(crate::standing::went_back(group));
         }
         // Only the other site knows whether a closed one went back in time.
-        let is_current = !went_back && (group.role != Role::Superseded || activity.has_answered);
+        let is_current =
+            !went_back && (group.role != SiteRole::Superseded || activity.has_answered);
         let is_safe = group.role.has_own_data() && group.rival.is_none() && is_current;
-        if is_safe && group.role == Role::Primary {
+        if is_safe && group.role == SiteRole::Primary {
             return Err(ReplicaError::refused(
                 format!("this site serves group {name} already"),
                 "there is nothing to do",
@@ -93,7 +94,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             return self.plan_opening(group, group.epoch, None, None).await;
         }
         let epoch = group.epoch.max(group.rival.unwrap_or(0)) + 1;
-        if group.role == Role::Primary {
+        if group.role == SiteRole::Primary {
             let (forced, volumes) = (went_back.then_some(wanted), self.volumes(group));
             if went_back {
                 // The group is closed first, so this must not fail only when it is opened again.

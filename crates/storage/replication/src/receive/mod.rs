@@ -8,7 +8,7 @@ use block::BlockDevice;
 use volume_manager::pool::replicas;
 
 use crate::error::{Cause, NO_GROUP, ReplicaError, Result};
-use crate::group::{Group, GroupId, Role, Settings, Standing};
+use crate::group::{Group, GroupId, Settings, SiteRole, Standing};
 use crate::manifest::{Manifest, is_plain_name};
 use crate::protocol::{Ask, Frame, Lack, LackLevel, Reply, Request};
 use crate::replicator::{Locked, Replicator, Slot};
@@ -111,7 +111,8 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             return Err(unknown(id));
         }
         self.meet(&mut locked.group, standing, false).await?;
-        let takes_data = locked.group.role == Role::Replica && standing.epoch >= locked.group.epoch;
+        let takes_data =
+            locked.group.role == SiteRole::Replica && standing.epoch >= locked.group.epoch;
         match ask {
             Ask::Begin { point, manifest } if takes_data && standing.has_own_data => {
                 locked.group.epoch = standing.epoch;
@@ -155,7 +156,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         if rival.is_none() && group.rival.is_some() {
             self.services.record(group, Happening::RivalFound);
         }
-        if role == Role::Offering && group.role == Role::Replica {
+        if role == SiteRole::Offering && group.role == SiteRole::Replica {
             self.services.record(group, Happening::HandedOver);
         }
         Box::pin(self.hear(group, other, is_answer)).await
@@ -167,7 +168,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
 
     /// What this site lacks to serve a group. Nothing, unless it is the replica.
     pub fn lacks(&self, group: &Group) -> Vec<Lack> {
-        if group.role != Role::Replica {
+        if group.role != SiteRole::Replica {
             return Vec::new();
         }
         let mut lacks = self.services.lacks(group);
@@ -207,7 +208,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
             // The other site may have missed the answer, and tries again with a new identity.
             Some(old)
                 if old.site == caller.site
-                    && old.role == Role::Replica
+                    && old.role == SiteRole::Replica
                     && (old.points.is_empty() || old.base.is_none() && old.epoch == 1) =>
             {
                 *round = None;
@@ -235,7 +236,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
         let group = Group::new(
             id,
             &caller.site,
-            Role::Replica,
+            SiteRole::Replica,
             settings,
             self.services.now_ms(),
         );

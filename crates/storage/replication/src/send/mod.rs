@@ -14,7 +14,7 @@ use volume_manager::pool::servers;
 use self::transfer::Transfer;
 use crate::domain::{Mailbox, SharedDomain};
 use crate::error::{Cause, ReplicaError, Result};
-use crate::group::{Group, Point, Role};
+use crate::group::{Group, Point, SiteRole};
 use crate::keys::Keys;
 use crate::manifest::{Manifest, VolumeManifest};
 use crate::protocol::{Ask, Frame, Lack, Reply, Request, shown};
@@ -65,7 +65,7 @@ impl<D: BlockDevice, S: Services> Replicator<D, S> {
     /// As for [`Replicator::step`].
     pub async fn step_if_due(&self, due: &Group, peer: &impl Peer) -> Result<()> {
         let is_done = |now: &Group| {
-            now.role == Role::Primary && now.sending.is_none() && now.base != due.base
+            now.role == SiteRole::Primary && now.sending.is_none() && now.base != due.base
         };
         self.step_unless(&due.name, peer, is_done).await
     }
@@ -405,13 +405,14 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
             }
             group.check_no_rival()?;
         }
-        while matches!(group.role, Role::Leaving { .. }) || group.role == Role::Primary && !has_sent
+        while matches!(group.role, SiteRole::Leaving { .. })
+            || group.role == SiteRole::Primary && !has_sent
         {
             let point = Box::pin(self.round()).await?;
             (group, has_sent) = (self.confirm(point).await?, true);
         }
-        if let (Role::Offering, Some(point)) = (group.role, group.base)
-            && self.meet(&group, Ask::Handover { point }).await?.role == Role::Offering
+        if let (SiteRole::Offering, Some(point)) = (group.role, group.base)
+            && self.meet(&group, Ask::Handover { point }).await?.role == SiteRole::Offering
         {
             return Err(ReplicaError::Remote(
                 Cause::Other,
@@ -446,7 +447,7 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
         let now_ms = this.services.now_ms();
         let point = this.new_point(group, &volumes, "replica", uuid, now_ms, None);
         group.points.push(point.clone());
-        if let Role::Leaving { last } = &mut group.role {
+        if let SiteRole::Leaving { last } = &mut group.role {
             *last = Some(point.uuid);
         }
         this.store_with_snapshots(group, &volumes, &point, &|_| Ok(()))
@@ -519,7 +520,7 @@ impl<D: BlockDevice, S: Services, P: Peer> Link<'_, D, S, P> {
         (group.base, group.sending) = (Some(point), None);
         this.age_points(group, None);
         this.prune(group).await?;
-        match group.role == (Role::Leaving { last: Some(point) }) {
+        match group.role == (SiteRole::Leaving { last: Some(point) }) {
             true => match this.check_other_can_serve(group) {
                 Ok(()) => this.offer(group, point).await?,
                 // The switch can still be cancelled.

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 pub(crate) use self::client::Client;
 pub use self::linux::run as run_linux;
-use super::lab::{Lab, NAMES, Role, eventually, items};
+use super::lab::{Lab, LabRole, NAMES, eventually, items};
 use super::seconds;
 use crate::context::Context;
 use crate::shared_disks::network::NETWORKS;
@@ -37,7 +37,7 @@ enum Blow {
     Maintenance,
 }
 
-fn faults() -> Vec<(Role, Blow)> {
+fn faults() -> Vec<(LabRole, Blow)> {
     let blows = [
         Blow::PowerLoss,
         Blow::Freeze,
@@ -49,11 +49,11 @@ fn faults() -> Vec<(Role, Blow)> {
     let mut all = Vec::from_iter(
         blows
             .into_iter()
-            .flat_map(|blow| [(Role::Active, blow), (Role::Standby, blow)]),
+            .flat_map(|blow| [(LabRole::Active, blow), (LabRole::Standby, blow)]),
     );
     all.extend([
-        (Role::Standby, Blow::LinkCut),
-        (Role::Witness, Blow::Maintenance),
+        (LabRole::Standby, Blow::LinkCut),
+        (LabRole::Witness, Blow::Maintenance),
     ]);
     all.retain(|(role, blow)| super::is_wanted(&format!("{role} {blow:?}")));
     all
@@ -72,13 +72,13 @@ impl Lab {
     /// again.
     fn strike<T>(
         &mut self,
-        (role, blow): (Role, Blow),
+        (role, blow): (LabRole, Blow),
         meanwhile: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let roles = self.wait_until_well()?;
         let (lost, serving) = (
             roles.of(role),
-            if role == Role::Active {
+            if role == LabRole::Active {
                 roles.standby
             } else {
                 roles.active
@@ -92,7 +92,11 @@ impl Lab {
             Blow::Kill => self.kill(lost)?,
             Blow::Shutdown => self.shut_down(lost)?,
             Blow::Maintenance => {
-                let at = if role == Role::Witness { serving } else { lost };
+                let at = if role == LabRole::Witness {
+                    serving
+                } else {
+                    lost
+                };
                 self.computers[at].cli_ok(&["server", "maintenance", NAMES[lost]])?;
                 ensure!(
                     self.serves(serving)?,
@@ -110,7 +114,7 @@ impl Lab {
             "the active server may be stopped too: {}",
             refused.text()
         );
-        if blow == Blow::Maintenance && role != Role::Witness {
+        if blow == Blow::Maintenance && role != LabRole::Witness {
             eventually("the repair to wait", || {
                 let pool = self.computers[serving].cli_ok(&["pool", "show", "--json"])?;
                 ensure!(pool.contains("its server is in maintenance"), "{pool}");

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use tools::daemon::Daemon;
 
 use super::faults::{Fault, How};
-use super::lab::{Lab, NAMES, Role, Roles};
+use super::lab::{Lab, LabRole, NAMES, Roles};
 use super::round::Trial;
 use super::with_qemu;
 use crate::context::Context;
@@ -79,19 +79,19 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
     let mut has_transferred = false;
     for computer in order {
         let roles = trial.lab.wait_until_well()?;
-        let role = Role::ALL
+        let role = LabRole::ALL
             .into_iter()
             .find(|role| roles.of(*role) == computer);
         let role = role.context("a member of the pool")?;
         trial.lab.computers[computer].use_binary(binary);
         let mut faults = vec![Fault::Down(role, How::Shutdown)];
-        upgraded_servers += usize::from(role != Role::Witness);
-        trial.lab.has_mixed_versions |= role != Role::Witness;
-        if role != Role::Witness && upgraded_servers == 1 {
+        upgraded_servers += usize::from(role != LabRole::Witness);
+        trial.lab.has_mixed_versions |= role != LabRole::Witness;
+        if role != LabRole::Witness && upgraded_servers == 1 {
             // Each of them once with the old version as the serving server, and once with the new one.
             let mixed = [
                 Fault::CommandsOnStandby,
-                Fault::Down(Role::Active, How::Kill),
+                Fault::Down(LabRole::Active, How::Kill),
             ];
             faults.extend(mixed.into_iter().chain(mixed).chain([Fault::Switch; 2]));
         }
@@ -102,7 +102,7 @@ fn upgrade(context: &Context, trial: &mut Trial, order: [usize; 3]) -> Result<()
             println!("{about}: {measured}");
             let roles = trial.lab.wait_until_well()?;
             if upgraded_servers == 1
-                && role != Role::Witness
+                && role != LabRole::Witness
                 && roles.standby == computer
                 && !has_transferred
             {

@@ -13,7 +13,7 @@ use super::{check_program, with_released_pool};
 use crate::context::Context;
 use crate::released;
 use crate::servers::faults::{Fault, How};
-use crate::servers::lab::{NAMES, Role};
+use crate::servers::lab::{LabRole, NAMES};
 use crate::servers::round::Trial;
 
 /// Upgrades and downgrades while a guest writes.
@@ -85,7 +85,7 @@ fn install_on(
 
 /// Each server takes over once, just after writes.
 fn kill_each_server(trial: &mut Trial, contents: &mut Contents) -> Result<()> {
-    for fault in [Fault::Down(Role::Active, How::Kill); 2] {
+    for fault in [Fault::Down(LabRole::Active, How::Kill); 2] {
         contents.write(&trial.lab)?;
         println!("{fault}: {}", trial.round(fault)?);
         contents.check(&trial.lab)?;

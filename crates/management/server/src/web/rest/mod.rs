@@ -17,7 +17,7 @@ use api::failure::Failure;
 use api::line::LINE_MAX_BYTES;
 use api::model::TokenRole;
 use api::protocol::Request;
-use api::protocol::command::{HttpMethod, Role};
+use api::protocol::command::{AccessRole, HttpMethod};
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{Extension, RawPathParams, RawQuery, State};
@@ -169,7 +169,7 @@ fn with_headers(request: Request, headers: &HeaderMap) -> Request {
 fn with_key(request: Request, headers: &HeaderMap) -> Request {
     let Some(value) = headers
         .get("idempotency-key")
-        .filter(|_| request.definition().role != Role::Read)
+        .filter(|_| request.definition().role != AccessRole::Read)
     else {
         return request;
     };
@@ -187,7 +187,7 @@ fn with_key(request: Request, headers: &HeaderMap) -> Request {
 
 /// The body of a request, if it comes in time and is not too long.
 async fn whole(body: Body, caller: &Caller) -> Result<Vec<u8>, Failure> {
-    let most = match caller.may_change(Role::Volumes) {
+    let most = match caller.may_change(AccessRole::Volumes) {
         Ok(()) => LARGE_BODY_MAX_BYTES,
         Err(_) => BODY_MAX_BYTES,
     };

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use api::commands;
-use api::protocol::command::{Definition, Role, Route};
+use api::protocol::command::{AccessRole, Definition, Route};
 
 /// A command with its address.
 #[derive(Debug)]
@@ -11,7 +11,7 @@ pub struct Operation {
     /// The command's name in JSON.
     pub op: String,
     /// Who may send it.
-    pub role: Role,
+    pub role: AccessRole,
     /// Whether it can have an idempotency key.
     pub takes_key: bool,
     /// Its method, path and schemas.

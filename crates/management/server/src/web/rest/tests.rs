@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use api::commands;
 use api::protocol::Request;
-use api::protocol::command::{HttpMethod, Role, Route};
+use api::protocol::command::{AccessRole, HttpMethod, Route};
 use serde_json::{Value, json};
 
 use super::describe::{document, fields};
@@ -27,7 +27,7 @@ fn each_route_names_fields_of_its_command_and_no_get_changes_anything() {
         );
         assert!(
             method != HttpMethod::GET
-                || operation.role == Role::Read
+                || operation.role == AccessRole::Read
                 || ["token-list", "chap-list", "support"].contains(&&*operation.op),
             "{operation:?}"
         );

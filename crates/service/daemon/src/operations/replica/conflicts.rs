@@ -1,14 +1,14 @@
 //! Acts on a promotion of the other site that became known late, or that was undone.
 
 use api::failure::{Code, Failure};
-use replication::{Group, Role};
+use replication::{Group, SiteRole};
 
 use super::ReplicaOps;
 
 impl ReplicaOps {
     /// Asks whether a conflict still exists. Without an answer, it is taken to exist.
     pub(super) fn ask_about_conflict(&self, group: &Group) {
-        if group.rival.is_none() && group.role != Role::Superseded {
+        if group.rival.is_none() && group.role != SiteRole::Superseded {
             return;
         }
         let name = group.name.clone();
@@ -24,7 +24,7 @@ impl ReplicaOps {
     /// its promotion, the group is closed. If guests have written to it, that waits until none is logged in.
     pub(super) fn follow_late_answers(&self) {
         for group in self.replicator.groups() {
-            if group.role == Role::Primary
+            if group.role == SiteRole::Primary
                 && group.is_superseded()
                 && self.replicator.activity(&group.name).is_unconfirmed
                 && let Err(failure) = self.close_unless_in_use(&group)

@@ -7,7 +7,7 @@ use api::names::Grantee;
 use api::protocol::Backup;
 use api::time::seconds_text;
 use jiff::Timestamp;
-use replication::{Group, Role, Services};
+use replication::{Group, Services, SiteRole};
 
 use super::ReplicaOps;
 
@@ -81,7 +81,7 @@ impl ReplicaOps {
             .as_secs();
         let source_went_back = activity.source_went_back(group);
         let (lacks, refusal) = match group.role {
-            Role::Replica => (self.replicator.lacks(group), activity.refusal),
+            SiteRole::Replica => (self.replicator.lacks(group), activity.refusal),
             _ => (activity.lacks, None),
         };
         let unpaired = self.sites.site(&group.site).is_err().then(|| {
@@ -91,18 +91,18 @@ impl ReplicaOps {
             name: group.name.clone(),
             site: group.site.clone(),
             role: match group.role {
-                Role::Primary => ReplicaRole::Primary,
-                Role::Leaving { .. } => ReplicaRole::Leaving,
-                Role::Offering => ReplicaRole::HandingOver,
-                Role::Replica => ReplicaRole::Replica,
-                Role::Superseded => ReplicaRole::Superseded,
+                SiteRole::Primary => ReplicaRole::Primary,
+                SiteRole::Leaving { .. } => ReplicaRole::Leaving,
+                SiteRole::Offering => ReplicaRole::HandingOver,
+                SiteRole::Replica => ReplicaRole::Replica,
+                SiteRole::Superseded => ReplicaRole::Superseded,
             },
             epoch: group.epoch,
             source_went_back,
-            unconfirmed: group.role == Role::Primary
+            unconfirmed: group.role == SiteRole::Primary
                 && activity.other_is_replica.is_none()
                 && activity.is_unconfirmed,
-            both_are_replicas: group.role == Role::Replica
+            both_are_replicas: group.role == SiteRole::Replica
                 && activity.other_is_replica == Some(true),
             conflict: group.rival.filter(|_| !source_went_back).map(|_| {
                 if group.is_superseded() {
@@ -182,7 +182,7 @@ impl ReplicaOps {
             .replicator
             .groups()
             .into_iter()
-            .filter(|group| group.role == Role::Primary);
+            .filter(|group| group.role == SiteRole::Primary);
         let request = |group: std::sync::Arc<Group>| {
             let it = self.describe_group(&group, None);
             ReplicaCreate {

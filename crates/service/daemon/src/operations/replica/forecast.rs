@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use api::failure::Failure;
 use api::size::HumanSize;
 use daemon_process::timer::{Next, Task};
-use replication::{Frame, Group, Lack, LackLevel, Peer, Reply, Request, Role};
+use replication::{Frame, Group, Lack, LackLevel, Peer, Reply, Request, SiteRole};
 use volume_manager::pool::thin;
 
 use super::ReplicaOps;
@@ -27,7 +27,7 @@ impl ReplicaOps {
             .add(Task::Promotions, Next::After(Duration::ZERO), move |_| {
                 let begun = Instant::now();
                 for group in this.replicator.groups() {
-                    if group.role != Role::Primary
+                    if group.role != SiteRole::Primary
                         && let Ok(_pool) = this.locks.shared()
                         && let Err(failure) = this.forecast(&group.name)
                     {

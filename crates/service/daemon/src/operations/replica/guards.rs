@@ -2,7 +2,7 @@
 
 use api::failure::{Code, Failure};
 use disks::disk::Disk;
-use replication::Role;
+use replication::SiteRole;
 use volume_manager::Volume;
 use volume_manager::pool::{replicas, snapshots};
 
@@ -116,7 +116,7 @@ impl ReplicaOps {
             }
             return Ok(());
         }
-        if let Some(group) = group.filter(|it| it.role == Role::Replica) {
+        if let Some(group) = group.filter(|it| it.role == SiteRole::Replica) {
             let is_lost = replicas::loss_of(&self.pool, &volume).is_some();
             if is_lost || group.is_accepted && group.settings.thin && record.thin.is_none() {
                 self.replicator
@@ -177,7 +177,7 @@ impl ReplicaOps {
     /// The name of a fence domain that this site has given to another one.
     pub(in crate::operations) fn absent_domain(&self, uuid: uuid::Uuid) -> Option<String> {
         let mut groups = self.replicator.groups();
-        groups.retain(|it| it.role != replication::Role::Primary);
+        groups.retain(|it| it.role != replication::SiteRole::Primary);
         let mut domains = groups.iter().filter_map(|it| it.domain.as_ref());
         domains
             .find(|it| it.domain.uuid == uuid)

@@ -10,7 +10,7 @@ use api::events::replica::ReplicaEvent;
 use api::failure::{Code, Failure};
 use api::model::{Promotion, RecoveryPoint, Rejoined, ReplicaGroup, SuspendedGrant};
 use api::protocol::Sink;
-use replication::{Frame, Group, Peer, ReplicaError, Reply, Request, Role};
+use replication::{Frame, Group, Peer, ReplicaError, Reply, Request, SiteRole};
 
 use super::describe::time_of;
 use super::sending::Turn;
@@ -132,7 +132,10 @@ impl ReplicaOps {
             }
             return Ok(warnings);
         }
-        if !matches!(turn.group.role, Role::Leaving { .. } | Role::Offering) {
+        if !matches!(
+            turn.group.role,
+            SiteRole::Leaving { .. } | SiteRole::Offering
+        ) {
             turn.group.check_primary().map_err(failure)?;
             drop(self.close_unused(&turn.group, what)?);
             self.sync(turn, Purpose::Switch)?;
@@ -243,7 +246,7 @@ impl ReplicaOps {
             })?;
         }
         let (group, owned) = (self.group(&name)?, name.clone());
-        let is_in_use = group.role == Role::Primary && group.rival.is_some();
+        let is_in_use = group.role == SiteRole::Primary && group.rival.is_some();
         let _closed = is_in_use
             .then(|| self.close_unused(&group, "become a replica"))
             .transpose()?;
@@ -266,7 +269,7 @@ impl ReplicaOps {
         self.replicator
             .groups()
             .iter()
-            .any(|it| it.role == Role::Primary)
+            .any(|it| it.role == SiteRole::Primary)
     }
 
     /// Closes the data of each group that this site serves, until the other site has said whether it was promoted. It waits for
@@ -276,7 +279,7 @@ impl ReplicaOps {
             .replicator
             .groups()
             .into_iter()
-            .filter(|it| it.role == Role::Primary)
+            .filter(|it| it.role == SiteRole::Primary)
         {
             // A volume that cannot be served has no data to close.
             let closed = Vec::from_iter(

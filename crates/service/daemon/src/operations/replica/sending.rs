@@ -10,7 +10,7 @@ use api::events::replica::ReplicaEvent;
 use api::failure::{Code, Failure};
 use daemon_process::timer::{Next, Task};
 use parking_lot::Mutex;
-use replication::{Group, Role};
+use replication::{Group, SiteRole};
 use sites::{Client, Sending, Tuning};
 use uuid::Uuid;
 
@@ -38,7 +38,7 @@ struct Attempt {
     /// The transfers and commands that are running.
     running: usize,
     /// When the last one ended, and the epoch and the role that the group had then.
-    ended: Option<(Instant, u64, Role)>,
+    ended: Option<(Instant, u64, SiteRole)>,
     /// Why it failed, and the pause after it.
     failed: Option<(String, Duration)>,
     /// The event log has a failure, and no success since.
@@ -67,13 +67,13 @@ impl Attempt {
         match (&self.failed, group.role) {
             _ if (group.rival.is_some() || seeks_primary) && now >= ended + ASK_AGAIN => true,
             (Some((_, pause)), _) => now >= ended + *pause,
-            (None, Role::Primary) if group.is_paused => now >= ended + UPKEEP,
-            (None, Role::Primary) => {
+            (None, SiteRole::Primary) if group.is_paused => now >= ended + UPKEEP,
+            (None, SiteRole::Primary) => {
                 group.sending.is_some()
                     || age_ms.is_none_or(|age_ms| age_ms / 1000 >= group.settings.every_s)
             }
-            (None, Role::Replica | Role::Superseded) => now >= ended + UPKEEP,
-            (None, Role::Leaving { .. } | Role::Offering) => true,
+            (None, SiteRole::Replica | SiteRole::Superseded) => now >= ended + UPKEEP,
+            (None, SiteRole::Leaving { .. } | SiteRole::Offering) => true,
         }
     }
 }
@@ -118,7 +118,7 @@ impl Turn {
         let (Turn { ops, group, begun }, failure) = (self, result.as_ref().err());
         // The step of a replica sends nothing, so it does not count for a role that the site has got meanwhile.
         let now = match ops.group(&group.name) {
-            Ok(now) if group.role != Role::Replica => now,
+            Ok(now) if group.role != SiteRole::Replica => now,
             _ => Arc::clone(group),
         };
         let mut attempts = ops.attempts.0.lock();
@@ -145,7 +145,7 @@ impl Turn {
                     reason: failure.to_string(),
                 });
             }
-            None if std::mem::take(&mut attempt.is_logged) && now.role == Role::Primary => {
+            None if std::mem::take(&mut attempt.is_logged) && now.role == SiteRole::Primary => {
                 ops.record_of_replica(ReplicaEvent::ReplicaResumed { group })
             }
             _ => {}
@@ -157,7 +157,7 @@ impl Turn {
     pub(super) fn step(&self) -> Result<(), Failure> {
         let (ops, name) = (&self.ops, self.group.name.clone());
         let stepped = match self.group.role {
-            Role::Replica => ops.replicate(async move |it| {
+            SiteRole::Replica => ops.replicate(async move |it| {
                 it.tidy(&name).await?;
                 it.forecast_rollback(&name).await;
                 Ok(())
@@ -196,7 +196,7 @@ impl ReplicaOps {
 
     /// Whether this site is the replica, and does not know that the other one serves.
     fn seeks_primary(&self, group: &Group) -> bool {
-        group.role == Role::Replica
+        group.role == SiteRole::Replica
             && self.replicator.activity(&group.name).other_is_replica != Some(false)
     }
 
@@ -353,7 +353,7 @@ mod tests {
         .unwrap();
         let ended = Instant::now();
         let attempt = Attempt {
-            ended: Some((ended, 2, Role::Primary)),
+            ended: Some((ended, 2, SiteRole::Primary)),
             ..Attempt::default()
         };
         assert!(!attempt.is_due(&group, false, ended + ASK_AGAIN, 0));
