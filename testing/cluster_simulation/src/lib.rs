@@ -31,8 +31,8 @@ pub use planted_bugs::{all_cases, case_that_finds};
 pub use sick::cases::CASES as SICK_PARTS;
 pub use simulated_kernel::Outcome;
 use simulated_kernel::timeout;
+use world::{HistoryVerdict, Plan, RECOVERY_TIME, World};
 pub use world::{Images, Pairs, Product};
-use world::{Plan, RECOVERY_TIME, Verdict, World};
 
 /// What happens after the sites are set up.
 #[derive(Clone, Copy)]
@@ -92,7 +92,7 @@ async fn report(product: Product, seed: u64, script: Script) -> Report {
         Script::Case(case) => (case.plan)(),
         Script::Cell(cell) => cell.plan(),
     };
-    let verdict = Rc::new(Verdict::default());
+    let verdict = Rc::new(HistoryVerdict::default());
     let mut world = None;
     let history = async {
         let world = Rc::clone(world.insert(World::new(seed, &plan, &product, &verdict).await?));

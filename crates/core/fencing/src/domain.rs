@@ -184,7 +184,7 @@ pub struct DomainState {
     /// Number of the last decision; 0 before the first.
     pub epoch: u64,
     /// The last verdict of a race.
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<DecidedRace>,
     /// Members that have no access, by name.
     pub fenced: BTreeMap<String, FencedMember>,
 }
@@ -192,7 +192,7 @@ pub struct DomainState {
 /// The outcome of a race.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Verdict {
+pub struct DecidedRace {
     /// The epoch that began with it.
     pub epoch: u64,
     /// The members that continue. Empty if no group had more than half of all votes.

@@ -30,8 +30,8 @@ pub mod votes;
 pub use claim::{Claim, ClaimAnswer, ClaimRefusal, ClaimVerdict};
 pub use coordinator::{Action, Coordinator, Input};
 pub use domain::{
-    Domain, DomainError, DomainState, FenceCause, FencedMember, Member, Prefer, Quorum,
-    QuorumPlace, Secret, Verdict,
+    DecidedRace, Domain, DomainError, DomainState, FenceCause, FencedMember, Member, Prefer,
+    Quorum, QuorumPlace, Secret,
 };
 pub use incarnation::incarnation;
 pub use method::{Method, MethodError};

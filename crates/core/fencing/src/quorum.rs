@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::domain::Verdict;
+use crate::domain::DecidedRace;
 
 /// How long the quorum device is waited for, in milliseconds; then it has no votes in this race.
 pub const QUORUM_LIMIT_MS: u64 = 3_000;
@@ -32,7 +32,7 @@ pub struct QuorumRegister {
     /// The domains that may still have fenced members, each with the epoch of its last grant.
     pub standing: BTreeMap<Uuid, u64>,
     /// The last reported verdict, for an operator who has to rebuild a configuration.
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<DecidedRace>,
 }
 
 /// A server asks for the votes of an epoch.
@@ -73,7 +73,7 @@ pub enum QuorumRequest {
         epoch: u64,
     },
     /// Store a verdict.
-    Tell(Verdict),
+    Tell(DecidedRace),
 }
 
 /// The answer to a [`QuorumRequest`].
@@ -130,7 +130,7 @@ impl QuorumRegister {
     }
 
     /// Stores a verdict, unless a newer one is stored.
-    pub fn tell(&self, verdict: &Verdict) -> Self {
+    pub fn tell(&self, verdict: &DecidedRace) -> Self {
         let mut next = self.clone();
         let known = self.verdict.as_ref().map_or(0, |known| known.epoch);
         if verdict.epoch > known {

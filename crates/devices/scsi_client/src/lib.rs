@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use scsi::{Cdb, ParseError};
 
 pub use take::{can_be_taken, is_taken_with, let_go, take};
-pub use verdict::{Refusal, Verdict, judge};
+pub use verdict::{Refusal, StatusVerdict, judge};
 
 /// Whoever sends a command and waits for its answer.
 pub trait Ask {

@@ -12,7 +12,7 @@ const MOST_ABORTS: u32 = 20;
 
 /// What is done now.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum StatusVerdict {
     /// It has succeeded.
     Done,
     /// The reason passes: once more, after this time.
@@ -41,12 +41,12 @@ impl fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 /// Judges a SCSI status and its sense data. `refusals` is how often the command was refused before.
-pub fn judge(status: u8, sense: &[u8], refusals: u32) -> Verdict {
+pub fn judge(status: u8, sense: &[u8], refusals: u32) -> StatusVerdict {
     match Status::from_code(status) {
-        Some(Status::Good) => Verdict::Done,
-        Some(Status::Busy | Status::TaskSetFull) => Verdict::Again(Duration::from_millis(20)),
-        Some(Status::TaskAborted) => Verdict::Again(Duration::ZERO),
-        Some(Status::ReservationConflict) => Verdict::Failed(block::Taken.into()),
+        Some(Status::Good) => StatusVerdict::Done,
+        Some(Status::Busy | Status::TaskSetFull) => StatusVerdict::Again(Duration::from_millis(20)),
+        Some(Status::TaskAborted) => StatusVerdict::Again(Duration::ZERO),
+        Some(Status::ReservationConflict) => StatusVerdict::Failed(block::Taken.into()),
         Some(Status::CheckCondition) => match Sense::parse(sense) {
             Ok(sense) => by_sense(&sense, refusals),
             Err(error) => failed(
@@ -58,20 +58,20 @@ pub fn judge(status: u8, sense: &[u8], refusals: u32) -> Verdict {
     }
 }
 
-fn by_sense(sense: &Sense, refusals: u32) -> Verdict {
-    let refused = |kind| Verdict::Failed(io::Error::new(kind, Refusal(*sense)));
+fn by_sense(sense: &Sense, refusals: u32) -> StatusVerdict {
+    let refused = |kind| StatusVerdict::Failed(io::Error::new(kind, Refusal(*sense)));
     match sense.key {
-        SenseKey::RecoveredError if !sense.deferred => Verdict::Done,
-        SenseKey::UnitAttention => Verdict::Again(Duration::ZERO),
+        SenseKey::RecoveredError if !sense.deferred => StatusVerdict::Done,
+        SenseKey::UnitAttention => StatusVerdict::Again(Duration::ZERO),
         // 04h: it becomes ready, or somebody has to do something there. 3Ah and others do not pass.
         SenseKey::NotReady if sense.additional.code == 0x04 => {
-            Verdict::Again(Duration::from_millis(250))
+            StatusVerdict::Again(Duration::from_millis(250))
         }
         // Neither NO SENSE nor the report about an earlier command says that this one was carried out.
         SenseKey::AbortedCommand | SenseKey::NoSense | SenseKey::RecoveredError
             if refusals < MOST_ABORTS =>
         {
-            Verdict::Again(Duration::from_millis(10))
+            StatusVerdict::Again(Duration::from_millis(10))
         }
         SenseKey::DataProtect
             if sense.additional == AdditionalSense::SPACE_ALLOCATION_FAILED_WRITE_PROTECT =>
@@ -85,8 +85,8 @@ fn by_sense(sense: &Sense, refusals: u32) -> Verdict {
     }
 }
 
-fn failed(kind: ErrorKind, why: &str) -> Verdict {
-    Verdict::Failed(io::Error::new(kind, why.to_owned()))
+fn failed(kind: ErrorKind, why: &str) -> StatusVerdict {
+    StatusVerdict::Failed(io::Error::new(kind, why.to_owned()))
 }
 
 #[cfg(test)]
@@ -98,9 +98,9 @@ mod tests {
     fn said(status: Status, sense: Option<Sense>, refusals: u32) -> String {
         let sense = sense.map_or_else(Vec::new, |sense| sense.encode(SenseFormat::Fixed));
         match judge(status.code(), &sense, refusals) {
-            Verdict::Done => "done".into(),
-            Verdict::Again(after) => format!("again after {} ms", after.as_millis()),
-            Verdict::Failed(error) => format!("{:?}", error.kind()),
+            StatusVerdict::Done => "done".into(),
+            StatusVerdict::Again(after) => format!("again after {} ms", after.as_millis()),
+            StatusVerdict::Failed(error) => format!("{:?}", error.kind()),
         }
     }
 

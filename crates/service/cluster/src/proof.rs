@@ -188,7 +188,7 @@ pub fn unseen(device: &str, why: Option<&str>) -> String {
 
 /// What is concluded about a standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct StandbyVerdict {
     /// It would take over, and serve every volume at every address.
     pub automatic: bool,
     /// What is wrong with it. What hinders a takeover comes first.
@@ -206,7 +206,7 @@ pub fn judge(
     serving: &Serving,
     reached: &BTreeSet<Uuid>,
     forecast: &Forecast,
-) -> Verdict {
+) -> StandbyVerdict {
     let mut blockers = Vec::new();
     if age >= VALID {
         blockers.push(format!("its last proof is {} s old", age.as_secs()));
@@ -266,7 +266,7 @@ pub fn judge(
     if says.features.is_empty() {
         problems.push("its version does not prove that it can take over: upgrade it".to_owned());
     }
-    Verdict {
+    StandbyVerdict {
         automatic,
         problems,
         cause: (!forecast.opens).then_some(ServerCause::NoMajority),
@@ -332,7 +332,7 @@ mod tests {
         }
     }
 
-    fn verdict(says: &Sender, age: Duration, serving: &Serving, unserved: usize) -> Verdict {
+    fn verdict(says: &Sender, age: Duration, serving: &Serving, unserved: usize) -> StandbyVerdict {
         let examples = vec![("v".to_owned(), Lack::Keys); unserved.min(1)];
         let forecast = Forecast {
             opens: true,

@@ -40,7 +40,7 @@ pub use members::Beginning;
 pub use open::{Inspection, inspect};
 pub use open::{read_version, refusal};
 pub use replica::{QUORUM_PATIENCE, READ_PATIENCE, REPAIR_PATIENCE, STRAGGLER_PATIENCE};
-pub use verdict::{HeaderRead, Verdict};
+pub use verdict::{HeaderRead, StoreVerdict};
 pub use verify::Finding;
 
 use block::{BlockDevice, aligned_buffer};

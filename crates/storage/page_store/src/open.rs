@@ -9,7 +9,7 @@ use super::pages::{BadCopy, Pages, complete, scan};
 use super::replica::{
     HeaderCopies, QUORUM_PATIENCE, READ_PATIENCE, ReplicaState, STRAGGLER_PATIENCE, geometry_of,
 };
-use super::verdict::{HeaderRead, Verdict, verdict};
+use super::verdict::{HeaderRead, StoreVerdict, verdict};
 use super::{
     Geometry, Header, Identity, PAGE_BYTES, PageStore, Replica, ReplicaHealth, Source, StoreError,
 };
@@ -182,14 +182,14 @@ pub struct Inspection {
     /// Per replica, in the order given.
     pub reads: Vec<HeaderRead>,
     /// The verdict on them.
-    pub verdict: Verdict,
+    pub verdict: StoreVerdict,
 }
 
 impl Inspection {
     /// The current content, when the verdict has one.
     pub fn content(&self) -> Option<&Content> {
         match &self.verdict {
-            Verdict::Current { best, .. } => match &self.reads[*best] {
+            StoreVerdict::Current { best, .. } => match &self.reads[*best] {
                 HeaderRead::Valid(header) => Some(&header.content),
                 _ => None,
             },
@@ -217,7 +217,7 @@ pub(super) async fn read_all<D: BlockDevice>(
     identity: Identity,
     replicas: &[Replica<D>],
     patience: ReadPatience,
-) -> Result<(Vec<(Geometry, CopyRead)>, Verdict), StoreError> {
+) -> Result<(Vec<(Geometry, CopyRead)>, StoreVerdict), StoreError> {
     let geometries = replicas
         .iter()
         .map(geometry_of)
@@ -239,7 +239,7 @@ pub(super) async fn read_all<D: BlockDevice>(
                 .map(|copy| copy.as_ref().map_or_else(silent, |copy| copy.read.clone()))
                 .collect();
             Some(match verdict(&reads) {
-                Verdict::Current { .. } => patience.rest,
+                StoreVerdict::Current { .. } => patience.rest,
                 _ => patience.quorum,
             })
         },
@@ -295,18 +295,18 @@ pub fn refusal<D: BlockDevice>(
 ) -> Option<StoreError> {
     let detail = || detail(replicas, &inspection.reads);
     Some(match inspection.verdict {
-        Verdict::Current { .. } => return None,
-        Verdict::LostQuorum { valid, need, of } => StoreError::LostQuorum {
+        StoreVerdict::Current { .. } => return None,
+        StoreVerdict::LostQuorum { valid, need, of } => StoreError::LostQuorum {
             valid,
             need,
             of,
             detail: detail(),
         },
-        Verdict::Fork { .. } => StoreError::Fork { detail: detail() },
-        Verdict::Foreign(uuid) => StoreError::Foreign { uuid },
-        Verdict::Unsupported(version) => StoreError::Unsupported { version },
-        Verdict::Torn => StoreError::Torn { detail: detail() },
-        Verdict::Empty => StoreError::Empty,
+        StoreVerdict::Fork { .. } => StoreError::Fork { detail: detail() },
+        StoreVerdict::Foreign(uuid) => StoreError::Foreign { uuid },
+        StoreVerdict::Unsupported(version) => StoreError::Unsupported { version },
+        StoreVerdict::Torn => StoreError::Torn { detail: detail() },
+        StoreVerdict::Empty => StoreError::Empty,
     })
 }
 
@@ -345,7 +345,7 @@ impl<D: BlockDevice> PageStore<D> {
         let (copies, verdict) = read_all(identity, &replicas, patience).await?;
         let reads: Vec<HeaderRead> = copies.iter().map(|(_, copy)| copy.read.clone()).collect();
         let inspection = Inspection { reads, verdict };
-        let Verdict::Current { best, settled, .. } = inspection.verdict else {
+        let StoreVerdict::Current { best, settled, .. } = inspection.verdict else {
             return Err(refusal(&replicas, &inspection).unwrap_or(StoreError::Empty));
         };
         let reads = inspection.reads;

@@ -25,7 +25,7 @@ pub enum HeaderRead {
 
 /// The verdict on all replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum StoreVerdict {
     /// The content of replica `best` is current.
     Current {
         /// Position of a replica that has it.
@@ -68,9 +68,9 @@ pub fn majority(members: usize) -> usize {
 }
 
 /// The verdict if too few of a store's members have a valid header.
-fn lost_quorum(valid: usize, of: usize) -> Option<Verdict> {
+fn lost_quorum(valid: usize, of: usize) -> Option<StoreVerdict> {
     let need = majority(of);
-    (valid < need).then_some(Verdict::LostQuorum { valid, need, of })
+    (valid < need).then_some(StoreVerdict::LostQuorum { valid, need, of })
 }
 
 /// Whether an open store with these members would open again on the devices that `is_there` accepts. A member that has missed a
@@ -84,7 +84,7 @@ pub fn would_open(members: &[ReplicaInfo], is_there: impl Fn(Uuid) -> bool) -> b
 }
 
 /// Decides which content is current, from the headers of all reachable replicas.
-pub fn verdict(reads: &[HeaderRead]) -> Verdict {
+pub fn verdict(reads: &[HeaderRead]) -> StoreVerdict {
     let valid: Vec<(usize, &Header)> = reads
         .iter()
         .enumerate()
@@ -110,7 +110,7 @@ pub fn verdict(reads: &[HeaderRead]) -> Verdict {
             if same_epoch && a.content.writer != b.content.writer
                 || same_number && a.content != b.content
             {
-                return Verdict::Fork { left, right };
+                return StoreVerdict::Fork { left, right };
             }
         }
     }
@@ -132,42 +132,44 @@ pub fn verdict(reads: &[HeaderRead]) -> Verdict {
         })
         .map(|(index, _)| index)
         .collect();
-    Verdict::Current {
+    StoreVerdict::Current {
         best,
         repair,
         settled: current >= majority(members.len()) && votes == members.len(),
     }
 }
 
-fn nothing_valid(reads: &[HeaderRead]) -> Verdict {
+fn nothing_valid(reads: &[HeaderRead]) -> StoreVerdict {
     if reads.is_empty() {
         // No replica was read, so the store is not known to be empty.
-        return Verdict::LostQuorum {
+        return StoreVerdict::LostQuorum {
             valid: 0,
             need: 1,
             of: 0,
         };
     }
-    let mut worst = Verdict::Empty;
+    let mut worst = StoreVerdict::Empty;
     for read in reads {
         match read {
             HeaderRead::Unreadable(_) => {
-                return Verdict::LostQuorum {
+                return StoreVerdict::LostQuorum {
                     valid: 0,
                     need: majority(reads.len()),
                     of: reads.len(),
                 };
             }
             HeaderRead::Bad(HeaderError::Foreign { uuid, .. }) => {
-                worst = Verdict::Foreign(*uuid);
+                worst = StoreVerdict::Foreign(*uuid);
             }
-            HeaderRead::Bad(HeaderError::Unsupported { version }) if worst == Verdict::Empty => {
-                worst = Verdict::Unsupported(*version);
+            HeaderRead::Bad(HeaderError::Unsupported { version })
+                if worst == StoreVerdict::Empty =>
+            {
+                worst = StoreVerdict::Unsupported(*version);
             }
             HeaderRead::Bad(HeaderError::Torn | HeaderError::Invalid { .. })
-                if worst == Verdict::Empty =>
+                if worst == StoreVerdict::Empty =>
             {
-                worst = Verdict::Torn;
+                worst = StoreVerdict::Torn;
             }
             _ => {}
         }
@@ -226,7 +228,7 @@ mod tests {
             .map(|(position, text)| read(position, text, members))
             .collect();
         match verdict(&reads) {
-            Verdict::Current {
+            StoreVerdict::Current {
                 best,
                 repair,
                 settled,
@@ -239,14 +241,14 @@ mod tests {
                     .map(|index| format!(", repair {index}"))
                     .collect::<String>()
             ),
-            Verdict::LostQuorum { valid, need, of } => {
+            StoreVerdict::LostQuorum { valid, need, of } => {
                 format!("lost: {valid} of {of}, need {need}")
             }
-            Verdict::Fork { left, right } => format!("fork {left} {right}"),
-            Verdict::Foreign(_) => "foreign".into(),
-            Verdict::Unsupported(_) => "unsupported".into(),
-            Verdict::Torn => "torn".into(),
-            Verdict::Empty => "empty".into(),
+            StoreVerdict::Fork { left, right } => format!("fork {left} {right}"),
+            StoreVerdict::Foreign(_) => "foreign".into(),
+            StoreVerdict::Unsupported(_) => "unsupported".into(),
+            StoreVerdict::Torn => "torn".into(),
+            StoreVerdict::Empty => "empty".into(),
         }
     }
 

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::store::identity;
 use super::{ConfigError, ConfigStore};
 use block::BlockDevice;
-use page_store::{self, HeaderRead, PageStore, Replica, StoreError, Verdict};
+use page_store::{self, HeaderRead, PageStore, Replica, StoreError, StoreVerdict};
 
 /// One version of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl<D: BlockDevice> ConfigStore<D> {
         versions.sort_by_key(|version| std::cmp::Reverse((version.epoch, version.sequence)));
         Ok(ConfigCopies {
             refusal: page_store::refusal(replicas, &inspection),
-            fork: matches!(inspection.verdict, Verdict::Fork { .. }),
+            fork: matches!(inspection.verdict, StoreVerdict::Fork { .. }),
             versions,
             highest_claim,
         })

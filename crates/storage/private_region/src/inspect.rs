@@ -12,7 +12,7 @@ use super::table::Table;
 use super::{PrivateRegion, PrivateRegionError, identity, inconsistent};
 use block::BlockDevice;
 use page_store::header::Content;
-use page_store::{self, Beginning, HeaderRead, PageChange, PageStore, Replica, Verdict};
+use page_store::{self, Beginning, HeaderRead, PageChange, PageStore, Replica, StoreVerdict};
 
 /// The state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,7 +141,7 @@ async fn look<D: BlockDevice>(
         .content()
         .and_then(|content| contents.iter().position(|known| known == content));
     let problem = match (&headers.verdict, current) {
-        (Verdict::Current { .. }, Some(index)) => versions[index].state.clone().err(),
+        (StoreVerdict::Current { .. }, Some(index)) => versions[index].state.clone().err(),
         _ => page_store::refusal(replicas, &headers).map(|error| error.to_string()),
     };
     Ok(Look {

@@ -29,12 +29,12 @@ pub const RECOVERY_TIME: Duration = Duration::from_secs(180);
 
 /// The first promise that a history has broken.
 #[derive(Default)]
-pub struct Verdict {
+pub struct HistoryVerdict {
     violation: RefCell<Option<String>>,
     changed: Notify,
 }
 
-impl Verdict {
+impl HistoryVerdict {
     pub fn violation(&self, what: impl Display) {
         note(format_args!("VIOLATION: {what:#}"));
         self.violation
@@ -72,7 +72,7 @@ pub struct World {
     pub images: RefCell<Images>,
     /// The commits during the commands of a cell of the table.
     pub commits: Cell<u32>,
-    verdict: Rc<Verdict>,
+    verdict: Rc<HistoryVerdict>,
     random: RefCell<Random>,
     coverage: Rc<Coverage>,
     lasting: RefCell<Vec<Ongoing>>,
@@ -89,7 +89,7 @@ impl World {
         seed: u64,
         plan: &Plan,
         product: &Product,
-        verdict: &Rc<Verdict>,
+        verdict: &Rc<HistoryVerdict>,
     ) -> Result<Rc<Self>> {
         note(format_args!("{plan:?}"));
         let mut sites = Vec::new();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use simulated_kernel::{Exit, Host, Process, note, sleep, spawn, timeout};
 
-use super::Verdict;
+use super::HistoryVerdict;
 
 /// `RestartSec` and `TimeoutStopSec` of the package's unit.
 const RESTART_DELAY: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ pub struct Server {
     pub name: String,
     pub host: Host,
     pub(super) product: Product,
-    pub(super) verdict: Rc<Verdict>,
+    pub(super) verdict: Rc<HistoryVerdict>,
     arguments: String,
     daemon: RefCell<Option<Process>>,
     starts: Cell<u64>,
@@ -44,7 +44,7 @@ impl Server {
         addresses: &[Ipv4Addr],
         arguments: String,
         product: &Product,
-        verdict: &Rc<Verdict>,
+        verdict: &Rc<HistoryVerdict>,
     ) -> Rc<Self> {
         let host = Host::new(name, addresses);
         host.create_directory("/var/lib");

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::{
-    Disk, ISCSI_PORT, NVME_PORT, Product, Server, Site, SitePlan, Topology, Verdict, addresses,
-    eventually,
+    Disk, HistoryVerdict, ISCSI_PORT, NVME_PORT, Product, Server, Site, SitePlan, Topology,
+    addresses, eventually,
 };
 
 const ARRAY_TARGET: &str = "iqn.2026-11.com.example:array";
@@ -23,7 +23,7 @@ pub(super) async fn site(
     number: usize,
     plan: &SitePlan,
     product: &Product,
-    verdict: &Rc<Verdict>,
+    verdict: &Rc<HistoryVerdict>,
 ) -> Result<Site> {
     let names = NAMES[number];
     let target_name = format!("iqn.2026-11.com.example:{}", names[0]);

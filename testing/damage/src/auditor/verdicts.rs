@@ -5,7 +5,7 @@ use std::time::Duration;
 use pool_config::{Plex, VolumeRecord};
 use uuid::Uuid;
 use volume::checksums::FindingKind;
-use volume::checksums::probes::{Observation, Verdict};
+use volume::checksums::probes::{Observation, RangeVerdict};
 
 use super::{Auditor, ZEROES, is_snapshot_store};
 use crate::ledger::{Cause, Wound};
@@ -15,10 +15,10 @@ use crate::places::{BLOCK, FIRST_LEAF, LEAF_COVERS};
 const LONGEST_REPAIR: Duration = Duration::from_secs(120);
 
 /// Whether a verdict says that no copy is intact. The others blame the disk of one copy.
-fn is_about_all(verdict: Verdict) -> bool {
+fn is_about_all(verdict: RangeVerdict) -> bool {
     matches!(
         verdict,
-        Verdict::NoGoodCopy | Verdict::Found(FindingKind::Damaged)
+        RangeVerdict::NoGoodCopy | RangeVerdict::Found(FindingKind::Damaged)
     )
 }
 
@@ -29,22 +29,26 @@ impl Auditor {
             .trace(format_args!("{verdict:?} in {range:?} of {name}"));
         self.expose_all();
         let (kind, plexes) = match verdict {
-            Verdict::Crowded => {
+            RangeVerdict::Crowded => {
                 self.was_crowded.set(true);
                 self.ledger.borrow_mut().was_ever_crowded = true;
                 return self.scene.count("too many changes", 1);
             }
-            Verdict::Found(FindingKind::Unprotected) => return self.judge_loss(seen),
-            Verdict::Counted(plex) => ("damage: caught", vec![plex]),
-            Verdict::Found(FindingKind::Repaired { plex, .. }) => ("damage: repaired", vec![plex]),
-            Verdict::Found(FindingKind::NotRepaired { plex, .. }) => {
+            RangeVerdict::Found(FindingKind::Unprotected) => return self.judge_loss(seen),
+            RangeVerdict::Counted(plex) => ("damage: caught", vec![plex]),
+            RangeVerdict::Found(FindingKind::Repaired { plex, .. }) => {
+                ("damage: repaired", vec![plex])
+            }
+            RangeVerdict::Found(FindingKind::NotRepaired { plex, .. }) => {
                 ("damage: bypassed", vec![plex])
             }
-            Verdict::Found(FindingKind::Transient { plex, .. }) => {
+            RangeVerdict::Found(FindingKind::Transient { plex, .. }) => {
                 ("damage: read again", vec![plex])
             }
-            Verdict::Found(FindingKind::Damaged) => ("damage: reported", seen.readable.clone()),
-            Verdict::NoGoodCopy => {
+            RangeVerdict::Found(FindingKind::Damaged) => {
+                ("damage: reported", seen.readable.clone())
+            }
+            RangeVerdict::NoGoodCopy => {
                 self.last_refusal.set(Some(self.world.time()));
                 self.ledger.borrow_mut().has_refused = true;
                 ("damage: refused", seen.readable.clone())

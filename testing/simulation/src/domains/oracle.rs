@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fencing::{Action, ClaimAnswer, ClaimVerdict, Domain, QuorumRegister, Verdict};
+use fencing::{Action, ClaimAnswer, ClaimVerdict, DecidedRace, Domain, QuorumRegister};
 use uuid::Uuid;
 
 use crate::domains::plan::{names, number};
@@ -32,7 +32,7 @@ pub struct Oracle {
     /// Who was told to be fenced with proof, to a winner or to whoever asked for it, and not unfenced since.
     pub promised: u8,
     /// Every verdict that was durable once, by epoch.
-    verdicts: BTreeMap<u64, Verdict>,
+    verdicts: BTreeMap<u64, DecidedRace>,
     /// What a claim was told in an epoch.
     answers: BTreeMap<(Uuid, String, u64), ClaimAnswer>,
     /// Who was told to have won a race, by epoch.

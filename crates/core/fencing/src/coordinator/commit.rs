@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::race::Race;
 use super::{Action, CommitOutcome, Coordinator, Event, Reply, RequestError, pause_ms};
-use crate::domain::{Domain, FenceCause, FencedMember, Verdict};
+use crate::domain::{DecidedRace, Domain, FenceCause, FencedMember};
 use crate::votes::decide;
 
 /// The shortest and the longest delay before a commit is retried.
@@ -233,7 +233,7 @@ impl Coordinator {
             let ids = standing.ids().into_iter().collect();
             (standing.claim.member.clone(), ids)
         });
-        next.state.verdict = Some(Verdict {
+        next.state.verdict = Some(DecidedRace {
             epoch,
             claims: named.collect(),
             winners: decision.winners,

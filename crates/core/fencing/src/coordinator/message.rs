@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::event::Event;
 use crate::claim::{Claim, ClaimAnswer, ClaimRefusal};
 use crate::domain::DomainError;
-use crate::domain::{Domain, Prefer, Quorum, Verdict};
+use crate::domain::{DecidedRace, Domain, Prefer, Quorum};
 use crate::method::Method;
 use crate::quorum::{QuorumAnswer, QuorumAsk, QuorumRegister};
 use crate::votes::Survey;
@@ -209,7 +209,7 @@ pub enum Action {
     /// Store the verdict on the quorum device too ([`QuorumRegister::tell`]), if it can be reached. No result is expected.
     TellQuorum {
         /// The verdict.
-        verdict: Verdict,
+        verdict: DecidedRace,
     },
     /// Tell the quorum device that all fences from its grants up to this epoch have ended ([`QuorumRegister::close`]). No result
     /// is expected, because the next probe shows whether it worked.

@@ -83,7 +83,7 @@ impl Refusal {
 }
 
 /// How a transaction ends. `Ok(true)` means that the controller has authenticated itself too.
-pub type Verdict = Result<bool, Refusal>;
+pub type AuthVerdict = Result<bool, Refusal>;
 
 #[derive(Debug, Default)]
 enum Step {
@@ -170,7 +170,7 @@ impl Authentication {
     }
 
     /// Takes the message of an Authentication Send. Returns the verdict if that ends the transaction.
-    pub fn take(&mut self, message: &[u8], account: Option<&Account>) -> Option<Verdict> {
+    pub fn take(&mut self, message: &[u8], account: Option<&Account>) -> Option<AuthVerdict> {
         let step = std::mem::take(&mut self.step);
         let next = match (message.first_chunk::<8>(), step) {
             (None, _) => Err(Refusal::Payload),
@@ -237,7 +237,7 @@ impl Authentication {
         &mut self,
         length_bytes: usize,
         random: &[u8; RANDOM_BYTES],
-    ) -> (Completion, Option<Verdict>) {
+    ) -> (Completion, Option<AuthVerdict>) {
         let mut message = vec![0; 16];
         put(&mut message, 4, self.transaction.to_le_bytes());
         // A hash has at most 64 bytes.

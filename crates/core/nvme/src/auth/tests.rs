@@ -38,7 +38,7 @@ fn offer(hashes: &[u8], groups: &[u8]) -> Vec<u8> {
 fn transaction(
     account: Option<&Account>,
     edit: impl FnOnce(&mut Vec<u8>),
-) -> (Authentication, Completion, Option<Verdict>) {
+) -> (Authentication, Completion, Option<AuthVerdict>) {
     let mut authentication = Authentication::new(NAMES.0.into(), NAMES.1.into());
     assert_eq!(authentication.take(&offer(&[1, 2], &[1, 0]), account), None);
     let sent = authentication.give(4096, &[5; RANDOM_BYTES]).0.data;

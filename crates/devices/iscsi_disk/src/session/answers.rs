@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use iscsi::initiator::{Completion, Residual};
 use scsi::sense::{AdditionalSense, SenseKey};
 use scsi::{Cdb, Sense, Status};
-use scsi_client::{Refusal, Verdict, judge};
+use scsi_client::{Refusal, StatusVerdict, judge};
 
 use super::{Gate, Purpose, Session};
 use crate::end::End;
@@ -35,9 +35,11 @@ impl Session<'_> {
         }
         match sent.what {
             Purpose::Request { request, .. } => match verdict(&completion, &request) {
-                Verdict::Done => self.succeeded(request, std::mem::take(&mut completion.data_in)),
-                Verdict::Again(after) => self.repeat(request, after, sense),
-                Verdict::Failed(error) => self.failed(request, error),
+                StatusVerdict::Done => {
+                    self.succeeded(request, std::mem::take(&mut completion.data_in))
+                }
+                StatusVerdict::Again(after) => self.repeat(request, after, sense),
+                StatusVerdict::Failed(error) => self.failed(request, error),
             },
             Purpose::Synchronize(writes) => self.synchronized(writes, &completion, sense),
         }
@@ -159,37 +161,37 @@ impl Session<'_> {
                 .into_iter()
                 .for_each(|write| self.deliver(write, BytesMut::new()));
         }
-        if !matches!(outcome(completion, 0), Verdict::Done) {
+        if !matches!(outcome(completion, 0), StatusVerdict::Done) {
             // The target reports a lost cache once, and the loss may include these.
             writes.append(&mut self.cached.borrow_mut());
         }
         for write in writes {
             match outcome(completion, write.refusals) {
-                Verdict::Done => self.deliver(write, BytesMut::new()),
-                Verdict::Again(after) => self.repeat(write, after, sense),
-                Verdict::Failed(error) => self.failed(write, error),
+                StatusVerdict::Done => self.deliver(write, BytesMut::new()),
+                StatusVerdict::Again(after) => self.repeat(write, after, sense),
+                StatusVerdict::Failed(error) => self.failed(write, error),
             }
         }
     }
 }
 
-fn outcome(completion: &Completion, refusals: u32) -> Verdict {
+fn outcome(completion: &Completion, refusals: u32) -> StatusVerdict {
     match completion.response {
         0 => judge(completion.status, &completion.sense, refusals),
-        _ => Verdict::Failed(io::Error::other(
+        _ => StatusVerdict::Failed(io::Error::other(
             "the target could not complete the command",
         )),
     }
 }
 
 /// As [`outcome`], and a write of which the target took only a part has failed.
-fn verdict(completion: &Completion, request: &Request) -> Verdict {
+fn verdict(completion: &Completion, request: &Request) -> StatusVerdict {
     match (outcome(completion, request.refusals), completion.residual) {
-        (Verdict::Done, Residual::Underflow(bytes) | Residual::Overflow(bytes))
+        (StatusVerdict::Done, Residual::Underflow(bytes) | Residual::Overflow(bytes))
             if bytes > 0 && matches!(request.cdb, Cdb::Write(_)) =>
         {
             let why = format!("the target did not write {bytes} bytes of the command");
-            Verdict::Failed(io::Error::new(ErrorKind::WriteZero, why))
+            StatusVerdict::Failed(io::Error::new(ErrorKind::WriteZero, why))
         }
         (verdict, _) => verdict,
     }

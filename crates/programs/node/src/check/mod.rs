@@ -23,7 +23,7 @@ use scsi::cdb::PersistentReserveInAction;
 use crate::error::NodeError;
 use crate::persistent_reservation::{reservation_report, reserve_in};
 use facts::Guest;
-use verdict::{Answer, Verdict};
+use verdict::{Answer, DiskVerdict};
 
 /// The guest in which this program runs.
 struct ThisGuest;
@@ -82,7 +82,7 @@ impl Guest for ThisGuest {
 /// # Errors
 /// The guest has no volume, or an answer is "no" or "unknown".
 pub fn print_check(json: bool) -> Result<(), NodeError> {
-    let verdicts = Verdict::of_all(&facts::disks(&ThisGuest));
+    let verdicts = DiskVerdict::of_all(&facts::disks(&ThisGuest));
     let text = match json {
         true => format!("{:#}\n", serde_json::json!({ "disks": verdicts })),
         false => verdicts.iter().map(ToString::to_string).collect(),
@@ -92,8 +92,9 @@ pub fn print_check(json: bool) -> Result<(), NodeError> {
     outcome(&verdicts)
 }
 
-fn outcome(verdicts: &[Verdict]) -> Result<(), NodeError> {
-    let fails = |it: &&Verdict| it.survives_failover.max(it.can_be_fenced) > Answer::Conditional;
+fn outcome(verdicts: &[DiskVerdict]) -> Result<(), NodeError> {
+    let fails =
+        |it: &&DiskVerdict| it.survives_failover.max(it.can_be_fenced) > Answer::Conditional;
     match (verdicts.iter().filter(fails).count(), verdicts.len()) {
         (_, 0) => Err(NodeError::NoVolume),
         (0, _) => Ok(()),

@@ -215,8 +215,8 @@ impl Fake {
         self.scsi_keys.push(FullStatus { key, ..other });
     }
 
-    fn verdicts(&self) -> Vec<Verdict> {
-        Verdict::of_all(&facts::disks(self))
+    fn verdicts(&self) -> Vec<DiskVerdict> {
+        DiskVerdict::of_all(&facts::disks(self))
     }
 }
 
@@ -366,7 +366,7 @@ fn a_stock_agent_needs_a_watchdog_and_a_domain_that_decides() {
         fs::write(file, text).unwrap();
     };
     let judge = |guest: &Fake| {
-        let verdict = Verdict::of_all(&facts::disks(guest)).remove(0);
+        let verdict = DiskVerdict::of_all(&facts::disks(guest)).remove(0);
         (
             verdict.can_be_fenced,
             Vec::from_iter(

@@ -55,7 +55,7 @@ pub struct Finding {
 
 /// The result for one disk.
 #[derive(Debug, Serialize)]
-pub struct Verdict {
+pub struct DiskVerdict {
     device: String,
     paths: Vec<String>,
     pub survives_failover: Answer,
@@ -63,7 +63,7 @@ pub struct Verdict {
     pub findings: Vec<Finding>,
 }
 
-impl Verdict {
+impl DiskVerdict {
     /// One verdict for each of a guest's disks.
     pub fn of_all(disks: &[Disk]) -> Vec<Self> {
         disks.iter().map(|disk| Self::of(disk, disks)).collect()
@@ -484,7 +484,7 @@ fn is_same_guest(one: &Owner, other: &Owner) -> bool {
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for DiskVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} ({})", self.device, self.paths.join(", "))?;
         for (question, title, answer) in [

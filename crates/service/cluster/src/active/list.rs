@@ -17,7 +17,7 @@ use crate::by_disks::ByDisks;
 use crate::fences::check_methods;
 use crate::options::target_name_digest;
 use crate::proof;
-use crate::proof::{Checked, Sender, Serving, Verdict};
+use crate::proof::{Checked, Sender, Serving, StandbyVerdict};
 
 /// What is wrong with a server that has lost its lease.
 const CUT_OFF: &str = "it does not reach a majority of the devices, and serves no initiator until it does: another server may have taken \
@@ -62,7 +62,7 @@ impl ActiveServer {
         age: Duration,
         serving: &Serving,
         checked: Checked,
-    ) -> Result<Verdict, Failure> {
+    ) -> Result<StandbyVerdict, Failure> {
         let reached = proof::reached(says, serving, checked);
         let (pool, asked, paused) = (
             Arc::clone(&self.parts.pool),
@@ -90,7 +90,7 @@ impl ActiveServer {
         says: &Sender,
         age: Duration,
         serving: &Serving,
-    ) -> Result<Verdict, Failure> {
+    ) -> Result<StandbyVerdict, Failure> {
         let is_own = |device: &DeviceState| {
             lent(device.path.as_ref()).is_some_and(|it| it.computer == self.me.name)
         };
@@ -167,7 +167,7 @@ impl ActiveServer {
                 Some(heard) => {
                     self.verdict_after_failure(&heard.says, heard.at.elapsed(), &facts)?
                 }
-                None => Verdict::default(),
+                None => StandbyVerdict::default(),
             };
             servers.push(ServerStatus {
                 methods: by_disks.public_methods(&server),

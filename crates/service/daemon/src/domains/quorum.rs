@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::commands;
 use api::protocol::{Answer, Request, unexpected};
 use fencing::quorum::{QUORUM_LIMIT_MS, QuorumAnswer, QuorumAsk, QuorumRegister};
-use fencing::{QuorumPlace, QuorumReply, QuorumRequest, Verdict};
+use fencing::{DecidedRace, QuorumPlace, QuorumReply, QuorumRequest};
 use volume_manager::pool::quorum;
 
 use super::Domains;
@@ -35,7 +35,7 @@ pub(super) async fn probe(domains: &Domains, running: &Running) -> Result<Quorum
 }
 
 /// Lets the quorum device keep a verdict, if it can be reached.
-pub(super) async fn tell(domains: &Domains, running: &Running, verdict: &Verdict) {
+pub(super) async fn tell(domains: &Domains, running: &Running, verdict: &DecidedRace) {
     try_to(domains, running, QuorumRequest::Tell(verdict.clone())).await;
 }
 

@@ -15,7 +15,7 @@ use block::join::{boxed, join_with_patience};
 use bytes::{Bytes, BytesMut};
 use reactor::{FileDevice, ScsiAnswer};
 use scsi::Cdb;
-use scsi_client::{Ask, Verdict, judge};
+use scsi_client::{Ask, StatusVerdict, judge};
 
 use super::threads::{self, Reply};
 
@@ -107,12 +107,12 @@ impl Ask for DiskPath {
                 .send(&cdb, data_out.clone(), data_in_bytes as usize)
                 .await?;
             match judge(answer.status, &answer.sense, refusals) {
-                Verdict::Done => return Ok(BytesMut::from(&answer.data[..])),
-                Verdict::Failed(error) => return Err(error),
-                Verdict::Again(_) if refusals >= MOST_REFUSALS => {
+                StatusVerdict::Done => return Ok(BytesMut::from(&answer.data[..])),
+                StatusVerdict::Failed(error) => return Err(error),
+                StatusVerdict::Again(_) if refusals >= MOST_REFUSALS => {
                     return Err(io::Error::other("the disk repeatedly refuses the command"));
                 }
-                Verdict::Again(after) => reactor::sleep(after).await,
+                StatusVerdict::Again(after) => reactor::sleep(after).await,
             }
             refusals += 1;
         }

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::checksums::probes::{Rule, keeps};
 use super::checksums::{BLOCK_BYTES, Sum};
-use super::judge::{Evidence, Proof, Standing, Unread, Verdict, Version, judge};
+use super::judge::{BlockVerdict, Evidence, Proof, Standing, Unread, Version, judge};
 use super::regions::found::Found;
 use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::translate::Area;
@@ -29,7 +29,7 @@ pub(super) struct Examined {
     /// What each plex has returned. Stale ones come last.
     pub(super) contents: Vec<(usize, Found)>,
     /// One for each block, after [`Mirror::decide`].
-    pub(super) verdicts: Vec<Verdict>,
+    pub(super) verdicts: Vec<BlockVerdict>,
 }
 
 impl Examined {
@@ -38,7 +38,7 @@ impl Examined {
         content.map(|(_, found)| found)
     }
 
-    pub(super) fn verdict(&self, at: u64) -> Verdict {
+    pub(super) fn verdict(&self, at: u64) -> BlockVerdict {
         self.verdicts[((at - self.range.start) / BLOCK_BYTES) as usize]
     }
 
@@ -48,7 +48,7 @@ impl Examined {
     }
 
     /// The runs of blocks with the same verdict.
-    pub(super) fn runs(&self) -> impl Iterator<Item = (Range<u64>, Verdict)> {
+    pub(super) fn runs(&self) -> impl Iterator<Item = (Range<u64>, BlockVerdict)> {
         let mut at = self.range.start;
         self.verdicts
             .chunk_by(|one, next| one == next)
@@ -257,7 +257,7 @@ impl<D: BlockDevice> Mirror<D> {
             }
             examined.judge_all(layout, evidence, believed);
         }
-        let is_wanted = |(verdict, evidence): (&Verdict, &Evidence)| {
+        let is_wanted = |(verdict, evidence): (&BlockVerdict, &Evidence)| {
             !matches!(verdict.winner, Some((_, Proof::Checksum)))
                 && !evidence.bound().is_empty()
                 && evidence.known() != Some(Sum::DAMAGED)

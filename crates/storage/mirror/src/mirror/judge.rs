@@ -97,7 +97,7 @@ pub(super) enum Proof {
 
 /// The decision about a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct BlockVerdict {
     /// The plex whose version all are to have. `None` if the block is damaged, or if no valid plex has answered.
     pub(super) winner: Option<(usize, Proof)>,
     /// The valid plexes that have that version.
@@ -127,7 +127,7 @@ pub(super) fn judge(
     unread: Unread,
     evidence: &Evidence,
     believed: Option<usize>,
-) -> Verdict {
+) -> BlockVerdict {
     let valid = &versions[..versions.partition_point(|it| it.standing != Standing::Stale)];
     let proven = versions.iter().find(|it| evidence.proves(it.data));
     let is_unreadable = valid.is_empty()
@@ -154,12 +154,12 @@ pub(super) fn judge(
         valid.first().map(|version| (version, Proof::First))
     };
     let right = winner.map(|(version, _)| version.data);
-    let mut verdict = Verdict {
+    let mut verdict = BlockVerdict {
         winner: winner.map(|(version, proof)| (version.plex, proof)),
         // A mark stays one in a range that is in doubt, unless a write has replaced it.
         is_damaged: is_damaged || evidence.stored == Sum::DAMAGED && right.is_some_and(is_mark),
         unreadable: unread.bad_sector,
-        ..Verdict::default()
+        ..BlockVerdict::default()
     };
     for version in valid {
         if !is_damaged && right == Some(version.data) {

@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::format::BLOCK_BYTES;
 use super::table::Table;
 use crate::mirror::examine::{Examined, offsets};
-use crate::mirror::judge::{Evidence, Proof, Verdict};
+use crate::mirror::judge::{BlockVerdict, Evidence, Proof};
 use crate::mirror::regions::RegionTracker;
 use crate::mirror::{Layout, Mirror, Plexes};
 use crate::reports::FEW_BLOCKS;
@@ -83,7 +83,7 @@ impl Disputes {
     ///
     /// Usually the checksum is older than the write, so the plexes that pass it lack the write. But if the other plexes have not
     /// stored this checksum, they have missed later writes than those that pass it.
-    fn lacking<D>(&self, layout: &Layout<D>, at: u64, verdict: Verdict) -> Plexes {
+    fn lacking<D>(&self, layout: &Layout<D>, at: u64, verdict: BlockVerdict) -> Plexes {
         if !matches!(verdict.winner, Some((_, Proof::OldChecksum))) {
             return Plexes::NONE;
         }
@@ -100,7 +100,7 @@ impl Disputes {
 }
 
 /// The offsets and the verdicts of the disputed blocks.
-fn disputed(examined: &Examined, evidence: &[Evidence]) -> Vec<(u64, Verdict)> {
+fn disputed(examined: &Examined, evidence: &[Evidence]) -> Vec<(u64, BlockVerdict)> {
     let blocks = offsets(&examined.range).zip(evidence);
     let in_doubt = blocks.filter(|(_, evidence)| evidence.binding.is_empty());
     let verdicts = in_doubt.map(|(at, _)| (at, examined.verdict(at)));

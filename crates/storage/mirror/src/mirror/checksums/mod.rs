@@ -95,7 +95,7 @@ impl<D: BlockDevice> Mirror<D> {
 
     fn report_finding(&self, range: Range<u64>, kind: FindingKind) {
         if !range.is_empty() {
-            probes::show(self, &range, probes::Verdict::Found(kind));
+            probes::show(self, &range, probes::RangeVerdict::Found(kind));
             self.reports.add_finding(Finding {
                 volume: self.uuid,
                 range,

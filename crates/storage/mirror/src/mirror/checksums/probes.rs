@@ -21,7 +21,7 @@ pub use {
 
 /// What was decided about a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RangeVerdict {
     /// It was reported.
     Found(FindingKind),
     /// No copy is intact. A request fails, or a verification or a copy leaves it damaged.
@@ -41,11 +41,11 @@ pub struct Observation<'a> {
     /// The plexes that may be read at the start of the range.
     pub readable: Vec<Uuid>,
     /// What was decided.
-    pub verdict: Verdict,
+    pub verdict: RangeVerdict,
 }
 
 #[cfg(not(any(test, feature = "simulation")))]
-pub(in crate::mirror) fn show<D>(_: &crate::Mirror<D>, _: &Range<u64>, _: Verdict) {}
+pub(in crate::mirror) fn show<D>(_: &crate::Mirror<D>, _: &Range<u64>, _: RangeVerdict) {}
 
 #[cfg(any(test, feature = "simulation"))]
 mod active {
@@ -55,7 +55,7 @@ mod active {
 
     use block::BlockDevice;
 
-    use super::{Observation, Range, Verdict};
+    use super::{Observation, Range, RangeVerdict};
     use crate::Mirror;
     use crate::mirror::checksums::ChecksumMemory;
 
@@ -74,7 +74,7 @@ mod active {
     pub(in crate::mirror) fn show<D: BlockDevice>(
         mirror: &Mirror<D>,
         range: &Range<u64>,
-        verdict: Verdict,
+        verdict: RangeVerdict,
     ) {
         let Some(watcher) = WATCHER.with_borrow(Clone::clone) else {
             return;

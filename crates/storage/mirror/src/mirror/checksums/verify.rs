@@ -12,7 +12,7 @@ use futures_lite::future::zip;
 use pool_device::error::VolumeError;
 
 use super::format::{self, BLOCK_BYTES, Sum};
-use super::probes::{self, Rule, Verdict, keeps};
+use super::probes::{self, RangeVerdict, Rule, keeps};
 use super::table::{Leaf, Table};
 use super::{FindingKind, Sums, blocks};
 use crate::chunks::{merged, push_range};
@@ -40,7 +40,7 @@ pub(in crate::mirror) struct Damage {
 
 impl Damage {
     /// Adds the verdict about some blocks of one chunk. They follow those that were added before.
-    pub(in crate::mirror) fn add(&mut self, range: Range<u64>, verdict: judge::Verdict) {
+    pub(in crate::mirror) fn add(&mut self, range: Range<u64>, verdict: judge::BlockVerdict) {
         let good = verdict.winner.map(|(plex, _)| plex);
         for plex in (verdict.at_fault | verdict.unreadable).iter() {
             let is_unreadable = verdict.unreadable.has(plex);
@@ -402,7 +402,7 @@ impl<D: BlockDevice> Mirror<D> {
         }
         damaged
             .iter()
-            .for_each(|range| probes::show(self, range, Verdict::NoGoodCopy));
+            .for_each(|range| probes::show(self, range, RangeVerdict::NoGoodCopy));
         let (mut state, mut news) = (table.lock(), Vec::new());
         for at in damaged
             .iter()
@@ -484,7 +484,11 @@ impl<D: BlockDevice> Mirror<D> {
         if !layout.is_under_lease() {
             return None;
         }
-        probes::show(self, range, Verdict::Counted(layout.plexes[index].uuid));
+        probes::show(
+            self,
+            range,
+            RangeVerdict::Counted(layout.plexes[index].uuid),
+        );
         let area = Area::Public {
             plex: layout.plexes[index].position,
         };

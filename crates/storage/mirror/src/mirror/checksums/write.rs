@@ -10,7 +10,7 @@ use pool_device::error::VolumeError;
 
 use super::format::{BLOCK_BYTES, Sum};
 use super::memory::Pressure;
-use super::probes::{self, Rule, Verdict, keeps};
+use super::probes::{self, RangeVerdict, Rule, keeps};
 use super::table::{Store, Table};
 use super::{Sums, blocks};
 use crate::layer::Admission;
@@ -77,7 +77,7 @@ impl<D: BlockDevice> Mirror<D> {
         if table.pressure() < Pressure::Refuse {
             return Ok(());
         }
-        probes::show(self, &(0..0), Verdict::Crowded);
+        probes::show(self, &(0..0), RangeVerdict::Crowded);
         Err(VolumeError::WritesRefused {
             volume: self.record().name.clone(),
             reason: "too many of its checksums are not stored yet".into(),

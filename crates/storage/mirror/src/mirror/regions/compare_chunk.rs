@@ -12,13 +12,13 @@ use crate::chunks::push_range;
 use crate::damage::{fill_with_marks, is_mark};
 use crate::mirror::checksums::{Sum, Sums, Table};
 use crate::mirror::examine::offsets;
-use crate::mirror::judge::{Evidence, Proof, Verdict};
+use crate::mirror::judge::{BlockVerdict, Evidence, Proof};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::write::{Change, push_copies};
 use crate::mirror::{Layout, Mirror, Plexes};
 
 /// The plex from which `repair` rewrites the others.
-fn source(verdict: Verdict, readable: Plexes, repair: Repair) -> Option<usize> {
+fn source(verdict: BlockVerdict, readable: Plexes, repair: Repair) -> Option<usize> {
     let (plex, proof) = verdict.winner?;
     let is_enough = match repair {
         Repair::No => false,
@@ -78,9 +78,9 @@ impl<D: BlockDevice> Mirror<D> {
             .zip(&sums)
             .filter(|(_, sum)| **sum == Sum::UNUSED)
         {
-            *verdict = Verdict {
+            *verdict = BlockVerdict {
                 agree: readable,
-                ..Verdict::default()
+                ..BlockVerdict::default()
             };
         }
         if table.is_some_and(|table| !table.is_active()) {
@@ -96,7 +96,8 @@ impl<D: BlockDevice> Mirror<D> {
         {
             return Err(self.unanswered().into());
         }
-        let is_decided = |verdict: Verdict| source(verdict, readable, Repair::ByMajority).is_some();
+        let is_decided =
+            |verdict: BlockVerdict| source(verdict, readable, Repair::ByMajority).is_some();
         let right = |at: u64| {
             examined
                 .winner(at)

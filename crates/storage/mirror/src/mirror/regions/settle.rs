@@ -30,7 +30,7 @@ use crate::chunks::push_range;
 use crate::mirror::checksums::{Damage, Sum, Sums, Table};
 use crate::mirror::examine::{Examined, offsets};
 use crate::mirror::io::whole_blocks;
-use crate::mirror::judge::{Evidence, Proof, Verdict};
+use crate::mirror::judge::{BlockVerdict, Evidence, Proof};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::write::push_copies;
 use crate::mirror::write_table::Use;
@@ -295,7 +295,7 @@ impl<D: BlockDevice> Mirror<D> {
             }
             None => {
                 let mut examined = self.examine(layout, plexes, &chunk, &evidence).await;
-                let is_equal = |it: &Verdict| it.agree == plexes && !it.is_damaged;
+                let is_equal = |it: &BlockVerdict| it.agree == plexes && !it.is_damaged;
                 if reads == Reads::IfEqual && !examined.verdicts.iter().all(is_equal) {
                     return Ok(false);
                 }

@@ -7,7 +7,7 @@ use block::join::{boxed, join_all};
 use block::simulation::Stop;
 use random::Random;
 
-use super::history::{History, How, SECTORS, Verdict};
+use super::history::{CheckResult, History, How, SECTORS};
 use super::rig::{GROUP, Rig, Shape, world};
 use crate::tests::*;
 use crate::thin::Move;
@@ -117,7 +117,7 @@ impl Chaos<'_> {
     }
 }
 
-async fn chaos(history: &History, seed: u64, steps: usize) -> Verdict {
+async fn chaos(history: &History, seed: u64, steps: usize) -> CheckResult {
     let mut random = Random::new(seed);
     if history.luns().is_empty() {
         history.create(None).await;

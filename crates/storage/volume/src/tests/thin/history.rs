@@ -19,7 +19,7 @@ pub(super) const FIRST_SECTOR: usize = 1019 * 8;
 pub(super) const SECTORS: usize = 10 * 8;
 
 /// What is wrong.
-pub(super) type Verdict = Result<(), String>;
+pub(super) type CheckResult = Result<(), String>;
 
 #[derive(Clone)]
 struct Sector {
@@ -361,7 +361,7 @@ impl History {
     }
 
     /// Checks the running pool. Nothing is in flight.
-    pub(super) async fn check(&self) -> Verdict {
+    pub(super) async fn check(&self) -> CheckResult {
         let model = self.log.model.borrow().clone();
         self.wrong.take().map_or(Ok(()), Err)?;
         model.check(&self.rig, Stop::Kill).await?;
@@ -389,8 +389,8 @@ impl History {
         &self,
         samples: u32,
         stride: u64,
-        mut then: impl AsyncFnMut(History) -> Verdict,
-    ) -> Verdict {
+        mut then: impl AsyncFnMut(History) -> CheckResult,
+    ) -> CheckResult {
         let (marks, mut count, mut verdict) = (self.log.marks.borrow(), 0, Ok(()));
         self.rig.world.crashes(samples, 1, |crash| {
             // The second image of each event has all writes, as after kill -9.
@@ -417,7 +417,7 @@ impl History {
     }
 
     /// Checks one crash at this moment.
-    pub(super) fn check_crash(&self, stop: Stop) -> Verdict {
+    pub(super) fn check_crash(&self, stop: Stop) -> CheckResult {
         let model = self.log.model.borrow();
         self.rig
             .after(stop, async |rig| model.check(rig, stop).await.map(drop))

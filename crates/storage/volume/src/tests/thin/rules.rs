@@ -5,12 +5,12 @@ use std::time::Duration;
 use block::simulation::{Effect, Fault, Operations, Stop};
 use planted::{Rule, break_rule};
 
-use super::history::{History, How, Verdict};
+use super::history::{CheckResult, History, How};
 use super::rig::{Rig, Shape, world};
 use crate::tests::*;
 
 /// Runs a history, and checks every crash in it. The disk of the first slab cannot deallocate.
-fn verdict(shape: Shape, broken: Option<Rule>, script: impl AsyncFn(&History)) -> Verdict {
+fn verdict(shape: Shape, broken: Option<Rule>, script: impl AsyncFn(&History)) -> CheckResult {
     let world = world(1, shape);
     world.hard_disk(0, 1 << 30);
     break_rule(broken);

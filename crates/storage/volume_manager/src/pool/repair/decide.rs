@@ -96,7 +96,7 @@ pub(super) enum Case {
 
 /// What is to be done for a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum RepairVerdict {
     /// Nothing now.
     Stay(RepairState),
     /// Start its job.
@@ -108,7 +108,7 @@ pub(super) enum Verdict {
 }
 
 /// The verdict for each case. Volumes with the fewest good copies start first.
-pub(super) fn decide(policy: Policy, cases: &[Case]) -> Vec<Verdict> {
+pub(super) fn decide(policy: Policy, cases: &[Case]) -> Vec<RepairVerdict> {
     let mut verdicts = Vec::with_capacity(cases.len());
     let (mut running, mut queue) = (0, Vec::new());
     for (position, case) in cases.iter().enumerate() {
@@ -119,14 +119,14 @@ pub(super) fn decide(policy: Policy, cases: &[Case]) -> Vec<Verdict> {
             }
             Case::Lost(lost) if lost.is_starting => {
                 running += 1;
-                Verdict::Stay(RepairState::Queued)
+                RepairVerdict::Stay(RepairState::Queued)
             }
             Case::Lost(lost) => {
                 let state = of_lost(policy, lost);
                 if state == RepairState::Queued {
                     queue.push((lost.good_copies, position));
                 }
-                Verdict::Stay(state)
+                RepairVerdict::Stay(state)
             }
         });
     }
@@ -135,22 +135,22 @@ pub(super) fn decide(policy: Policy, cases: &[Case]) -> Vec<Verdict> {
         .into_iter()
         .take(policy.job_limit.saturating_sub(running))
     {
-        verdicts[position] = Verdict::Start;
+        verdicts[position] = RepairVerdict::Start;
     }
     verdicts
 }
 
-fn of_job(policy: Policy, job: &Repairing) -> Verdict {
+fn of_job(policy: Policy, job: &Repairing) -> RepairVerdict {
     let may_start = policy.is_on && !policy.is_suspended && policy.is_understood;
     let is_about_to_end = job.new_is_complete && job.state == RepairState::Running;
     if !policy.has_quorum {
-        Verdict::Stay(job.state)
+        RepairVerdict::Stay(job.state)
     } else if job.old_is_complete && !is_about_to_end {
-        Verdict::KeepOld
+        RepairVerdict::KeepOld
     } else if job.new_is_lost && may_start && job.state != RepairState::Paused {
-        Verdict::StartOver
+        RepairVerdict::StartOver
     } else {
-        Verdict::Stay(job.state)
+        RepairVerdict::Stay(job.state)
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
         let words = decide(policy, &cases)
             .into_iter()
             .map(|verdict| match verdict {
-                Verdict::Stay(state) => state.to_string(),
+                RepairVerdict::Stay(state) => state.to_string(),
                 action => format!("{action:?}"),
             });
         words.collect::<Vec<_>>().join(" ")

@@ -17,7 +17,7 @@ use pool_model::repair::{RepairState, RepairStatus};
 use uuid::Uuid;
 use volume::Volume;
 
-use super::decide::Verdict;
+use super::decide::RepairVerdict;
 use super::job;
 use super::survey::{self, Survey};
 use crate::pool::jobs::JobError;
@@ -63,7 +63,7 @@ pub struct Order {
     plex: Uuid,
     /// The job that it is about, if the volume had one.
     pub(super) job: Option<Uuid>,
-    verdict: Verdict,
+    verdict: RepairVerdict,
     /// What was free when it was decided.
     pub(super) free_bytes: u64,
 }
@@ -206,7 +206,7 @@ pub async fn plan<D: BlockDevice>(pool: &Pool<D>) {
             let record = subject.volume.record();
             let failure = repairs.failures.get(&record.uuid);
             match *verdict {
-                Verdict::Stay(
+                RepairVerdict::Stay(
                     state @ (RepairState::NoDevice | RepairState::NoRoom | RepairState::Failed),
                 ) => {
                     if repairs.blocked.insert(record.uuid, state) != Some(state) {
@@ -216,7 +216,7 @@ pub async fn plan<D: BlockDevice>(pool: &Pool<D>) {
                         });
                     }
                 }
-                Verdict::Stay(_) => {}
+                RepairVerdict::Stay(_) => {}
                 _ if is_held || failure.is_some_and(|f| f.holds(now, survey.free_bytes)) => {}
                 verdict => {
                     repairs.orders.entry(record.uuid).or_insert(Order {
@@ -307,12 +307,12 @@ pub async fn carry_out<D: BlockDevice>(pool: &Pool<D>, uuid: Uuid, order: Order)
             .as_ref()
             .filter(|job| Some(job.uuid) == order.job);
         done = match (order.verdict, job) {
-            (Verdict::Start, _) => job::start(pool, &volume, order.plex, attempts).await,
-            (Verdict::KeepOld, Some(job)) => {
+            (RepairVerdict::Start, _) => job::start(pool, &volume, order.plex, attempts).await,
+            (RepairVerdict::KeepOld, Some(job)) => {
                 let reason = "the old copy is back and complete";
                 job::abandon(pool, &volume, job, reason).await
             }
-            (Verdict::StartOver, Some(job)) => {
+            (RepairVerdict::StartOver, Some(job)) => {
                 let reason = "a device of the new copy is lost too";
                 job::abandon(pool, &volume, job, reason).await
             }

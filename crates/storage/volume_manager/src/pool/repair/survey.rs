@@ -12,7 +12,7 @@ use pool_model::repair::{RepairState, VolumeRepair};
 use uuid::Uuid;
 use volume::Volume;
 
-use super::decide::{Case, Down, Fit, Lost, Policy, Repairing, Verdict, decide};
+use super::decide::{Case, Down, Fit, Lost, Policy, RepairVerdict, Repairing, decide};
 use super::job::repair_targets;
 use crate::pool::keeper::DeviceView;
 use crate::pool::{Feature, Pool, jobs, servers};
@@ -110,10 +110,10 @@ impl<D: BlockDevice> Survey<D> {
     }
 
     /// A volume as an operator sees it.
-    pub(super) fn describe(&self, subject: &Subject<D>, verdict: Verdict) -> VolumeRepair {
+    pub(super) fn describe(&self, subject: &Subject<D>, verdict: RepairVerdict) -> VolumeRepair {
         let record = subject.volume.record();
         let state = match (verdict, subject.case) {
-            (Verdict::Stay(state), _) => state,
+            (RepairVerdict::Stay(state), _) => state,
             (_, Case::Repairing(job)) => job.state,
             (_, Case::Lost(_)) => RepairState::Queued,
         };
@@ -251,7 +251,7 @@ pub(super) async fn survey<D: BlockDevice>(pool: &Pool<D>) -> Option<Survey<D>> 
 pub(super) fn verdicts<D: BlockDevice>(
     pool: &Pool<D>,
     survey: &Survey<D>,
-) -> Vec<(Subject<D>, Verdict)> {
+) -> Vec<(Subject<D>, RepairVerdict)> {
     let volumes = pool.awake_volumes().into_iter();
     let served = volumes.filter(|volume| volume.fault().is_none());
     let subjects: Vec<Subject<D>> = served
