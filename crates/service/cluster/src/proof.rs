@@ -45,7 +45,7 @@ pub struct Sender {
     /// Some of its devices are LUNs of a target that is not a ringfence.
     pub has_foreign_luns: bool,
     /// What else it has checked. It is missing at a join, and from older versions.
-    pub proof: Option<Proof>,
+    pub proof: Option<StandbyProof>,
     /// The portals that it forwards, in the order of its command line. It is missing while it may forward none.
     pub portals: Option<Vec<Offered>>,
     /// See [`crate::maintenance::process`].
@@ -63,7 +63,7 @@ impl Sender {
 /// What a standby has checked, in addition to what every version [reports](Sender).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Proof {
+pub struct StandbyProof {
     /// The devices that passed the latest check. [`Sender::devices`] also has those that passed a moment earlier.
     pub answering: Vec<Uuid>,
     /// The devices on which it sees no heartbeat.
@@ -324,9 +324,9 @@ mod tests {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             devices: DEVICES.to_vec(),
             features: own_features(),
-            proof: Some(Proof {
+            proof: Some(StandbyProof {
                 answering: DEVICES.to_vec(),
-                ..Proof::default()
+                ..StandbyProof::default()
             }),
             ..Sender::default()
         }
@@ -362,10 +362,10 @@ mod tests {
     #[test]
     fn a_device_without_the_heartbeat_is_a_copy_and_a_switch_needs_the_latest_check() {
         let (mut says, mut serving) = (well(), serving());
-        says.proof = Some(Proof {
+        says.proof = Some(StandbyProof {
             answering: DEVICES[..2].to_vec(),
             still: vec![DEVICES[0]],
-            ..Proof::default()
+            ..StandbyProof::default()
         });
         let count = |serving: &Serving, checked| reached(&says, serving, checked).len();
         assert_eq!(count(&serving, Checked::Lately), 2);

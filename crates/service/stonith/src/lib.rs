@@ -13,7 +13,7 @@ use thiserror::Error;
 
 /// That a member was fenced, in words for the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proof(pub String);
+pub struct FenceProof(pub String);
 
 /// Why a method has not proven that the member is fenced. It may have been all the same.
 #[derive(Debug, Error)]
@@ -86,7 +86,7 @@ pub fn fence(
     options: &Options,
     member: &str,
     limit: Duration,
-) -> Result<Proof, MethodFailure> {
+) -> Result<FenceProof, MethodFailure> {
     if agent == qmp::AGENT {
         return qmp::fence(options, limit);
     }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::socket::{self, Unreachable};
-use super::{MethodFailure, Options, Proof};
+use super::{FenceProof, MethodFailure, Options};
 
 /// The name of this method.
 pub(super) const AGENT: &str = "qmp";
@@ -212,19 +212,19 @@ fn is_event(message: Option<&Value>, name: &str) -> bool {
 }
 
 /// Resets, pauses or ends the computer, and waits for the proof.
-pub(super) fn fence(options: &Options, limit: Duration) -> Result<Proof, MethodFailure> {
+pub(super) fn fence(options: &Options, limit: Duration) -> Result<FenceProof, MethodFailure> {
     let settings = parse(options)?;
     let socket = settings.socket;
     let deadline = Instant::now() + limit;
     let stream = match socket::connect(socket, deadline) {
         Ok(stream) => stream,
         Err(Unreachable::Refused) => {
-            return Ok(Proof(
+            return Ok(FenceProof(
                 "nobody listens on its QMP socket: QEMU has ended".into(),
             ));
         }
         Err(Unreachable::Missing) if settings.missing_is_off => {
-            return Ok(Proof(
+            return Ok(FenceProof(
                 "its QMP socket is not there, which was said to mean that it is off".into(),
             ));
         }
@@ -280,7 +280,7 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<Proof, MethodF
                 hung_up || (answered && (reset || shutdown))
             })?;
             if reset && answered {
-                return Ok(Proof("QEMU has reset it".into()));
+                return Ok(FenceProof("QEMU has reset it".into()));
             }
             if hung_up {
                 return ended(&monitor, socket);
@@ -305,7 +305,7 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<Proof, MethodF
 }
 
 /// Asks whether the computer runs. QEMU answers when it has done what it was told before.
-fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<Proof, MethodFailure> {
+fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<FenceProof, MethodFailure> {
     let (mut status, mut hung_up) = (None, false);
     monitor.command("query-status", |message| {
         hung_up = message.is_none();
@@ -317,7 +317,7 @@ fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<Proof, MethodFai
     }
     let running = status.as_ref().and_then(|status| status.get("running"));
     if running == Some(&Value::Bool(false)) {
-        Ok(Proof("QEMU says that it does not run".into()))
+        Ok(FenceProof("QEMU says that it does not run".into()))
     } else {
         Err(MethodFailure::Refused {
             what: "QMP query-status".into(),
@@ -327,12 +327,12 @@ fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<Proof, MethodFai
 }
 
 /// The connection has ended. So has QEMU, if nobody listens on its socket any more.
-fn ended(monitor: &Monitor, path: &Path) -> Result<Proof, MethodFailure> {
+fn ended(monitor: &Monitor, path: &Path) -> Result<FenceProof, MethodFailure> {
     let until = monitor.deadline.min(Instant::now() + END_LIMIT);
     loop {
         match socket::connect(path, until) {
             Err(Unreachable::Refused | Unreachable::Missing) => {
-                return Ok(Proof("QEMU has ended".into()));
+                return Ok(FenceProof("QEMU has ended".into()));
             }
             // It is on its way out, or takes the next client.
             Ok(_) | Err(Unreachable::Error(_)) if Instant::now() < until => thread::sleep(END_LOOK),

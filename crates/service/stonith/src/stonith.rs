@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use host::program;
 use host::program::Ended;
 
-use super::{MethodFailure, Options, Proof};
+use super::{FenceProof, MethodFailure, Options};
 
 /// Where agents are looked for.
 const DIRECTORIES: [&str; 4] = ["/usr/local/sbin", "/usr/sbin", "/usr/local/bin", "/usr/bin"];
@@ -71,7 +71,7 @@ pub(super) fn fence(
     options: &Options,
     member: &str,
     limit: Duration,
-) -> Result<Proof, MethodFailure> {
+) -> Result<FenceProof, MethodFailure> {
     let deadline = Instant::now() + limit;
     let left = || deadline.saturating_duration_since(Instant::now());
     let action = action(options)?;
@@ -84,11 +84,11 @@ pub(super) fn fence(
         });
     }
     if action == "reboot" {
-        return Ok(Proof(format!("{agent} rebooted it")));
+        return Ok(FenceProof(format!("{agent} rebooted it")));
     }
     let state = run(agent, "status", &options, left())?;
     match state.status.code() {
-        Some(STATUS_OFF) => Ok(Proof(format!("{agent} says that it is off"))),
+        Some(STATUS_OFF) => Ok(FenceProof(format!("{agent} says that it is off"))),
         Some(0) => Err(MethodFailure::Refused {
             what: format!("{agent} off"),
             reason: "it reported success, but its status shows that the computer is on".into(),

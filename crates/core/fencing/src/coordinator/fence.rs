@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use uuid::Uuid;
 
-use super::{Action, Coordinator, Event, FenceDone, Proof, Reply, Revoked, pause_ms};
+use super::{Action, Coordinator, Event, FenceDone, MethodProof, Reply, Revoked, pause_ms};
 use crate::domain::Domain;
 use crate::method::Method;
 
@@ -55,7 +55,7 @@ enum Step {
         until_ms: u64,
     },
     /// A method has succeeded, and its proof waits for a commit.
-    Proven { method: Method, proof: Proof },
+    Proven { method: Method, proof: MethodProof },
 }
 
 impl PendingFence {
@@ -381,7 +381,12 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn executed(&mut self, ticket: u64, result: Result<Proof, String>, now_ms: u64) {
+    pub(super) fn executed(
+        &mut self,
+        ticket: u64,
+        result: Result<MethodProof, String>,
+        now_ms: u64,
+    ) {
         for member in self.fences.keys().cloned().collect::<Vec<_>>() {
             let Some(work) = self.fences.get_mut(&member) else {
                 continue;
@@ -418,7 +423,7 @@ impl Coordinator {
         }
     }
 
-    fn prove(&mut self, member: &str, method: Method, proof: Proof) {
+    fn prove(&mut self, member: &str, method: Method, proof: MethodProof) {
         if let Some(work) = self.fences.get_mut(member) {
             work.step = Step::Proven { method, proof };
         }

@@ -122,7 +122,7 @@ pub enum Input {
         /// The action's ticket.
         ticket: u64,
         /// The proof that the method has succeeded, or the error.
-        result: Result<Proof, String>,
+        result: Result<MethodProof, String>,
     },
     /// Answers [`Action::Restore`].
     Restored {
@@ -154,7 +154,7 @@ pub struct Revoked {
 }
 
 /// The evidence that a method has succeeded, as text for the event log.
-pub type Proof = String;
+pub type MethodProof = String;
 
 /// A change of a domain by an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -43,7 +43,7 @@ use uuid::Uuid;
 pub use event::Event;
 pub use fence::FenceStatus;
 pub use message::{
-    Action, Change, CommitOutcome, FenceDone, Input, Proof, Reply, RequestError, Revoked,
+    Action, Change, CommitOutcome, FenceDone, Input, MethodProof, Reply, RequestError, Revoked,
 };
 
 use crate::claim::ClaimRefusal;

@@ -17,7 +17,7 @@ use volume_manager::Access;
 
 use super::ActiveServer;
 use super::addresses::local_guests::{list, name_of};
-use crate::proof::Proof;
+use crate::proof::StandbyProof;
 
 /// Clocks that differ by more are reported. A proof needs a few seconds at most to arrive.
 const CLOCKS_APART: SignedDuration = SignedDuration::from_secs(60);
@@ -107,7 +107,7 @@ impl ActiveServer {
     /// What a standby does differently for guests: what would lock some out, and what may matter later.
     pub(super) fn differences_for_guests(
         &self,
-        proof: &Proof,
+        proof: &StandbyProof,
         age: Duration,
     ) -> (Vec<String>, Vec<String>) {
         let (mut blockers, mut notes) = (Vec::new(), Vec::new());

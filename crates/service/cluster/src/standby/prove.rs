@@ -11,7 +11,7 @@ use host::state_file::worker::{self, Reading};
 use volume_manager::standby::STILL;
 
 use crate::addresses::Reach;
-use crate::proof::{Proof, Sender, own_features};
+use crate::proof::{Sender, StandbyProof, own_features};
 use crate::route::Route;
 use crate::standby::Standby;
 use crate::standby_view::View;
@@ -153,7 +153,7 @@ impl Standby {
         let mut blockers: Vec<String> = self.takeover.failure().into_iter().collect();
         blockers.extend(self.prover.trials.problems().iter().cloned());
         blockers.extend(self.portals.blockers(&notice.addresses));
-        let mut proof = Proof::default();
+        let mut proof = StandbyProof::default();
         let (state, log_fault) = (&*self.me.state, &self.prover.log_fault);
         let log_fault = log_fault.get(
             (state, "log of a standby"),

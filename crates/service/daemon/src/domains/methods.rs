@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use event_listener::Event;
-use fencing::coordinator::Proof;
+use fencing::coordinator::MethodProof;
 use fencing::{Domain, Method};
 use logical_unit::{FenceOrder, Ownership};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ pub(super) async fn execute(
     member: &str,
     method: Method,
     timeout: Duration,
-) -> Result<Proof, String> {
+) -> Result<MethodProof, String> {
     let domain = running.domain();
     match method {
         // The revocation, which is over, is all of it.
@@ -54,7 +54,7 @@ pub(super) async fn execute(
 }
 
 /// Refuses the member's logins, then ends its sessions.
-async fn fabric(domains: &Domains, domain: &Domain, member: &str) -> Result<Proof, String> {
+async fn fabric(domains: &Domains, domain: &Domain, member: &str) -> Result<MethodProof, String> {
     let service = domains.service.get().ok_or("no portal is open yet")?;
     let ended = service.cut(policy::refused(domain, member)).await;
     Ok(match ended {
@@ -68,7 +68,7 @@ async fn reserve_release(
     domains: &Domains,
     domain: &Domain,
     member: &str,
-) -> Result<Proof, String> {
+) -> Result<MethodProof, String> {
     domain.member(member).map_err(|error| error.to_string())?;
     let order = FenceOrder {
         initiators: policy::names_to_fence(domain, member),

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::checksums::probes::{Rule, keeps};
 use super::checksums::{BLOCK_BYTES, Sum};
-use super::judge::{BlockVerdict, Evidence, Proof, Standing, Unread, Version, judge};
+use super::judge::{BlockVerdict, Evidence, Standing, Unread, Version, VersionProof, judge};
 use super::regions::found::Found;
 use super::{Layout, LayoutGuard, Mirror, Plexes};
 use crate::translate::Area;
@@ -129,7 +129,7 @@ impl Examined {
             let is_confirmed = match verdict.winner {
                 // A bad sector has been read several times already.
                 _ if verdict.is_damaged => (verdict.agree | verdict.differ).is_empty(),
-                None | Some((_, Proof::Checksum)) => true,
+                None | Some((_, VersionProof::Checksum)) => true,
                 Some(_) => {
                     verdict.agree.len() > 1
                         || evidence.known() == Some(Sum::UNUSED)
@@ -258,7 +258,7 @@ impl<D: BlockDevice> Mirror<D> {
             examined.judge_all(layout, evidence, believed);
         }
         let is_wanted = |(verdict, evidence): (&BlockVerdict, &Evidence)| {
-            !matches!(verdict.winner, Some((_, Proof::Checksum)))
+            !matches!(verdict.winner, Some((_, VersionProof::Checksum)))
                 && !evidence.bound().is_empty()
                 && evidence.known() != Some(Sum::DAMAGED)
         };

@@ -1,6 +1,6 @@
 //! Decides which copy of a block is right. Reads, settling, resyncs and verifications all ask [`judge`], which does no I/O.
 //!
-//! The variants of [`Proof`] are its rules, in their order. The table in `judge/tests.rs` has an example of each case.
+//! The variants of [`VersionProof`] are its rules, in their order. The table in `judge/tests.rs` has an example of each case.
 
 use smallvec::SmallVec;
 
@@ -81,7 +81,7 @@ pub(super) struct Version<'a> {
 
 /// Why a version wins. The first rule that applies decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Proof {
+pub(super) enum VersionProof {
     /// It passes a binding checksum. If none does, the block is damaged if one must, or if all valid plexes have a bad sector
     /// there. Only the next rule applies then.
     Checksum,
@@ -99,7 +99,7 @@ pub(super) enum Proof {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct BlockVerdict {
     /// The plex whose version all are to have. `None` if the block is damaged, or if no valid plex has answered.
-    pub(super) winner: Option<(usize, Proof)>,
+    pub(super) winner: Option<(usize, VersionProof)>,
     /// The valid plexes that have that version.
     pub(super) agree: Plexes,
     /// The other valid plexes that could be read.
@@ -141,17 +141,17 @@ pub(super) fn judge(
         2 * votes.clone().filter(|it| it.data == version.data).count() > votes.count()
     };
     let winner = if let Some(version) = proven {
-        Some((version, Proof::Checksum))
+        Some((version, VersionProof::Checksum))
     } else if let Some(version) = valid.iter().find(|it| Some(it.plex) == believed) {
-        Some((version, Proof::Operator))
+        Some((version, VersionProof::Operator))
     } else if is_damaged {
         None
     } else if let Some(version) = valid.iter().find(has_majority) {
-        Some((version, Proof::Majority))
+        Some((version, VersionProof::Majority))
     } else if let Some(version) = valid.iter().find(|it| evidence.stored.passes(it.data)) {
-        Some((version, Proof::OldChecksum))
+        Some((version, VersionProof::OldChecksum))
     } else {
-        valid.first().map(|version| (version, Proof::First))
+        valid.first().map(|version| (version, VersionProof::First))
     };
     let right = winner.map(|(version, _)| version.data);
     let mut verdict = BlockVerdict {

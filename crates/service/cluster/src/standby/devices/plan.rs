@@ -14,7 +14,7 @@ use volume_manager::standby::PROMPT;
 
 use super::{Devices, OpenDevice};
 use crate::Notice;
-use crate::proof::{Proof, unseen};
+use crate::proof::{StandbyProof, unseen};
 
 impl OpenDevice {
     /// Whether it owes an answer. A device that is reconnecting counts only if it has hung before, because the server that
@@ -130,7 +130,7 @@ impl Devices {
     pub(in crate::standby) fn prove(
         &self,
         notice: &Notice,
-        proof: &mut Proof,
+        proof: &mut StandbyProof,
         problems: &mut Vec<String>,
     ) -> Vec<Uuid> {
         let mut devices = Vec::new();

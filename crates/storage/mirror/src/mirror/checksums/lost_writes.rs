@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::format::BLOCK_BYTES;
 use super::table::Table;
 use crate::mirror::examine::{Examined, offsets};
-use crate::mirror::judge::{BlockVerdict, Evidence, Proof};
+use crate::mirror::judge::{BlockVerdict, Evidence, VersionProof};
 use crate::mirror::regions::RegionTracker;
 use crate::mirror::{Layout, Mirror, Plexes};
 use crate::reports::FEW_BLOCKS;
@@ -84,7 +84,7 @@ impl Disputes {
     /// Usually the checksum is older than the write, so the plexes that pass it lack the write. But if the other plexes have not
     /// stored this checksum, they have missed later writes than those that pass it.
     fn lacking<D>(&self, layout: &Layout<D>, at: u64, verdict: BlockVerdict) -> Plexes {
-        if !matches!(verdict.winner, Some((_, Proof::OldChecksum))) {
+        if !matches!(verdict.winner, Some((_, VersionProof::OldChecksum))) {
             return Plexes::NONE;
         }
         let state = self.state.lock();
@@ -105,8 +105,10 @@ fn disputed(examined: &Examined, evidence: &[Evidence]) -> Vec<(u64, BlockVerdic
     let in_doubt = blocks.filter(|(_, evidence)| evidence.binding.is_empty());
     let verdicts = in_doubt.map(|(at, _)| (at, examined.verdict(at)));
     Vec::from_iter(verdicts.filter(|(_, verdict)| {
-        matches!(verdict.winner, Some((_, Proof::OldChecksum | Proof::First)))
-            && !verdict.differ.is_empty()
+        matches!(
+            verdict.winner,
+            Some((_, VersionProof::OldChecksum | VersionProof::First))
+        ) && !verdict.differ.is_empty()
             && !verdict.is_damaged
     }))
 }

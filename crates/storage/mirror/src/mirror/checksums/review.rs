@@ -22,7 +22,7 @@ use super::format::{BLOCK_BYTES, Sum};
 use super::table::Table;
 use crate::chunks::push_range;
 use crate::mirror::examine::offsets;
-use crate::mirror::judge::{Evidence, Proof};
+use crate::mirror::judge::{Evidence, VersionProof};
 use crate::mirror::regions::copy::{CHUNK_BYTES, Pace, SyncError};
 use crate::mirror::write::Change;
 use crate::mirror::write_table::Use;
@@ -175,7 +175,7 @@ impl<D: BlockDevice> Mirror<D> {
             let has_lost = !verdict.agree.has(survivor)
                 && verdict
                     .winner
-                    .is_some_and(|(_, proof)| proof != Proof::First);
+                    .is_some_and(|(_, proof)| proof != VersionProof::First);
             // The resync itself repairs a block from a version that passes the present checksum.
             let Some(data) = examined
                 .winner(at)

@@ -12,7 +12,7 @@ use crate::chunks::push_range;
 use crate::damage::{fill_with_marks, is_mark};
 use crate::mirror::checksums::{Sum, Sums, Table};
 use crate::mirror::examine::offsets;
-use crate::mirror::judge::{BlockVerdict, Evidence, Proof};
+use crate::mirror::judge::{BlockVerdict, Evidence, VersionProof};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::write::{Change, push_copies};
 use crate::mirror::{Layout, Mirror, Plexes};
@@ -24,9 +24,9 @@ fn source(verdict: BlockVerdict, readable: Plexes, repair: Repair) -> Option<usi
         Repair::No => false,
         // Where only bad sectors are rewritten, no version is lost.
         Repair::ByChecksum => {
-            proof == Proof::Checksum || readable - verdict.agree == verdict.unreadable
+            proof == VersionProof::Checksum || readable - verdict.agree == verdict.unreadable
         }
-        Repair::ByMajority | Repair::Believing(_) => proof != Proof::First,
+        Repair::ByMajority | Repair::Believing(_) => proof != VersionProof::First,
     };
     is_enough.then_some(plex)
 }
@@ -117,7 +117,7 @@ impl<D: BlockDevice> Mirror<D> {
         let (mut for_stale_plexes, mut without_winner) = (Vec::new(), Vec::new());
         for (range, verdict) in examined.runs().filter(|(_, it)| it.agree != readable) {
             let wrong = readable - verdict.agree;
-            let by_checksum = matches!(verdict.winner, Some((_, Proof::Checksum)));
+            let by_checksum = matches!(verdict.winner, Some((_, VersionProof::Checksum)));
             let source = source(verdict, readable, repair).and_then(|plex| examined.of(plex));
             let is_believed = offsets(&range).all(|at| believed(at).is_some());
             if is_believed && table.is_some() && verdict.is_damaged && verdict.differ.is_empty() {

@@ -30,7 +30,7 @@ use crate::chunks::push_range;
 use crate::mirror::checksums::{Damage, Sum, Sums, Table};
 use crate::mirror::examine::{Examined, offsets};
 use crate::mirror::io::whole_blocks;
-use crate::mirror::judge::{BlockVerdict, Evidence, Proof};
+use crate::mirror::judge::{BlockVerdict, Evidence, VersionProof};
 use crate::mirror::plex_fan_out::OperationKind;
 use crate::mirror::write::push_copies;
 use crate::mirror::write_table::Use;
@@ -86,7 +86,7 @@ fn settled_sum(evidence: &Evidence, examined: &Examined, at: u64) -> Sum {
     match examined.winner(at) {
         Some(_) if examined.verdict(at).is_damaged => Sum::DAMAGED,
         Some(block) => match (examined.verdict(at).winner, &evidence.binding[..]) {
-            (Some((_, Proof::Checksum)), [(proven, _)]) => *proven,
+            (Some((_, VersionProof::Checksum)), [(proven, _)]) => *proven,
             _ => Sum::of(block),
         },
         None => evidence.known().unwrap_or(Sum::MISSING),
