@@ -29,7 +29,7 @@ pub struct Running<'a> {
     operations: Arc<Operations>,
     listeners: Listeners,
     api: Option<ApiServer>,
-    mark: last_run::Mark,
+    mark: last_run::RunMark,
 }
 
 impl<'a> Running<'a> {
@@ -81,7 +81,7 @@ impl<'a> Running<'a> {
             .admit_agents(Arc::new(crate::certificates::OfPool(Arc::clone(
                 &operations.certificates,
             ))));
-        let (mark, after_crash) = last_run::Mark::set(this_server.state, open_pool::boot_id()?)
+        let (mark, after_crash) = last_run::RunMark::set(this_server.state, open_pool::boot_id()?)
             .map_err(|error| this_server.unmarked(&error))?;
         if let Some(crash) = after_crash {
             tracing::warn!("started {crash}");

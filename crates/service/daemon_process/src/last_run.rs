@@ -26,9 +26,9 @@ struct Running {
 
 /// The mark of a daemon that serves.
 #[derive(Debug)]
-pub struct Mark(PathBuf);
+pub struct RunMark(PathBuf);
 
-impl Mark {
+impl RunMark {
     /// Marks that this daemon serves, and says how the one before ended; `None` when it stopped by itself.
     ///
     /// # Errors
@@ -90,7 +90,7 @@ mod tests {
     fn a_crash_is_told_from_a_stop_and_a_computer_from_a_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let (boot, later) = (Uuid::from_u128(1), Uuid::from_u128(2));
-        let start = |boot| Mark::set(dir.path(), boot).unwrap();
+        let start = |boot| RunMark::set(dir.path(), boot).unwrap();
         let (first, crash) = start(boot);
         assert_eq!(crash, None);
         first.remove().unwrap();

@@ -56,7 +56,7 @@ impl Server {
 
 /// A mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct ServingMark {
     /// Who wrote it.
     pub server: Server,
     /// The pool that it serves.
@@ -75,7 +75,7 @@ pub struct Mark {
     pub notice: u64,
 }
 
-impl Mark {
+impl ServingMark {
     /// The stored form.
     pub fn encode(&self) -> [u8; MARK_BYTES] {
         let mut out = [0; MARK_BYTES];
@@ -107,7 +107,7 @@ impl Mark {
     }
 
     /// Decodes a mark, even one of a later version. `None` when it is absent or damaged; [`is_marked`] distinguishes the two.
-    pub fn decode(bytes: &[u8]) -> Option<Mark> {
+    pub fn decode(bytes: &[u8]) -> Option<ServingMark> {
         let bytes = bytes.get(..MARK_BYTES)?;
         let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| bytes[at + i]));
         let u64_at =
@@ -118,7 +118,7 @@ impl Mark {
         }
         let length = (u32_at(OFFSET_COMPUTER_LENGTH) as usize).min(MAX_COMPUTER_BYTES);
         let computer = &bytes[OFFSET_COMPUTER..OFFSET_COMPUTER + length];
-        Some(Mark {
+        Some(ServingMark {
             server: Server {
                 computer: String::from_utf8_lossy(computer).into_owned(),
                 boot: uuid_at(OFFSET_BOOT),
@@ -156,19 +156,19 @@ mod tests {
             let [pool, boot, daemon] = ids.map(Uuid::from_u128);
             let [opening, counter, key, heir, notice] = numbers;
             let server = Server { computer, boot, daemon };
-            let mut mark = Mark { server, pool, opening, counter, serving, key, heir, notice };
+            let mut mark = ServingMark { server, pool, opening, counter, serving, key, heir, notice };
             let mut bytes = mark.encode();
             let cut = mark.server.computer.floor_char_boundary(MAX_COMPUTER_BYTES);
             mark.server.computer.truncate(cut);
-            prop_assert_eq!(Mark::decode(&bytes), Some(mark));
+            prop_assert_eq!(ServingMark::decode(&bytes), Some(mark));
             bytes[at] ^= flip;
-            prop_assert_eq!(Mark::decode(&bytes), None);
+            prop_assert_eq!(ServingMark::decode(&bytes), None);
             prop_assert!(is_marked(&bytes));
         }
 
         #[test]
         fn other_bytes_are_no_mark(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
-            prop_assert_eq!(Mark::decode(&bytes), None);
+            prop_assert_eq!(ServingMark::decode(&bytes), None);
         }
     }
 }

@@ -28,7 +28,7 @@ use pool_config::ConfigStore;
 use pool_device::device::Device;
 use pool_device::label::{Label, LabelError};
 use pool_device::lease::{LEASE, LEASE_IS_OVER};
-use pool_device::mark::{MARK_OFFSET_BYTES, Mark, Server};
+use pool_device::mark::{MARK_OFFSET_BYTES, Server, ServingMark};
 use pool_device::notice::{NOTICE_BYTES, NOTICE_OFFSET_BYTES, Notice};
 use uuid::Uuid;
 
@@ -47,7 +47,7 @@ const HEIR_FIRST: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Takeover {
     /// The marks that have been unchanged for longer than a lease.
-    pub still: Vec<Mark>,
+    pub still: Vec<ServingMark>,
     /// No other server can be writing. This daemon served last, or the last server cleanly handed the pool to it while it was
     /// running, or all others [are off](Watch::others_are_off). Otherwise only reservations keep the previous server off the
     /// devices.
@@ -57,7 +57,7 @@ pub struct Takeover {
 /// What is known of a device.
 #[derive(Clone, Debug)]
 struct Seen {
-    mark: Option<Mark>,
+    mark: Option<ServingMark>,
     /// When the first read that showed this mark ended.
     since: Duration,
     /// The wait for the next mark.
@@ -80,7 +80,7 @@ pub struct Watch {
     rehearsals: BTreeMap<Uuid, Rehearsal>,
     turns: Turns,
     /// The first mark that each device showed.
-    first: BTreeMap<Uuid, Option<Mark>>,
+    first: BTreeMap<Uuid, Option<ServingMark>>,
     /// An extra wait after a failed takeover, so that two servers do not block each other forever.
     delay: Duration,
     /// Nothing is taken over before this.
@@ -141,7 +141,13 @@ impl Watch {
     }
 
     /// Notes the mark of a device, from a read between `begun` and `ended`.
-    pub fn note(&mut self, device: Uuid, begun: Duration, ended: Duration, mark: Option<Mark>) {
+    pub fn note(
+        &mut self,
+        device: Uuid,
+        begun: Duration,
+        ended: Duration,
+        mark: Option<ServingMark>,
+    ) {
         self.first.entry(device).or_insert_with(|| mark.clone());
         if ended.saturating_sub(begun) > PROMPT {
             return self.late(device);
@@ -151,8 +157,9 @@ impl Watch {
             .or_insert_with(|| Rehearsal::new(ended))
             .note(ended);
         let newest = self.last().map(|last| (last.opening, last.counter));
-        let is_newer =
-            |mark: &Mark| newest < Some((mark.opening, mark.counter)) && mark.server != self.me;
+        let is_newer = |mark: &ServingMark| {
+            newest < Some((mark.opening, mark.counter)) && mark.server != self.me
+        };
         if mark.as_ref().is_some_and(is_newer) {
             self.others_are_off = false;
         }
@@ -260,7 +267,7 @@ impl Watch {
     }
 
     /// The newest mark of all devices, which names the current or last active server.
-    pub fn last(&self) -> Option<&Mark> {
+    pub fn last(&self) -> Option<&ServingMark> {
         let marks = self.seen.values().filter_map(|seen| seen.mark.as_ref());
         marks.max_by_key(|mark| (mark.opening, mark.counter))
     }
@@ -319,10 +326,10 @@ pub async fn voters<D: BlockDevice>(
 ///
 /// # Errors
 /// The device's error.
-pub async fn mark<D: BlockDevice>(disk: &D) -> io::Result<Option<Mark>> {
+pub async fn mark<D: BlockDevice>(disk: &D) -> io::Result<Option<ServingMark>> {
     let buf = aligned_buffer(IO_ALIGNMENT_BYTES);
     let (read, buf) = disk.read_fresh(MARK_OFFSET_BYTES, buf).await;
-    read.map(|()| Mark::decode(&buf))
+    read.map(|()| ServingMark::decode(&buf))
 }
 
 /// The notice on a device; `None` when it is absent or damaged.
@@ -350,8 +357,8 @@ mod tests {
         }
     }
 
-    fn mark(of: u128, counter: u64, serving: bool, heir: u64) -> Option<Mark> {
-        Some(Mark {
+    fn mark(of: u128, counter: u64, serving: bool, heir: u64) -> Option<ServingMark> {
+        Some(ServingMark {
             server: server(of),
             pool: Uuid::nil(),
             opening: 1,
@@ -372,7 +379,7 @@ mod tests {
         watch: &mut Watch,
         from: u64,
         to: u64,
-        mut mark: impl FnMut(u64, u128) -> Option<Mark>,
+        mut mark: impl FnMut(u64, u128) -> Option<ServingMark>,
     ) -> Option<u64> {
         (from..to).step_by(250).find(|now| {
             for device in 1..=3 {
@@ -418,13 +425,13 @@ mod tests {
     /// Other servers may be writing, unless this one served last or the pool was cleanly handed to it.
     #[test]
     fn a_server_knows_when_no_other_can_be_writing() {
-        let alone_after = |serving: Option<Mark>, mark: Option<Mark>| {
+        let alone_after = |serving: Option<ServingMark>, mark: Option<ServingMark>| {
             let mut watch = watch();
             taken_at(&mut watch, 250, 500, |_, _| serving.clone());
             let now = taken_at(&mut watch, 500, 9000, |_, _| mark.clone()).unwrap();
             watch.takes_over(at(now)).unwrap().alone
         };
-        let alone = |mark: Option<Mark>| alone_after(mark.clone(), mark);
+        let alone = |mark: Option<ServingMark>| alone_after(mark.clone(), mark);
         let left_to_me = |by| mark(by, 7, false, ME as u64);
         assert!(alone(mark(ME, 7, true, 0)) && alone(left_to_me(ME)));
         assert!(alone_after(mark(OTHER, 6, true, 0), left_to_me(OTHER)));

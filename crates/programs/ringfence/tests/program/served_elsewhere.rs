@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use volume_manager::Server;
-use volume_manager::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark};
+use volume_manager::mark::{MARK_BYTES, MARK_OFFSET_BYTES, ServingMark};
 
 use crate::common::{Daemon, text};
 
 const PORTAL: [&str; 2] = ["--portal", "127.0.0.1:0"];
 
-fn mark(path: &Path) -> Mark {
+fn mark(path: &Path) -> ServingMark {
     let mut bytes = [0; MARK_BYTES];
     let file = std::fs::File::open(path).unwrap();
     file.read_exact_at(&mut bytes, MARK_OFFSET_BYTES).unwrap();
-    Mark::decode(&bytes).unwrap()
+    ServingMark::decode(&bytes).unwrap()
 }
 
 /// The computer `stor7`, which serves what is on a device until this is dropped.
@@ -30,7 +30,7 @@ impl Elsewhere {
     fn serve(path: &Path) -> Self {
         let ends = Arc::new(AtomicBool::new(false));
         let file = std::fs::File::options().write(true).open(path).unwrap();
-        let mut mark = Mark {
+        let mut mark = ServingMark {
             server: Server {
                 computer: "stor7".into(),
                 ..mark(path).server

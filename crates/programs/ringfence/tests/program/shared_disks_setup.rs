@@ -9,7 +9,7 @@ use initiator::{Config, Session};
 use scsi::Lun;
 use serde_json::Value;
 use tools::daemon::TARGET_NAME;
-use volume_manager::mark::{MARK_OFFSET_BYTES, Mark};
+use volume_manager::mark::{MARK_OFFSET_BYTES, ServingMark};
 use volume_manager::notice::{self, NOTICE_BYTES, NOTICE_OFFSET_BYTES};
 
 use crate::common::{Daemon, events, events_of_all_servers, text, wait_for, wait_until};
@@ -224,7 +224,7 @@ fn ask_as(storage: &Daemon, features: Vec<String>, ask: Ask) -> Reply {
         read.unwrap()
     };
     let (mark, notice) = wait_for("the notice of this opening", || {
-        let mark = Mark::decode(&read(MARK_OFFSET_BYTES, 512))?;
+        let mark = ServingMark::decode(&read(MARK_OFFSET_BYTES, 512))?;
         let stored = notice::Notice::decode(&read(NOTICE_OFFSET_BYTES, NOTICE_BYTES))?;
         let notice = Notice::decode(&stored.text).filter(|_| stored.opening == mark.opening)?;
         Some((mark, notice))

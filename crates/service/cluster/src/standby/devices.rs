@@ -26,7 +26,7 @@ use links::Links;
 use reactor::Handle;
 use uuid::Uuid;
 use volume_manager::label::{Label, LabelError};
-use volume_manager::mark::Mark;
+use volume_manager::mark::ServingMark;
 use volume_manager::standby::{self, PROMPT, STILL, Watch};
 
 use self::label_check::LabelCheck;
@@ -66,13 +66,13 @@ pub(super) struct Devices {
     /// This server has seen the heartbeat of the one that wrote the notice.
     is_notice_current: bool,
     /// The newest mark of the latest look that found one.
-    last_mark: Option<Mark>,
+    last_mark: Option<ServingMark>,
 }
 
 /// What a device answered when its mark was read.
 enum Reading {
     /// The mark, if it has one.
-    Mark(Option<Mark>),
+    Mark(Option<ServingMark>),
     /// An error.
     Failed(String),
     /// Its computer does not answer.
@@ -97,7 +97,7 @@ struct OpenDevice {
     /// Why this computer cannot take it with a reservation, if it cannot.
     without_reservations: Option<String>,
     /// The latest mark that was read.
-    read: Option<Option<Mark>>,
+    read: Option<Option<ServingMark>>,
     /// When the mark was last seen to change.
     moved: Option<Instant>,
     /// Since when it answers with errors, and the latest one.

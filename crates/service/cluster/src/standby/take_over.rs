@@ -10,7 +10,7 @@ use disks::disk::Disk;
 use disks::on_reactor::on_reactor;
 use host::state_file::worker;
 use volume_manager::lease::LEASE;
-use volume_manager::mark::Mark;
+use volume_manager::mark::ServingMark;
 use volume_manager::pool::servers;
 use volume_manager::{DeviceSource, Pool, ServerClaim};
 
@@ -84,7 +84,8 @@ impl Standby {
         // The standbys go in the order of their names.
         let is_rival =
             |it: &&KnownServer| Some(it.key) != last.map(|mark| mark.key) && it.name < self.me.name;
-        let has_crashed = |mark: &Mark| mark.serving && self.me.server.succeeds(&mark.server);
+        let has_crashed =
+            |mark: &ServingMark| mark.serving && self.me.server.succeeds(&mark.server);
         Due {
             may_be_removed: self.links.is_in_pool() && self.links.is_disowned() != Some(false),
             alone,
@@ -128,7 +129,7 @@ impl Standby {
     fn open_pool(
         &mut self,
         sources: Vec<DeviceSource<Disk>>,
-        still: Vec<Mark>,
+        still: Vec<ServingMark>,
         alone: bool,
     ) -> Result<Outcome, Failure> {
         // It would hang too, and could no longer report that nobody serves the pool.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::{Counters, Lineage, Slots, merge};
-use crate::mark::Mark;
+use crate::mark::ServingMark;
 
 /// The result of comparing the counters on the devices with those that a server remembers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub enum Learned {
 #[derive(Debug, Default)]
 pub struct Follower {
     counters: Counters,
-    marks: BTreeMap<Uuid, Mark>,
+    marks: BTreeMap<Uuid, ServingMark>,
 }
 
 impl Follower {
@@ -103,7 +103,7 @@ impl Follower {
     }
 
     /// Takes the counters of the devices, each with the mark that was read after it.
-    pub fn observe(&mut self, mut read: Vec<(Slots, Mark)>) -> Learned {
+    pub fn observe(&mut self, mut read: Vec<(Slots, ServingMark)>) -> Learned {
         read.retain(|(slots, mark)| {
             let before = self.marks.insert(slots.device, mark.clone());
             before.is_some_and(|before| {
@@ -111,7 +111,7 @@ impl Follower {
                 is_same && mark.serving && before.counter < mark.counter
             })
         });
-        let contradicts = |(slots, _): &(Slots, Mark)| slots.contradicts(&self.counters);
+        let contradicts = |(slots, _): &(Slots, ServingMark)| slots.contradicts(&self.counters);
         let is_replaced = !read.is_empty() && read.iter().all(contradicts);
         if is_replaced {
             self.counters.clear();
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_standby_learns_only_where_the_heartbeat_advances() {
-        let mark = |opening, counter| Mark {
+        let mark = |opening, counter| ServingMark {
             server: Server {
                 computer: "stor1".into(),
                 boot: Uuid::nil(),

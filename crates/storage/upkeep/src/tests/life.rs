@@ -2,7 +2,7 @@
 
 use super::*;
 use block::simulation::Task;
-use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server};
+use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Server, ServingMark};
 use volume_manager::pool::Recovery;
 use volume_manager::pool::{devices, servers};
 
@@ -39,10 +39,10 @@ async fn served(world: &SimWorld, disks: usize) -> (TestPool, Task<()>) {
     (pool, life)
 }
 
-fn mark(world: &SimWorld, disk: usize) -> Option<Mark> {
+fn mark(world: &SimWorld, disk: usize) -> Option<ServingMark> {
     let mut bytes = [0; MARK_BYTES];
     world.image(disk).read(MARK_OFFSET_BYTES, &mut bytes);
-    Mark::decode(&bytes)
+    ServingMark::decode(&bytes)
 }
 
 fn refuses<T>(result: Result<T, PoolError>) {

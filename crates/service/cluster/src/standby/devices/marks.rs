@@ -8,7 +8,7 @@ use api::failure::Failure;
 use block::join::{boxed, join_all};
 use block::{BlockDevice, Disconnected};
 use disks::on_reactor::on_reactor;
-use volume_manager::mark::Mark;
+use volume_manager::mark::ServingMark;
 use volume_manager::standby::{self, PROMPT};
 
 use super::{Devices, OpenDevice, Reading};
@@ -96,7 +96,7 @@ impl Devices {
             has_new_route = !self.notice.as_ref().is_some_and(is_as_before);
             self.notice = Some(text);
         }
-        let is_named = |mark: &Mark| (mark.opening, mark.notice) == self.notice_of;
+        let is_named = |mark: &ServingMark| (mark.opening, mark.notice) == self.notice_of;
         self.is_notice_current = self.last_mark.as_ref().is_some_and(is_named)
             && (self.is_notice_current || self.sees_heartbeat());
         let listed = self
@@ -195,7 +195,7 @@ impl Devices {
     }
 
     /// The newest mark, unless it says that its server has closed the pool.
-    pub(in crate::standby) fn heartbeat(&self) -> Option<&Mark> {
+    pub(in crate::standby) fn heartbeat(&self) -> Option<&ServingMark> {
         self.last_mark.as_ref().filter(|mark| mark.serving)
     }
 

@@ -25,7 +25,7 @@ use futures_lite::future::{or, zip};
 use job_engine::Tasks;
 use pool_device::device::Device;
 use pool_device::lease::Lease;
-use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Mark, Server, is_marked};
+use pool_device::mark::{MARK_BYTES, MARK_OFFSET_BYTES, Server, ServingMark, is_marked};
 use pool_device::notice::{NOTICE_OFFSET_BYTES, Notice};
 use uuid::Uuid;
 
@@ -72,7 +72,7 @@ pub(in crate::pool) struct Life {
     /// The key of the successor; 0 for any server.
     pub(super) heir: AtomicU64,
     /// The unchanged marks of other servers on which the takeover was decided.
-    pub(super) still: Vec<Mark>,
+    pub(super) still: Vec<ServingMark>,
     pub(super) unreserved: Unreserved,
     /// Locked for writing while sharing begins or ends, and for reading while a device is added or returns, so that no device
     /// is missed. It is taken before all other locks.
@@ -281,7 +281,7 @@ impl Life {
             *notice = self.write_notice(pool, device, &*disk, *notice).await;
         }
         let begun = self.clock.now();
-        let mark = Mark {
+        let mark = ServingMark {
             server: me.clone(),
             pool,
             opening: self.opening.load(Ordering::SeqCst),
@@ -349,7 +349,7 @@ impl Life {
         let began = self.clock.now();
         self.write_all(pool, devices, true).await;
         let is_late = self.clock.now().saturating_sub(began) >= PATIENCE;
-        let mine = |mark: &Mark| {
+        let mine = |mark: &ServingMark| {
             let server = &mark.server;
             server.daemon == me.daemon && server.computer == me.computer
         };
@@ -376,7 +376,7 @@ impl Life {
         pool: Uuid,
         devices: &[Arc<Device<D>>],
         me: &Server,
-        found: &[Mark],
+        found: &[ServingMark],
         mut is_late: bool,
     ) -> Result<(), PoolError> {
         let mut writes = 1;
@@ -527,8 +527,8 @@ async fn read_mark_sector<D: BlockDevice>(device: &Device<D>) -> Option<Vec<u8>>
 }
 
 /// The mark of a device. `None` when there is none, or the read fails.
-pub(super) async fn mark_of<D: BlockDevice>(device: &Device<D>) -> Option<Mark> {
-    Mark::decode(&read_mark_sector(device).await?)
+pub(super) async fn mark_of<D: BlockDevice>(device: &Device<D>) -> Option<ServingMark> {
+    ServingMark::decode(&read_mark_sector(device).await?)
 }
 
 /// Checks that no other server serves any of the devices. Returns their marks.
@@ -538,7 +538,7 @@ pub(super) async fn mark_of<D: BlockDevice>(device: &Device<D>) -> Option<Mark> 
 pub(in crate::pool) async fn check_no_other_server<D: BlockDevice>(
     devices: &[Arc<Device<D>>],
     me: Option<&Server>,
-) -> Result<Vec<Mark>, PoolError> {
+) -> Result<Vec<ServingMark>, PoolError> {
     let looks = devices.iter().map(|device| boxed(watch(device, me)));
     let found = join_all(looks).await;
     found.into_iter().filter_map(Result::transpose).collect()
@@ -549,12 +549,13 @@ pub(in crate::pool) async fn check_no_other_server<D: BlockDevice>(
 async fn watch<D: BlockDevice>(
     device: &Device<D>,
     me: Option<&Server>,
-) -> Result<Option<Mark>, PoolError> {
+) -> Result<Option<ServingMark>, PoolError> {
     let Some(first) = read_mark_sector(device).await else {
         return Ok(None);
     };
-    let mark = Mark::decode(&first);
-    let ended = |mark: &Mark| !mark.serving || me.is_some_and(|me| me.succeeds(&mark.server));
+    let mark = ServingMark::decode(&first);
+    let ended =
+        |mark: &ServingMark| !mark.serving || me.is_some_and(|me| me.succeeds(&mark.server));
     if !is_marked(&first) || mark.as_ref().is_some_and(ended) {
         return Ok(mark);
     }
@@ -565,7 +566,7 @@ async fn watch<D: BlockDevice>(
         let Some(sector) = read_mark_sector(device).await else {
             continue;
         };
-        let now = Mark::decode(&sector);
+        let now = ServingMark::decode(&sector);
         if now.as_ref().is_some_and(|now| !now.serving) {
             return Ok(now);
         }
@@ -597,11 +598,11 @@ fn maybe_served<D: BlockDevice>(device: &Device<D>) -> PoolError {
 }
 
 /// The server's name in a mark, escaped because the bytes are untrusted.
-fn name_of(mark: &Mark) -> String {
+fn name_of(mark: &ServingMark) -> String {
     mark.server.computer.escape_debug().to_string()
 }
 
-pub(super) fn served<D: BlockDevice>(device: &Device<D>, mark: &Mark) -> PoolError {
+pub(super) fn served<D: BlockDevice>(device: &Device<D>, mark: &ServingMark) -> PoolError {
     PoolError::Served {
         path: device.path(),
         computer: name_of(mark),

@@ -23,7 +23,7 @@ use block::join::{boxed, join_all};
 use block::{BlockDevice, Taken};
 use pool_device::device::Device;
 use pool_device::lease::{LEASE_IS_OVER, Lease};
-use pool_device::mark::{Mark, Server};
+use pool_device::mark::{Server, ServingMark};
 use pool_device::notice::MAX_TEXT_BYTES;
 use uuid::Uuid;
 
@@ -44,7 +44,7 @@ pub struct ServerClaim {
     /// The key with which it takes devices. It is never 0, and is unique among the servers.
     pub key: u64,
     /// The marks on which the takeover was decided: see `Watch`.
-    pub still: Vec<Mark>,
+    pub still: Vec<ServingMark>,
     /// No other server can write to the devices, even without reservations. All others were switched off, or
     /// `Takeover::alone` holds.
     pub alone: bool,
@@ -142,14 +142,14 @@ impl Life {
     ) -> Result<BTreeSet<Uuid>, PoolError> {
         let found = join_all(devices.iter().map(|device| boxed(mark_of(device)))).await;
         // A server ends its marks after its last answer to a guest. A slow device may still show an earlier heartbeat.
-        let has_left = |mark: &Mark| {
+        let has_left = |mark: &ServingMark| {
             let mut ended = found.iter().flatten().filter(|it| !it.serving);
             ended.any(|it| {
                 (it.opening, &it.server) == (mark.opening, &mark.server)
                     && it.counter > mark.counter
             })
         };
-        let is_alive = |mark: &Mark| {
+        let is_alive = |mark: &ServingMark| {
             mark.serving
                 && !me.succeeds(&mark.server)
                 && !self.still.contains(mark)
@@ -161,7 +161,7 @@ impl Life {
         };
         // With local disks, this server's lender has fenced the predecessor already, so giving up would leave nobody serving. A
         // lossy link lets a last heartbeat reach some disks after it has stopped on the voters.
-        let is_deposed = |device: &Device<D>, mark: &Mark| {
+        let is_deposed = |device: &Device<D>, mark: &ServingMark| {
             device.computer().is_some() && self.still.iter().any(|it| it.opening == mark.opening)
         };
         let alive = Vec::from_iter(
@@ -176,7 +176,7 @@ impl Life {
         let opening = opening.unwrap_or_default().saturating_add(1);
         self.opening.store(opening, Ordering::SeqCst);
         // An opening that has failed also ends its mark, but it has written no notice.
-        let is_left = |mark: &Option<Mark>| {
+        let is_left = |mark: &Option<ServingMark>| {
             mark.as_ref()
                 .is_some_and(|it| !it.serving && it.notice != 0)
         };
@@ -239,7 +239,7 @@ impl Life {
         device: &Device<D>,
         key: u64,
         patience: Duration,
-        is_alive: impl Fn(&Mark) -> bool,
+        is_alive: impl Fn(&ServingMark) -> bool,
     ) -> Result<Option<bool>, PoolError> {
         match take(device, key, &self.unreserved, patience).await {
             Ok(()) => {}
