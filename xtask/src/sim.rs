@@ -66,7 +66,7 @@ const SEEDED: &[&str] = &[
 
 /// The histories that are unit tests, because they share their simulated pools with others. Each is chosen by its option, which
 /// is also the name of its module.
-const OF_UNIT_TESTS: [&str; 2] = ["--machines", "--snapshots"];
+const OF_UNIT_TESTS: [&str; 2] = ["--local-disks", "--snapshots"];
 const UNIT_TEST: &[&str] = &[
     "test",
     "-q",
@@ -81,7 +81,7 @@ const UNIT_TEST: &[&str] = &[
 
 #[derive(Parser)]
 #[command(
-    about = "Histories of two servers and a witness (--machines), or of snapshots (--snapshots), with crashes"
+    about = "Histories of two servers and a witness (--local-disks), or of snapshots (--snapshots), with crashes"
 )]
 struct CrashPoints {
     /// Go on until so many crashes were made, opened and checked
@@ -93,7 +93,7 @@ struct CrashPoints {
     /// Run the history of --seed alone, as a failed run printed it
     #[arg(long, requires = "seed")]
     replay: bool,
-    /// With --machines: only histories with checksums, on disks that damage data
+    /// With --local-disks: only histories with checksums, on disks that damage data
     #[arg(long)]
     checksums: bool,
 }
@@ -105,12 +105,12 @@ impl CrashPoints {
         println!("seed {seed}");
         let crash_points = if self.replay { 0 } else { self.crash_points };
         ensure!(
-            !self.checksums || module == "machines",
+            !self.checksums || module == "local-disks",
             "--checksums cannot be combined with --{module}"
         );
         let status = cargo(UNIT_TEST)
             .envs(self.checksums.then_some(("RINGFENCE_CHECKSUMS", "1")))
-            .arg(format!("{module}::histories::long_run"))
+            .arg(format!("{}::histories::long_run", module.replace('-', "_")))
             .env("RINGFENCE_SEED", seed.to_string())
             .env("RINGFENCE_CRASH_POINTS", crash_points.to_string())
             // Otherwise glibc returns each large buffer to the kernel, which takes a third of the time.

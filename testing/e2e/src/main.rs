@@ -27,7 +27,7 @@ enum Command {
         /// Use this build of ringfence
         #[arg(long, value_name = "PATH")]
         binary: Option<PathBuf>,
-        /// How many rounds, for the steps `heads`, `heads-many` and `servers-many`
+        /// How many rounds, for the steps `shared`, `shared-many` and `servers-many`
         #[arg(long)]
         rounds: Option<u32>,
         /// Another target in the place of ringfence, for the steps that can do with it: libiscsi, qemu, guests

@@ -30,7 +30,7 @@ pub struct Arguments {
     /// Only build the image
     #[arg(long)]
     build_only: bool,
-    /// Run scenarios: those of the `guests` step of `cargo xtask test`, of clusters of three guests, `packages`, `heads` or
+    /// Run scenarios: those of the `guests` step of `cargo xtask test`, of clusters of three guests, `packages`, `shared` or
     /// `takeover`; without a name, all of the first
     #[arg(long, value_name = "NAME", num_args = 0.., conflicts_with = "script")]
     scenario: Option<Vec<String>>,

@@ -22,7 +22,7 @@ const RACES: u64 = 100_000;
     name = "cargo xtask sim",
     about = "Histories that follow from a seed: the volume manager on simulated disks, or races of fence domains",
     after_help = "Without --domains, --thin, --checksums, --sites, --histories, --replay and --plant, the unit tests of the volume manager and of reservations run first, \
-        with all their seeds.\n\n--machines simulates two servers and a witness instead; see --machines --help."
+        with all their seeds.\n\n--local-disks simulates two servers and a witness instead; see --local-disks --help."
 )]
 struct Arguments {
     /// Races between the members of fence domains, instead of the volume manager

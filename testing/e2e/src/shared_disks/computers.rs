@@ -18,7 +18,7 @@ use crate::vm::network::{Network, Seat};
 use tools::guest_image::Image;
 
 /// The name of the scenario.
-pub const NAME: &str = "heads";
+pub const NAME: &str = "shared";
 const NAMES: [&str; 2] = ["one", "two"];
 const CLI: &str = "ringfence --state /srv/state";
 const DISKS: usize = 3;

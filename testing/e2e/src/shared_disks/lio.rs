@@ -102,5 +102,5 @@ impl LioLuns {
 /// # Errors
 /// As there.
 pub fn run(context: &Context) -> Result<String> {
-    run_on(context, "heads-lio", Kind::Lio, &BLOWS)
+    run_on(context, "shared-lio", Kind::Lio, &BLOWS)
 }

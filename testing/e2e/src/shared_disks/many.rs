@@ -27,7 +27,7 @@ const DECIDED: &str = "taking the pool over";
 /// # Errors
 /// The other server does not serve all volumes.
 pub fn run(context: &Context) -> Result<String> {
-    let folder = context.folder("heads-many")?;
+    let folder = context.folder("shared-many")?;
     let mut cluster = Cluster::start(context, &folder, &[])?;
     let mut serves = cluster.wait_until_well()?;
     let begun = Instant::now();

@@ -435,7 +435,7 @@ pub fn pool_portal() -> SocketAddr {
 /// # Errors
 /// Something that was answered is not there, or nobody serves.
 pub fn run(context: &Context) -> Result<String> {
-    run_on(context, "heads", Kind::Luns, &BLOWS)
+    run_on(context, "shared", Kind::Luns, &BLOWS)
 }
 
 /// The same on images of a Ceph cluster, which never forgets whom it refuses, and with guests that speak IPv6.
@@ -447,7 +447,7 @@ pub fn run_on_ceph(context: &Context) -> Result<String> {
         .into_iter()
         .filter(|blow| *blow != Blow::DiskForgets)
         .collect();
-    run_on(context, "heads-ceph", Kind::Images, &blows)
+    run_on(context, "shared-ceph", Kind::Images, &blows)
 }
 
 fn run_on(context: &Context, name: &str, kind: Kind, blows: &[Blow]) -> Result<String> {

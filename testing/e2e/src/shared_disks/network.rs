@@ -218,7 +218,7 @@ impl Network {
         })
     }
 
-    /// The place of a guest in a network of its own, from 1, and the address of its router. The `heads` get a route to it.
+    /// The place of a guest in a network of its own, from 1, and the address of its router. The `servers` get a route to it.
     pub fn routed_seat(&self, number: u8, servers: &[&str]) -> Result<(Seat, String)> {
         let (tap, network) = (format!("guest{number}"), format!("10.80.{number}"));
         self.ip(HUB, &["tuntap", "add", "dev", &tap, "mode", "tap"])?;

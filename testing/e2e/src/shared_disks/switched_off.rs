@@ -149,7 +149,7 @@ impl Cluster {
 /// # Errors
 /// Something that was answered is not there, nobody serves, or somebody was switched off for nothing.
 pub fn run(context: &Context) -> Result<String> {
-    let folder = context.folder("heads-off")?;
+    let folder = context.folder("shared-off")?;
     // The servers end before their disks go.
     let (_loops, mut cluster) = start(context, &folder)?;
     let switches = Switches::make(&folder, &cluster.network)?;

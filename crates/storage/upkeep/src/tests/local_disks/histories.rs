@@ -9,7 +9,7 @@
 //! In some histories the operator also makes the volumes thin and thick again and again. Some have
 //! [checksums, and disks that damage data](silent).
 //!
-//! `cargo xtask sim --machines` runs them until 100,000 [crash points](crash) are checked.
+//! `cargo xtask sim --local-disks` runs them until 100,000 [crash points](crash) are checked.
 
 use super::*;
 use volume_manager::pool::repair::RepairAfter;
@@ -245,7 +245,7 @@ impl Drop for Replay {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let seed = self.0;
-            println!("replay it with: cargo xtask sim --machines --seed {seed} --replay");
+            println!("replay it with: cargo xtask sim --local-disks --seed {seed} --replay");
         }
     }
 }
@@ -388,7 +388,7 @@ fn a_broken_rule_of_the_log_is_detected() {
 
 /// Runs at least one history, and further ones until enough crash points are checked.
 #[test]
-#[ignore = "takes minutes: cargo xtask sim --machines"]
+#[ignore = "takes minutes: cargo xtask sim --local-disks"]
 fn long_run() {
     let number = |name: &str| std::env::var(name).ok().map(|it| it.parse().unwrap());
     let first: u64 = number("RINGFENCE_SEED").unwrap_or(0);
