@@ -52,6 +52,7 @@ pub enum RepairState {
     /// An operator cancelled its job.
     Cancelled,
     /// A server of the pool runs a version without repair.
+    #[display("old-head")]
     OldServer,
     /// Too few devices are left to record a job.
     NoQuorum,

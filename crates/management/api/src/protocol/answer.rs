@@ -144,8 +144,10 @@ answers! {
     /// Addresses of the pool.
     Addresses(Vec<PoolAddress>),
     /// The servers that share the pool, by name.
+    #[serde(rename = "heads")]
     Servers(Vec<ServerStatus>),
     /// The servers and the witness of the pool, by name.
+    #[serde(rename = "machines")]
     Computers(Vec<Computer>),
     /// Whether a server can be stopped.
     Maintenance(crate::model::Maintenance),
