@@ -67,6 +67,13 @@ impl StoreKind {
         }
     }
 
+    /// The [owners](Self::owner_for_people) of these volumes, stores and slabs, each once.
+    pub fn owners_for_people<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
+        let mut seen = std::collections::BTreeSet::new();
+        let owners = names.into_iter().map(Self::owner_for_people);
+        owners.filter(|it| seen.insert(*it)).collect()
+    }
+
     fn suffix(self) -> &'static str {
         match self {
             Self::Snapshots => ":snapshots",

@@ -419,14 +419,8 @@ fn add(context: &Context, request: commands::DeviceAdd) -> Result<Device, Failur
 
 /// The operator's volumes behind these volumes, stores and slabs, each once.
 fn owners(all: &[String]) -> Vec<String> {
-    let mut seen = std::collections::BTreeSet::new();
-    let owners = all
-        .iter()
-        .map(|it| pool_model::StoreKind::owner_for_people(it));
-    owners
-        .filter(|it| seen.insert(*it))
-        .map(str::to_owned)
-        .collect()
+    let owners = pool_model::StoreKind::owners_for_people(all.iter().map(String::as_str));
+    owners.into_iter().map(str::to_owned).collect()
 }
 
 /// Declares a device broken. Where volumes go with it, a person at a terminal is asked; a program has `--force`.

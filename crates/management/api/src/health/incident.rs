@@ -1,7 +1,7 @@
 //! Incidents: each cause with all the problems that follow from it.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use pool_model::StoreKind;
 use schemars::JsonSchema;
@@ -71,13 +71,6 @@ fn objects<'a>(problems: impl IntoIterator<Item = &'a &'a Problem>) -> Vec<&'a s
     ids.collect()
 }
 
-/// The names with those of stores and slabs replaced by whose they are, each once.
-fn owners(names: Vec<&str>) -> Vec<&str> {
-    let mut seen = BTreeSet::new();
-    let owners = names.into_iter().map(StoreKind::owner_for_people);
-    owners.filter(|it| seen.insert(*it)).collect()
-}
-
 /// `cause` with the level of its worst effect, and with the volumes that it affects in its text.
 pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
     let mut all = cause.clone();
@@ -93,7 +86,10 @@ pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
             names.retain(is_listed);
             all.what += &format!("; {} {words} ({})", volumes(names.len()), some(&names));
         } else if !names.is_empty() {
-            all.what += &format!("; space {words} (of {})", some(&owners(names)));
+            all.what += &format!(
+                "; space {words} (of {})",
+                some(&StoreKind::owners_for_people(names))
+            );
         }
     }
     all.level = effects
@@ -107,7 +103,7 @@ pub fn with_effects(cause: &Problem, effects: &[&Problem]) -> Problem {
 pub fn with_others(worst: &Problem, others: &[&Problem]) -> Problem {
     let mut all = worst.clone();
     if !others.is_empty() {
-        let names = some(&owners(objects(others)));
+        let names = some(&StoreKind::owners_for_people(objects(others)));
         all.what += &format!("; the same for {} more ({names})", others.len());
     }
     all

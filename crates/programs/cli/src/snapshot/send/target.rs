@@ -65,7 +65,7 @@ impl Target {
         }
         let directory = directory_of(&path);
         let partial = tempfile::Builder::new()
-            .prefix(&format!("{}.", name.replace('/', "+")))
+            .prefix(&format!("{}.", crate::backup_file::file_name(name)))
             .suffix(".partial")
             .tempfile_in(directory);
         let partial = partial.map_err(|error| {
