@@ -1,4 +1,4 @@
-//! The result of a standby's attempt to reach a pool address. It is a part of its proof.
+//! The result of a standby's attempt to connect to a pool address. The standby reports it in its proof.
 
 use std::net::IpAddr;
 
@@ -9,27 +9,28 @@ use serde::{Deserialize, Serialize};
 pub struct Attempt {
     /// The address.
     pub address: IpAddr,
-    /// It belongs to the active server, and not to the pool.
+    /// The address is a portal of the active server, and not a pool address.
     #[serde(default)]
     pub is_portal: bool,
     /// The active server accepts connections there.
     pub answers: bool,
-    /// If it does not: a guest or a gateway that answers the standby in that network.
+    /// If the connection failed: a guest or a gateway in that network that does answer the standby.
     #[serde(default)]
     pub reaches: Option<IpAddr>,
-    /// If it does not: the standby's link works, because the active server answers ARP or neighbour discovery.
+    /// If the connection failed: the active server still answers ARP or neighbour discovery, so the standby's network works.
     #[serde(default, rename = "sees_head")]
     pub sees_server: bool,
 }
 
-/// The attempts that fail `test`, if guests depend on them. They need every pool address, but only one portal of a server.
+/// The attempts that fail `test` and matter to guests. Guests need every pool address, but only one portal of a server. So the
+/// result is empty if any portal passes.
 pub fn failing(all: &[Attempt], test: fn(&Attempt) -> bool) -> Vec<&Attempt> {
     let has_portal = all.iter().any(|it| it.is_portal && test(it));
     all.iter().filter(|it| !has_portal && !test(it)).collect()
 }
 
 impl Attempt {
-    /// What was tried, in words.
+    /// Names the address for a message.
     pub fn place(&self) -> String {
         match self.is_portal {
             true => format!("the active server's portal {}", self.address),
@@ -37,7 +38,7 @@ impl Attempt {
         }
     }
 
-    /// What is wrong, as a problem of the standby.
+    /// Describes the failure and its probable cause, as a problem of the standby. `None` if the address answered.
     pub fn problem(&self) -> Option<String> {
         let cause = match (self.sees_server, self.reaches) {
             (true, _) => "a firewall seems to block the port".to_owned(),
@@ -52,7 +53,7 @@ impl Attempt {
         (!self.answers).then(|| format!("it gets no answer at {place} ({cause})"))
     }
 
-    /// Whether the standby has heard from any computer in that network.
+    /// Whether the standby has heard from any host in that network.
     pub fn has_network(&self) -> bool {
         self.answers || self.sees_server || self.reaches.is_some()
     }

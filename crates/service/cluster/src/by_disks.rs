@@ -1,4 +1,4 @@
-//! What the disks of a pool do themselves against a server that another one takes over from.
+//! Names the ways in which a pool's disks themselves fence a server at a takeover, without a fence agent.
 
 use std::path::Path;
 
@@ -8,12 +8,12 @@ use fencing::Method;
 
 use super::notice::KnownServer;
 
-/// The names of what the disks of a pool do.
+/// The names of the fence methods that a pool's disks provide: `reservation`, `ceph` or `machines`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ByDisks(Vec<String>);
 
 impl ByDisks {
-    /// Of a pool whose devices are there; `unreserved` says that nothing on one of them keeps anybody away.
+    /// The methods of the devices at `paths`. There are none if `unreserved` is set, which means that some device cannot fence.
     pub fn of<'a>(paths: impl Iterator<Item = &'a str>, unreserved: bool) -> Self {
         if unreserved {
             return Self(Vec::new());
@@ -29,7 +29,7 @@ impl ByDisks {
         Self(names)
     }
 
-    /// How a server is fenced, as everybody may see it.
+    /// The fence methods of `server` for display. The agents' options are left out, because they may contain passwords.
     pub fn public_methods(&self, server: &KnownServer) -> Vec<String> {
         if server.methods.is_empty() {
             return self.0.clone();

@@ -14,7 +14,7 @@ pub use self::search::Search;
 use crate::proof::Sender;
 use crate::request::Envelope;
 
-/// A request. Unless it says otherwise, only a server may send it, and its answer is one line with a `Result`.
+/// A request. Unless a variant says otherwise, only a server may send it, and the answer is one line with a `Result`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Call {
@@ -24,42 +24,43 @@ pub enum Call {
     Announce(Peer),
     /// A request of a standby for the active server.
     Standby(Envelope),
-    /// The same as a signed or encrypted line, if one of the two servers runs a version up to 00fb285. The answer is such a line.
+    /// Like [`Call::Standby`], but as a signed or encrypted line. It is used if one of the two servers runs a version up to
+    /// 0.1.2. The answer is such a line too.
     #[serde(rename = "head-line")]
     ReleasedLine(String),
-    /// An operator's command for the active server. The frames of the control socket come back.
+    /// An operator's command for the active server. The answer is a sequence of frames, as on the control socket.
     Forward {
         /// The command. The server that received it has checked the operator's rights.
         request: Box<Request>,
-        /// Who gave it.
+        /// The operator who gave the command.
         operator: Operator,
     },
-    /// Asks whether the computer with this name answers the other end.
+    /// Asks the receiver whether it reaches the computer with this name.
     Reaches(String),
     /// Looks for a device of the pool by its label. The answer is its path.
     FindDisk {
-        /// Where it was.
+        /// The path at which the device was last seen.
         path: PathBuf,
         /// Which device is meant.
         search: Search,
     },
-    /// Asks a server or the witness which run of its daemon this is: see [`crate::maintenance::process`].
+    /// Asks a server or the witness for the identity of its daemon process: see [`crate::maintenance::process`].
     Process,
     /// Asks the witness what is wrong with its state directory. The answer is a [`host::state_file::probe::Fault`], or null.
     /// Versions up to 0.4.0 refuse it.
     StateDirectory,
-    /// Tells a standby that the sender has just closed the pool. The standby only reads the devices at once, and decides by what
-    /// they show. Versions up to 0.4.0 refuse it.
+    /// Tells a standby that the sender has just closed the pool. This is only a hint to read the devices at once: the standby
+    /// still decides by what they show. Versions up to 0.4.0 refuse it.
     Closed,
     /// Lists the computer's unused disks.
     AvailableDisks,
     /// Creates a file for a device.
     CreateFile {
-        /// Where.
+        /// The path of the new file.
         path: PathBuf,
         /// Its size.
         size_bytes: u64,
-        /// Whether it takes its space now.
+        /// Whether the file's space is allocated now. Otherwise the file is sparse.
         preallocate: bool,
     },
     /// Deletes a file that [`Call::CreateFile`] has made, because it could not be added to the pool.
@@ -73,17 +74,17 @@ pub enum Call {
     },
 }
 
-/// What a computer that joins says.
+/// The request of a computer that wants to join the pool.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Join {
     /// The secret of the invitation.
     pub secret: String,
     /// The computer.
     pub peer: Peer,
-    /// What it says as a server.
+    /// The joining computer's description of itself as a server.
     #[serde(rename = "head")]
     pub server: Sender,
-    /// It stores [`Joined::ballot`] before it lends a disk. Older versions do not.
+    /// The joining computer stores [`Joined::ballot`] before it lends a disk. Older versions do not.
     #[serde(default)]
     pub stores_ballot: bool,
     /// For a witness: whether its file is encrypted. Older versions do not say.
@@ -96,7 +97,7 @@ pub struct Join {
 pub struct Joined {
     /// The computers, with the new one.
     pub roster: Roster,
-    /// The same for people.
+    /// The same computers, in the form that is shown to the operator.
     #[serde(rename = "machines")]
     pub computers: Vec<Computer>,
     /// The addresses of the pool's devices.

@@ -1,5 +1,5 @@
-//! Keeping the other servers from the devices before their pool is taken over: by reservations, which the opening of the pool
-//! makes, or by switching them off, which is done here.
+//! Fences the other servers before a takeover. This module powers servers off with fence agents where that is needed.
+//! Reservations are taken later, when the pool is opened.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
@@ -15,29 +15,29 @@ use super::notice::KnownServer;
 
 /// How long a fence agent may take.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Between two attempts on the same server.
+/// The pause after a failed attempt to fence a server.
 const AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// What keeps a server from the devices.
+/// How a server is kept from writing to the devices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kept {
-    /// The devices will, when they are taken.
+    /// The reservations will fence the server when this server takes the devices.
     ByReservations,
-    /// It is off.
+    /// The server is powered off.
     Off,
 }
 
-/// How far it is.
+/// The progress of fencing the other servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Nobody is in the way.
+    /// Each other server is off, or will be fenced by reservations.
     Done {
-        /// All others are off.
+        /// All other servers are off.
         alone: bool,
     },
     /// Fence agents are at work.
     UnderWay,
-    /// Nothing proves that somebody does not write.
+    /// Some server could not be fenced, and may still write. The string says why.
     Failed(String),
 }
 
@@ -46,7 +46,7 @@ type Attempt = JoinHandle<Result<String, String>>;
 /// The fences of a server that is about to take over.
 #[derive(Debug, Default)]
 pub struct Fences {
-    /// By the names of the servers.
+    /// The running fence agents, by the name of the server that they fence.
     attempts: BTreeMap<String, Attempt>,
     kept: BTreeMap<String, Kept>,
     failed: BTreeMap<String, (String, Instant)>,
@@ -54,7 +54,8 @@ pub struct Fences {
 }
 
 impl Fences {
-    /// Goes on with fencing `others`; `reserved` says that all devices know reservations, `dead` whom an operator has called off.
+    /// Starts or continues to fence `others`, without blocking. `reserved` says that all devices support reservations. `dead`
+    /// names the servers that an operator has declared to be off.
     pub fn go_on(
         &mut self,
         others: &[KnownServer],
@@ -100,7 +101,7 @@ impl Fences {
         if others.iter().all(|server| kept(server).is_some()) {
             let all_off = others.iter().all(|server| kept(server) == Some(Kept::Off));
             return Progress::Done {
-                // Whom nobody knows may write all the same.
+                // If no other server is known, an unknown one may still be writing.
                 alone: all_off && !others.is_empty(),
             };
         }
@@ -115,18 +116,19 @@ impl Fences {
         }
     }
 
-    /// Somebody serves: what was found out of the servers is old.
+    /// Forgets the results so far. They are out of date once a server is active again.
     pub fn forget(&mut self) {
         self.kept.clear();
         self.failed.clear();
     }
 
-    /// What has happened since the last call.
+    /// Takes the events that have occurred since the last call.
     pub fn events(&mut self) -> Vec<ServerEvent> {
         std::mem::take(&mut self.events)
     }
 
-    /// What came of an attempt; `else_reserved` says that reservations do where it failed.
+    /// Records the result of the attempt to power `server` off, if it has finished. `else_reserved` says that reservations are
+    /// enough if the attempt has failed.
     fn gather(&mut self, server: &str, else_reserved: bool) {
         if !self.attempts.get(server).is_some_and(Attempt::is_finished) {
             return;
@@ -165,7 +167,7 @@ impl Fences {
     }
 }
 
-/// Why nothing can be done about a server.
+/// The message for a server that can be fenced neither by reservations nor by an agent.
 pub const WITHOUT_METHOD: &str =
     "a disk of the pool knows no reservations, and no fence agent is set";
 
@@ -173,7 +175,8 @@ fn allows_reservations(methods: &[Method]) -> bool {
     methods.is_empty() || methods.contains(&Method::Reservation)
 }
 
-/// The agents that are asked before reservations are enough: none where these come first and all devices know them.
+/// The fence agents among `methods` that must be tried. If all devices support reservations (`reserved`), these are only the
+/// agents that are listed before the reservation method.
 pub fn agents(methods: &[Method], reserved: bool) -> Vec<Method> {
     let mut wanted = Vec::new();
     for method in methods {
@@ -186,7 +189,7 @@ pub fn agents(methods: &[Method], reserved: bool) -> Vec<Method> {
     wanted
 }
 
-/// What the first agent gives that can do `work`; else why none can.
+/// Calls `work` for each agent in turn, and returns the first success. If all fail, returns their errors.
 pub fn first_of<T>(
     agents: &[Method],
     work: impl Fn(&str, &Options) -> Result<T, MethodFailure>,
@@ -204,13 +207,13 @@ pub fn first_of<T>(
     Err(failures.join("; "))
 }
 
-/// Switches a computer off; gives the proof.
+/// Powers a server off, and returns the agent's confirmation for the event log.
 fn switch_off(server: &str, agents: &[Method]) -> Result<String, String> {
     let fence = |agent: &str, options: &Options| methods::fence(agent, options, server, LIMIT);
     first_of(agents, fence).map(|proof| proof.0)
 }
 
-/// Looks at the methods before they are needed: whatever is beyond the daemon must be there.
+/// Checks that each fence agent in `methods` is installed and has valid options, before a takeover needs it.
 pub fn check_methods(methods: &[Method]) -> Result<(), Failure> {
     for method in methods {
         if let Method::Stonith { agent, options } = method {
@@ -238,7 +241,7 @@ mod tests {
         }
     }
 
-    /// A fence agent whose computers are files: they are on while these are there.
+    /// Creates a fake fence agent. A server counts as on while `folder` has a file with its name.
     fn agent(folder: &Path) -> String {
         let script = format!(
             "#!/bin/sh\nwhile IFS== read -r k v; do eval \"o_$k=\\$v\"; done\ncd {}\n\
@@ -270,7 +273,7 @@ mod tests {
         assert_eq!(end_of(&mut fences, &others, true), done);
         assert_eq!(end_of(&mut fences, &[], true), done, "nobody is known");
         let Progress::Failed(problem) = end_of(&mut fences, &others[..1], false) else {
-            // What was found out for other disks does not count for these.
+            // The earlier result assumed disks with reservations, so it must not count here.
             panic!("a may write");
         };
         assert!(problem.contains("a is off"), "{problem}");
@@ -296,7 +299,7 @@ mod tests {
         assert_eq!(end_of(&mut fences, &others, false), done);
         assert!(!folder.path().join("a").exists() && !folder.path().join("b").exists());
         assert_eq!(fences.events().len(), 2);
-        // An operator knows more than any agent.
+        // Servers that an operator has declared dead count as off, although the agent fails.
         std::fs::remove_file(folder.path().join("works")).unwrap();
         let mut fences = Fences::default();
         let dead = BTreeSet::from(["a".to_owned(), "b".to_owned()]);
@@ -308,11 +311,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let agent = agent(folder.path());
         std::fs::write(folder.path().join("a"), "").unwrap();
-        // The agent first; it fails, and reservations are allowed.
+        // The agent is tried first and fails, so the reservations are used.
         let others = [server("a", &[&agent, "reservation"])];
         let done = Progress::Done { alone: false };
         assert_eq!(end_of(&mut Fences::default(), &others, true), done);
-        // Here they are not.
+        // Without the reservation method, the agent's failure is final.
         let others = [server("a", &[&agent])];
         let failed = end_of(&mut Fences::default(), &others, true);
         assert!(matches!(failed, Progress::Failed(_)), "{failed:?}");

@@ -20,66 +20,67 @@ use tls::pool_ca::is_key_of;
 const FILE: StateFile<Stored> =
     StateFile::new("https.json").advice("another server of the pool supplies its content again");
 
-/// So many keys are kept. A new CA may fail to be stored, and a pool that was exported may return.
+/// The number of CA keys that are kept. Older keys may be needed again: storing a new CA in the pool may fail, and an exported
+/// pool may be imported again.
 const KEPT_KEYS: usize = 8;
 
-/// What the pool stores.
+/// The HTTPS settings that the pool stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
     /// Whether the ports are open. The CA stays while they are closed, so that clients need no new certificates afterwards.
     pub on: bool,
-    /// Where they are open.
+    /// The ports, host names and networks.
     pub options: HttpsOptions,
     /// The certificate of the CA in PEM form.
     pub ca: String,
-    /// Counts how often HTTPS was turned on, so that a server's earlier report confirms nothing.
+    /// Counts how often HTTPS was turned on. It changes the digest, so a server's earlier report cannot confirm the new settings.
     pub revision: u64,
 }
 
 impl Settings {
-    /// Tells these settings from all others.
+    /// A SHA-256 digest that identifies these settings.
     pub fn digest(&self) -> String {
         // Strings and numbers can always be encoded.
         hex::encode(Sha256::digest(serde_json::to_vec(self).unwrap_or_default()))
     }
 }
 
-/// What a server has made of some settings.
+/// A server's report of how it has applied the HTTPS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Served {
-    /// Their [`Settings::digest`].
+    /// The [`Settings::digest`] of the settings that the server has applied.
     pub digest: String,
-    /// Whether it has the key of their CA.
+    /// Whether the server has the key of the CA in those settings.
     pub has_key: bool,
-    /// Its addresses and problems.
+    /// The server's HTTPS addresses and problems.
     pub server: HttpsServer,
 }
 
 /// A standby's request for the key of the CA, or its offer of that key.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyExchange {
-    /// The key with which the standby takes devices. It tells a member from a server that was removed.
+    /// The key with which the standby takes devices. The active server uses it to refuse a server that was removed.
     pub(crate) server_key: u64,
     pub(crate) ca_key: Option<String>,
 }
 
-/// What a server is to serve.
+/// The configuration with which this server should serve HTTPS.
 #[derive(Clone)]
 pub struct Wanted {
     /// The pool's settings.
     pub settings: Settings,
     /// The pool addresses.
     pub addresses: Vec<PoolAddress>,
-    /// `None` while this server lacks the key.
+    /// The pool's CA. `None` while this server lacks its key.
     pub ca: Option<Pair>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Stored {
-    /// With these, a server opens its ports before it has seen its pool.
+    /// A copy of the pool's settings, so that this server can open its ports before it has read the pool.
     settings: Option<Settings>,
     addresses: Vec<PoolAddress>,
     /// The keys of the latest CAs, the newest last.
@@ -97,7 +98,7 @@ impl Stored {
     }
 }
 
-/// The copy of one server.
+/// This server's copy of the HTTPS settings, and its CA keys.
 pub struct PoolHttps {
     state: PathBuf,
     /// `None` after this server has left its pool.
@@ -117,7 +118,7 @@ impl PoolHttps {
         }
     }
 
-    /// Has `call` called after each change of what is [wanted](Self::wanted). The first one stays.
+    /// Registers `call`, which runs after each change of [`Self::wanted`]. Only the first registration counts.
     pub fn on_change(&self, call: impl Fn() + Send + Sync + 'static) {
         self.on_change.get_or_init(|| Box::new(call));
     }
@@ -126,7 +127,7 @@ impl PoolHttps {
         self.on_change.get().inspect(|call| call());
     }
 
-    /// `None` while HTTPS is off.
+    /// The configuration with which this server should serve HTTPS. `None` while HTTPS is off.
     pub fn wanted(&self) -> Option<Wanted> {
         let stored = self.stored.lock().clone()?;
         Some(Wanted {
@@ -141,24 +142,25 @@ impl PoolHttps {
         self.stored.lock().as_ref()?.ca()
     }
 
-    /// What this server serves. `None` while HTTPS is off.
+    /// This server's report of how it has applied the HTTPS settings. `None` while HTTPS is off.
     pub fn served(&self) -> Option<Served> {
         self.served.lock().clone()
     }
 
-    /// Notes what this server serves.
+    /// Stores the report for [`Self::served`].
     pub fn set_served(&self, served: Option<Served>) {
         *self.served.lock() = served;
     }
 
-    /// What does not work on this server.
+    /// The problems of HTTPS on this server.
     pub fn problems(&self) -> Vec<String> {
         self.served()
             .map(|it| it.server.problems)
             .unwrap_or_default()
     }
 
-    /// Adopts what the pool says. Keys stay, because the pool may only be absent.
+    /// Stores the pool's settings and addresses in this copy. The keys are kept even without settings, because the pool may
+    /// return.
     pub(crate) fn follow(&self, settings: Option<&Settings>, addresses: &[PoolAddress]) {
         let addresses = if settings.is_some() { addresses } else { &[] };
         let mut locked = self.stored.lock();
@@ -201,7 +203,7 @@ impl PoolHttps {
         }
     }
 
-    /// Deletes the key and closes the ports, until the daemon starts again. For a server that has left its pool.
+    /// Deletes the CA keys, and closes the ports until the daemon restarts. It is called when this server has left its pool.
     pub fn forget(&self) {
         if self.stored.lock().take().is_none() {
             return;
@@ -224,8 +226,8 @@ pub fn guest_ports(portals: &[u16], addresses: &[PoolAddress]) -> Vec<u16> {
 }
 
 impl Wanted {
-    /// Where to listen: at the pool addresses, and at those of `own` that the options allow. A loopback address counts only if it
-    /// is named as a network.
+    /// The addresses to listen at: the pool addresses, and those of `own` that the options allow. A loopback address is included
+    /// only if the options list it as a network.
     pub fn listening_addresses(&self, own: &[IpAddr]) -> Vec<IpAddr> {
         let networks = self.settings.options.networks.iter();
         let networks = Vec::from_iter(networks.filter_map(|it| api::serve::network(it).ok()));

@@ -11,8 +11,8 @@
 //!
 //! # Rules
 //!
-//! - A daemon that shares its pool starts as a standby. It reads the marks on the devices until it has to take over. Then it
-//!   opens the pool, and continues like any other start.
+//! - A daemon that shares its pool starts as a standby. It reads the serving marks on the devices until it has to take
+//!   over. Then it opens the pool, and continues like any other start.
 //! - No code leads from serving back to standing by. A server that loses a device to another server restarts in the same
 //!   process. Commands wait meanwhile, as long as the file `restarting` exists.
 //! - Requests travel over the portals or the links (`route.rs`). They never decide which server may write.

@@ -1,8 +1,9 @@
-//! Binding the portals. A listener stays on the reactor that bound it, so it is a task there: it binds, says where,
-//! waits for the service to be ready, and serves. Connections that come earlier wait in the kernel's queue.
+//! Binds the portals. A listener cannot leave the reactor that bound it, so each portal is a task on that reactor. The task binds
+//! the socket, reports its address, waits for the service to be ready, and then serves. Earlier connections wait in the kernel's
+//! queue.
 //!
-//! A server of a shared pool serves without an own portal that it cannot bind. That portal keeps its number, and its task keeps
-//! trying.
+//! In a shared pool, a server starts even if it cannot bind one of its own portals. That portal keeps its number, and its task
+//! keeps trying to bind it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,10 +24,10 @@ use reactor::{Handle, Reactors, TcpListener};
 
 use crate::target_ports::{Numbered, TargetPorts};
 
-/// Between two attempts to bind a portal.
+/// The pause between two attempts to bind a portal.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-/// Binds portals, which listen at once and serve when there is a service.
+/// Binds portals. They listen at once, and begin to serve when [`Listening::serve`] is called.
 pub struct Listening {
     control: Handle,
     reactors: Reactors,
@@ -35,12 +36,12 @@ pub struct Listening {
     /// The sockets that this server had as a standby. Guests may be waiting in their queues.
     inherited: Mutex<Listeners>,
     is_shared: bool,
-    /// The portals that are still being tried, and why.
+    /// The portals that could not be bound yet, with the error of each.
     unbound: Arc<Mutex<BTreeMap<SocketAddr, Failure>>>,
 }
 
 impl Listening {
-    /// On the reactor `control`; the connections will be spread over `reactors`.
+    /// Portals will listen on the reactor `control`, and spread their connections over `reactors`.
     pub fn new(control: Handle, reactors: Reactors, inherited: Listeners, is_shared: bool) -> Self {
         Self {
             control,
@@ -63,18 +64,19 @@ impl Listening {
         self.unbound.lock().clone()
     }
 
-    /// Closes the sockets of the standby that no portal has taken.
+    /// Closes the sockets from this server's time as a standby that no portal has reused.
     pub fn close_inherited(&self) {
         self.inherited.lock().clear();
     }
 
-    /// The right to open and close portals, and to store their target ports. It guards the addresses of an imported pool that
-    /// another computer may still have.
+    /// Takes the lock for opening and closing portals, and for storing their target ports. The guarded set has the addresses of
+    /// an imported pool that another server may still be using.
     pub fn changing(&self) -> MutexGuard<'_, BTreeSet<IpAddr>> {
         self.doubted.lock()
     }
 
-    /// Binds a portal; gives where it listens. Until there is a service, the caller has to let it know.
+    /// Binds an iSCSI portal, and returns its address. Before [`Listening::serve`], the caller must add the portal to the service
+    /// itself.
     pub fn bind(&self, address: SocketAddr, target_port: u16) -> Result<PortalInfo, Failure> {
         let address = self.bind_any(address, Protocol::Iscsi, target_port)?;
         Ok(PortalInfo {
@@ -83,7 +85,7 @@ impl Listening {
         })
     }
 
-    /// The same for an NVMe portal.
+    /// Like [`Listening::bind`], for an NVMe portal.
     pub fn bind_nvme(&self, address: SocketAddr, id: u16) -> Result<NvmePortal, Failure> {
         let address = self.bind_any(address, Protocol::Nvme, id)?;
         Ok(NvmePortal { address, id })
@@ -98,7 +100,7 @@ impl Listening {
         })
     }
 
-    /// Binds the portals of `--nvme`. An address that belongs to the pool is none of this computer's.
+    /// Binds the portals of `--nvme`, except those that are pool addresses.
     pub fn bind_own_nvme(
         &self,
         wanted: &[SocketAddr],
@@ -113,7 +115,8 @@ impl Listening {
         let own = own_nvme_portals(wanted, of_pool);
         let mut ids = ports.number_nvme(server, &own);
         if ids.contains(&None) {
-            // The active server comes first. The standbys get what is left when they report.
+            // The identifiers have run out, and the active server has priority. The standbys get the remaining ones when they
+            // report.
             ids = own.iter().map(|(_, position)| Some(*position)).collect();
         }
         own.iter()
@@ -131,7 +134,7 @@ impl Listening {
         protocol: Protocol,
         number: u16,
     ) -> Result<SocketAddr, Failure> {
-        // Without a port, its address is not known before it is bound.
+        // A portal with port 0 cannot be bound later, because its address is only known once it is bound.
         match self.is_shared && address.port() != 0 {
             true => self.listen(address, protocol, number, true),
             false => self.bind_any(address, protocol, number),
@@ -160,7 +163,7 @@ impl Listening {
         let (bound, result) = mpsc::sync_channel(1);
         let (service, reactors) = (Arc::clone(&self.service), self.reactors.clone());
         let inherited = self.inherited.lock().remove(&(protocol, address));
-        // The task lives as long as its reactor.
+        // The task is detached. It keeps running on its reactor.
         drop(self.control.spawn(move || async move {
             let listener =
                 match inherited.map_or_else(|| TcpListener::bind(address), TcpListener::from_std) {
@@ -172,7 +175,7 @@ impl Listening {
                         None
                     }
                     Err(error) => {
-                        // The other end waits for it.
+                        // The caller is waiting for this result, so the send cannot fail.
                         let _ = bound.send(Err(error));
                         return;
                     }
@@ -188,7 +191,7 @@ impl Listening {
                     id: number,
                 },
             );
-            // It has to know the portal before that is run: one that it does not know has been closed.
+            // The service must know the portal before the portal runs, because it treats an unknown portal as closed.
             match (service.get(), protocol) {
                 (Some(service), Protocol::Iscsi) => service.open_portal(iscsi),
                 (Some(service), Protocol::Nvme) => service.open_nvme_portal(nvme),
@@ -223,12 +226,12 @@ impl Listening {
 
     /// Lets the portals serve, also those that are bound later.
     pub fn serve(&self, service: Arc<Service<Disk>>) {
-        // The first one stays; there is no other.
+        // This is only called once, so the cell is empty.
         let _ = self.service.set_blocking(service);
     }
 }
 
-/// `None` if the portal is closed first.
+/// Keeps trying to bind `address`. Returns `None` if the portal is closed before that succeeds.
 async fn bind_when_possible(
     address: SocketAddr,
     is_wanted: impl Fn() -> bool,
@@ -251,7 +254,8 @@ pub fn of_pool(addresses: &[PoolAddress]) -> Vec<Numbered> {
         .collect()
 }
 
-/// The portals of the command line, or the default one. An address that belongs to the pool is none of this computer's.
+/// The portals of the command line without the pool addresses. If there is neither a portal nor a pool address, the default
+/// portal.
 pub fn own_portals(wanted: &[SocketAddr], of_pool: &[Numbered]) -> Vec<SocketAddr> {
     if wanted.is_empty() && of_pool.is_empty() {
         return vec![SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT))];
@@ -260,7 +264,7 @@ pub fn own_portals(wanted: &[SocketAddr], of_pool: &[Numbered]) -> Vec<SocketAdd
     wanted.iter().copied().filter(is_own).collect()
 }
 
-/// The portals of `--nvme` with their positions. An address that belongs to the pool is none of this computer's.
+/// The portals of `--nvme` without the pool addresses, each with its position on the command line, counted from 1.
 pub fn own_nvme_portals(wanted: &[SocketAddr], of_pool: &[PoolAddress]) -> Vec<Numbered> {
     let is_own =
         |(address, _): &Numbered| of_pool.iter().all(|it| it.nvme_portal() != Some(*address));
@@ -301,7 +305,7 @@ mod tests {
         assert_eq!(numbered(&[], &[]), [(address("127.0.0.1:3260"), 1)]);
         assert_eq!(numbered(&[a, b], &[]), [(a, 1), (b, 2)]);
         assert_eq!(numbered(&[a, b], &[(c, 101)]), [(a, 1), (b, 2)]);
-        // What was the first portal moves with the pool now, and has its number everywhere.
+        // The first portal has become a pool address, and keeps its number on all servers.
         assert_eq!(numbered(&[a, b], &[(a, 1)]), [(b, 2)]);
         assert_eq!(numbered(&[b], &[(a, 1)]), [(b, 2)]);
         assert!(numbered(&[], &[(a, 1)]).is_empty());

@@ -1,5 +1,5 @@
-//! The options of a server that decide a login. A standby reports them in its proof, because the logins that it forwards are
-//! decided by the active server and prove nothing.
+//! The options of a server that decide whether a login succeeds. A standby reports them in its proof. The logins that it forwards
+//! are decided by the active server, so they do not show that the standby would accept them.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use host::chap_file::Accounts;
 use portals::LoginRules;
 use serde::{Deserialize, Serialize};
 
-/// The options.
+/// A server's options for logins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Logins {
@@ -20,7 +20,7 @@ pub struct Logins {
 }
 
 impl Logins {
-    /// What decides the logins at a server with these options and `accounts`.
+    /// The login rules of a server with these options and these CHAP `accounts`.
     pub fn rules(&self, accounts: Option<Accounts>) -> LoginRules {
         let networks = self.no_chap_from.iter().filter_map(|it| it.parse().ok());
         LoginRules {
@@ -31,7 +31,8 @@ impl Logins {
         }
     }
 
-    /// What differs from the `active` server, and may matter to a later guest.
+    /// A message for each option that differs from that of the `active` server. The difference may affect guests that log in
+    /// later.
     pub fn differences(&self, active: &Logins) -> Vec<String> {
         let options = [
             ("--no-chap-from", self.no_chap_from != active.no_chap_from),

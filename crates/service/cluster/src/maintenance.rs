@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use volume_manager::Feature;
 
-/// How long a maintenance whose time is up waits for its client to read the obstacles and to cancel it.
+/// How long a maintenance is kept after its deadline, so that its client can still read the obstacles and cancel it.
 const CANCEL_PATIENCE: SignedDuration = SignedDuration::from_secs(60);
 
 /// What a standby asks of the active server. The answer is a `Result` with an [`api::model::Maintenance`].
@@ -14,19 +14,19 @@ const CANCEL_PATIENCE: SignedDuration = SignedDuration::from_secs(60);
 pub struct Request {
     /// The server or the witness.
     pub server: String,
-    /// What is wanted.
+    /// Whether to show, begin or cancel the maintenance.
     pub action: Action,
-    /// Who wants it.
+    /// The operator who gave the command.
     pub by: Operator,
     /// The volumes and guests that may pause.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accepted: Vec<String>,
-    /// For how long a handover may begin.
+    /// The time within which the handover must begin, in milliseconds from now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
 }
 
-/// The names in a list with commas.
+/// Splits a comma-separated list of names.
 pub fn names_in(list: Option<&str>) -> Vec<String> {
     list.into_iter()
         .flat_map(|it| it.split(','))
@@ -34,10 +34,10 @@ pub fn names_in(list: Option<&str>) -> Vec<String> {
         .collect()
 }
 
-/// Refuses to accept pauses if the server that would have to honour them has only these features.
+/// Refuses `--accept-pause` if `server`, which understands `features`, is too old to honour it.
 ///
 /// # Errors
-/// It runs version 0.2.0, which is the last one without [`Feature::DuplicateMetadata`].
+/// The server runs version 0.2.0, which is the last one without [`Feature::DuplicateMetadata`].
 pub fn check_accepts(server: &str, features: &[String]) -> Result<(), Failure> {
     match crate::proof::missing_features(features).contains(&Feature::DuplicateMetadata) {
         false => Ok(()),
@@ -53,11 +53,11 @@ pub fn check_accepts(server: &str, features: &[String]) -> Result<(), Failure> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
-    /// To know the state.
+    /// Only report the state.
     Show,
-    /// To begin, unless it has begun.
+    /// Begin the maintenance, unless it has begun already.
     Begin,
-    /// To end it now.
+    /// End the maintenance now.
     Cancel,
 }
 
@@ -68,14 +68,15 @@ pub struct Stored {
     pub server: String,
     /// When it was requested.
     pub since: Timestamp,
-    /// Its daemon then: see [`process`].
+    /// The identity of that computer's daemon at the time of the request: see [`process`].
     pub process: Option<String>,
-    /// It was told that it may stop.
+    /// The computer may be stopped now.
     pub is_ready: bool,
     /// The volumes and guests that may pause.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accepted: Vec<String>,
-    /// The guests that it had when it handed the pool over. It is ready only when they have logged in at its successor.
+    /// The guests that were logged in when the server handed the pool over. The maintenance is ready only when they have logged
+    /// in at the successor.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expected: Vec<String>,
     /// No handover begins after this time.
@@ -86,13 +87,13 @@ pub struct Stored {
 /// What the active server sees of the computer in maintenance.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seen<'a> {
-    /// Its daemon, if that answers.
+    /// The identity of that computer's daemon, if it answers: see [`process`].
     pub process: Option<&'a str>,
-    /// It is the active server.
+    /// The computer in maintenance is the active server.
     pub is_active: bool,
-    /// Nothing would stop without it.
+    /// No volume or guest would stop without that computer.
     pub can_go: bool,
-    /// The pool uses all its devices, or has waited long enough for them.
+    /// All devices of that computer are back, or the pool has waited long enough for them.
     pub has_devices: bool,
     /// The present time.
     pub now: Timestamp,
@@ -131,7 +132,7 @@ impl Stored {
                     Step::Wait
                 }
             }
-            // It has taken over from a server that failed.
+            // The server in maintenance has taken over from a server that failed, so it must no longer be stopped.
             Seen {
                 is_active: true, ..
             } if self.is_ready => Step::SetReady(false),
@@ -148,12 +149,12 @@ impl Stored {
     }
 }
 
-/// Names this run of the daemon. The name changes with a reboot and with a restart of the service, but not when a server gives up
-/// the pool and starts again within its process.
+/// An identifier of this run of the daemon. It changes with a reboot and with a restart of the service. It stays the same when a
+/// server gives up the pool and restarts within its process.
 pub fn process() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let status = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The time of its start is field 22. Field 2 is a name in parentheses, which may have spaces.
+    // The process's start time is field 22. Field 2 is a name in parentheses, which may have spaces.
     let started = status.rsplit_once(')')?.1.split_whitespace().nth(19)?;
     Some(format!("{}/{}/{started}", boot.trim(), std::process::id()))
 }

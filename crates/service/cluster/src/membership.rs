@@ -13,7 +13,7 @@ const FILE: StateFile<Content> = StateFile::new("head.json").version(VERSION).wi
     "it records the pool for which this server is a standby; remove it, restart the daemon, and join with 'ringfence server join'",
 );
 
-/// What the file says.
+/// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     version: u32,
@@ -21,18 +21,18 @@ struct Content {
     pool: Option<Uuid>,
 }
 
-/// What this daemon is among the servers.
+/// This server's key, and the pool that it shares with other servers.
 #[derive(Clone, Debug)]
 pub struct Membership {
     state: PathBuf,
-    /// What it takes devices with: never 0, and always the same.
+    /// The key with which this server takes devices. It is never 0, and never changes.
     pub key: u64,
-    /// The pool that it shares with other servers.
+    /// The pool that this server shares with other servers, if any.
     pub pool: Option<Uuid>,
 }
 
 impl Membership {
-    /// Reads the file of `state`; before there is one, the daemon shares nothing.
+    /// Reads the file in the state directory. If there is no file, the daemon gets a new key and shares no pool.
     pub fn load(state: &Path) -> Result<Self, Failure> {
         let (key, pool) = match FILE.load(state)? {
             Some(Content { key: 0, .. }) => return Err(FILE.unusable(state, "its key is 0")),
@@ -43,7 +43,7 @@ impl Membership {
         Ok(Self { state, key, pool })
     }
 
-    /// From now on, and after each start, it shares this pool, or none. Durable when it returns.
+    /// Records which pool this server shares, if any, together with its key. The change is durable when this returns.
     pub fn set(&mut self, pool: Option<Uuid>) -> Result<(), Failure> {
         let content = Content {
             version: VERSION,

@@ -1,4 +1,4 @@
-//! What the active server tells the others on the devices.
+//! The notice: the message that the active server writes on the devices for the standbys.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -14,23 +14,23 @@ use super::proof::Initiator;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Notice {
-    /// Who serves.
+    /// The name of the active server.
     #[serde(rename = "head")]
     pub server: String,
-    /// Its build.
+    /// The active server's version.
     pub version: String,
-    /// Where it listens.
+    /// The addresses at which standbys can connect to the active server.
     pub portals: Vec<SocketAddr>,
     /// A request with this secret comes from a server that can read the devices.
     pub secret: String,
-    /// The fingerprint of the active server's certificate. Versions up to 00fb285 have none, and are asked without TLS.
+    /// The fingerprint of the active server's certificate. Versions up to 0.1.2 have none, and are asked without TLS.
     pub certificate: Option<links::Fingerprint>,
     /// All devices of the pool.
     pub devices: Vec<NoticeDevice>,
     /// All servers, the one that serves included.
     #[serde(rename = "heads")]
     pub servers: Vec<KnownServer>,
-    /// Addresses that whoever serves has, and nobody else.
+    /// The pool addresses. Only the active server may have them.
     pub addresses: Vec<PoolAddress>,
     /// In a pool without addresses: the iSCSI portals of the active server that guests are given. Standbys try them.
     pub guest_portals: Vec<SocketAddr>,
@@ -38,7 +38,8 @@ pub struct Notice {
     pub credentials: Option<api::credentials::Digests>,
     /// The keys of servers that were removed. They must not take over.
     pub removed: Vec<u64>,
-    /// The connections of initiators to `addresses` or `guest_portals`, a few seconds ago. The next server resets the former.
+    /// The initiators' connections to `addresses` or `guest_portals`, as of a few seconds ago. After a takeover, the new server
+    /// resets the connections to `addresses`.
     pub connections: Vec<Connection>,
     /// Every server understands tunnels, so standbys forward their portals.
     pub takes_tunnels: bool,
@@ -58,7 +59,7 @@ pub struct Notice {
 pub struct Connection {
     /// The server's end.
     pub portal: SocketAddr,
-    /// The other end.
+    /// The initiator's end.
     pub initiator: SocketAddr,
 }
 
@@ -71,7 +72,7 @@ pub struct NoticeDevice {
     pub name: String,
     /// Where the active server finds it.
     pub path: PathBuf,
-    /// It knows no reservations: nothing on it keeps other computers away.
+    /// The device does not support reservations, so it cannot fence other servers.
     #[serde(default)]
     pub unreserved: bool,
 }
@@ -81,26 +82,26 @@ pub struct NoticeDevice {
 pub struct KnownServer {
     /// Its name.
     pub name: String,
-    /// What it takes devices with.
+    /// The key with which the server takes devices.
     pub key: u64,
-    /// The addresses of its computer, without those of the pool.
+    /// The server's own IP addresses, without the pool addresses.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// How it is kept from the devices, in this order until one is enough; without any, by reservations.
+    /// The server's fence methods, which are tried in this order until one succeeds. If there are none, reservations fence it.
     #[serde(default)]
     pub methods: Vec<Method>,
     /// The names of the features that it understood when it last reported.
     #[serde(default)]
     pub features: Vec<String>,
-    /// Who it is to iSCSI targets, if it has said so.
+    /// The server's identity as an iSCSI initiator, if it has reported that.
     #[serde(default)]
     pub initiator: Option<Initiator>,
 }
 
 impl Notice {
-    /// The stored form. Connections are left out as far as they do not fit.
+    /// Encodes the notice for the devices. The list of connections is halved until the notice fits.
     pub fn encode(&self) -> Vec<u8> {
-        // Strings and numbers have one always.
+        // Strings and numbers can always be encoded.
         let text = serde_json::to_vec(self).unwrap_or_default();
         if text.len() <= volume_manager::notice::MAX_TEXT_BYTES || self.connections.is_empty() {
             return text;
@@ -113,7 +114,7 @@ impl Notice {
         .encode()
     }
 
-    /// Reads a notice; `None` when it makes no sense.
+    /// Decodes a notice. Returns `None` if the text is not valid.
     pub fn decode(text: &[u8]) -> Option<Notice> {
         serde_json::from_slice(text).ok()
     }

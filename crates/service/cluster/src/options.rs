@@ -8,7 +8,7 @@ use api::alert::Alert;
 
 use super::code::code;
 
-/// The options of a server that initiators and fence agents notice.
+/// The options of a server that affect initiators and fence agents.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// `--chap-file`.
@@ -25,16 +25,16 @@ pub struct Options {
     pub portal_ports: Vec<u16>,
     /// Why the daemon has started without its certificate.
     pub without_certificate: Option<String>,
-    /// What decides a login.
+    /// The options that decide whether a login succeeds.
     pub logins: crate::logins::Logins,
 }
 
-/// What each option comes to, in a form that says nothing of secrets. An option that is not given is missing.
+/// A digest of each option's value, by option name. The digests reveal no secrets. An option that is not given has no entry.
 pub type Digests = BTreeMap<String, String>;
 
 impl Options {
-    /// As they are now, with the alerts of this computer; files may have changed. Only who knows `secret` can make the same of
-    /// the same.
+    /// Computes the digests of these options and of this server's `alerts`. The files are read again, because they may have
+    /// changed. The digests are keyed with `secret`, so only a server that knows it can reproduce them.
     pub fn digests(&self, secret: &str, alerts: &[Alert]) -> Digests {
         let digest = |content: &[u8]| code(secret, &[content]);
         let file = |path: &Option<PathBuf>| {
@@ -63,7 +63,7 @@ impl Options {
     }
 }
 
-/// What differs, as problems of the server that has `theirs`; `ours` serves.
+/// Describes each option that differs between the active server (`ours`) and a standby (`theirs`), as a problem of the standby.
 pub fn differences(ours: &Digests, theirs: &Digests) -> Vec<String> {
     let mut options: Vec<&String> = ours.keys().chain(theirs.keys()).collect();
     options.sort();
@@ -83,7 +83,7 @@ pub fn differences(ours: &Digests, theirs: &Digests) -> Vec<String> {
 }
 
 /// The differences that would lock initiators out after a takeover by the server that has `theirs`. `served` is the digest of the
-/// target name that they use now.
+/// target name that the initiators use now.
 pub fn lock_outs(ours: &Digests, theirs: &Digests, served: Option<&String>) -> Vec<String> {
     let compared = [
         ("--chap-file", ours.get("--chap-file")),

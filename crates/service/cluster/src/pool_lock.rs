@@ -1,4 +1,4 @@
-//! Keeps all other changes away while a server imports, exports or joins a pool.
+//! The lock that blocks all other changes while a server imports, exports or joins a pool.
 
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use api::failure::{Code, Failure};
 /// How long a change of the pool as a whole waits for others to end.
 const ALONE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Guards no data, only the order of work.
+/// The lock. It guards no data, and only keeps changes of the whole pool apart from other changes.
 #[derive(Default)]
 pub struct PoolLock(RwLock<()>);
 
 impl PoolLock {
-    /// For a change of a volume or device: not while the pool comes or goes.
+    /// Takes the lock for a change of a volume or a device. Fails at once while the pool is being imported, exported or joined.
     pub fn shared(&self) -> Result<RwLockReadGuard<'_, ()>, Failure> {
         match self.0.try_read() {
             Ok(guard) => Ok(guard),
@@ -26,8 +26,8 @@ impl PoolLock {
         }
     }
 
-    /// For a change of the pool as a whole. It never keeps others waiting: who is at work is waited for without
-    /// holding anything.
+    /// Takes the lock for a change of the whole pool. It polls instead of queueing, so that its wait does not block other
+    /// changes. It fails after 3 s.
     pub fn alone(&self) -> Result<RwLockWriteGuard<'_, ()>, Failure> {
         let deadline = Instant::now() + ALONE_PATIENCE;
         loop {

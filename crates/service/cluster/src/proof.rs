@@ -1,7 +1,7 @@
 //! What a standby proves every second, and what the active server concludes from it.
 //!
 //! The standby knows which devices it can use and whether its network is ready. The active server knows which copies are current.
-//! [`judge`] puts both together. It holds no clock and does no I/O.
+//! [`judge`] combines both. It reads no clock and does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,35 +18,35 @@ use super::attempt::{Attempt, failing};
 use super::options::{Digests, differences, lock_outs};
 use super::target_ports::Offered;
 
-/// What a server says of itself.
+/// A server's report about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sender {
     /// Its name.
     pub name: String,
-    /// What it takes devices with.
+    /// The key with which the server takes devices.
     pub key: u64,
-    /// Its build.
+    /// The server's version.
     pub version: String,
     /// The devices of the pool that it can read, and may write.
     pub devices: Vec<Uuid>,
-    /// What keeps it from taking over, beside devices.
+    /// The reasons why the server could not take over, apart from unusable devices.
     pub problems: Vec<String>,
-    /// What must be the same on all servers.
+    /// The digests of the options that must be the same on all servers.
     pub options: Digests,
-    /// The addresses of its computer.
+    /// The server's own IP addresses.
     pub addresses: Vec<IpAddr>,
-    /// How many seconds ago the agents worked with which it would switch the others off.
+    /// How many seconds ago the server last tested the other servers' fence agents with success.
     pub tried_seconds: Option<u64>,
     /// The names of the [features](volume_manager::Feature) that it understands. A version from before features has none.
     pub features: Vec<String>,
-    /// Who it is to iSCSI targets.
+    /// The server's identity as an iSCSI initiator.
     pub initiator: Option<Initiator>,
     /// Some of its devices are LUNs of a target that is not a ringfence.
     pub has_foreign_luns: bool,
-    /// What else it has checked. It is missing at a join, and from older versions.
+    /// The results of the standby's other checks. They are missing in a request to join, and from older versions.
     pub proof: Option<StandbyProof>,
-    /// The portals that it forwards, in the order of its command line. It is missing while it may forward none.
+    /// The portals that the standby forwards, in the order of its command line. `None` while the pool does not allow forwarding.
     pub portals: Option<Vec<Offered>>,
     /// See [`crate::maintenance::process`].
     pub process: Option<String>,
@@ -68,32 +68,33 @@ pub struct StandbyProof {
     pub answering: Vec<Uuid>,
     /// The devices on which it sees no heartbeat.
     pub still: Vec<Uuid>,
-    /// Why it cannot use the other devices.
+    /// For each device that the standby cannot use, the reason.
     pub unusable: BTreeMap<Uuid, String>,
-    /// What is wrong, but would not hinder a takeover.
+    /// The problems that would not prevent a takeover.
     pub notes: Vec<String>,
-    /// What it has found at the pool addresses that it can try, or else at the active server's portals.
+    /// The results of the standby's attempts to connect to the pool addresses, or else to the active server's portals.
     pub pool_addresses: Vec<Attempt>,
-    /// What decides a login there. Versions up to 0.2.0 do not say.
+    /// The standby's options for logins. Versions up to 0.2.0 do not send them.
     pub logins: Option<crate::logins::Logins>,
-    /// What is wrong with its state directory. The problems or the notes have it too. Versions up to 0.4.0 do not say.
+    /// The fault of the standby's state directory. It also appears in [`Sender::problems`] or in `notes`. Versions up to 0.4.0 do
+    /// not send it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state_directory: Option<host::state_file::probe::Fault>,
-    /// What it serves under the pool's CA.
+    /// The state of HTTPS with the pool's CA on the standby.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub https: Option<crate::https::Served>,
-    /// Its clock. Versions up to 0.4.0 do not say.
+    /// The standby's time when it made the proof. Versions up to 0.4.0 do not send it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock: Option<jiff::Timestamp>,
 }
 
-/// Who a server is to iSCSI targets.
+/// A server's identity as an iSCSI initiator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Initiator {
     /// Its iSCSI name.
     pub name: String,
-    /// The boot identity of its kernel: daemons of one computer have the same.
+    /// The kernel's boot ID. It is the same for all daemons on one computer.
     pub boot: Uuid,
 }
 
@@ -110,40 +111,40 @@ pub fn own_features() -> Vec<String> {
     Feature::ALL.map(|one| one.name().to_owned()).to_vec()
 }
 
-/// The features that a server with these does not understand.
+/// The features of this version whose names are not in `understood`.
 pub fn missing_features(understood: &[String]) -> BTreeSet<Feature> {
     let is_missing = |feature: &Feature| understood.iter().all(|name| name != feature.name());
     Feature::ALL.into_iter().filter(is_missing).collect()
 }
 
-/// Features as a list for people.
+/// The names of `features`, separated by commas.
 pub fn feature_list<'a>(features: impl IntoIterator<Item = &'a Feature>) -> String {
     let names: Vec<&str> = features.into_iter().map(|one| one.name()).collect();
     names.join(", ")
 }
 
-/// What the active server knows.
+/// The active server's facts, against which a standby's proof is judged.
 #[derive(Clone, Debug, Default)]
 pub struct Serving {
     /// The devices of the pool.
     pub devices: Vec<DeviceState>,
-    /// Those that its heartbeat reaches.
+    /// The devices that the active server's heartbeat reaches.
     pub signed: BTreeSet<Uuid>,
-    /// Its options.
+    /// The digests of the active server's options.
     pub options: Digests,
     /// The digest of the target name that it serves.
     pub target_name: Option<String>,
     /// The features that the pool uses.
     pub in_use: BTreeSet<Feature>,
-    /// It has no carrier for a pool address or for its portals, which explains why a standby gets no answer there.
+    /// The active server has no carrier for a pool address or for its portals. That explains why a standby gets no answer there.
     pub lacks_carrier: bool,
     /// The volumes that need not be served, because an operator has accepted their pause.
     pub paused: Vec<String>,
 }
 
 impl Serving {
-    /// Whether `device` is a witness that does not store heartbeats in time. A standby only reads it, and cannot tell. After a
-    /// takeover its lease would depend on those writes.
+    /// Whether `device` is the file of a witness that does not store heartbeats in time. A standby cannot tell, because it only
+    /// reads the device. After a takeover, the standby's lease would depend on those writes.
     fn is_slow_witness(&self, device: &Uuid) -> bool {
         let is_witness = |it: &DeviceState| {
             let address = disks::disk::lent(it.path.as_ref());
@@ -157,13 +158,14 @@ impl Serving {
 /// How recent a check of a device must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checked {
-    /// One of the last few seconds: a single late answer is no fault.
+    /// The device has passed a check in the last few seconds. A single late answer is not a fault.
     Lately,
-    /// The latest one.
+    /// The device has passed the latest check.
     Now,
 }
 
-/// The devices that a standby would open the pool with. If it sees no heartbeat on a device that has one, it looks at a copy.
+/// The devices with which a standby would open the pool. A device is left out if the active server writes heartbeats to it and
+/// the standby sees none, because the standby must then be reading a copy of that device.
 pub fn reached(says: &Sender, serving: &Serving, checked: Checked) -> BTreeSet<Uuid> {
     let counts = |device: &&Uuid| {
         says.proof.as_ref().is_none_or(|proof| {
@@ -186,14 +188,14 @@ pub fn unseen(device: &str, why: Option<&str>) -> String {
     }
 }
 
-/// What is concluded about a standby.
+/// The active server's conclusion about a standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StandbyVerdict {
-    /// It would take over, and serve every volume at every address.
+    /// The standby would take over, and serve every volume at every address.
     pub automatic: bool,
-    /// What is wrong with it. What hinders a takeover comes first.
+    /// The standby's problems. Those that prevent a takeover come first.
     pub problems: Vec<String>,
-    /// The worst of the problems, if programs act on it.
+    /// A code for the worst problem, if it is one that programs act on.
     pub cause: Option<ServerCause>,
     /// The devices that it would not use, by name.
     pub unusable_devices: Vec<String>,
@@ -274,7 +276,7 @@ pub fn judge(
     }
 }
 
-/// What `subject` would not serve, in words.
+/// Describes the volumes that `subject` would not serve according to `forecast`. `None` if it would serve all.
 pub fn loss(subject: &str, forecast: &Forecast) -> Option<String> {
     if !forecast.opens {
         return Some(format!(

@@ -27,12 +27,12 @@ pub struct Record {
     /// The servers, by name.
     #[serde(rename = "heads")]
     pub servers: Vec<KnownServer>,
-    /// The addresses that whoever serves has.
+    /// The pool addresses.
     pub addresses: Vec<PoolAddress>,
     /// The keys of the servers that were removed, the latest last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<u64>,
-    /// The addresses that those servers had, the latest last. A fence agent that still lists one need not wait for it.
+    /// The addresses that those servers had, the latest last. A fence agent need not wait for an answer from them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed_addresses: Vec<std::net::IpAddr>,
     /// The computers, if the pool is made of local disks.
@@ -60,7 +60,7 @@ pub struct LocalGuest {
     /// The server at whose address it was logged in.
     #[serde(rename = "head")]
     pub server: String,
-    /// Since when another server has served the pool without it.
+    /// Since when another server has been active without this guest logging in.
     #[serde(default)]
     pub missed_since: Option<Timestamp>,
 }
@@ -70,7 +70,7 @@ pub struct LocalGuest {
 pub struct Unreadable(serde_json::Error);
 
 impl Unreadable {
-    /// What an operator can do.
+    /// The advice that accompanies this error.
     pub const ADVICE: &str =
         "run the version of ringfence that has written it, or restore a backup into a new pool";
 }
@@ -134,8 +134,8 @@ impl Record {
         self.removed_addresses.drain(..surplus);
     }
 
-    /// The features that some server does not understand, whether it runs or not. The server with the key `own` runs this
-    /// version.
+    /// The features that some server does not understand, whether that server is running or not. The server with the key `own` is
+    /// skipped, because it runs this version.
     pub fn withheld(&self, own: u64) -> BTreeSet<Feature> {
         let others = self.servers.iter().filter(|server| server.key != own);
         others
@@ -143,10 +143,10 @@ impl Record {
             .collect()
     }
 
-    /// Has the pool keep it; durable at `Ok`.
+    /// Stores the record in the pool. It is durable when this returns `Ok`.
     ///
     /// # Errors
-    /// In words; what was kept before stays. A document that cannot be read is never replaced.
+    /// A message. The previously stored record stays. A document that cannot be read is never replaced.
     pub async fn keep(&self, pool: &Pool<Disk>) -> Result<(), String> {
         Record::load(pool)
             .await
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn features_are_withheld_until_the_last_older_server_is_upgraded() {
-        // As a version from before features wrote it.
+        // The record as a version without features wrote it.
         let stored = r#"{"heads":[{"name":"a","key":1},{"name":"b","key":2}],"addresses":[]}"#;
         let mut record: Record = serde_json::from_str(stored).unwrap();
         assert_eq!(record.withheld(1), Feature::ALL.into());

@@ -1,5 +1,5 @@
-//! The lines of versions up to 00fb285, which use no TLS at the portals. They are used only if one of two servers runs such a
-//! version. Their key is the secret of the [notice](crate::notice).
+//! The request format of versions up to 0.1.2, which use no TLS at the portals. It is used only if one of the two servers runs
+//! such a version. Each request is one line, signed or encrypted with the secret of the [notice](crate::notice).
 //!
 //! An outsider can replay such a request. That changes nothing: credentials are merged, and a [report](crate::talk)
 //! names a recent heartbeat.
@@ -20,7 +20,7 @@ pub(crate) struct Request<'a> {
     binding: Binding,
 }
 
-/// What ties an answer to its request.
+/// The request's HMAC or nonce, which ties the answer to that request.
 enum Binding {
     Code(String),
     Nonce(encrypted::Once),

@@ -1,5 +1,5 @@
-//! Released versions say "head" and "machine" in what they store and send. Many fields have defaults, so one with another name
-//! would be lost without an error.
+//! Checks that stored and sent JSON keeps the names `head` and `machine` of released versions. Many fields have defaults, so a
+//! renamed field would be lost without an error.
 
 use serde_json::{json, to_value};
 

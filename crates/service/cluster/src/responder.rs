@@ -28,7 +28,7 @@ pub struct Responder {
 /// A new secret for a [`Responder`].
 ///
 /// # Errors
-/// The kernel gives no random numbers.
+/// The kernel provides no random numbers.
 pub fn fresh_secret() -> Result<String, Failure> {
     Ok(hex::encode(random_bytes::<32>()?))
 }
@@ -37,7 +37,7 @@ impl Responder {
     /// Creates a certificate and a secret. It writes no file, so a full state directory cannot stop a takeover.
     ///
     /// # Errors
-    /// The kernel gives no random numbers.
+    /// The kernel provides no random numbers.
     pub fn new() -> Result<Self, Failure> {
         Ok(Self {
             certificate: Certificate::generate()?,
@@ -62,14 +62,14 @@ impl Responder {
 
     /// Whether a server has shown the current secret.
     pub fn is_secret(&self, shown: &str) -> bool {
-        // The time that a comparison of digests takes shows nothing of the secret.
+        // Compare digests, so that the time of the comparison reveals nothing about the secret.
         Sha256::digest(shown) == Sha256::digest(self.secret())
     }
 
-    /// Reads the opening of a tunnel from a standby that has connected to a portal. It blocks.
+    /// Completes the TLS handshake with a standby that has connected to a portal, and reads its request for a tunnel. It blocks.
     ///
     /// # Errors
-    /// The handshake fails, or the first line is no opening.
+    /// The handshake fails, or the first line is not a request for a tunnel.
     pub fn tunnel_opening(
         &self,
         mut socket: std::net::TcpStream,
@@ -96,7 +96,7 @@ impl Responder {
         Some(answer.map_err(|error| links::unknown_request(&error)))
     }
 
-    /// Answers a signed or encrypted line of a version up to 00fb285. One made with another secret gets no answer.
+    /// Answers a signed or encrypted line of a version up to 0.1.2. One made with another secret gets no answer.
     pub fn answer_released(&self, line: &[u8], handler: &dyn Handler) -> Option<Vec<u8>> {
         released::respond(&self.secret(), line, handler)
     }
@@ -106,7 +106,7 @@ impl Responder {
 #[derive(Default)]
 pub struct Connection {
     stage: Stage,
-    /// The line that is being received: first the opening, then the request.
+    /// The line that is being received: first the line that names the protocol, then the request.
     line: Vec<u8>,
     received_bytes: u64,
 }
@@ -123,8 +123,8 @@ enum Stage {
 const RECEIVED_MAX_BYTES: u64 = LINE_MAX_BYTES + (16 << 10);
 
 impl Connection {
-    /// Takes bytes from the other server, and returns bytes for it. After `Break`, the connection is closed. When the request is
-    /// complete, this waits for the handler.
+    /// Processes bytes from the other server, and returns the bytes to send back. After `Break`, the caller closes the
+    /// connection. When the request is complete, this blocks until the handler has answered.
     pub fn receive(
         &mut self,
         bytes: &[u8],
@@ -172,7 +172,7 @@ impl Connection {
                     return output(tls).map(ControlFlow::Continue);
                 }
                 Stage::Tls(tls) => {
-                    // It takes nothing after the other end has closed the session.
+                    // TLS reads 0 bytes only after the other end has closed the session.
                     if tls.read_tls(&mut bytes)? == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
@@ -201,7 +201,7 @@ fn read_line(from: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     }
 }
 
-/// The bytes that TLS has for the other server.
+/// Takes the bytes that TLS wants to send to the other server.
 fn output(tls: &mut ServerConnection) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while tls.wants_write() {

@@ -22,7 +22,7 @@ pub fn handle(input: Input) -> Option<Action> {
     ROLE.lock().handle(input, reactor::now())
 }
 
-/// A device has refused this server, because another one has taken it. This returns only if no other server can have the pool.
+/// Handles a device that has refused this server. In a shared pool, this restarts the daemon and does not return.
 pub fn device_lost(device: &dyn Display) {
     if handle(Input::DeviceLost) == Some(Action::RestartAtOnce) {
         restart::start_again(&format!(
@@ -31,7 +31,7 @@ pub fn device_lost(device: &dyn Display) {
     }
 }
 
-/// This server may no longer serve the pool. It answers nobody, writes nothing more, and restarts as a standby.
+/// Restarts this server as a standby, because it may no longer serve the pool. It sends no more answers and writes nothing more.
 pub fn fenced(reason: &str) -> ! {
     handle(Input::Fenced);
     restart::start_again(reason)

@@ -30,13 +30,13 @@ const INVALID: &str = "the answer is not from a server of this pool";
 pub struct Route {
     way: Way,
     secret: String,
-    /// `None` if the active server runs a version up to 00fb285.
+    /// `None` if the active server runs a version up to 0.1.2.
     certificate: Option<Fingerprint>,
 }
 
 #[derive(Clone, Debug)]
 enum Way {
-    /// Its portals, in the order in which they are tried.
+    /// The active server's portals, in the order in which they are tried.
     Portals(Vec<SocketAddr>),
     /// The links to the server with this name.
     Link(Arc<Links>, String),
@@ -52,7 +52,7 @@ impl Route {
         route
     }
 
-    /// The same in a pool of shared disks.
+    /// The route to the portals of the server that has written `notice`. It is used in a pool of shared disks.
     pub fn to_portals(notice: &Notice) -> Self {
         Self {
             way: Way::Portals(notice.portals.clone()),
@@ -144,10 +144,10 @@ impl Route {
     }
 }
 
-/// The length of the longest line that carries `request`, in bytes. That is the line of a version up to 00fb285.
+/// The length in bytes of the longest line that can carry `request`. The format of versions up to 0.1.2 is the longest.
 ///
 /// # Errors
-/// That version has no such request.
+/// Those versions have no request with this topic.
 pub fn longest_line_bytes(topic: Topic, request: &impl Serialize) -> Result<usize, Failure> {
     released::Request::seal("any", topic, request).map(|sealed| sealed.line.len())
 }

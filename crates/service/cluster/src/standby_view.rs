@@ -1,4 +1,4 @@
-//! What a standby shows of itself, and is told by operators.
+//! The state of a standby that operators' commands read, and the servers that an operator has declared dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,25 +14,25 @@ use crate::route::Route;
 use crate::talk::{Ask, Reply, Request};
 use crate::{addresses, talk};
 
-/// A takeover needs less time. A pool that nobody has served for longer is CRITICAL.
+/// When no server has been active for this long, the warning becomes critical. A takeover needs less time.
 const TAKEOVER: Duration = Duration::from_secs(10);
 
-/// What others may know of a standby.
+/// The state of a standby, as operators' commands see it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// Its name.
+    /// The standby's name.
     pub name: String,
-    /// Who serves, as far as the devices tell.
+    /// The name of the active server, according to the devices.
     pub serving: Option<String>,
-    /// All servers, as the one that serves has told, and when.
+    /// The latest list of servers from the active server, and the time of that list.
     pub servers: Option<(Vec<ServerStatus>, Instant)>,
-    /// What keeps this one from taking over, or from knowing whether it can.
+    /// The problems that keep this standby from taking over, or from knowing whether it can.
     pub problems: Vec<String>,
     /// The route to the active server, and the latest proof.
     pub talk: Option<(Route, Request)>,
-    /// When it last had no problem, or else when it began to stand by.
+    /// When this standby last had no problem, or else when it began to stand by.
     pub since: Timestamp,
-    /// Whoever serves has shown a sign of life a moment ago.
+    /// The active server has written a heartbeat a moment ago.
     pub is_served: bool,
     /// Since when no server answers initiators, as far as this one can tell.
     pub unserved_since: Option<(Instant, Timestamp)>,
@@ -40,27 +40,27 @@ pub struct View {
     pub is_removed: bool,
     /// The names of the other servers.
     pub others: Vec<String>,
-    /// Those that are off, as an operator says.
+    /// The servers that an operator has declared to be off.
     pub dead: BTreeSet<String>,
-    /// In a pool of local disks: what it has read of them on the devices.
+    /// In a pool of local disks: the votes that this standby has counted on the devices.
     pub votes: Option<Votes>,
 }
 
 /// The votes of a pool of local disks. A standby counts them only while no server serves.
 #[derive(Clone, Debug, Default)]
 pub struct Votes {
-    /// It has not counted them yet, because another server may still serve.
+    /// The standby has not counted the votes yet, because another server may still be active.
     pub is_waiting: bool,
     /// How many of the devices that vote answer this server.
     pub reached: usize,
-    /// How many devices vote; 0 if it has read no configuration.
+    /// How many devices vote. It is 0 if the standby has not read a configuration.
     pub of: usize,
     /// The computers that have devices, by name.
     pub computers: BTreeMap<String, ComputerSeen>,
 }
 
 impl Votes {
-    /// Whether this server has counted them, and reaches too few to serve.
+    /// Whether this server has counted the votes, and reaches no majority.
     pub fn are_too_few(&self) -> bool {
         !self.is_waiting && 2 * self.reached <= self.of
     }
@@ -71,7 +71,7 @@ impl Votes {
 pub struct ComputerSeen {
     /// The names of its devices.
     pub devices: Vec<String>,
-    /// Whether one of them votes.
+    /// Whether one of its devices votes.
     pub votes: bool,
 }
 
@@ -82,7 +82,7 @@ impl View {
         (at.elapsed() < VALID && !self.is_removed).then_some(servers)
     }
 
-    /// What is wrong with this server: what the active server concludes, and what it knows itself.
+    /// This standby's problems: those that the active server has found, and those that it has found itself.
     fn own_problems(&self) -> Vec<String> {
         if self.is_removed {
             return vec!["it was removed from the pool, and will never take over: run 'ringfence server leave' here".to_owned()];
@@ -120,7 +120,7 @@ impl View {
             } else {
                 FailoverState::Silent
             };
-            server.seen_ms = server.seen_ms.map(|ms| ms + age.as_millis() as u64); // of a run
+            server.seen_ms = server.seen_ms.map(|ms| ms + age.as_millis() as u64); // a daemon's uptime in ms fits
             server.automatic = false;
             server.problems.clear();
             server.unusable_devices.clear();
@@ -146,7 +146,8 @@ impl View {
         servers
     }
 
-    /// Whether the pool is served and this server could take over. The active server knows how the volumes are.
+    /// Reports whether the pool is served, and whether this standby could take over. Only the active server reports on the
+    /// volumes.
     pub fn health(&self) -> Health {
         let problem = |id: String, level, what| Problem {
             id,
@@ -171,7 +172,7 @@ impl View {
                 ..problem("pool-not-served".to_owned(), level, what)
             });
         }
-        // A server whose link is down may be unable to send its own alerts.
+        // Also report the active server's problems, because it may be unable to send its own alerts while its network is down.
         let serving = self
             .judged()
             .into_iter()
@@ -198,7 +199,7 @@ impl View {
         Health::new(problems, &format!("standing by; {serving} serves the pool"))
     }
 
-    /// As [`View::health`]. If all is well, later problems are dated `now` at the earliest.
+    /// Like [`View::health`]. If there is no problem, it also stores `now`, which becomes the start time of the next problem.
     pub fn check_health(&mut self, now: Timestamp) -> Health {
         let health = self.health();
         if health.problems.is_empty() {
@@ -207,10 +208,10 @@ impl View {
         health
     }
 
-    /// An operator says that these servers are off.
+    /// Records that an operator has declared these servers to be off.
     ///
     /// # Errors
-    /// It cannot be so.
+    /// A server is active, or a name is not that of another server of the pool.
     pub fn call_dead(&mut self, servers: &[String]) -> Result<(), Failure> {
         if let (true, Some(serving)) = (self.is_served, &self.serving) {
             return Err(Failure::refused(format!(
@@ -244,7 +245,7 @@ impl View {
     /// The route to the active server, and the latest proof.
     ///
     /// # Errors
-    /// It knows of no active server.
+    /// This standby knows of no active server.
     pub fn active(&self) -> Result<&(Route, Request), Failure> {
         self.talk.as_ref().ok_or_else(|| {
             Failure::refused("this server reaches no active server")

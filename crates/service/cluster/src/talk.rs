@@ -15,20 +15,20 @@ use super::proof::Sender;
 use crate::request::Topic;
 use crate::route::Route;
 
-/// How long an answer may take: a join changes volumes.
+/// How long an answer may take. A join is slow, because it changes the settings of the volumes.
 const ANSWER: Duration = Duration::from_secs(60);
 
-/// What is asked.
+/// The kind of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ask {
-    /// To stand by for the pool from now on.
+    /// The sender wants to become a standby of the pool.
     Join,
-    /// Nothing: the sender is there.
+    /// The sender only reports its state and its proof.
     Here,
-    /// Not to be counted on any more.
+    /// The sender leaves the pool.
     Leave,
-    /// That this server serves from now on.
+    /// The server with this name is to become the active server.
     Switch(String),
 }
 
@@ -37,27 +37,27 @@ pub enum Ask {
 pub struct Request {
     /// The pool.
     pub pool: Uuid,
-    /// The opening that its sender has seen.
+    /// The opening of the pool in the last serving mark that the sender has read.
     pub opening: u64,
-    /// The last sign of it.
+    /// The heartbeat counter in that serving mark.
     pub counter: u64,
-    /// Who asks.
+    /// The sender's report about itself.
     pub from: Sender,
-    /// For what.
+    /// What the sender wants.
     pub ask: Ask,
 }
 
-/// The answer: all servers, or why not.
+/// The answer: the list of all servers, or an error.
 pub type Reply = Result<Vec<ServerStatus>, Failure>;
 
-/// What the devices show now.
+/// The recent heartbeats of the active server. A request must name one of them.
 #[derive(Clone, Debug)]
 pub struct Now {
     /// The pool.
     pub pool: Uuid,
-    /// Its opening.
+    /// The number of the current opening of the pool.
     pub opening: u64,
-    /// The signs of it that somebody may have seen a moment ago.
+    /// The heartbeat counters that count as recent.
     pub signs: RangeInclusive<u64>,
 }
 
@@ -76,7 +76,7 @@ pub fn respond(request: Request, now: &Now, answer: impl FnOnce(Request) -> Repl
 
 /// Asks the active server.
 pub fn ask(route: &Route, request: &Request) -> Reply {
-    // A proof that waits for longer has expired, and holds up the next one.
+    // A proof that waits longer than `VALID` has expired, and only delays the next proof.
     let patience = if request.ask == Ask::Here {
         VALID
     } else {

@@ -21,7 +21,7 @@ pub use self::standbys::{Offered, Served};
 
 /// The kind of the document. A daemon that does not know it leaves it alone.
 pub const KIND: DocumentKind<TargetPorts> = DocumentKind::new("target");
-/// Its name.
+/// The name of the document.
 pub const NAME: &str = "ports";
 /// How many addresses are remembered that are no longer in use.
 const FORMER_MAX: usize = 256;
@@ -31,14 +31,14 @@ pub type Numbered = (SocketAddr, u16);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
-    /// The server whose portal it is. It is empty for a former address of the pool.
+    /// The server to which the portal belongs. It is empty for a former pool address.
     #[serde(rename = "head")]
     server: String,
     address: SocketAddr,
     target_port: u16,
     /// The server had this portal when it last served or reported.
     is_current: bool,
-    /// What discovery reports in its place.
+    /// The address that discovery reports instead of `address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     advertised: Option<String>,
 }
@@ -55,10 +55,10 @@ pub struct TargetPorts {
 }
 
 impl TargetPorts {
-    /// What the pool remembers; nothing where there is no document.
+    /// Reads the target ports from the pool. The result is empty if the pool has no such document.
     ///
     /// # Errors
-    /// The document cannot be read. Other numbers would separate guests from their registrations.
+    /// The document cannot be read. There is no fallback, because other numbers would separate guests from their registrations.
     pub async fn load(pool: &Pool<Disk>) -> Result<Self, Failure> {
         let stored = pool.documents_of(KIND).load(NAME).await;
         stored.map(Option::unwrap_or_default).map_err(|error| {
@@ -69,10 +69,10 @@ impl TargetPorts {
         })
     }
 
-    /// Stores it in the pool, if there is one; durable at `Ok`.
+    /// Stores the target ports in the pool, unless there is no pool yet. They are durable when this returns `Ok`.
     ///
     /// # Errors
-    /// In words; what was stored before stays.
+    /// A message. The previously stored document stays.
     pub async fn keep(&self, pool: &Pool<Disk>) -> Result<(), String> {
         if devices::states(pool).await.is_empty() {
             return Ok(());
@@ -81,7 +81,7 @@ impl TargetPorts {
         kept.map_err(|error| format!("the pool cannot store the target ports: {error}"))
     }
 
-    /// Whether `server` has served the pool since it remembers target ports.
+    /// Whether the document has an iSCSI portal of `server`, current or former.
     pub fn knows(&self, server: &str) -> bool {
         self.portals.iter().any(|entry| entry.server == server)
     }
@@ -110,7 +110,8 @@ impl TargetPorts {
         self.note(server, &own);
     }
 
-    /// Numbers the own portals of `server`, in their order. None gets the target port of a pool address.
+    /// Chooses a target port for each of the portals `wanted` of `server`, in their order. The target ports of the pool addresses
+    /// are not used.
     pub fn number(
         &self,
         server: &str,
@@ -124,10 +125,11 @@ impl TargetPorts {
             .current(server)
             .first()
             .map(|(_, port)| port - port % TARGET_PORTS_PER_SERVER);
-        // Two addresses may have had one number in turn. The later one keeps it.
+        // Two addresses may have had the same number at different times. The more recent address keeps it.
         for entry in own().chain(&self.portals) {
             let port = match first {
-                // Several servers can have the same address, such as 0.0.0.0.
+                // This entry is another server's, which may have the same address, such as 0.0.0.0. Use its position within this
+                // server's range of numbers.
                 Some(first) if !entry.server.is_empty() && entry.server != server => {
                     first.saturating_add(entry.target_port % TARGET_PORTS_PER_SERVER)
                 }
@@ -140,7 +142,8 @@ impl TargetPorts {
                 numbers[at] = Some(port);
             }
         }
-        // A new address in the place of another one is the same path: a network was renumbered, or the pool has moved.
+        // A new address that replaces another one at the same position inherits its number. It is the same path: a network was
+        // renumbered, or the pool has moved to another server.
         let mut before = self.current(server);
         if !self.knows(server)
             && let Some(latest) = self.portals.iter().find(|entry| entry.is_current)
@@ -155,7 +158,7 @@ impl TargetPorts {
                 *number = Some(port);
             }
         }
-        // A portal that was removed may return.
+        // Do not reuse the number of a removed portal, because that portal may return.
         taken.extend(own().map(|entry| entry.target_port));
         let mut free = (first.unwrap_or(0) + 1..=u16::MAX).filter(|port| !taken.contains(port));
         let numbered = wanted.iter().zip(numbers);
@@ -164,7 +167,7 @@ impl TargetPorts {
             .collect()
     }
 
-    /// Notes the own portals that `server` has now. Returns whether that is news.
+    /// Records the portals that `server` has now. Returns whether they have changed.
     pub fn note(&mut self, server: &str, portals: &[Numbered]) -> bool {
         if self.current(server) == portals {
             return false;
@@ -212,7 +215,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 3260))
     }
 
-    /// Starts `server` with portals at these hosts, and gives their target ports.
+    /// Starts `server` with portals at these hosts, and returns their target ports.
     fn start(ports: &mut TargetPorts, server: &str, hosts: &[u8]) -> Vec<u16> {
         let wanted: Vec<_> = hosts.iter().copied().map(address).collect();
         let numbered = ports.number(server, &wanted, &[]);

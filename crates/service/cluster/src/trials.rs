@@ -1,4 +1,4 @@
-//! Whether the other servers could be switched off: asked now and then, and not only when it is needed.
+//! Tests the other servers' fence agents periodically, so that a broken one is found before a takeover needs it.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -8,25 +8,25 @@ use stonith as methods;
 use super::fences::{WITHOUT_METHOD, agents, first_of};
 use super::notice::KnownServer;
 
-/// Between two trials.
+/// The interval between two tests.
 const EVERY: Duration = Duration::from_secs(60);
-/// How long a fence agent may take to say how a computer is.
+/// How long a fence agent may take to report a server's power state.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// What the trials have shown.
+/// The periodic tests of the fence agents, and their latest results.
 #[derive(Debug, Default)]
 pub struct Trials {
     under_way: Option<JoinHandle<Vec<String>>>,
     begun: Option<Instant>,
-    /// For which servers, on disks with reservations or without.
+    /// The servers of the latest test, and whether all devices supported reservations then.
     of: (Vec<KnownServer>, bool),
     problems: Vec<String>,
-    /// When all was well last.
+    /// When the latest test ended, if it has run an agent and found no problem.
     worked: Option<Instant>,
 }
 
 impl Trials {
-    /// Begins one when it is time, or when something has changed. Waits for nobody.
+    /// Collects the result of a finished test. Starts a new test if one is due or the arguments have changed. It does not block.
     pub fn follow(&mut self, others: &[KnownServer], reserved: bool) {
         if let Some(trial) = self.under_way.take_if(|trial| trial.is_finished()) {
             self.problems = trial
@@ -53,18 +53,18 @@ impl Trials {
         self.under_way = trial.ok();
     }
 
-    /// Why a server could not be switched off that would have to be.
+    /// A message for each server that a takeover would have to power off, but could not.
     pub fn problems(&self) -> &[String] {
         &self.problems
     }
 
-    /// How long ago the agents worked; `None` when they do not.
+    /// The time since the latest test, if the agents passed it. `None` if they failed, or if no agent is needed.
     pub fn worked(&self) -> Option<Duration> {
         self.worked.map(|worked| worked.elapsed())
     }
 }
 
-/// What is wrong with the ways to switch this server off; one that works is enough.
+/// Tests the fence agents of `server`. Returns a problem if an agent is needed and none works.
 fn problem(server: &KnownServer, reserved: bool) -> Option<String> {
     let agents = agents(&server.methods, reserved);
     let why = match agents.is_empty() {

@@ -1,4 +1,4 @@
-//! Addresses that belong to the pool and go with it from server to server.
+//! The pool addresses on the active server: adding, removing and opening them. They move to the next server at a failover.
 
 pub(super) mod local_guests;
 mod moving;
@@ -23,35 +23,35 @@ use crate::addresses::{Addresses, prefix_for};
 use crate::listen::Listening;
 use crate::notice::Connection;
 
-/// The first target port of addresses that were no portal before. Portals are numbered from 1.
+/// The lowest target port for a pool address that was not a portal before. A server's own portals are numbered from 1.
 const FIRST_TARGET_PORT: u16 = 101;
 
-/// What is wanted of a new address.
+/// The operator's settings for a new pool address.
 #[derive(Clone, Debug)]
 pub struct WantedAddress {
     /// The address.
     pub address: IpAddr,
-    /// The bits of its network. The default comes from this server's networks.
+    /// The prefix length in bits. The default comes from this server's networks.
     pub prefix: Option<u8>,
-    /// The interface that is to have it.
+    /// The network interface that gets the address.
     pub interface: Option<String>,
     /// The TCP port for iSCSI.
     pub tcp_port: u16,
     /// The target port. By default, a free one is chosen.
     pub target_port: Option<u16>,
-    /// The TCP port for NVMe, if it serves that.
+    /// The TCP port for NVMe, if the address serves NVMe.
     pub nvme_port: Option<u16>,
 }
 
-/// Where this server can be reached.
+/// The state of this server's pool addresses and portals.
 pub(super) struct OwnAddresses {
     /// Keeps the pool addresses on this server's interfaces.
     held: Addresses,
-    /// Why it does not have all of them.
+    /// The errors for the pool addresses that this server could not open.
     missing: Mutex<Vec<String>>,
     /// Binds the portals.
     pub(super) listening: Arc<Listening>,
-    /// Where it answers the standbys while a pool address has no carrier.
+    /// The extra addresses at which this server answers the standbys while the guests' network has a fault.
     detours: Mutex<Vec<SocketAddr>>,
     /// At which portals the guests were seen.
     paths: Mutex<local_guests::PathMemory>,
@@ -70,7 +70,7 @@ impl OwnAddresses {
 }
 
 impl ActiveServer {
-    /// Where this server answers the others while a pool address has no carrier.
+    /// The extra addresses at which this server answers the standbys while the guests' network has a fault.
     pub(crate) fn detours(&self) -> Vec<SocketAddr> {
         self.addresses.detours.lock().clone()
     }
@@ -84,7 +84,7 @@ impl ActiveServer {
         self.record.lock().addresses.clone()
     }
 
-    /// Adds an address that nobody uses. With `force`, an answer on the network is ignored.
+    /// Adds an unused address to the pool. With `force`, it is added even if another host answers for it on the network.
     pub fn address_add(
         &self,
         wanted: WantedAddress,
@@ -150,7 +150,7 @@ impl ActiveServer {
                     .advise("omit --target-port to have a free one chosen"));
             }
             (Some(port), _) => port,
-            // Registrations are by target port.
+            // Registrations belong to a target port, so an existing portal keeps its number.
             (None, Some(portal)) => portal.target_port,
             (None, None) => (self.target_ports()?.of(portal).into_iter())
                 .chain(FIRST_TARGET_PORT..=u16::MAX)
@@ -217,7 +217,7 @@ impl ActiveServer {
         Ok(NvmeAddress { tcp_port, port_id })
     }
 
-    /// Adds NVMe to an address that the pool has. Its iSCSI sessions go on.
+    /// Adds NVMe to an existing pool address. Its iSCSI sessions are not interrupted.
     fn add_nvme(&self, address: PoolAddress) -> Result<Vec<PoolAddress>, Failure> {
         self.open_nvme(&address)?;
         let changed = self.change_record(|record| {
@@ -237,7 +237,7 @@ impl ActiveServer {
         };
         let open = self.parts.service.nvme_portals();
         if open.iter().all(|open| open.id != nvme.port_id) {
-            // What was a portal of this computer moves with the pool now.
+            // If this server has its own portal at that address, the pool's portal replaces it.
             open.iter()
                 .filter(|own| own.address == portal)
                 .for_each(|own| self.parts.service.close_nvme_portal(own.id));
@@ -254,7 +254,7 @@ impl ActiveServer {
         }
     }
 
-    /// Refuses an address of a server, and one that another computer answers for.
+    /// Refuses an address that belongs to a server. Without `force`, also refuses one for which another host answers.
     fn check_unused(&self, address: &PoolAddress, force: bool) -> Result<(), Failure> {
         let ip = address.address;
         let in_use =
@@ -303,7 +303,7 @@ impl ActiveServer {
         Ok(vec![address])
     }
 
-    /// Has and serves an address.
+    /// Assigns a pool address to this server's interface, and opens its iSCSI portal.
     fn open_address(&self, address: &PoolAddress) -> Result<(), Failure> {
         let wanted = address.portal();
         let covers = |own: &PortalInfo| {
@@ -348,7 +348,8 @@ impl ActiveServer {
         self.addresses.held.give_up(address.address);
     }
 
-    /// Has all addresses of the pool. One that cannot be had is tried again with the chores, and is a problem until then.
+    /// Opens all pool addresses on this server. An address that fails is reported as a problem, and the periodic work tries it
+    /// again.
     pub fn open_addresses(&self) {
         let mut doubted = self.addresses.listening.changing();
         let portals = self.parts.service.portals();
@@ -384,7 +385,7 @@ impl ActiveServer {
         *self.addresses.missing.lock() = problems;
     }
 
-    /// The connections of initiators to them, or else to the portals that standbys try.
+    /// The initiators' connections to the pool addresses. In a pool without addresses, those to the [`Self::guest_portals`].
     pub(crate) fn connections_to_pool(&self) -> Vec<Connection> {
         let (addresses, own) = (self.address_list(), self.guest_portals());
         let sessions = self
@@ -394,7 +395,7 @@ impl ActiveServer {
             .into_iter()
             .filter(|session| !session.discovery && session.via.is_none());
         let connections = sessions.filter_map(|session| {
-            // Of an NVMe association this is the admin queue. The host gives up the other queues with it.
+            // For an NVMe association, this is the admin queue. When that is reset, the host closes the other queues too.
             let portal = addresses.iter().find_map(|it| match session.nvme {
                 Some(_) => it.nvme_portal().filter(|portal| *portal == session.portal),
                 None => (it.target_port == session.target_port).then(|| it.portal()),
@@ -410,7 +411,8 @@ impl ActiveServer {
         connections.collect()
     }
 
-    /// The missing carriers of the pool addresses. If several servers have no pool address, their own portals count instead.
+    /// Describes each pool address that has no carrier. In a shared pool without addresses, this server's own portals are checked
+    /// instead.
     pub(crate) fn carrier_problems(&self) -> Vec<String> {
         let of_pool = self.address_list();
         if !of_pool.is_empty() || !self.is_shared() {
@@ -431,7 +433,7 @@ impl ActiveServer {
         .concat()
     }
 
-    /// Why initiators cannot reach this server at all of them.
+    /// The reasons why initiators cannot reach this server at some pool address: a missing carrier, or else a failure to open it.
     pub(crate) fn without_address(&self) -> Vec<String> {
         let links = self.carrier_problems();
         match links.is_empty() {
@@ -440,13 +442,13 @@ impl ActiveServer {
         }
     }
 
-    /// What keeps guests from their disks, now or after a failover.
+    /// The health findings about addresses and logins that keep guests from their disks, now or after a failover.
     pub fn address_findings(&self) -> Vec<Finding> {
         let mut found = self.local_guest_findings();
         found.extend(self.login_findings());
         found.extend(self.listener_findings());
         found.extend(self.one_network_finding());
-        // An older version has accepted these.
+        // Older versions accepted special addresses, such as a broadcast address, so the pool may still have one.
         for address in self.address_list() {
             if let Some(special) = addresses::special(&address) {
                 let ip = address.address.to_string();
@@ -465,7 +467,7 @@ impl ActiveServer {
         found
     }
 
-    /// Another server is to have them.
+    /// Removes all pool addresses from this server's interfaces, so that another server can take them.
     pub fn give_up_addresses(&self) {
         self.addresses.held.give_up_all();
     }

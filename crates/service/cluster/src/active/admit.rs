@@ -1,4 +1,4 @@
-//! What may come into a shared pool: which servers, and which devices.
+//! The checks that a server or a device must pass before it is added to a shared pool.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,7 +26,8 @@ const SHARED_FILE_SYSTEMS: [u32; 8] = [
 ];
 
 impl ActiveServer {
-    /// Refuses a server that could never take over. The devices have been taken, so it is known which of them have reservations.
+    /// Refuses a joining server that could never take over. The caller must have taken the devices already, so that it is known
+    /// which of them support reservations.
     pub(crate) fn admit(&self, joining: &Sender) -> Result<(), Failure> {
         let name = &joining.name;
         if let Some(collision) = self.collision(joining)? {
@@ -34,7 +35,7 @@ impl ActiveServer {
                 "give {name} its own InitiatorName in /etc/iscsi/initiatorname.iscsi, restart its daemon, and grant that name the LUNs"
             )));
         }
-        // First stop writing what it does not understand, then see whether it is too late.
+        // First stop writing the features that the new server lacks, and only then check whether the pool already uses one.
         let missing = missing_features(&joining.features);
         let mut withheld = self.record.lock().withheld(self.key());
         withheld.extend(&missing);
@@ -75,7 +76,8 @@ impl ActiveServer {
                 .any(|name| is_nqn(&name))
     }
 
-    /// Says so if a target could mistake this server for another one, on a LUN whose reservations are to keep them apart.
+    /// Returns a message if the server that sent `says` has the initiator name of another server, and the pool relies on the
+    /// reservations of an iSCSI LUN. The target could then not fence one of the two without the other.
     pub(crate) fn collision(&self, says: &Sender) -> Result<Option<String>, Failure> {
         let Some(theirs) = &says.initiator else {
             return Ok(None);
@@ -110,7 +112,7 @@ impl ActiveServer {
         }))
     }
 
-    /// Refuses a file that only this computer reaches as a new device of a shared pool, unless it is forced.
+    /// Refuses to add a file that only this server can reach to a pool of shared disks, unless `force` is set.
     pub fn check_shared_device(&self, path: &Path, force: bool) -> Result<(), Failure> {
         if force || !self.is_shared() || self.parts.links.is_in_pool() || !is_local_file(path) {
             return Ok(());
@@ -129,7 +131,7 @@ fn is_local_file(path: &Path) -> bool {
         _ if !matches!(address(path), Ok(None)) => return false,
         Ok(metadata) if metadata.is_file() => path,
         Ok(_) => return false,
-        // A disk that is not attached is refused for that reason.
+        // A missing path under /dev is a disk that is not attached. Opening it fails later, with a better message.
         Err(_) if path.starts_with("/dev") && !path.starts_with("/dev/shm") => return false,
         Err(_) => path.parent().unwrap_or(path),
     };

@@ -1,4 +1,4 @@
-//! The active server keeps the pool's document of credentials and its own copy the same.
+//! The active server synchronizes its own copy of the credentials with the pool's document.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ impl ActiveServer {
         Ok(())
     }
 
-    /// The identity of the pool, and its document.
+    /// The pool's UUID, and its document of credentials.
     fn stored_credentials(
         &self,
     ) -> Result<(Option<uuid::Uuid>, serde_json::Result<Option<Document>>), Failure> {
@@ -107,7 +107,7 @@ impl ActiveServer {
         result
     }
 
-    /// Shares a change, and has the standbys notice it at once.
+    /// Stores changed credentials in the pool, and writes the notice so that the standbys see the change at once.
     pub fn share_and_tell(&self) -> Result<Sharing, Failure> {
         let shared = self.share_credentials();
         if self.is_shared() {
@@ -116,7 +116,7 @@ impl ActiveServer {
         shared
     }
 
-    /// What the notice says of the credentials; `None` while a server does not know them.
+    /// The digests of the credentials for the notice. `None` while some server's version does not share credentials.
     pub(super) fn credentials_digests(&self) -> Option<Digests> {
         let is_shared = self.parts.pool.may_write(Feature::PoolCredentials);
         is_shared.then(|| self.parts.credentials.digests())
@@ -157,7 +157,7 @@ impl ActiveServer {
         if !saved.chap.is_empty() && !self.parts.pool.may_write(Feature::PoolCredentials) {
             return Err(older_server().about("the backup has CHAP accounts"));
         }
-        // The pool may be so new that this server still has the CHAP accounts of the one before.
+        // The pool may have just been created, so this server may still have the CHAP accounts of its previous pool.
         self.read_credentials()?;
         let (change, warnings) = self.parts.credentials.plan_restore(saved, by)?;
         if !dry_run {

@@ -1,6 +1,7 @@
 //! The forecast for the guests: whether each could log in again and fence, after a failover or after a change.
 //!
-//! The portals repeat each login, and TLS checks each certificate. This file only says under which settings.
+//! The crate `portals` simulates each login, and the crate `tls` checks each certificate. This file only chooses the settings
+//! that they use.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -19,9 +20,9 @@ use super::ActiveServer;
 use super::addresses::local_guests::{list, name_of};
 use crate::proof::StandbyProof;
 
-/// Clocks that differ by more are reported. A proof needs a few seconds at most to arrive.
+/// A standby whose clock differs by more than this is reported. Its proof takes at most a few seconds to arrive.
 const CLOCKS_APART: SignedDuration = SignedDuration::from_secs(60);
-/// How many reasons a message gives.
+/// The most reasons that one message lists.
 const REASONS_MAX: usize = 3;
 
 /// A reason for each guest, by its name.
@@ -42,7 +43,7 @@ pub fn with_reasons(guests: Reasons) -> Option<String> {
 }
 
 impl ActiveServer {
-    /// What decides the logins here.
+    /// The rules by which this server accepts or refuses logins.
     pub fn login_rules(&self) -> LoginRules {
         self.me.options.logins.rules(self.parts.credentials.chap())
     }
@@ -70,12 +71,12 @@ impl ActiveServer {
             .collect()
     }
 
-    /// Those that could not log in again under the present settings. Their sessions end with this server's service.
+    /// The guests that could not log in again under the present settings. They lose their disks when this server stops serving.
     pub(crate) fn locked_out(&self) -> Reasons {
         self.locked_out_by(self.login_rules())
     }
 
-    /// Those that could log in again now, but not under `rules`.
+    /// A message that names the guests that could log in again now, but not under `rules`. `None` if there are none.
     pub fn newly_locked_out(&self, rules: LoginRules) -> Option<String> {
         let mut guests = self.locked_out_by(rules);
         if !guests.is_empty() {
@@ -93,7 +94,8 @@ impl ActiveServer {
         at_own_address.or_else(|| Some((RiskCause::GuestsLockedOut, locked_out()?)))
     }
 
-    /// The guests that count, and that could not log in again after `server` has stopped.
+    /// A message that names the guests that could not log in again after `server` has stopped. Only guests for which `counts` is
+    /// true are considered.
     pub(crate) fn lock_outs_without(
         &self,
         server: &str,
@@ -104,7 +106,8 @@ impl ActiveServer {
         Some(format!("{} could not log in again", with_reasons(guests)?))
     }
 
-    /// What a standby does differently for guests: what would lock some out, and what may matter later.
+    /// Compares a standby's login options and clock with this server's. Returns the differences that would lock guests out after
+    /// a takeover, and those that may only matter later.
     pub(super) fn differences_for_guests(
         &self,
         proof: &StandbyProof,
@@ -113,7 +116,7 @@ impl ActiveServer {
         let (mut blockers, mut notes) = (Vec::new(), Vec::new());
         let ours = &self.me.options.logins;
         if let Some(theirs) = proof.logins.as_ref().filter(|it| *it != ours) {
-            // The digests tell whether its file is the same.
+            // Assume that the standby's CHAP file equals this server's. A different file is found by comparing the digests.
             let accounts = match theirs.has_chap_file {
                 true => self.parts.credentials.chap(),
                 false => self.parts.credentials.chap_without_file(),
@@ -127,9 +130,9 @@ impl ActiveServer {
             && clock.duration_since(Timestamp::now()).abs() > CLOCKS_APART
         {
             let refused = with_reasons(self.unable_to_fence_at(clock));
-            // A handover is still better than no service at all.
+            // This is only a note, not a blocker: a takeover with a wrong clock is better than no service at all.
             notes.extend(refused.map(|it| format!("by its clock, {it} could not fence")));
-            // The difference itself would change the text with each proof.
+            // The message omits the exact difference, which would change its text with each proof.
             let side = match clock > Timestamp::now() {
                 true => "ahead of",
                 false => "behind",
@@ -141,7 +144,7 @@ impl ActiveServer {
         (blockers, notes)
     }
 
-    /// The members with a certificate that this server accepts, and none that a server with this `clock` would.
+    /// The members of fence domains that have a certificate which is valid now, but none that is valid at the time `clock`.
     fn unable_to_fence_at(&self, clock: Timestamp) -> Reasons {
         let Some(ca) = self.https_show().ca else {
             return Reasons::new();
@@ -171,7 +174,7 @@ impl ActiveServer {
         (!names.is_empty()).then(|| list(&names))
     }
 
-    /// What a planned switch to another server would do to guests.
+    /// Warnings about the guests that would lose their disks in a planned switch to another server.
     pub fn switch_warnings(&self) -> Vec<String> {
         let at_own_address = self.risk_to_local_guests(self.name());
         let at_own_address = at_own_address.filter(|_| !self.takes_tunnels());
@@ -180,7 +183,7 @@ impl ActiveServer {
         all.map(|it| format!("after the switch, {it}")).collect()
     }
 
-    /// The guests whose next login would fail, and those whose logins do.
+    /// Warnings about guests whose next login would fail, and about guests whose logins are failing now.
     pub(super) fn login_findings(&self) -> Vec<Finding> {
         let locked_out = self.lock_outs_without(self.name(), &|_| true).map(|it| {
             let what = format!("after a failover, a restart or a network fault, {it}");

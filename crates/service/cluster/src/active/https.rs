@@ -16,10 +16,10 @@ use crate::https::{KeyExchange, Served, Settings, guest_ports};
 
 /// How long the command waits for the servers to open their ports.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The most names, and the most networks.
+/// The limit on the number of host names in the options, and on the number of networks.
 const MOST_VALUES: usize = 32;
 
-/// The options after a request. What it leaves out stays as it is.
+/// Applies `request` to `options`, and validates the result. An option that the request omits keeps its value.
 fn changed(mut options: HttpsOptions, request: PoolHttpsOn) -> Result<HttpsOptions, String> {
     options.port = request.port.unwrap_or(options.port);
     options.agent_port = request.agent_port.unwrap_or(options.agent_port);
@@ -51,9 +51,9 @@ impl ActiveServer {
         self.record.lock().https.clone()
     }
 
-    /// Gives this server's copy the pool's settings, and returns them.
+    /// Copies the pool's HTTPS settings to this server's state directory, and returns them.
     pub(super) fn follow_https(&self) -> Option<Settings> {
-        // Under the lock, so that an older record is not followed after a newer one.
+        // The lock is held throughout, so that older settings cannot overwrite newer ones.
         let record = self.record.lock();
         self.parts
             .https
@@ -61,7 +61,7 @@ impl ActiveServer {
         record.https.clone()
     }
 
-    /// Takes the CA's key from a standby if this server lacks it. Answers with the key.
+    /// Stores the CA's key if the standby offers it. Otherwise returns the key to the standby, if this server has it.
     pub(crate) fn exchange_ca_key(&self, theirs: KeyExchange) -> Result<Option<String>, Failure> {
         if self
             .known_servers()
@@ -89,12 +89,12 @@ impl ActiveServer {
         })
     }
 
-    /// What does not work on this server.
+    /// The problems of HTTPS on this server.
     pub fn https_problems(&self) -> Vec<String> {
         self.parts.https.problems()
     }
 
-    /// The latest word of each server, this one first. It is `None` for a server that is silent.
+    /// The latest HTTPS report of each server, this server first. The report is `None` for a server that is silent.
     fn https_reports(&self) -> Vec<(String, Option<Served>)> {
         let (reports, own) = (
             self.reports(),
@@ -114,7 +114,7 @@ impl ActiveServer {
             .collect()
     }
 
-    /// The settings, and what each server has made of them.
+    /// The pool's HTTPS settings, with the addresses and problems that each server reports for them.
     pub fn https_show(&self) -> Https {
         let settings = self.https_settings();
         let ca = settings.as_ref().map(|it| it.ca.clone());
@@ -141,7 +141,7 @@ impl ActiveServer {
         }
     }
 
-    /// Opens both ports on all servers, and waits until those that run have done so.
+    /// Opens the HTTPS port and the agent port on all servers. Waits up to 10 s until the running servers have done so.
     pub fn https_on(&self, request: PoolHttpsOn, by: &Operator) -> Result<Https, Failure> {
         let settings = {
             let (_staying, _turn) = (self.parts.pool_lock.shared()?, self.changing_https.lock());
@@ -193,7 +193,7 @@ impl ActiveServer {
         Ok(self.https_show())
     }
 
-    /// Refuses a port of the guests, and one that this server serves with a certificate of the operator's.
+    /// Refuses a port to which guests connect, or at which this server already listens because of a command-line option.
     fn check_ports_are_free(&self, options: &HttpsOptions) -> Result<(), Failure> {
         let ports = [options.port, options.agent_port];
         let of_guests = guest_ports(&self.me.options.portal_ports, &self.address_list());
@@ -211,7 +211,7 @@ impl ActiveServer {
         }
     }
 
-    /// Closes both ports on all servers, within a few seconds.
+    /// Turns HTTPS off. All servers close the HTTPS port and the agent port within a few seconds.
     pub fn https_off(&self, by: &Operator) -> Result<Https, Failure> {
         let (_staying, _turn) = (self.parts.pool_lock.shared()?, self.changing_https.lock());
         if let Some(settings) = self.https_settings().filter(|it| it.on) {
@@ -230,7 +230,8 @@ impl ActiveServer {
         Ok(self.https_show())
     }
 
-    /// An older version would drop the settings from the record, and lock the fence agents out. So it must not open the pool.
+    /// Sets whether the pool requires the HTTPS feature, which keeps older versions from opening it. An older version would drop
+    /// the settings from the record, and lock the fence agents out.
     fn set_https_needed(&self, is_needed: bool) -> Result<(), Failure> {
         let pool = Arc::clone(&self.parts.pool);
         self.run(move || async move { pool.set_needed(Feature::PoolHttps, is_needed).await })?

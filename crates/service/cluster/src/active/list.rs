@@ -19,7 +19,7 @@ use crate::options::target_name_digest;
 use crate::proof;
 use crate::proof::{Checked, Sender, Serving, StandbyVerdict};
 
-/// What is wrong with a server that has lost its lease.
+/// The problem that is reported for a server that has lost its lease.
 const CUT_OFF: &str = "it does not reach a majority of the devices, and serves no initiator until it does: another server may have taken \
      over";
 
@@ -34,7 +34,7 @@ impl ActiveServer {
         ByDisks::of(paths, !servers::unreserved(&self.parts.pool).is_empty())
     }
 
-    /// What the proofs of standbys are judged against.
+    /// Collects the facts about this server and the pool against which the standbys' proofs are judged.
     pub(crate) fn serving_facts(&self) -> Result<Serving, Failure> {
         let (devices, secret) = (self.device_states()?, self.secret());
         let (lease, now) = (servers::lease(&self.parts.pool), reactor::now());
@@ -49,13 +49,13 @@ impl ActiveServer {
             target_name: target_name_digest(&secret, &self.parts.target_name),
             in_use: match lacks_any {
                 true => self.features_in_use()?,
-                // It matters only to a server that lacks a feature.
+                // The features in use matter only if some server lacks a feature.
                 false => Default::default(),
             },
         })
     }
 
-    /// Whether a standby that said this `age` ago would serve every volume.
+    /// Judges whether a standby would serve every volume after a takeover. `says` is its report, which is `age` old.
     pub(crate) fn verdict(
         &self,
         says: &Sender,
@@ -84,7 +84,8 @@ impl ActiveServer {
         Ok(verdict)
     }
 
-    /// The same if this computer failed. Its own disks would fail with it, while they remain in a switch.
+    /// Like [`Self::verdict`], but assumes that this server has failed, together with its local disks. In a planned switch, those
+    /// disks stay available.
     pub(super) fn verdict_after_failure(
         &self,
         says: &Sender,
@@ -127,8 +128,8 @@ impl ActiveServer {
         self.server_list_except(&[])
     }
 
-    /// The same for a fence agent, which does not wait for a silent address of this pool. The active server also answers for the
-    /// addresses of removed servers.
+    /// Like [`Self::server_list`], but the active server's entry also has the addresses of removed servers. A fence agent does
+    /// not wait for a silent address that it finds in this list.
     pub fn server_list_for_agents(&self) -> Result<Vec<ServerStatus>, Failure> {
         let removed = self.record.lock().removed_addresses.clone();
         let mut servers = self.server_list()?;
@@ -138,7 +139,7 @@ impl ActiveServer {
         Ok(servers)
     }
 
-    /// The same, if the volumes with the names `paused` need not be served.
+    /// Like [`Self::server_list`], but the standbys need not be able to serve the volumes named in `paused`.
     pub(super) fn server_list_except(
         &self,
         paused: &[String],
@@ -179,7 +180,7 @@ impl ActiveServer {
                     None if was_fenced && heard.is_none() => FailoverState::Fenced,
                     None => FailoverState::Silent,
                 },
-                seen_ms: heard.map(|heard| heard.at.elapsed().as_millis() as u64), // of a run
+                seen_ms: heard.map(|heard| heard.at.elapsed().as_millis() as u64), // a daemon's uptime in ms fits
                 tried_ms: None,
                 serving: false,
                 automatic: verdict.automatic,
@@ -192,7 +193,7 @@ impl ActiveServer {
         }
         let tried = heard.values().filter(|heard| heard.at.elapsed() < SILENT);
         let tried = tried.filter_map(|heard| {
-            Some(heard.says.tried_seconds? * 1000 + heard.at.elapsed().as_millis() as u64) // of a run
+            Some(heard.says.tried_seconds? * 1000 + heard.at.elapsed().as_millis() as u64) // a daemon's uptime in ms fits
         });
         let serving = servers::lease(&self.parts.pool).is_in_force(reactor::now());
         let problems = match serving {
@@ -225,7 +226,7 @@ impl ActiveServer {
         Ok(servers)
     }
 
-    /// The computers by name; none unless the pool is made of local disks.
+    /// The servers and witnesses, by name. Empty unless the pool is made of local disks.
     pub fn computer_list(&self) -> Result<Vec<Computer>, Failure> {
         let Some(roster) = self.parts.links.roster() else {
             return Ok(Vec::new());
@@ -249,7 +250,7 @@ impl ActiveServer {
         Ok(all)
     }
 
-    /// Chooses how a server is kept from the devices before another one takes over.
+    /// Sets the methods by which the server `name` is fenced before another server takes over.
     pub fn set_fence_methods(
         &self,
         name: &str,

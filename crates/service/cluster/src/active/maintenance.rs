@@ -22,10 +22,10 @@ use crate::maintenance::{Action, Request, Seen, Step, Stored};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long the repair waits for the devices of a server that is back.
+/// How long a maintenance delays the repair for devices that are still missing after their server has restarted.
 const DEVICE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// How many accepted names and how many expected guests the pool stores, and how long a name can be with its tenant.
+/// The most names that a maintenance stores in each of its lists `accepted` and `expected`.
 const NAMES_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 320;
 
@@ -112,7 +112,8 @@ impl ActiveServer {
         stored.map(|it| it.accepted).unwrap_or_default()
     }
 
-    /// Refuses to fail a working local disk while another computer may be stopped at any moment, unless there is `force`.
+    /// Refuses to mark a working local disk as failed while a different computer is ready for maintenance, because that computer
+    /// may stop at any moment. `force` skips the check.
     pub fn check_may_fail(&self, device: &str, force: bool) -> Result<(), Failure> {
         let Some(Stored { server, .. }) = self.in_maintenance().filter(|it| it.is_ready && !force)
         else {
@@ -236,7 +237,7 @@ impl ActiveServer {
         self.parts.timer.wake(Task::Maintenance);
     }
 
-    /// Which run of its daemon a computer has; `None` while it does not answer.
+    /// The [identity of the daemon process](crate::maintenance::process) on `server`. `None` while that computer does not answer.
     fn process_of(&self, server: &str) -> Option<String> {
         match self.parts.links.peer(server) {
             _ if server == self.name() => crate::maintenance::process(),
@@ -256,7 +257,7 @@ impl ActiveServer {
         }
     }
 
-    /// Follows the maintenance that the pool has stored. It holds the repair back before it returns.
+    /// Starts the periodic task that advances the stored maintenance. The repair is already on hold when this returns.
     pub(crate) fn watch_maintenance(self: &Arc<Self>) -> Result<(), Failure> {
         self.hold_repair(self.in_maintenance().as_ref())?;
         let (this, mut back_since) = (Arc::clone(self), None);
@@ -275,7 +276,7 @@ impl ActiveServer {
         })
     }
 
-    /// Keeps the repair from the devices of the computer in maintenance. Returns whether all of them are present.
+    /// Suspends the repair for the devices of the computer in maintenance. Returns whether all of those devices are present.
     fn hold_repair(&self, stored: Option<&Stored>) -> Result<bool, Failure> {
         let mut devices = if stored.is_some() {
             self.device_infos()?
@@ -309,7 +310,8 @@ impl ActiveServer {
             now: Timestamp::now(),
             process: process.as_deref(),
             is_active: server == self.name(),
-            // The standbys report within a second of a takeover, and their guests log in again.
+            // After a takeover, wait for the standbys to report, which takes up to a second, and for their guests to log in
+            // again.
             can_go: self.reports_since().elapsed() > 2 * LOOK_EVERY && plan.obstacles.is_empty(),
             has_devices: has_devices
                 || back_since.is_some_and(|since| since.elapsed() > DEVICE_PATIENCE),
@@ -385,7 +387,7 @@ impl ActiveServer {
     }
 }
 
-/// A computer in maintenance is expected to be away, so nothing advises to remove it.
+/// Replaces the advice of the findings about the absence of `server`. It is in maintenance, so nothing should advise removing it.
 fn excuse_absence(server: &str, findings: &mut [Finding]) {
     let ids = ["machine", "head-silent", "head-fenced"].map(|kind| format!("{kind}:{server}"));
     for away in findings.iter_mut().filter(|it| ids.contains(&it.id)) {

@@ -1,4 +1,4 @@
-//! What the active server knows of the other servers and tells them, and the pool addresses.
+//! The active server: its view of the other servers, its notice to them, and the pool addresses.
 
 mod addresses;
 mod admit;
@@ -44,27 +44,27 @@ use crate::responder::Responder;
 use crate::role::{self, Action, Input};
 use crate::{Membership, Notice, Options};
 
-/// A server that has not been heard of for so long is silent; each reports every second.
+/// A server that has not reported for this long counts as silent. Each standby reports every second.
 pub(crate) const SILENT: Duration = Duration::from_secs(10);
-/// How long an operator's answer waits for the devices.
+/// How long a reply to an operator waits for the lease to be renewed.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The server that has the pool open. A single server is one too.
+/// The server that has the pool open. A pool with only one server uses this type too.
 pub struct ActiveServer {
     /// The other parts of the daemon.
     parts: Parts,
     me: Me,
     /// The server that was active before this one.
     before: Option<KnownServer>,
-    /// Where it asks for the restart of the daemon.
+    /// The channel on which this server asks the daemon to restart.
     orders: mpsc::Sender<Order>,
     record: StoredRecord,
     reports: Reports,
     addresses: OwnAddresses,
     /// The certificate and the secret with which the other servers ask this one.
     responder: Responder,
-    /// The tunnels that arrive at the portals, until they have shown the secret.
+    /// Limits the number of tunnels that have connected to a portal, but have not presented the secret yet.
     handshakes: Arc<ConnectionLimit>,
     /// Held from the creation of a CA until the record has it.
     changing_https: Mutex<()>,
@@ -101,7 +101,7 @@ impl ActiveServer {
         }))
     }
 
-    /// What other servers authenticate with. It changes when a server is removed.
+    /// The secret with which other servers authenticate. It changes when a server is removed.
     fn secret(&self) -> String {
         self.responder.secret()
     }
@@ -126,7 +126,7 @@ impl ActiveServer {
         self.me.initiator.clone()
     }
 
-    /// This server, as the pool should know it.
+    /// This server's current entry for the pool's record.
     pub(crate) fn me(&self) -> KnownServer {
         let (key, record) = (self.key(), self.record.lock().clone());
         KnownServer {
@@ -141,7 +141,7 @@ impl ActiveServer {
 
     /// The name of the other server from which this one took the pool over.
     pub fn predecessor(&self) -> Option<String> {
-        // A mark without a key is from before the pool was shared, and has only a host name.
+        // A serving mark with the key 0 was written before the pool was shared, and has only a host name.
         let before = self.before.as_ref().filter(|server| server.key != 0)?;
         (before.name != self.name()).then(|| before.name.clone())
     }
@@ -155,7 +155,7 @@ impl ActiveServer {
         }
     }
 
-    /// What authenticates the requests of other servers.
+    /// The responder, which authenticates the requests of other servers.
     pub(crate) fn responder(&self) -> &Responder {
         &self.responder
     }
@@ -177,8 +177,8 @@ impl ActiveServer {
         )
     }
 
-    /// Restarts this server if a device no longer keeps the others out. An array that cannot store reservations loses them with
-    /// its power.
+    /// Restarts this server if it no longer holds the reservation of a device. A disk array that cannot store reservations loses
+    /// them in a power failure.
     pub fn look_whose_devices(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.parts.pool);
         let lost = self.run(move || async move { servers::not_taken_any_more(&pool).await })?;
@@ -188,10 +188,10 @@ impl ActiveServer {
         Ok(())
     }
 
-    /// Writes the notice for the standbys. The periodic work calls this too, because devices come and go.
+    /// Writes the notice for the standbys. The periodic work calls this too, because the list of devices can change.
     pub fn write_notice(&self) -> Result<(), Failure> {
         if self.is_shared() {
-            // The first standby may have just joined.
+            // The first standby may have just joined, so start checking the carriers.
             self.parts.timer.wake(daemon_process::timer::Task::Carrier);
         }
         let https = self.follow_https();
@@ -225,7 +225,8 @@ impl ActiveServer {
             relies_on_standby: region_logs::relies_on_standby(&self.parts.pool),
         };
         let pool = Arc::clone(&self.parts.pool);
-        // It writes the marks too, and the heartbeat must not wait for a busy thread to finish that.
+        // This also writes the serving marks. It runs on the heartbeat reactor, so that the heartbeat never waits for a busy
+        // thread.
         let telling = move || async move { servers::tell_servers(&pool, notice.encode()).await };
         let told = on_reactor(&self.parts.heartbeat, telling)?;
         told.map_err(|error| Failure::failed(error.to_string()))
@@ -263,14 +264,14 @@ impl ActiveServer {
         next.map_or_else(|| self.key(), |next| next.key)
     }
 
-    /// What the other servers are to have in common with this one.
+    /// The digests of the options and alerts that must be the same on all servers.
     pub(crate) fn digests(&self, secret: &str) -> Digests {
         self.me
             .options
             .digests(secret, &self.parts.credentials.alerts.list())
     }
 
-    /// With several servers, an acknowledged write must survive the loss of one.
+    /// Refuses cached writes in a shared pool. With several servers, an acknowledged write must survive the loss of one server.
     pub fn check_writes(&self, writes: Option<Writes>) -> Result<(), Failure> {
         match writes {
             Some(Writes::Cached) if self.is_shared() => Err(Failure::refused(
@@ -304,7 +305,7 @@ impl ActiveServer {
             .map_err(|error| explain(&error))
     }
 
-    /// How the devices stand. It costs the same however many volumes there are.
+    /// The state of each device. The cost does not depend on the number of volumes.
     pub(crate) fn device_states(&self) -> Result<Vec<DeviceState>, Failure> {
         let pool = Arc::clone(&self.parts.pool);
         on_reactor(&self.parts.control, move || async move {
@@ -319,8 +320,8 @@ pub(crate) fn methods_of(servers: &[KnownServer], key: u64) -> Vec<Method> {
     known.map_or_else(Vec::new, |server| server.methods.clone())
 }
 
-/// Refuses to answer without a lease. Another server may be active by now, and may have unfenced a member that this one still
-/// lists as fenced.
+/// Waits up to 5 s for the lease to be in force, and fails otherwise. Without the lease, another server may be active by now, and
+/// may have unfenced a member that this server still lists as fenced.
 pub fn still_serves(pool: &Pool<Disk>) -> Result<(), Failure> {
     let (lease, limit) = (servers::lease(pool), Instant::now() + ANSWER_PATIENCE);
     while !lease.is_in_force(reactor::now()) {

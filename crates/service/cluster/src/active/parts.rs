@@ -35,13 +35,13 @@ pub struct Parts {
     pub background: Handle,
     /// The reactor of grants and fences.
     pub control: Handle,
-    /// The reactor that writes the marks.
+    /// The reactor that writes the serving marks.
     pub heartbeat: Handle,
     /// Opens devices.
     pub opener: Arc<Opener>,
     /// The links of a pool of local disks.
     pub links: Arc<Links>,
-    /// What the checks of the links have found.
+    /// The results of the link checks.
     pub probes: Arc<Probes>,
     /// Tokens, webhooks and CHAP accounts.
     pub credentials: Arc<Credentials>,
@@ -49,7 +49,7 @@ pub struct Parts {
     pub https: Arc<crate::https::PoolHttps>,
     /// The pool.
     pub pool: Arc<Pool<Disk>>,
-    /// Keeps changes away while the pool is imported, exported or joined.
+    /// Blocks other changes while the pool is imported, exported or joined.
     pub pool_lock: Arc<PoolLock>,
     /// The logical units.
     pub target: Arc<Target<Disk>>,
@@ -67,15 +67,15 @@ pub struct Parts {
 pub struct Start {
     /// The name of this server.
     pub name: String,
-    /// Who it is to iSCSI targets.
+    /// This server's identity as an iSCSI initiator.
     pub initiator: Initiator,
     /// Its key, and whether it shares the pool.
     pub membership: Membership,
-    /// Where it asks for the end or the restart of the daemon.
+    /// The channel on which this server asks the daemon to stop or restart.
     pub orders: mpsc::Sender<Order>,
-    /// The server from which it has taken the pool over.
+    /// The server from which this server has taken the pool over.
     pub before: Option<KnownServer>,
-    /// What the other servers must have too.
+    /// The options that must be the same on all servers.
     pub options: Options,
     /// The pool's record of its servers.
     pub record: Record,
@@ -85,7 +85,7 @@ pub struct Start {
     pub listening: Arc<Listening>,
 }
 
-/// What failover asks of the fence domains.
+/// The information about fence domains that failover needs.
 pub trait FenceDomains: Send + Sync {
     /// Whether an initiator belongs to a fenced member.
     fn is_fenced(&self, tenant: Option<&str>, initiator: &str) -> bool;

@@ -21,7 +21,7 @@ use crate::target_ports::{Offered, Served};
 /// The most tunnels that are being opened at the portals at one time. Each has a thread.
 pub(super) const HANDSHAKES_MAX: usize = 128;
 
-/// Whether other computers can reach one of its portals.
+/// Whether `path` has a portal that is not on a loopback address.
 fn is_reachable(path: &ServerPath) -> bool {
     !path
         .iscsi
@@ -30,7 +30,7 @@ fn is_reachable(path: &ServerPath) -> bool {
         .all(|it| is_loopback_portal(it))
 }
 
-/// The address of a portal that guests are given. One that listens everywhere gets the first suitable of `hosts`.
+/// The address at which guests reach `portal`. A wildcard address is replaced by the first of `hosts` with the same IP version.
 fn for_guests(portal: SocketAddr, hosts: &[IpAddr]) -> SocketAddr {
     let suits = |host: &&IpAddr| portal.ip().is_unspecified() && host.is_ipv4() == portal.is_ipv4();
     let host = hosts.iter().find(suits).copied();
@@ -38,7 +38,8 @@ fn for_guests(portal: SocketAddr, hosts: &[IpAddr]) -> SocketAddr {
 }
 
 impl ActiveServer {
-    /// The iSCSI portals that standbys try, with their numbers. It is empty if the pool has an address.
+    /// This server's iSCSI portals whose reachability the standbys test, with their target ports. Empty if the pool has an
+    /// address.
     pub(crate) fn guest_portals(&self) -> Vec<(SocketAddr, u16)> {
         if !self.takes_tunnels() || !self.address_list().is_empty() {
             return Vec::new();
@@ -56,7 +57,7 @@ impl ActiveServer {
         self.is_shared() && self.parts.pool.may_write(Feature::Paths)
     }
 
-    /// This server's portals that are no addresses of the pool, with their numbers.
+    /// This server's iSCSI and NVMe portals that are not pool addresses, with their numbers.
     fn own_offer(&self) -> Vec<(Offered, u16)> {
         let first = self.parts.service.portals().first().map(|it| it.address);
         let iscsi = self
@@ -90,8 +91,8 @@ impl ActiveServer {
             .collect()
     }
 
-    /// Numbers the portals that the standbys have reported, and serves them. A number is durable before a guest can register at
-    /// it.
+    /// Numbers the portals that the standbys have reported, and accepts tunnels from them. Each number is stored durably before a
+    /// guest can register through that portal.
     pub fn follow_paths(&self) -> Result<(), Failure> {
         if !self.takes_tunnels() {
             self.parts.service.set_forwarding(Forwarding::default());
@@ -156,8 +157,8 @@ impl ActiveServer {
         Ok(())
     }
 
-    /// The portals of each server, by name. It is empty unless a standby has portals that serve. Loopback portals are listed only
-    /// if there are no others.
+    /// The portals of each server, sorted by server name. Empty unless a standby forwards a portal. Loopback portals are listed
+    /// only if there are no others.
     pub fn server_paths(&self) -> Vec<ServerPath> {
         let forwarding = self.parts.service.forwarding();
         if forwarding.portals.is_empty() {
@@ -285,8 +286,9 @@ impl Entrance for ActiveServer {
     }
 }
 
-/// Sorts a server's addresses so that the first is the one that guests most probably reach. That is one in the network of a pool
-/// address. Named `links` come late, with the preferred one last. An address that `others` have too is that of a local bridge.
+/// Sorts a server's addresses so that the first is the one that guests most probably reach. Addresses in the network of a pool
+/// address come first. An address that is also in `others` belongs to a local bridge, and comes last. Otherwise, `links` come
+/// after the remaining addresses, with the preferred link last.
 fn sort_for_guests(own: &mut [IpAddr], links: &[IpAddr], others: &[IpAddr], pool: &[PoolAddress]) {
     own.sort_by_key(|address| {
         (

@@ -61,7 +61,7 @@ impl ActiveServer {
     /// Adds a server to the pool's record. That is durable when it returns.
     pub(crate) fn know(&self, server: &KnownServer) -> Result<(), Failure> {
         self.change_record(|record| {
-            // A report that was under way when its server was removed does not bring it back.
+            // Ignore a report that was in flight when its server was removed. It must not add that server again.
             if !record.removed.contains(&server.key) {
                 record.put(server);
             }
@@ -83,7 +83,8 @@ impl ActiveServer {
         self.write_notice()
     }
 
-    /// Tells the pool which features some server does not understand, of its record or of the `next` one.
+    /// Stops the pool from using features that some server does not understand. The servers of both the current record and `next`
+    /// count.
     pub(crate) fn withhold_features(&self, next: Option<&Record>) {
         let (key, is_shared) = (self.key(), self.is_shared());
         let mut withheld = self.record.lock().withheld(key);

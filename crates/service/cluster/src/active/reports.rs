@@ -20,17 +20,17 @@ use crate::proof::Sender;
 pub(crate) struct Heard {
     pub says: Sender,
     pub at: Instant,
-    /// The latest heartbeat that it had seen.
+    /// The counter of the latest heartbeat that the standby had seen.
     pub counter: u64,
 }
 
 /// The reports of all standbys.
 pub(super) struct Reports {
-    /// By name.
+    /// The last report of each standby, by its name.
     heard: Mutex<BTreeMap<String, Heard>>,
-    /// Since when they are collected.
+    /// Since when reports are collected.
     since: Mutex<Instant>,
-    /// It exists from the first exchange of events with a standby on.
+    /// The copies of the event logs. Created at the first exchange of events with a standby.
     events: OnceLock<Copies>,
 }
 
@@ -55,7 +55,7 @@ impl ActiveServer {
         self.reports.heard.lock().clone()
     }
 
-    /// What is wrong with the state directories of the standbys and the witness that answer, by name.
+    /// The faults of the state directories of the standbys and witnesses that answer, each with the computer's name.
     pub fn sick_state_directories(&self) -> Vec<(String, Fault)> {
         let mut found = self.parts.probes.sick_witnesses();
         let heard = self.reports.heard.lock();
@@ -71,8 +71,8 @@ impl ActiveServer {
         found
     }
 
-    /// Waits briefly until each standby that reports has checked a new device. Until then a takeover might lack data that has
-    /// moved there.
+    /// Waits up to `VALID` until each reporting standby has proven that it can use a new device. Until then, a takeover might
+    /// lack data that has moved to that device.
     pub fn wait_until_standbys_use(&self, device: Uuid) -> Result<(), Failure> {
         if !self.is_shared() {
             return Ok(());
@@ -126,7 +126,8 @@ impl ActiveServer {
 
     /// Copies the new events of a standby, and answers with those that it lacks.
     pub(crate) fn exchange_events(&self, theirs: &Message) -> Result<Message, Failure> {
-        // The standby asks again and again. Each request would leave a thread that hangs.
+        // Fail at once if the state directory hangs. The standby keeps asking, and each request would leave another blocked
+        // thread.
         let answer = worker::check(self.parts.log.directory()).and_then(|()| {
             let new = || Copies::new(&self.parts.log, self.name(), self.key());
             let copies = self.reports.events.get_or_init(new);

@@ -14,9 +14,11 @@ use crate::active::ActiveServer;
 use crate::call::Call;
 use crate::proof::Checked;
 
-/// How long the preparation of a switch may take. With the wait for a proof, it is less than a standby waits for the answer.
+/// How long the preparation of a switch may take. Together with [`PROOF_PATIENCE`], it must be less than the time for which a
+/// standby waits for the reply.
 const PREPARE_PATIENCE: Duration = Duration::from_secs(30);
-/// How long a server that has closed the pool tries to tell the others. The successor needs its disks, and so its restart.
+/// How long a server that has closed the pool spends notifying the standbys. It is short, because the successor needs this
+/// server's disks, which are lent again only after the restart.
 const TELL_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a switch waits for a new proof.
 const PROOF_PATIENCE: Duration = Duration::from_secs(10);
@@ -68,13 +70,14 @@ impl ActiveServer {
         Ok(servers)
     }
 
-    /// Flushes the volumes and leaves hung disks out while the guests are still served, so that they do not wait for it.
+    /// Prepares a switch: flushes the volumes and takes hung disks out of use. Guests are still served meanwhile, so this work
+    /// does not add to their pause.
     ///
     /// # Errors
-    /// That takes too long.
+    /// The preparation takes longer than 30 s.
     pub fn prepare_to_leave(&self) -> Result<(), Failure> {
         let (pool, (report, done)) = (Arc::clone(&self.parts.pool), mpsc::channel());
-        // It continues after the wait, because an abandoned write would take a slow device out of use.
+        // The task continues after a timeout, because an abandoned write would take a slow device out of use.
         drop(self.parts.background.spawn(move || async move {
             opening::ended(&pool).await;
             Box::pin(pool.prepare_to_close()).await;
@@ -90,7 +93,7 @@ impl ActiveServer {
         })
     }
 
-    /// Tells the standbys of a pool of local disks that the pool is closed, so that they do not wait for their next look.
+    /// Tells the standbys of a pool of local disks that the pool is closed, so that they read the devices at once.
     pub fn tell_standbys_to_look(&self) {
         let (report, done) = mpsc::channel::<()>();
         let roster = self.parts.links.roster().into_iter();
@@ -103,7 +106,7 @@ impl ActiveServer {
                 }
                 drop(report);
             };
-            // Without the thread, the same holds.
+            // If no thread can be started, the standby finds out at its next periodic read of the devices.
             let _ = std::thread::Builder::new()
                 .name("tell-standby".to_owned())
                 .spawn(tell);
@@ -122,8 +125,8 @@ impl ActiveServer {
         self.leave(reason.to_owned(), 0);
     }
 
-    /// Waits for a good proof that the standby makes after this call: one that names a later heartbeat. Gives the standby's key,
-    /// or why it cannot serve.
+    /// Waits for a good proof that the standby has made after this call began. Such a proof names a later heartbeat. Returns the
+    /// standby's key, or the reason why it cannot serve.
     fn await_proof(&self, name: &str) -> Result<Result<u64, String>, Failure> {
         let ((_, next_counter), begun) = (servers::last_sign(&self.parts.pool), Instant::now());
         let mut judged = None;
@@ -142,7 +145,8 @@ impl ActiveServer {
             judged = Some(heard.at);
             let mut serving = self.serving_facts()?;
             serving.paused = self.accepted_for(self.name());
-            // The kernel does not let this daemon restart while one of its disks hangs, so all of them would go missing.
+            // The kernel does not let this daemon restart while one of its disks hangs. After the switch, all its disks would be
+            // missing.
             if let Some(disk) = devices::hung_local_disk(&self.parts.pool) {
                 let verdict = self.verdict_after_failure(&heard.says, Duration::ZERO, &serving)?;
                 if !verdict.automatic {
@@ -154,7 +158,8 @@ impl ActiveServer {
             }
             let judge = |checked| self.verdict(&heard.says, Duration::ZERO, &serving, checked);
             let verdict = judge(Checked::Now)?;
-            // A takeover waits for a late device until the standby has given it up.
+            // A takeover would wait for a device that answers late, until the standby gives up on that device. So do not switch
+            // yet.
             let proof = heard.says.proof.as_ref();
             let is_late = |device| proof.is_some_and(|it| !it.answering.contains(device));
             if heard.says.devices.iter().any(is_late) {

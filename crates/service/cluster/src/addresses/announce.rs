@@ -1,4 +1,4 @@
-//! Telling the network that an address is here now: a gratuitous ARP request (RFC 5227 3), or an unsolicited neighbor
+//! Announces that an address has moved to this server, with a gratuitous ARP request (RFC 5227 3) or an unsolicited neighbor
 //! advertisement (RFC 4861 7.2.6).
 
 use std::io;
@@ -12,10 +12,10 @@ use super::netlink::Interface;
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// Says on the link of an interface that it has the address.
+/// Announces `address` on the network of `interface`.
 pub(super) fn announce(interface: &Interface, address: IpAddr) -> io::Result<()> {
     match address {
-        // There is nobody on it.
+        // An interface without a MAC address, such as loopback or a tunnel, has no neighbours.
         _ if interface.mac == [0; 6] => Ok(()),
         IpAddr::V4(address) => {
             let request = arp_request(interface.mac, address);
@@ -25,7 +25,7 @@ pub(super) fn announce(interface: &Interface, address: IpAddr) -> io::Result<()>
     }
 }
 
-/// ARP for Ethernet and IPv4 (RFC 826), with the sender's address as the one that is asked for.
+/// A gratuitous ARP request for Ethernet and IPv4 (RFC 826): the sender and the target have the same IP address.
 fn arp_request(mac: [u8; 6], address: Ipv4Addr) -> [u8; 28] {
     let mut packet = [0; 28];
     packet[..8].copy_from_slice(&[0, 1, 8, 0, 6, 4, 0, 1]);
@@ -42,7 +42,7 @@ fn advertise(interface: &Interface, address: Ipv6Addr) -> io::Result<()> {
         SocketFlags::CLOEXEC,
         Some(ipproto::ICMPV6),
     )?;
-    // A lower one is not believed: it may come from another network.
+    // Receivers drop an advertisement with a hop limit below 255, because it may come from another network.
     sockopt::set_ipv6_multicast_hops(&socket, 255)?;
     bind(&socket, &SocketAddrV6::new(address, 0, 0, interface.index))?;
     let to = SocketAddrV6::new(ALL_NODES, 0, 0, interface.index);
@@ -55,14 +55,14 @@ fn advertise(interface: &Interface, address: Ipv6Addr) -> io::Result<()> {
     Ok(())
 }
 
-/// Without its checksum, which is the kernel's.
+/// An unsolicited neighbor advertisement. The kernel fills in the checksum.
 fn advertisement(mac: [u8; 6], address: Ipv6Addr) -> [u8; 32] {
     const OVERRIDE: u8 = 0x20;
     let mut packet = [0; 32];
     packet[0] = 136;
     packet[4] = OVERRIDE;
     packet[8..24].copy_from_slice(&address.octets());
-    // Target link-layer address, in units of 8 bytes.
+    // The option "target link-layer address": type 2, and length 1 in units of 8 bytes.
     packet[24..26].copy_from_slice(&[2, 1]);
     packet[26..32].copy_from_slice(&mac);
     packet

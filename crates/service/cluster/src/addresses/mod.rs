@@ -1,8 +1,8 @@
-//! Addresses that belong to the pool: whoever serves it has them.
+//! Pool addresses: the IP addresses that move to whichever server is active.
 //!
-//! They are on an interface for a few seconds at a time, renewed as long as this server may answer: the kernel of a daemon that
-//! is frozen gives them up by itself. A new one is announced, several times, so that the computers of the network and their
-//! switches send to the right place.
+//! Each address is assigned with a lifetime of a few seconds, and renewed while this server has the lease. So if the daemon
+//! freezes, the kernel removes the addresses by itself. A newly assigned address is announced several times, so that hosts and
+//! switches send its traffic to this server.
 
 mod announce;
 mod netlink;
@@ -33,22 +33,22 @@ pub use special::special;
 pub use tickle::reset_old_connections;
 use volume_manager::Lease;
 
-/// How long an address stays without being renewed, in seconds: as long as others wait before they take over.
+/// The lifetime of an address that is not renewed, in seconds. It equals the time that a standby waits before it takes over.
 const LIFETIME_S: u32 = 3;
-/// Between two renewals.
+/// The interval at which the addresses are renewed.
 const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// When a new address is announced, after it was taken.
+/// The times at which an address is announced, counted from its assignment.
 const ANNOUNCED_AFTER: [Duration; 6] = [
     Duration::ZERO,
     Duration::from_millis(500),
     Duration::from_secs(1),
     Duration::from_secs(2),
-    // The server before this one may have had it until now.
+    // The previous server may have kept the address until now.
     Duration::from_secs(4),
     Duration::from_secs(8),
 ];
 
-/// The interface of this computer that is to have it.
+/// The interface that gets a pool address: the one that `address` names, or else one with another address in the same network.
 fn find_interface<'a>(
     address: &PoolAddress,
     interfaces: &'a [Interface],
@@ -73,10 +73,11 @@ fn find_interface<'a>(
     })
 }
 
-/// Bits of the network that an address is in, as this computer has it: on `interface`, or on any.
+/// The prefix length of this server's network that contains `address`. If `interface` is given, only that interface is
+/// considered.
 ///
 /// # Errors
-/// None of its interfaces is in the network.
+/// The interfaces cannot be listed, or none is in that network.
 pub fn prefix_for(address: IpAddr, interface: Option<&str>) -> Result<u8, Failure> {
     let interfaces = Netlink::open().and_then(|mut netlink| netlink.interfaces());
     let interfaces = interfaces.map_err(|error| {
@@ -106,17 +107,17 @@ pub fn same_network(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
     width == other && (a ^ b) & mask == 0
 }
 
-/// An address that this server has.
+/// A pool address that is assigned to this server.
 struct Held {
     address: PoolAddress,
     since: Instant,
     announced: usize,
 }
 
-/// Keeps the addresses of the pool on this computer while it may serve.
+/// Keeps the pool addresses assigned to this server while it has the lease.
 pub struct Addresses {
     held: Arc<Mutex<Vec<Held>>>,
-    /// Renews them. It is parked while there are none.
+    /// Renews the addresses. It is parked while there are none.
     thread: std::thread::Thread,
 }
 
@@ -129,7 +130,7 @@ impl Drop for Addresses {
 }
 
 impl Addresses {
-    /// None at first. They are given up when `lease` is over.
+    /// Starts the renewing thread, with no addresses yet. The addresses are renewed only while `lease` is in force.
     ///
     /// # Errors
     /// No thread can be started.
@@ -157,10 +158,10 @@ impl Addresses {
         Ok(Self { held, thread })
     }
 
-    /// Takes an address; it is there when this returns.
+    /// Assigns a pool address to its interface, and keeps renewing it. The address is assigned when this returns.
     ///
     /// # Errors
-    /// It cannot be had on this computer.
+    /// No interface is suitable, or the kernel refuses the address.
     pub fn take(&self, address: &PoolAddress) -> Result<(), Failure> {
         let mut held = self.held.lock();
         held.retain(|held| held.address.address != address.address);
@@ -176,7 +177,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// Gives an address up.
+    /// Removes a pool address from its interface.
     pub fn give_up(&self, address: IpAddr) {
         let mut held = self.held.lock();
         held.retain(|held| {
@@ -187,7 +188,7 @@ impl Addresses {
         });
     }
 
-    /// Gives all of them up: another server is to have them.
+    /// Removes all pool addresses from their interfaces, so that another server can take them.
     pub fn give_up_all(&self) {
         for held in self.held.lock().drain(..) {
             give_up(&held.address);
@@ -195,7 +196,7 @@ impl Addresses {
     }
 }
 
-/// The interfaces of this computer, and a way to change them.
+/// This computer's network interfaces, and a netlink socket with which to change them.
 struct Here {
     netlink: Netlink,
     interfaces: Vec<Interface>,
@@ -211,7 +212,7 @@ impl Here {
     }
 }
 
-/// Renews all addresses; what cannot be is tried again the next time.
+/// Renews all addresses. A failure is logged, and the next round tries again.
 fn renew(held: &mut [Held]) {
     match Here::look() {
         Ok(mut here) => {
@@ -253,7 +254,7 @@ impl Held {
         let due = ANNOUNCED_AFTER.get(self.announced);
         if due.is_some_and(|due| self.since.elapsed() >= *due) {
             self.announced += 1;
-            // Whoever does not hear it asks by himself some time later.
+            // A host that misses the announcement asks for the address itself when its cache entry expires.
             if let Err(error) = announce::announce(interface, address.address) {
                 tracing::warn!(address = %address.address, %error, "a pool address could not be announced");
             }
@@ -262,7 +263,7 @@ impl Held {
     }
 }
 
-/// Where others may reach this computer, without the addresses of its pool; as far as the kernel tells.
+/// This computer's IP addresses, without loopback and `pool` addresses. Empty if the kernel cannot list them.
 pub fn of_this_computer(pool: &[PoolAddress]) -> Vec<IpAddr> {
     let interfaces = Netlink::open().and_then(|mut netlink| netlink.interfaces());
     let interfaces = interfaces.unwrap_or_else(|error| {
@@ -278,7 +279,7 @@ pub fn of_this_computer(pool: &[PoolAddress]) -> Vec<IpAddr> {
     own
 }
 
-/// Takes an address of a pool from this computer, where it is there.
+/// Removes a pool address from this server's interface, if it is assigned.
 pub fn give_up(address: &PoolAddress) {
     let given_up = Netlink::open().and_then(|mut netlink| {
         let interfaces = netlink.interfaces()?;

@@ -22,7 +22,7 @@ use netlink_sys::{Socket, SocketAddr};
 
 use self::needed::Needed;
 
-/// Room for one answer in bytes: the kernel sends at most so much at once.
+/// The size of the receive buffer. The kernel sends at most this many bytes at once.
 const ANSWER_BYTES: usize = 64 * 1024;
 
 /// An interface.
@@ -30,17 +30,17 @@ const ANSWER_BYTES: usize = 64 * 1024;
 pub(super) struct Interface {
     pub(super) index: u32,
     pub(super) name: String,
-    /// Its address on the link; zeroes where it has none.
+    /// The MAC address, or zeroes if the interface has none.
     pub(super) mac: [u8; 6],
-    /// Its addresses, with the bits of their networks.
+    /// The IP addresses, with their prefix lengths.
     pub(super) addresses: Vec<(IpAddr, u8)>,
-    /// Those of them that do not expire as soon as a pool address does.
+    /// The addresses whose lifetime is longer than that of a pool address. They come from the network configuration.
     pub(super) configured: Vec<IpAddr>,
-    /// It is up, and so is its cable.
+    /// The interface is up and has a carrier.
     pub(super) has_carrier: bool,
 }
 
-/// A conversation with the kernel.
+/// An rtnetlink socket.
 pub(super) struct Netlink {
     socket: Socket,
     sequence: u32,
@@ -57,7 +57,7 @@ impl Netlink {
         })
     }
 
-    /// Asks, and gives what is answered up to the end.
+    /// Sends a request, and returns all messages of the kernel's reply.
     fn ask(&mut self, what: Route, flags: u16) -> io::Result<Vec<Route>> {
         self.sequence += 1;
         let mut header = NetlinkHeader::default();
@@ -124,7 +124,7 @@ impl Netlink {
         Ok(interfaces)
     }
 
-    /// Has an address on an interface for so many seconds from now; whether it was not there before.
+    /// Assigns `address` to an interface, or renews it, with a lifetime of `seconds`. Returns whether the address is new there.
     pub(super) fn hold(
         &mut self,
         interface: u32,
@@ -140,7 +140,8 @@ impl Netlink {
         life.ifa_preferred = if address.is_ipv6() { 0 } else { seconds };
         message.attributes.push(AddressAttribute::CacheInfo(life));
         if address.is_ipv6() {
-            // Nobody else has it: this server may serve. To wait for a second would be a second without it.
+            // Skip duplicate address detection, which would leave the address unusable for a second. This server has the lease,
+            // so no other server has the address.
             let at_once = AddressAttribute::Flags(AddressFlags::Nodad);
             message.attributes.push(at_once);
         }
@@ -153,7 +154,7 @@ impl Netlink {
             .map(|_| false)
     }
 
-    /// Makes the kernel forget what it knows of a neighbour, and ask for it on the link.
+    /// Deletes the kernel's entry for a neighbour, and makes the kernel ask for that neighbour by ARP or neighbour discovery.
     pub(super) fn solicit(&mut self, interface: u32, address: IpAddr) -> io::Result<()> {
         let mut message = NeighbourMessage::default();
         message.header.family = family(address);
@@ -238,7 +239,7 @@ impl Netlink {
         Ok(gateways)
     }
 
-    /// Takes an address from an interface.
+    /// Removes an address from an interface.
     pub(super) fn drop(&mut self, interface: u32, address: IpAddr, prefix: u8) -> io::Result<()> {
         let message = Route::DelAddress(on_interface(interface, address, prefix));
         self.ask(message, NLM_F_ACK).map(drop)
@@ -264,7 +265,8 @@ fn on_interface(interface: u32, address: IpAddr, prefix: u8) -> AddressMessage {
     message
 }
 
-/// The computer's own end of an address.
+/// The local IP address in `message`. On a point-to-point link, the attribute `Address` is that of the peer, so `Local` comes
+/// first.
 fn local(message: &AddressMessage) -> Option<IpAddr> {
     let all = || message.attributes.iter();
     all()

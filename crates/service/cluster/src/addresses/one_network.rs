@@ -1,4 +1,4 @@
-//! A layout in which one cable stops all guests.
+//! Detects a network layout in which the failure of one cable stops all guests.
 //!
 //! The cable carries the guests and every link to the other server. The active server still reaches the witness on another
 //! network, so it keeps the pool. The standby can neither forward the guests nor take over.
@@ -12,23 +12,23 @@ use super::{Here, same_network};
 pub struct Layout {
     /// Where guests reach this server.
     pub portals: Vec<IpAddr>,
-    /// Its links.
+    /// This server's links.
     pub links: Vec<SocketAddr>,
     /// The links of the witness.
     pub witness: Vec<SocketAddr>,
 }
 
-/// The interfaces of such a layout.
+/// The two interfaces of a layout in which one cable stops all guests.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OneNetwork {
-    /// It carries the guests and the links.
+    /// The interface that carries all portals and all links.
     pub shared: String,
-    /// It leads to the witness.
+    /// The interface that leads to the witness.
     pub other: String,
 }
 
 impl Layout {
-    /// Whether this is such a layout.
+    /// Returns the interfaces involved, if the failure of one cable would stop all guests.
     pub fn one_network(&self) -> Option<OneNetwork> {
         self.judge(&Here::look().ok()?.interfaces, source_for)
     }

@@ -40,7 +40,7 @@ pub fn user_of(address: &PoolAddress) -> Result<Option<String>, Failure> {
     Ok(None)
 }
 
-/// Those of `addresses` that answer on the link of `interface`.
+/// Returns those of `addresses` that answer ARP or neighbour discovery on `interface`. It blocks for [`PATIENCE`].
 pub(super) fn answering(
     netlink: &mut Netlink,
     interface: &Interface,
@@ -51,7 +51,7 @@ pub(super) fn answering(
         .iter()
         .filter(|_| interface.mac != [0; 6] && interface.has_carrier)
     {
-        // Asking would delete an entry that the administrator has made.
+        // Skip a static neighbour entry, because `solicit` would delete what the administrator has configured.
         if !netlink.is_static_neighbour(index, ip)? {
             netlink.solicit(index, ip)?;
             asked.push(ip);

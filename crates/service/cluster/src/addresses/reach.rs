@@ -1,7 +1,8 @@
 //! A standby tries the pool addresses, as a guest would. In a pool without one, it tries the portals of the active server.
 //!
-//! A carrier does not prove that packets arrive. If a pool address gives no answer, the fault is at the active server, at the
-//! standby, or between them. The standby then asks for the guests and the gateways of that network, to tell which.
+//! A carrier does not prove that packets arrive. If a pool address does not answer, the fault is at the active server, at the
+//! standby, or between them. To tell which, the standby checks by ARP or neighbour discovery whether it reaches the guests and
+//! the gateways of that network.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -17,13 +18,13 @@ use super::{Here, probe, same_network};
 use crate::attempt::Attempt;
 use crate::notice::Notice;
 
-/// From the start of one round to the next.
+/// The interval between the starts of two rounds of attempts.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 /// TCP repeats its first packet after a second, so one lost packet is tolerated.
 const CONNECT: Duration = Duration::from_millis(1500);
-/// An address is reported when it has given no answer for this long. A new server needs less time to take it.
+/// An address is reported when it has not answered for this long. After a failover, the new server needs less time to take it.
 const UNANSWERED: Duration = Duration::from_secs(3);
-/// The filler of a probe that makes its first packet as large as the network allows, and that of a small one.
+/// The padding of a large probe. It makes the first packet as large as the network allows.
 const LARGE_BYTES: usize = 9216;
 const SMALL_BYTES: usize = 16;
 /// After so many rounds in which only the small probe was answered, large packets count as dropped.
@@ -31,17 +32,17 @@ const LOSSES: u32 = 3;
 /// How many guests are remembered for each pool address.
 const GUESTS_MAX: usize = 8;
 
-/// What an address is to the servers.
+/// The kind of an address that the standby tries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     PoolAddress,
     /// The only portal of the active server on shared disks. The standby forwards its guests there.
     NeededPortal,
-    /// The servers also have links or other portals, so a firewall may keep them from this one.
+    /// The servers also have links or other portals, so a firewall may deliberately block this portal between them.
     OptionalPortal,
 }
 
-/// What a standby tries.
+/// The addresses that a standby tries: the pool addresses, and the active server's portals that `notice` lists for guests.
 fn targets(notice: &Notice, has_links: bool) -> Vec<(PoolAddress, Kind)> {
     let listens_everywhere = notice.portals.iter().any(|it| it.ip().is_unspecified());
     let kind = match has_links || listens_everywhere || notice.guest_portals.len() > 1 {
@@ -74,7 +75,8 @@ struct Tried {
     attempt: Option<Attempt>,
     /// This computer has no address of its own in that network, so there will be no result.
     is_off_link: bool,
-    /// The active server ends a probe without a warning. Versions up to 00fb285 take it for a bad login.
+    /// The active server closes a probe's connection without logging a warning. Versions up to 0.1.2 treat a probe as a bad
+    /// login.
     takes_probes: bool,
     /// The rounds in a row in which only the small probe was answered.
     losses: u32,
@@ -97,7 +99,8 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Tries the addresses of `notice` from now on, which is of this `opening` of the pool. Gives the latest results.
+    /// Tries the addresses of `notice` from now on, and returns the latest results. `opening` is the opening of the pool in which
+    /// the notice was written.
     ///
     /// # Errors
     /// No thread can be started.
@@ -146,7 +149,8 @@ impl Reach {
         Ok(results(&state.tried))
     }
 
-    /// The addresses at which only small packets arrive. Guests could log in after a takeover, but might not write.
+    /// A message for each address that only small packets reach. After a takeover, guests could log in, but their writes might
+    /// fail.
     pub fn blockers(&self) -> Vec<String> {
         let words = |it: &Attempt| {
             format!(
@@ -166,7 +170,8 @@ impl Reach {
     }
 }
 
-/// Sends the opening of a server and a filler in one piece. The filler is no TLS, so the active server closes the connection.
+/// Sends the line that begins a server's request, and `filler_bytes` of padding, in one write. The padding is not valid TLS, so
+/// the active server closes the connection. Returns false if that does not happen in time.
 fn is_probe_answered(mut socket: TcpStream, filler_bytes: usize) -> bool {
     let answer = socket
         .set_read_timeout(Some(CONNECT))
@@ -183,8 +188,8 @@ fn loses_large_packets(socket: TcpStream, portal: SocketAddr) -> bool {
             .is_ok_and(|it| is_probe_answered(it, SMALL_BYTES))
 }
 
-/// An answer comes at once, but a failure takes seconds to report. The answers wait for it: the active server takes a report with
-/// nothing but answers as proof that all its addresses work.
+/// The results to report. Successes are withheld until every required address has a result, because a failure takes seconds
+/// longer to establish. The active server takes a report with only successes as proof that all its addresses work.
 fn results(tried: &[Tried]) -> Vec<Attempt> {
     let is_whole = tried
         .iter()
@@ -232,7 +237,7 @@ impl Tried {
         let losses = std::mem::take(&mut self.losses);
         let mut here = Here::look()?;
         let interface = super::find_interface(&self.address, &here.interfaces).ok();
-        // Without an address of its own in that network, this computer would not take the guests' way.
+        // Without an address of its own in that network, this server's packets would take another route than the guests' packets.
         let interface = interface.filter(|it| is_on_link(it, ip)).cloned();
         self.is_off_link = interface.is_none();
         let Some(interface) = interface else {

@@ -10,7 +10,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use super::Here;
 use super::netlink::Interface;
 
-/// Why initiators cannot reach these addresses on this computer: an interface is missing or has no carrier.
+/// Describes each of these pool addresses whose interface on this server is missing or has no carrier.
 pub fn link_problems(addresses: &[PoolAddress]) -> Vec<String> {
     with_interfaces(addresses, link_problem)
 }
@@ -24,14 +24,15 @@ pub fn lacks_network(addresses: &[PoolAddress]) -> bool {
         })
 }
 
-/// Why other computers reach none of these portals of this server. It is empty if one has a carrier, or all are on loopback.
+/// Describes why none of these portals can be reached from the network. Empty if one has a carrier or listens on all addresses,
+/// or if all are on loopback.
 pub fn portal_problems(portals: &[SocketAddr]) -> Vec<String> {
     let public = portals.iter().filter(|it| !it.ip().is_loopback());
     let public: Vec<SocketAddr> = public.copied().collect();
     if public.is_empty() || public.iter().any(|it| it.ip().is_unspecified()) {
         return Vec::new();
     }
-    // A daemon without pool addresses may lack netlink. The binding below still shows an address that is gone.
+    // A daemon without pool addresses may not be allowed to use netlink. The trial bind below still detects a missing address.
     let interfaces = Here::look().map(|here| here.interfaces).unwrap_or_default();
     without_carrier(&public, &interfaces)
 }
@@ -63,7 +64,7 @@ fn is_absent(ip: IpAddr) -> bool {
         .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// Those of `listeners`, each with its option, whose addresses this computer lacks. The pool's addresses do not count.
+/// The `listeners` whose addresses this computer lacks, each with a message that names its option. Pool addresses are skipped.
 pub fn absent_listeners(
     listeners: &[(&str, SocketAddr)],
     pool: &[PoolAddress],
@@ -77,7 +78,7 @@ pub fn absent_listeners(
         .collect()
 }
 
-/// What would keep this standby from serving the pool at `addresses` and at its `own` portals.
+/// The problems that would keep this standby from serving the pool at `addresses` and at its `own` portals.
 pub fn standby_problems(addresses: &[PoolAddress], own: &[SocketAddr]) -> Vec<String> {
     let mut problems = with_interfaces(addresses, |address, interfaces| {
         link_problem(address, interfaces).or_else(|| conflict(address, interfaces))
@@ -113,7 +114,7 @@ pub fn connected(pool: &[PoolAddress]) -> Vec<IpAddr> {
     linked_addresses(&interfaces, pool)
 }
 
-/// The same, without the interfaces of the pool addresses.
+/// Like [`connected`], but also without the interfaces that carry pool addresses.
 pub fn connected_elsewhere(pool: &[PoolAddress]) -> Vec<IpAddr> {
     let mut interfaces = Here::look().map(|here| here.interfaces).unwrap_or_default();
     let of_pool = pool
@@ -187,7 +188,7 @@ fn try_bind(portal: SocketAddr, foreign: bool) -> io::Result<()> {
     };
     let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    // This option also counts for IPv6 sockets.
+    // IP_FREEBIND also applies to IPv6 sockets.
     sockopt::set_ip_freebind(&socket, foreign)?;
     if portal.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, true)?;

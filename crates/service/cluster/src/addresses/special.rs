@@ -1,4 +1,4 @@
-//! Addresses that stand for a whole network. No computer can serve initiators at one.
+//! Addresses that stand for a whole network. A server cannot serve initiators at one.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,8 @@ use api::model::PoolAddress;
 
 use super::{Here, same_network};
 
-/// What `address` is instead of the address of one computer, by its own prefix or by a network of this computer.
+/// Describes `address` if it is a network, broadcast or anycast address. Both its own prefix and the prefixes of this server's
+/// networks are checked.
 pub fn special(address: &PoolAddress) -> Option<String> {
     let ip = address.address;
     let interfaces = Here::look().map(|here| here.interfaces).unwrap_or_default();
@@ -22,7 +23,7 @@ fn kind(ip: IpAddr, prefix: u8) -> Option<&'static str> {
         IpAddr::V4(ip) => (ip.to_bits().into(), 32),
         IpAddr::V6(ip) => (ip.to_bits(), 128),
     };
-    // Both addresses of a point-to-point link belong to computers (RFC 3021, RFC 6164).
+    // In a /31 or /127 network, both addresses are host addresses (RFC 3021, RFC 6164).
     let host_bits = width.checked_sub(prefix.into()).filter(|bits| *bits > 1)?;
     let mask = u128::MAX >> (128 - host_bits);
     match (bits & mask, ip) {

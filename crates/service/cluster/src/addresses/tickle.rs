@@ -1,8 +1,8 @@
-//! Ending the connections that initiators had to the server before this one.
+//! Resets the TCP connections that initiators had to the previous active server.
 //!
-//! A computer that dies sends no reset. An initiator would learn of the failover only from its next retransmission or ping, which
+//! A server that dies sends no reset. An initiator would learn of the failover only from its next retransmission or ping, which
 //! can be seconds away. So the new server sends each old connection an ACK with a wrong number, a *tickle ACK*. The initiator's
-//! kernel answers with the right number (RFC 9293 3.10.7.4), and this computer's kernel answers that with a reset.
+//! kernel answers with the right number (RFC 9293 3.10.7.4), and this server's kernel answers that with a reset.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -14,14 +14,14 @@ use rustix::net::{
 
 use crate::notice::Connection;
 
-/// How long the pool's addresses may take to come to this computer.
+/// How long to wait for the pool addresses to be assigned to this server.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Linux answers at most one such ACK of a connection in half a second.
+/// The pause between two tickle ACKs on a connection. Linux answers at most one in half a second.
 const REPEAT_AFTER: Duration = Duration::from_millis(600);
 const TIMES: u32 = 3;
 
-/// Resets `connections` in the background, each as soon as its address is on this computer.
+/// Resets `connections` in the background, each as soon as its portal's address is assigned to this server.
 pub fn reset_old_connections(connections: Vec<Connection>) {
     if connections.is_empty() {
         return;
@@ -76,7 +76,7 @@ fn tickle(connection: &Connection) -> io::Result<()> {
     Ok(())
 }
 
-/// A TCP header with the flag ACK, and 0 as both numbers.
+/// A TCP header with the flag ACK. Its sequence number and acknowledgement number are 0.
 fn segment(Connection { portal, initiator }: &Connection) -> [u8; 20] {
     const TCP: u8 = 6;
     const WORDS: u8 = 5;

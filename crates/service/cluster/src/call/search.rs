@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::Call;
 
-/// How long a server may take. It waits twice for a disk that hangs.
+/// How long another server may take for a search. That server may wait twice for a disk that hangs.
 const PATIENCE: Duration = Duration::from_secs(12);
 
 /// Which devices of the pool are looked for.
@@ -31,8 +31,8 @@ impl Search {
             && self.among.as_ref().is_none_or(|all| all.contains(&device))
     }
 
-    /// Where the device is that was at `address`. It is still `address` for a file, and if the server does not answer or is too
-    /// old to look. The caller checks the label in any case.
+    /// Returns the current address of the device that was at `address`. That is `address` itself for a file, or if the server
+    /// does not answer, or if its version cannot search. The caller checks the device's label in any case.
     pub fn run(self, links: &Links, address: Address) -> Result<Address, Failure> {
         let (peer, path) = (links.peer(&address.computer)?, address.path.clone());
         if peer.is_witness {
@@ -53,7 +53,7 @@ impl Search {
         }
     }
 
-    /// Where the device is in this computer that was at `path`.
+    /// Searches this server's disks, and returns the current path of the device that was at `path`.
     pub fn here(&self, links: &Links, path: PathBuf) -> Result<PathBuf, Failure> {
         let Some(roster) = links.roster() else {
             return Ok(path);

@@ -7,7 +7,7 @@ use volume_manager::pool::ComputerState;
 use crate::local_disks::probe::Probes;
 use crate::proof::loss;
 
-/// What a computer does for its pool.
+/// The role of a computer: server or witness.
 pub fn role(is_witness: bool) -> ComputerRole {
     match is_witness {
         true => ComputerRole::Witness,
@@ -47,7 +47,7 @@ pub fn computers(
         .unzip();
         let link = |address: &std::net::SocketAddr| {
             let state = match reason {
-                // The check has tried all its links, also those that nobody has named.
+                // The computer is unreachable on all its links, including those that are not checked one by one.
                 Some(_) => Reachability::Unreachable,
                 None => reachability(found.as_ref().and_then(|found| found.link_works(address))),
             };

@@ -31,7 +31,7 @@ pub fn server(links: &Links, name: &str) -> Result<Peer, Failure> {
     }
 }
 
-/// Sends `call` to the server `name`; `None` if that is this computer.
+/// Sends `call` to the server `name`. Returns `None` without sending anything if that is this server.
 fn ask<T: DeserializeOwned>(links: &Links, name: &str, call: &Call) -> Result<Option<T>, Failure> {
     let Some(mut channel) = connect(links, &server(links, name)?, PATIENCE)? else {
         return Ok(None);
@@ -54,7 +54,7 @@ fn connect(links: &Links, peer: &Peer, patience: Duration) -> Result<Option<Chan
     Ok(Some(channel))
 }
 
-/// The disks that nobody uses in the server `name`, or else in this computer.
+/// The unused disks of the server `name`, or of this server if `name` is `None`.
 pub fn available(links: &Links, name: Option<&str>) -> Result<Vec<AvailableDisk>, Failure> {
     if let Some(name) = name
         && let Some(disks) = ask(links, name, &Call::AvailableDisks)?
@@ -85,7 +85,7 @@ pub fn facts(links: &Links, place: &Path, smart: Smart) -> Result<DiskFacts, Fai
     let Some(mut channel) = connect(links, &links.peer(&computer)?, patience)? else {
         return Ok(facts::here(links.state(), &links.lent_path(path)?, smart));
     };
-    // That version would hang up, which looks like a crash.
+    // That version would close the connection, which looks like a crash.
     if channel.version() == Version::One {
         let message =
             format!("{computer} runs an older version, which does not describe its disks");
@@ -95,7 +95,7 @@ pub fn facts(links: &Links, place: &Path, smart: Smart) -> Result<DiskFacts, Fai
     answer.map_err(|failure| failure.about(&computer))
 }
 
-/// Creates the file of a new device. `place` is a path of this computer, or the address of a file in any.
+/// Creates the file of a new device. `place` is a local path, or the address of a file on any server.
 pub fn create(links: &Links, place: &Path, size_bytes: u64, space: Space) -> Result<(), Failure> {
     let Some(address) = lent(place) else {
         return new_file::create(place, size_bytes, space);

@@ -32,7 +32,8 @@ impl Carrier for Forward {
     }
 }
 
-/// Has `server` carry `request` out. `is_serving` says whether that server still serves.
+/// Sends `request` to the active `server`, and relays its replies to `sink`. `is_serving` says whether that server is still
+/// active.
 pub fn send(
     links: &Links,
     server: &str,
@@ -41,7 +42,7 @@ pub fn send(
     sink: &mut dyn Sink,
     is_serving: impl Fn() -> bool,
 ) -> Result<Answer, Failure> {
-    // A path is one of the computer at which it was typed.
+    // Unless the operator has named a server, the command is about the disks of the server at which it was typed.
     let named = match request.without_key_mut() {
         Request::DeviceAdd(add) => Some(&mut add.server),
         Request::DeviceAvailable(available) => Some(&mut available.server),
@@ -56,7 +57,7 @@ pub fn send(
         }
         failure
     })?;
-    // An older server would hang up, which looks like a crash.
+    // An older server would close the connection, which looks like a crash.
     if channel.version().number() < request.innermost().link_version() {
         return Err(Failure::refused(format!(
             "{server} runs an older version, which does not know this request"

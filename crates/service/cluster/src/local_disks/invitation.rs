@@ -23,16 +23,16 @@ const MOST_OPEN: usize = 16;
 /// The most links of a computer.
 pub const MOST_LINKS: usize = 8;
 
-/// What the line says.
+/// The content of the line that an operator pastes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invitation {
     /// Whether the computer becomes a witness.
     pub is_witness: bool,
-    /// Of the computer that invites.
+    /// The certificate fingerprint of the server that invites.
     pub fingerprint: Fingerprint,
     /// Proves that an operator of the pool has made the invitation. In hexadecimal.
     pub secret: String,
-    /// Where the computer that invites listens.
+    /// The addresses at which the inviting server listens.
     pub links: Vec<SocketAddr>,
 }
 
@@ -54,7 +54,7 @@ impl std::fmt::Display for Invitation {
 impl FromStr for Invitation {
     type Err = Failure;
 
-    /// It may be broken over lines, be quoted, or come with the rest of the command.
+    /// Parses an invitation. The text may be broken over lines, be quoted, or include the rest of the command.
     fn from_str(text: &str) -> Result<Self, Failure> {
         let bytes = pasted_code::decode(PREFIX, text);
         bytes.as_deref().and_then(decode).ok_or_else(|| {
@@ -99,12 +99,12 @@ pub struct Issued {
     pub expires: Timestamp,
     /// Whether the computer becomes a witness.
     pub is_witness: bool,
-    /// Whether the data between the computers is encrypted, if this invitation makes the pool one of several computers.
+    /// Whether the links are encrypted. It only counts for the invitation of a pool's second computer.
     pub encrypted: bool,
     /// The server whose name and disks the computer takes over, because it was reinstalled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<Replaced>,
-    /// The computer that has used it. That one may use it again, because it may have missed the answer.
+    /// The computer that has used the invitation. Only that computer may use it again, because it may have missed the answer.
     used_by: Option<Fingerprint>,
 }
 
@@ -113,7 +113,7 @@ pub struct Issued {
 pub struct Replaced {
     /// Its name.
     pub name: String,
-    /// Of its certificate. The invitation replaces no later computer of that name.
+    /// The fingerprint of its certificate, so that the invitation cannot replace a later server with the same name.
     pub fingerprint: Fingerprint,
 }
 
@@ -121,14 +121,14 @@ fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
 
-/// Those that have not expired.
+/// Reads the invitations that have not expired.
 fn load(state: &Path, now: Timestamp) -> Result<Vec<Issued>, Failure> {
     let mut issued = FILE.load(state)?.unwrap_or_default();
     issued.retain(|it| it.expires > now);
     Ok(issued)
 }
 
-/// Records a new invitation, and gives its secret. The caller serializes this with [`redeem`].
+/// Records a new invitation, and returns its secret. The caller must not run this concurrently with [`redeem`].
 pub fn issue(
     state: &Path,
     is_witness: bool,

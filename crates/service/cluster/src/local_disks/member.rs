@@ -23,7 +23,7 @@ use crate::{Membership, addresses};
 /// How long the active server may take to admit a computer. It makes every volume durable first.
 const ADMISSION: Duration = Duration::from_secs(120);
 
-/// This computer as the others are to know it. The addresses of the pool are not its own.
+/// Describes this computer for the roster. The pool addresses are left out of its links.
 pub fn describe(
     links: &Links,
     name: &str,
@@ -32,7 +32,7 @@ pub fn describe(
 ) -> Result<Peer, Failure> {
     let (listening, is_named) = links.addresses()?;
     let mut own = addresses::of_this_computer(of_pool);
-    // Another computer would have to know through which of its interfaces such an address is reached.
+    // Leave out IPv6 link-local addresses. Another computer could only use one if it knew the right interface.
     own.retain(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
     let mut all: Vec<SocketAddr> = Vec::new();
     for address in listening {
@@ -87,7 +87,7 @@ pub fn join(
     } = invitation;
     let peer = describe(links, &server.name, is_witness, &[])?;
     if is_witness && !links.witness_file().exists() {
-        // Sparse: it takes only the space of what is put on it.
+        // The file is sparse, so it takes only the space that is written.
         new_file::create(&links.witness_file(), WITNESS_BYTES, Space::Sparse)?;
     }
     let encryption = facts::here(links.state(), &links.witness_file(), Smart::Skip).encryption;
@@ -128,7 +128,8 @@ pub fn join(
     Ok(joined.computers)
 }
 
-/// At every start. A server that has a roster shares its pool, and reaches its own disks through its lender too.
+/// Makes the device list and the membership match the roster, at every start. A server that has a roster shares its pool, and
+/// reaches even its own disks through its lender.
 pub fn follow_roster(
     links: &Links,
     list: &mut DeviceList,
@@ -165,7 +166,7 @@ pub fn follow_roster(
     Ok(())
 }
 
-/// The last computer of a pool serves it as a single server from its next start on.
+/// Changes the state directory so that the last server of a pool serves it as a single server from its next start on.
 pub fn become_single(
     links: &Links,
     list: &mut DeviceList,
@@ -183,7 +184,7 @@ pub fn become_single(
     links.forget()
 }
 
-/// A computer that was removed has no pool from its next start on.
+/// Clears the state of a computer that was removed, so that it has no pool from its next start on.
 pub fn leave(
     links: &Links,
     list: &mut DeviceList,

@@ -1,4 +1,4 @@
-//! Computers that have new addresses. An operator names them, or a computer that still finds this one does.
+//! Handles computers whose addresses have changed. The new addresses come from an operator, or from the moved computer itself.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use links::{Links, Peer};
 use crate::local_disks::invitation::MOST_LINKS;
 use crate::local_disks::probe::Probes;
 
-/// An operator says where the computer `name` is now.
+/// Records the new addresses that an operator has given for the computer `name`.
 pub fn name_address(links: &Links, name: &str, to: Vec<SocketAddr>) -> Result<(), Failure> {
     let peer = links.peer(name)?;
     if peer.fingerprint == links.fingerprint()? {
@@ -21,7 +21,8 @@ pub fn name_address(links: &Links, name: &str, to: Vec<SocketAddr>) -> Result<()
     links.note_move(&peer, to)
 }
 
-/// A computer of the pool says where it listens. That is noted if this computer knows none of those addresses.
+/// Handles the announcement that the computer `known` listens at `to`. The addresses are recorded if that computer has failed its
+/// latest check, and all of them are new.
 pub(crate) fn announced(links: &Links, probes: &Probes, known: &Peer, to: &[SocketAddr]) {
     let is_lost = probes.of(&known.name).is_some_and(|found| !found.answers());
     if is_lost && to.iter().all(|link| !known.links.contains(link)) {

@@ -1,4 +1,5 @@
-//! Each computer checks its links to the others every second. It sends the roster with the check, so all learn of a change.
+//! Each computer checks its links to the others every second. It sends the roster with each check, so a change of the roster
+//! spreads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,12 +19,12 @@ use crate::call::Call;
 use crate::local_disks::member;
 
 const EVERY: Duration = Duration::from_secs(1);
-/// How often the active server sends large packets.
+/// How often the active server checks that the links carry large packets.
 const LARGE_EVERY: Duration = Duration::from_secs(5);
-/// How often it asks the witness about its state directory.
+/// How often the active server asks the witness about its state directory.
 const DIRECTORY_EVERY: Duration = Duration::from_secs(5);
-/// A link that was left because it lost packets is reported until it has been well for this long. The connections try it again
-/// before that.
+/// A link that was abandoned because it lost packets is reported as lossy until it has had no trouble for this long. The
+/// connections try the link again before that time is over.
 const LOSSY_FOR: Duration = Duration::from_secs(90);
 /// A computer or link counts as down after this many checks in a row have failed. One failure may be a restart.
 const FAILURES: u32 = 2;
@@ -33,17 +34,17 @@ const FAILURES: u32 = 2;
 pub struct Found {
     /// How many checks in a row have failed on all links, and the last reason.
     failed: (u32, String),
-    /// The same count for each link that was named.
+    /// The number of consecutive failed checks of each link that an operator has named.
     links: BTreeMap<SocketAddr, u32>,
     /// Since when each of those links has had no trouble.
     well_since: BTreeMap<SocketAddr, Instant>,
-    /// The links that have lost packets, and are not known to be well again.
+    /// The links that have lost packets, and have not been free of trouble for [`LOSSY_FOR`] since.
     lossy: BTreeSet<SocketAddr>,
     /// The links that drop large packets. They count as down.
     dropping: Vec<SocketAddr>,
-    /// It has said that this computer is no member.
+    /// The checked computer has said that this computer is not a member of the pool.
     disowns: bool,
-    /// When it last said that it serves the pool.
+    /// When the checked computer last said that it serves the pool.
     served: Option<Instant>,
     /// What is wrong with the state directory of a witness.
     state_directory: Option<Fault>,
@@ -65,7 +66,7 @@ impl Found {
         self.links.get(link).map(|failures| *failures < FAILURES)
     }
 
-    /// What decides whether a link is used.
+    /// Updates the history of `link` with `seen`, and returns the facts that decide whether the link is used.
     fn facts_of(&mut self, link: SocketAddr, seen: LinkUse) -> link::Facts {
         let since = self.well_since.entry(link).or_insert_with(Instant::now);
         if self.links.get(&link) != Some(&0) || seen.quality.has_trouble || seen.quality.is_lossy {
@@ -84,7 +85,7 @@ impl Found {
         }
     }
 
-    /// Takes the results of one check, and gives what has changed.
+    /// Records the results of one check, and returns an event for each change.
     fn note(
         &mut self,
         peer: &Peer,
@@ -107,7 +108,8 @@ impl Found {
             if self.dropping.contains(link) {
                 self.links.insert(*link, FAILURES);
             } else if before.link_works(link) == Some(false) {
-                // A link that nobody has named is listed once more, so that its return is logged.
+                // The link was down. Keep it for one more round even if it is not checked by itself, so that its return is
+                // logged.
                 self.links.entry(*link).or_insert(0);
             }
         }
@@ -162,7 +164,7 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Nothing is checked before [`Probes::start`].
+    /// Creates the checks. They do not run before [`Probes::start`].
     pub fn new(links: &Arc<Links>, log: &EventLog) -> Arc<Self> {
         Arc::new(Self {
             links: Arc::clone(links),
@@ -193,14 +195,14 @@ impl Probes {
         found.map(|server| server.name.clone())
     }
 
-    /// Checks from now on.
+    /// Starts the threads that run the checks.
     pub fn start(self: &Arc<Self>) -> Result<(), Failure> {
         self.repeat("link-checks", EVERY, Self::check_all)?;
         self.repeat("witness-checks", DIRECTORY_EVERY, Self::ask_witnesses)?;
         self.repeat("link-mtu", LARGE_EVERY, Self::check_large_packets)
     }
 
-    /// A witness sends no proof, so the active server asks it.
+    /// On the active server, asks each witness about its state directory. Unlike a standby, a witness sends no proof.
     fn ask_witnesses(&self) {
         let roster = self.links.term().and_then(|_| self.links.roster());
         for peer in roster
@@ -211,7 +213,7 @@ impl Probes {
             let ask = |mut channel: links::Channel| channel.ask(&peer.name, &Call::StateDirectory);
             let fault = match self.links.call(peer).and_then(ask) {
                 Err(failure) if failure.kind == FailureKind::Unreachable => continue,
-                // An older version does not know the question. Its device shows the trouble.
+                // An older version does not know this request. A fault then shows only as errors of the witness's device.
                 answer => answer.unwrap_or_default(),
             };
             if let Some(found) = self.found.lock().get_mut(&peer.name) {
@@ -220,7 +222,7 @@ impl Probes {
         }
     }
 
-    /// The witnesses that answer, and whose state directories are not well.
+    /// The reachable witnesses whose state directories have a fault, each with that fault.
     pub fn sick_witnesses(&self) -> Vec<(String, Fault)> {
         let found = self.found.lock();
         let answering = found.iter().filter(|(_, it)| it.unreachable().is_none());
@@ -229,7 +231,7 @@ impl Probes {
         sick.collect()
     }
 
-    /// It waits for lost packets, so it does not share the thread of the other checks.
+    /// On the active server, finds the links that drop large packets. This waits for lost packets, so it has its own thread.
     fn check_large_packets(&self) {
         for peer in self.links.roster().into_iter().flat_map(|it| it.computers) {
             let is_checked =
@@ -291,7 +293,7 @@ impl Probes {
             return;
         };
         self.links.offer_callbacks();
-        // The active server leaves the pool's addresses out.
+        // The description may include pool addresses. The active server removes them before it updates the roster.
         let me = member::describe(&self.links, &known.name, known.is_witness, &[])
             .unwrap_or_else(|_| known.clone());
         self.found
@@ -316,7 +318,8 @@ impl Probes {
                 });
                 of_servers.extend((!peer.is_witness).then_some(check));
             }
-            // A takeover waits for this, and must not wait for a silent witness. A check that has panicked has said so itself.
+            // A takeover waits for `heed_servers`, and must not wait for a silent witness. So only the checks of servers are
+            // joined here. A check that has panicked has already printed its message.
             of_servers.into_iter().for_each(|check| drop(check.join()));
             self.heed_servers(&roster);
         });
@@ -330,18 +333,18 @@ impl Probes {
         peer.links.iter().map(facts_of).collect()
     }
 
-    /// A link that is well, and that the connections to a computer can move to. It does not wait for a check.
+    /// A healthy link to which the connections to `peer` can move. This uses the latest results, and does not wait for a check.
     pub fn spare_link(&self, peer: &Peer) -> Option<SocketAddr> {
         let mut all = self.found.lock();
         let found = all.get_mut(&peer.name)?;
         let facts = self.link_facts(peer, found);
-        // Two links may share a cable, so one that was lossy is no way out.
+        // Two links may share a cable, so a link that was lossy recently is not used as a spare.
         link::spares(&facts)
             .map(|it| peer.links[it])
             .find(|link| !found.lossy.contains(link))
     }
 
-    /// Leaves a link that loses packets, and returns to an earlier one that is well again.
+    /// Moves the connections to `peer` off a link that loses packets, or back to a preferred link that is healthy again.
     fn choose_link(&self, peer: &Peer) {
         let facts = (self.found.lock().get_mut(&peer.name)).map(|it| self.link_facts(peer, it));
         if let Some(best) = facts.and_then(|it| link::judge(&it)) {
@@ -356,7 +359,8 @@ impl Probes {
         let was_lossy = found
             .get(&peer.name)
             .is_some_and(|it| it.lossy.contains(address));
-        // A bad cable of this computer shows on one link a little sooner than on the next.
+        // A bad cable of this computer affects its links to all others, but shows on one link a little sooner. So any recent loss
+        // counts if a link to another computer is already lossy.
         let is_suspect = seen.quality.has_lost_lately
             && found
                 .iter()
@@ -370,12 +374,12 @@ impl Probes {
         }
     }
 
-    /// Stops this computer from serving if another server says that it was removed. A witness is not trusted with that.
+    /// Stops this server from serving if another server says that it was removed from the pool. A witness's claim does not count.
     fn heed_servers(&self, roster: &Roster) {
         let mut servers = roster.computers.iter().filter(|peer| !peer.is_witness);
         let is_disowned =
             servers.any(|peer| self.of(&peer.name).is_some_and(|found| found.disowns));
-        // That server may stop. This computer must not serve the pool then either.
+        // The result is sticky: this server must not serve the pool even after the server that said so has stopped.
         let is_disowned = is_disowned || self.links.is_disowned() == Some(true);
         self.links.set_disowned(is_disowned);
         if is_disowned && self.links.term().is_some() {
@@ -383,7 +387,8 @@ impl Probes {
         }
     }
 
-    /// For each link, or for all together: whether the computer has said that it serves.
+    /// Sends the roster to `peer`, over each named link, or else once over any link. Each result says whether `peer` serves the
+    /// pool. That is only asked if this computer is a witness or its links have changed, and is false otherwise.
     fn check(
         &self,
         roster: &Roster,

@@ -42,7 +42,7 @@ pub(crate) struct Decision {
     /// The disks, by their paths in this computer.
     paths: Vec<PathBuf>,
     keep_snapshots: bool,
-    /// The commit is done, and the state directory matches it.
+    /// The recovery is committed to the pool, and the state directory matches it.
     is_committed: bool,
     /// The volumes whose keys the active server still has to recover.
     pub(crate) doubtful: Vec<String>,
@@ -63,7 +63,7 @@ impl Decision {
         FILE.store(state, self)
     }
 
-    /// The recovery is complete.
+    /// Deletes the file, once the recovery is complete.
     pub(crate) fn remove(state: &Path) -> Result<(), Failure> {
         let path = FILE.path(state);
         std::fs::remove_file(&path).map_err(|error| {
@@ -78,7 +78,7 @@ pub struct Server<'a> {
     pub state: &'a Path,
     /// The links of a pool of local disks.
     pub links: &'a Arc<Links>,
-    /// What the checks of the links have found.
+    /// The results of the link checks.
     pub probes: &'a Probes,
     /// Opens devices.
     pub opener: &'a Opener,
@@ -169,7 +169,8 @@ impl Server<'_> {
         Ok(plan)
     }
 
-    /// Opens the disks of this server: those that it knows, or after a reinstallation those that were `named`.
+    /// Opens the `named` disks, or else this server's disks in its device list. A reinstalled server has no list, and needs the
+    /// names.
     fn open(&self, named: &[PathBuf]) -> Result<Vec<DeviceSource<Disk>>, Failure> {
         let list = DeviceList::load(self.state)?;
         if !self.links.is_in_pool() {
@@ -215,7 +216,7 @@ impl Server<'_> {
         }
     }
 
-    /// The operator must name every other computer, and no other server may answer.
+    /// Checks that `lost` names exactly the other computers of the pool, and that no other server answers.
     fn check_lost(&self, others: &[&Peer], lost: &[String]) -> Result<(), Failure> {
         let names: Vec<&str> = others.iter().map(|it| it.name.as_str()).collect();
         if names.is_empty() {
@@ -231,7 +232,7 @@ impl Server<'_> {
         }
         let answers = |peer: &Peer| match self.links.is_in_pool() {
             true => self.links.call(peer).is_ok(),
-            // A reinstalled server has no certificate that the others know.
+            // The others do not know the certificate of a reinstalled server, so it can only try a TCP connection.
             false => peer
                 .links
                 .iter()
@@ -266,7 +267,7 @@ fn check_older(plan: &ServerRecovery, is_accepted: bool) -> Result<(), Failure> 
 }
 
 fn open_one(opener: &Opener, path: PathBuf) -> Result<DeviceSource<Disk>, Failure> {
-    // Nothing but this process has the disk, so the page cache is not out of date.
+    // Only this process uses the disk, so the page cache cannot be stale, and the entry need not be a shared one.
     let entry = Entry {
         path,
         ..Entry::default()

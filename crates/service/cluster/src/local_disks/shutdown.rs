@@ -9,16 +9,16 @@ use daemon_process::notify::notify;
 use daemon_process::signals::{Inbox, Order};
 use event_log::writer::EventLog;
 
-/// A resync that is paused or has stalled must not keep a computer from ever shutting down.
+/// The longest wait. A resync that is paused or has stalled must not keep a server from ever shutting down.
 const PATIENCE: Duration = Duration::from_secs(3600);
 /// How long the disks of a server that answers may take to return.
 const RETURN_PATIENCE: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// What systemd is asked to wait beyond each look: the unit's `TimeoutStopSec`.
+/// How much more time each round of the wait requests from systemd. It equals the unit's `TimeoutStopSec`.
 const EXTENSION: Duration = Duration::from_secs(90);
 
-/// Returns when the computer `name` may shut down, or when the operator asks a second time. `list` asks the active server.
-/// `expects_resync` covers the time before the pool has taken back the disks of a server that has just started.
+/// Returns when the server `name` may shut down, or when the operator asks a second time. `list` gets the computers from the
+/// active server. `expects_resync` covers the time before the pool has taken back the disks of a server that has just started.
 pub fn wait_for_resync(
     name: &str,
     list: impl Fn() -> Result<Vec<Computer>, Failure>,

@@ -46,8 +46,8 @@ pub fn computers(links: &Links, probes: &Probes, votes: &Votes) -> Vec<Computer>
     roster.computers.iter().map(describe).collect()
 }
 
-/// The problem of the standby `name`, if its links to all other computers lose packets. The active server's report of that may
-/// not reach it.
+/// Returns a problem for the standby `name` if its links to all other computers lose packets. The standby reports this itself,
+/// because the active server's report may not reach it.
 pub fn lossy_cable(links: &Links, name: &str, since: Timestamp) -> Option<Problem> {
     let others = others(links);
     (others.len() >= 2 && others.iter().all(|it| links.quality(it).is_lossy)).then(|| Problem {
@@ -61,7 +61,7 @@ pub fn lossy_cable(links: &Links, name: &str, since: Timestamp) -> Option<Proble
     })
 }
 
-/// The ways back to a served pool, the safest first. `None` if this server may still take over by itself.
+/// Advice on how to get the pool served again, the safest way first. `None` if this server may still take over by itself.
 pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
     if !votes.are_too_few() {
         return None;
@@ -104,7 +104,7 @@ pub fn advice(links: &Links, probes: &Probes, votes: &Votes) -> Option<String> {
     ))
 }
 
-/// Refuses a takeover that cannot happen. No word of an operator replaces a majority.
+/// Refuses an operator's request for a takeover that cannot happen. An operator cannot override a missing majority.
 pub fn check_take_over(links: &Links, probes: &Probes, votes: &Votes) -> Result<(), Failure> {
     if votes.is_waiting {
         return Err(Failure::refused("this server still waits for the heartbeat of another one")

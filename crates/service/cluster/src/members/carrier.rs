@@ -1,11 +1,11 @@
 //! Finding out that initiators cannot reach this server: the interface of a pool address is gone or has no carrier.
 //! On shared disks without a pool address, the same holds when none of this server's portals has a carrier.
 //!
-//! The pool goes only to a standby whose proof shows a carrier for every pool address. A server without a carrier has no such
-//! proof, so the pool does not come back, and two servers without a carrier leave it where it is.
+//! The pool is handed over only to a standby whose proof shows a carrier for every pool address. A server without a carrier
+//! cannot prove that, so the pool does not return to it. If neither server has a carrier, the pool stays where it is.
 //!
-//! Servers usually talk over the very link that has failed. So for as long as the fault lasts, the active server also answers
-//! servers at its other addresses, and names these in its notice.
+//! The servers usually communicate over the network that has failed. So while the fault lasts, the active server also answers
+//! servers at its other addresses, and lists these in its notice.
 //!
 //! A network can also fail with its carrier up: see [`unreached`].
 
@@ -27,25 +27,27 @@ use crate::members::Members;
 use crate::proof::Checked;
 use crate::responder::Connection;
 
-/// For this long after the loss, a proof from before it still counts: the standby may have no other link to this server.
+/// For this long after the carrier is lost, a standby's earlier proof still counts. The standby may have no other way to reach
+/// this server.
 const OLD_PROOFS_COUNT: Duration = Duration::from_secs(15);
-/// The other addresses stay open for this long after a standby was cut off. Its first report there may not show the fault yet.
+/// The extra listeners stay open for this long after a standby was last cut off. Its first report there may not show the fault
+/// yet.
 const KEEP_LISTENING: Duration = Duration::from_secs(10);
-/// How long a connection at one of the other addresses may take.
+/// How long a request at one of the extra listeners may take.
 const ASKING: Duration = Duration::from_secs(1);
-/// How many connections are answered at each of them in one check.
+/// The most connections that each extra listener answers in one check.
 const ANSWERS: usize = 8;
 
-/// What the checks remember.
+/// The state that is kept between two checks of the guests' network.
 #[derive(Default)]
 pub(super) struct Outage {
     /// Since when the carrier is lost.
     since: Option<Instant>,
-    /// Since when nobody reaches this server although it has a carrier.
+    /// Since when no guest or standby reaches this server although it has a carrier.
     unreached_since: Option<Instant>,
-    /// When the reports of a standby last may have been lost.
+    /// When a check last found that a standby's reports may not be arriving.
     missed_reports: Option<Instant>,
-    /// Where servers are answered meanwhile.
+    /// The extra listeners, at which other servers are answered during the fault.
     listeners: Vec<TcpListener>,
 }
 
@@ -103,7 +105,7 @@ impl Members {
         let mut successor = None;
         for (name, heard) in heard {
             let age = heard.at.elapsed().saturating_sub(excused);
-            // An older version does not check its links.
+            // Require a proof. An older version sends none, and does not check its carriers.
             if heard.says.proof.is_some()
                 && age < VALID
                 && self
@@ -122,7 +124,8 @@ impl Members {
         }))
     }
 
-    /// Listens at those of the addresses `own` that are no portal, and tells the other servers.
+    /// Makes this server answer other servers at the addresses `own`, and lists them in the notice. An address without a portal
+    /// gets an extra listener.
     fn listen_elsewhere(&self, outage: &mut Outage, own: Vec<IpAddr>) -> Result<(), Failure> {
         let portals = self.service.portals();
         let port = portals
@@ -151,7 +154,7 @@ impl Members {
         }
     }
 
-    /// Answers a server. Anybody else gets no answer.
+    /// Answers one request of another server. A client without the secret gets no answer.
     fn answer_at(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_write_timeout(Some(ASKING))?;
         let deadline = Instant::now() + ASKING;

@@ -19,19 +19,19 @@ use crate::local_disks::probe::Probes;
 use crate::members::Members;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How often the other computers are asked whom they reach.
+/// How often this server checks whether it is cut off from the only current copies: see [`Members::serves_nothing`].
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
 /// Why this server may be at fault.
 pub(super) struct Suspicion {
     pub(super) symptom: Symptom,
-    /// The same in words.
+    /// The symptom as a message.
     pub(super) reason: String,
-    /// The name and the key of a server that would do better.
+    /// The name and the key of a server that could take over.
     pub(super) successor: Option<(String, u64)>,
 }
 
-/// Gives the pool the facts about its connections.
+/// Tells the pool's keeper about the quality of the links, and lets it switch to a spare link.
 struct Connections {
     links: Arc<Links>,
     probes: Arc<Probes>,
@@ -63,7 +63,7 @@ impl keeper::Connections for Connections {
     }
 
     fn is_hindered(&self, server: &str) -> bool {
-        // Its other problems may come from the bad link itself.
+        // Only a fault of its state directory counts. The standby's other problems may come from the bad link itself.
         let heard = self
             .active
             .upgrade()
@@ -153,8 +153,8 @@ impl Members {
         Ok(true)
     }
 
-    /// This server has only stale copies, and a third computer reaches a server that it does not. Together those two are a
-    /// majority, and may serve the volumes.
+    /// Returns a suspicion if this server can serve no volume, and is cut off from another server. That server is the successor
+    /// if a third computer still reaches it. Those two form a majority, and may have current copies.
     fn serves_nothing(&self) -> Option<Suspicion> {
         let is_cut_off = |name: &str| {
             self.probes

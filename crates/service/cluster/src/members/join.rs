@@ -1,7 +1,7 @@
 //! Joining a pool. The new computer runs [`Members::join`], and the active server ends its checks with [`Members::enrol`].
 //!
-//! What differs is how the new computer shows that it may join. On [`shared_disks`], it reads the secret on the devices. On
-//! [`local_disks`], it has an invitation.
+//! The two kinds of pool differ in how the new computer shows that it may join. On [`shared_disks`], it reads the secret on the
+//! devices. On [`local_disks`], it has an invitation.
 
 mod local_disks;
 mod shared_disks;
@@ -23,7 +23,7 @@ pub enum Joining {
     SharedDisks {
         /// The disks.
         paths: Vec<PathBuf>,
-        /// The secret for those that need one.
+        /// The file with the secret for those disks that need one.
         secret_file: Option<PathBuf>,
     },
     /// The pool of the server that has made the invitation.
@@ -65,7 +65,7 @@ impl Members {
         }
     }
 
-    /// What this computer says of itself when it asks to join.
+    /// This computer's description of itself for a request to join.
     fn introduction(&self) -> Sender {
         Sender {
             name: self.active.name().to_owned(),
@@ -78,7 +78,7 @@ impl Members {
         }
     }
 
-    /// Records this server and the `new` one in the pool. A witness is no server, so it is `None`.
+    /// Records this server and the `new` one in the pool. `new` is `None` when a witness joins.
     fn enrol(&self, new: Option<&KnownServer>) -> Result<(), Failure> {
         let me = self.active.me();
         self.active.change_record(|record| {

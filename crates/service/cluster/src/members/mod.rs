@@ -34,9 +34,10 @@ use crate::notice::KnownServer;
 use crate::pool_lock::PoolLock;
 use crate::proof::Sender;
 
-/// Changes who belongs to the pool. It is separate from [`ActiveServer`], because its [`Storage`] uses that.
+/// Changes which computers belong to the pool. It is separate from [`ActiveServer`], because its [`Storage`] depends on that
+/// type.
 pub struct Members {
-    // See `Parts` for these.
+    // The following fields are documented in `Parts`.
     state: PathBuf,
     control: Handle,
     opener: Arc<Opener>,
@@ -52,7 +53,7 @@ pub struct Members {
     storage: Box<dyn Storage>,
     /// In a pool of local disks, computers are invited, admitted and removed one at a time.
     turn: Mutex<()>,
-    /// The missing devices that were tried in vain for some seconds, although their server answers.
+    /// The missing devices that could not be taken back for several seconds, although their server answers.
     not_returning: Mutex<BTreeSet<PathBuf>>,
 }
 
@@ -101,7 +102,7 @@ impl Members {
     }
 }
 
-/// The entry in the pool's record for a server that `says` this. It has no fence methods yet.
+/// Builds the pool's entry for a server from its report `says`. The entry has no fence methods yet.
 fn known_as(says: &Sender) -> KnownServer {
     KnownServer {
         name: says.name.clone(),

@@ -11,12 +11,13 @@ use api::model::ServerRecovery;
 use crate::local_disks::recovery::{Decision, Server};
 use crate::members::Members;
 
-/// Between two attempts to remove the lost devices. It doubles, because a device may wait for an operator.
+/// The first pause between two attempts to remove the lost devices. It doubles each time, because a removal may need an operator.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
 impl Members {
-    /// For a reinstalled server, which has no pool, and for an active server without the only current copy of a volume.
+    /// Runs `pool recover --lost` on a server that is not a standby. That is a reinstalled server without a pool, or an active
+    /// server that lacks a current copy of some volume.
     pub fn server_recover(
         &self,
         request: ServerRecover,
@@ -64,7 +65,7 @@ impl Members {
     }
 
     /// Refuses the name of a lost witness whose device is still in the pool. A new witness with that name would get no vote.
-    /// It first gives the recovery time for another attempt to remove the device.
+    /// Before it refuses, it waits for the recovery to make another attempt at removing that device.
     pub(crate) fn check_no_lost_witness(&self, name: &str) -> Result<(), Failure> {
         if !self.links.is_in_pool() || self.links.peer(name).is_ok() {
             return Ok(());
@@ -114,7 +115,7 @@ impl Members {
         }
         if !decision.doubtful.is_empty() {
             for volume in std::mem::take(&mut decision.doubtful) {
-                // Health reports the volume, and an operator chooses its keys.
+                // After a failure, health reports the volume, and an operator chooses its keys.
                 if let Err(failure) = self.storage.recover_keys_of(&volume, &decision.by) {
                     tracing::warn!(volume, %failure, "the keys were not recovered");
                 }

@@ -21,11 +21,11 @@ use crate::responder::Connection;
 use crate::talk;
 use crate::talk::{Ask, Now, Reply, Request};
 
-/// How many signs of life on a device a request may be old: half a minute.
+/// The greatest age of the heartbeat that a request names, in heartbeats per device. That is half a minute.
 const SIGNS: u64 = 60;
 
 impl Members {
-    /// What another server asks for.
+    /// Handles another server's request to join, report, leave or switch.
     fn answer_server(&self, request: Request) -> Reply {
         let from = request.from;
         let servers = self.active.known_servers();
@@ -53,7 +53,7 @@ impl Members {
             Ask::Here => {
                 let before = self.active.reports().remove(&server.name);
                 self.active.note_report(from.clone(), request.counter);
-                // Its computer may have another address now, or another version.
+                // The server may have other addresses now, or another version.
                 if !self.active.known_servers().contains(&server) {
                     self.active.know(&server)?;
                 }
@@ -93,7 +93,7 @@ impl Members {
         Some(Now {
             pool: uuid,
             opening,
-            // Each device has signs of its own.
+            // The counter grows with each write of a serving mark, so once per device and heartbeat.
             signs: counter.saturating_sub(SIGNS * devices)..=counter,
         })
     }

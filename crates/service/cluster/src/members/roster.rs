@@ -25,14 +25,15 @@ use crate::members::Members;
 
 /// How often a server is asked for its disks while they are missing.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a device is left alone that could not be taken back although its computer answers. The first failure is usually that
-/// its daemon restarts to stand by. Each further failure doubles the time.
+/// The first pause after a device could not be taken back although its computer answers. The usual cause of the first failure is
+/// that the other daemon is restarting as a standby. Each further failure doubles the pause.
 const FIRST_REST: Duration = Duration::from_millis(200);
 const LONGEST_REST: Duration = Duration::from_secs(3);
 
 /// How often the devices are checked while none is missing.
 const IDLE_EVERY: Duration = Duration::from_secs(5);
-/// If a missing disk has not answered for this long, an operator is told that. After the second time, nobody waits for it.
+/// A missing disk that has not answered its check for this long is reported to the operator. After [`HANGS_AFTER`], a shutdown no
+/// longer waits for its resync.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 const HANGS_AFTER: Duration = Duration::from_secs(3);
 
@@ -71,7 +72,7 @@ impl Members {
         Ok(())
     }
 
-    /// Takes up what the pool knows of its computers, and starts looking after them.
+    /// Adopts the roster that the pool has stored, and starts to watch the majority and the other computers.
     pub(crate) fn watch_roster(self: &Arc<Self>) -> Result<(), Failure> {
         if !self.links.is_in_pool() {
             return Ok(());
@@ -87,8 +88,8 @@ impl Members {
         })
     }
 
-    /// A server that has lost the majority cannot record what fails, and another may take over. It restarts as a standby. This
-    /// has a thread of its own, which waits for nothing but the lease.
+    /// Restarts this server as a standby when it loses the majority. Without one it cannot record failures, and another server
+    /// may take over. The check has its own thread, which waits for nothing but the lease.
     fn watch_majority(&self) -> std::io::Result<()> {
         let (lease, timer) = (servers::lease(&self.pool), self.timer.clone());
         let watch = move || {
@@ -126,7 +127,7 @@ impl Members {
                 tracing::warn!(%failure, "the devices of the other servers could not be checked");
                 true
             });
-                // The lease hears of a lost connection a moment before the device shows it.
+                // The lease notices a lost connection a moment before the device does, so check again soon after a wake-up.
                 Next::After(match is_missing || is_woken || !is_recorded {
                     true => LOOK_EVERY,
                     false => IDLE_EVERY,
@@ -135,7 +136,8 @@ impl Members {
         )
     }
 
-    /// While the pool needs the feature, older versions refuse it by name.
+    /// Sets whether the pool requires the feature for local disks. While it does, older versions refuse the pool and name the
+    /// feature.
     pub(super) fn need_local_disks(&self, is_needed: bool) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         let set = self
@@ -160,7 +162,7 @@ impl Members {
         });
         let mut behind = behind.unwrap_or_default();
         behind.retain(|path| !self.not_returning.lock().contains(path));
-        // The checks of the links may be a second old.
+        // Connect to the server now, because the result of the last link check may be a second old.
         roster.computers.iter().any(|peer| {
             let mut places = behind.iter().filter_map(|path| lent(path));
             places.any(|it| it.computer == peer.name) && self.links.call(peer).is_ok()
@@ -220,12 +222,12 @@ impl Members {
             });
             wanted.retain(|(path, _)| !self.is_awaited(path, trials));
             if wanted.is_empty() {
-                // Nothing new is learned about them until the next attempt.
+                // No attempt is due for these devices, so those that were locked stay marked as locked.
                 locked.extend(missing.map(|it| it.uuid));
                 continue;
             }
             if peer.name != self.active.name() && self.links.call(&peer).is_err() {
-                // What that computer said about its disks is out of date.
+                // The computer does not answer, so the errors that it has reported for its disks are out of date.
                 for path in missing.map(|it| Path::new(&it.path)) {
                     self.opener.note(path, None);
                     self.not_returning.lock().remove(path);
@@ -233,7 +235,7 @@ impl Members {
                 }
                 continue;
             }
-            // First, or a repair could begin as soon as another disk of that server is back.
+            // Find the locked disks first. Otherwise their repair could begin as soon as another disk of that server is back.
             locked.extend(self.storage.find_locked(missing.collect()));
             for (path, name) in wanted {
                 if name.is_some() && !self.has_answered(&path, trials)? {
@@ -270,7 +272,7 @@ impl Members {
         Ok(is_missing)
     }
 
-    /// Whether the check of a missing disk has begun, and has no answer yet.
+    /// Whether the check of a missing disk has begun, and has no answer yet. Also records that the disk is late or hangs.
     fn is_awaited(&self, path: &Path, trials: &BTreeMap<PathBuf, Trial>) -> bool {
         let trial = trials.get(path).filter(|it| !it.has_ended.load(SeqCst));
         let waited = trial.map_or(Duration::ZERO, |it| it.begun.elapsed());
@@ -284,8 +286,8 @@ impl Members {
         trial.is_some()
     }
 
-    /// Whether a missing disk has just answered, with data or with an error. Devices are taken back one at a time, so one that
-    /// hangs must not get that far. Without an answer, this begins a check.
+    /// Whether the check of a missing disk has ended, with data or with an error. If there was no check, this starts one and
+    /// returns false. The check comes first because devices are taken back one at a time, and a hung disk would block the others.
     fn has_answered(
         &self,
         path: &Path,
@@ -302,7 +304,7 @@ impl Members {
         let (address, has_ended) = (lent(path), Arc::<AtomicBool>::default());
         let ended = Arc::clone(&has_ended);
         let ask = move || {
-            // Taking the disk back meets the same errors, and reports them.
+            // Errors are ignored here. Taking the disk back gets the same errors, and reports them.
             if let Some(disk) = address.and_then(|it| links.open(&it).ok()) {
                 let _ = on_reactor(&control, move || async move {
                     let _ = disk
@@ -333,7 +335,7 @@ impl Members {
 
     fn add_witness_of(&self, peer: &Peer, path: &Path) -> Result<(), Failure> {
         let _turn = self.turn.lock();
-        // It may have been removed meanwhile.
+        // The witness may have been removed while this waited for the lock.
         self.links.peer(&peer.name)?;
         let device = Arc::new(self.opener.open(&Entry::shared(path.to_owned()))?);
         let list = self.storage.lock_list();
@@ -367,7 +369,8 @@ impl Members {
         self.links.adopt(roster.clone())?;
         self.timer.wake(Task::Servers);
         std::thread::scope(|scope| {
-            // One that was removed learns of it too. The others get it with the next check of their links.
+            // Use the old roster, so that a removed computer learns of its removal. A new computer gets the roster with the next
+            // link check.
             for peer in before.iter().filter(|peer| peer.name != self.active.name()) {
                 scope.spawn(|| self.links.send_roster(peer, &peer.links, &roster));
             }

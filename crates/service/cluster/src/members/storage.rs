@@ -15,7 +15,7 @@ use volume_manager::DeviceInfo;
 pub trait Storage: Send + Sync {
     /// Locks the list of the devices to open at startup. No device is added or removed meanwhile.
     fn lock_list(&self) -> MutexGuard<'_, DeviceList>;
-    /// Lists the devices that were added while this server was a standby.
+    /// Adds the devices that joined the pool while this server was a standby to the list of devices to open at startup.
     fn list_shared_devices(&self) -> Result<(), Failure>;
     /// Makes the devices bypass the page cache from the next start on. Returns whether the daemon must restart for that.
     fn bypass_the_cache(&self) -> Result<bool, Failure>;
@@ -27,14 +27,14 @@ pub trait Storage: Send + Sync {
     fn device_remove(&self, device: &str, by: &Operator) -> Result<(), Failure>;
     /// Returns those of the `missing` devices that wait to be unlocked, and stops their repair.
     fn find_locked(&self, missing: Vec<&DeviceInfo>) -> BTreeSet<Uuid>;
-    /// Forgets that any other devices were locked.
+    /// Keeps only `devices` marked as locked, and clears that mark for all others.
     fn keep_locked(&self, devices: &BTreeSet<Uuid>);
-    /// Refuses `what` if the pool requires encryption and it has none.
+    /// Fails if the pool requires encryption and `encryption` shows none. `what` names the storage in the message.
     fn check_encryption(&self, what: &str, encryption: Encryption) -> Result<(), Failure>;
-    /// The same for a path that exists.
+    /// Like [`Storage::check_encryption`], for the storage below an existing path.
     fn check_encryption_at(&self, path: &Path) -> Result<(), Failure>;
     /// Makes the writes of all volumes durable, because `server` joins.
     fn make_durable_for(&self, server: &str) -> Result<(), Failure>;
-    /// Continues with the newest keys that this server has, and marks them as recovered.
+    /// Recovers the keys of `volume` from the newest copy that this server has, and marks them as recovered.
     fn recover_keys_of(&self, volume: &str, by: &Operator) -> Result<(), Failure>;
 }

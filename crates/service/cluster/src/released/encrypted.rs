@@ -20,7 +20,7 @@ fn key(secret: &str) -> Option<LessSafeKey> {
     (!secret.is_empty()).then(|| LessSafeKey::new(key))
 }
 
-/// Encrypts a line. `answers` is the nonce of the request, and empty in a request.
+/// Encrypts a line, and returns its nonce too. For an answer, `answers` is the nonce of the request. For a request, it is empty.
 pub(super) fn seal(
     secret: &str,
     answers: &[u8],

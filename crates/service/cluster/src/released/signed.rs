@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A line with its code.
+/// A line's content with its HMAC.
 #[derive(Serialize, Deserialize)]
 struct Sealed {
     body: String,
@@ -16,7 +16,7 @@ fn code(secret: &str, context: &str, body: &str) -> Option<String> {
     crate::code::code(secret, &parts)
 }
 
-/// Signs a line, and returns its code too. `context` is the code of the request, and empty in a request.
+/// Signs a line, and returns its HMAC too. For an answer, `context` is the HMAC of the request. For a request, it is empty.
 pub(super) fn seal(
     secret: &str,
     context: &str,
@@ -33,7 +33,7 @@ pub(super) fn seal(
     Some((code, line))
 }
 
-/// The code and the content of a line, if it was signed with the secret.
+/// The HMAC and the content of a line, if it was signed with the secret.
 pub(super) fn open<T: DeserializeOwned>(
     secret: &str,
     context: &str,
@@ -41,7 +41,7 @@ pub(super) fn open<T: DeserializeOwned>(
 ) -> Option<(String, T)> {
     let sealed: Sealed = serde_json::from_slice(line).ok()?;
     let right = code(secret, context, &sealed.body)?;
-    // The time that a comparison of hashes takes shows nothing of the right code.
+    // Compare hashes of the two HMACs, so that the time of the comparison reveals nothing about the right one.
     let digest = |text: &str| code(secret, "comparison", text);
     if secret.is_empty() || digest(&right) != digest(&sealed.code) {
         return None;

@@ -135,7 +135,7 @@ fn a_request_over_tls_cannot_be_read_or_replayed() {
 #[test]
 fn a_server_with_another_certificate_gets_no_request() {
     let (responder, other) = (Responder::new().unwrap(), Responder::new().unwrap());
-    // It has read the secret on the devices, but the key is not there.
+    // The impostor has read the secret on the devices, but the certificate's private key is not stored there.
     other.set_secret(responder.secret());
     let outcome = exchange(
         &other,

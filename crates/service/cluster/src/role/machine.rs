@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use volume_manager::standby::STILL;
 
-/// How long a server that has read no notice yet tries to, before it takes over without one. A torn notice stays unreadable.
+/// How long a standby that has read no notice keeps trying, before it takes over without one. A torn notice never becomes
+/// readable.
 const NOTICE_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a server leaves the takeover to a standby that would serve more volumes, or knows more checksums.
 const AFTER_BETTER: Duration = Duration::from_secs(5);
@@ -32,30 +33,31 @@ pub struct ServerRole {
     pub(super) state: State,
     /// See [`Input::Shared`]. It stays set after a takeover that has failed.
     is_shared: bool,
-    /// Since when a takeover waits for a late device. This outlasts `TakingOver`, because late devices also interrupt that state.
+    /// Since when a takeover has waited for a late device. It is kept outside `TakingOver`, because a late device can also send
+    /// the role back to `StandingBy`.
     device_wait: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// It does not have the pool open. A single server begins here too.
+    /// This server does not have the pool open. A single server begins here too.
     StandingBy,
     /// No server shows a heartbeat, and this one prepares to open the pool.
     TakingOver {
-        /// Since when it lets other servers go first.
+        /// Since when this server has been waiting to let other servers take over first.
         since: Option<Duration>,
-        /// The situation in which it has just asked for [`Action::FenceOthers`].
+        /// The facts on which this server has just decided on [`Action::FenceOthers`].
         fencing: Option<Due>,
     },
-    /// It serves the pool.
+    /// This server serves the pool.
     Active,
-    /// It closes the pool in good order, so that the next server need not wait for its lease.
+    /// This server closes the pool cleanly, so that the next server need not wait for the lease to expire.
     HandingOver,
     /// Another server may have the pool. This one must not answer or write any more.
     Fenced,
 }
 
-/// What has happened.
+/// An event that may change a server's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The devices show the heartbeat of an active server.
@@ -71,8 +73,8 @@ pub enum Input {
     },
     /// This server has opened the pool.
     Opened,
-    /// Whether other servers can take the devices from this one. That begins with its first write in a takeover, or when the
-    /// first standby joins. It ends when the last standby has left.
+    /// Whether other servers can take the devices from this one. It becomes true just before this server's first write in a
+    /// takeover, or when the first standby joins. It becomes false when the last standby has left.
     Shared(bool),
     /// The daemon is to stop, or to restart.
     Leave,
@@ -85,30 +87,30 @@ pub enum Input {
 /// What a standby knows when the devices allow a takeover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// The other servers have not confirmed that this one still belongs to the pool. It waits until they do, because a pool that
-    /// was recovered without it must not be served a second time.
+    /// The other servers have not confirmed that this server still belongs to the pool. It waits until they do, because a pool
+    /// that was recovered without this server must not be served twice.
     pub may_be_removed: bool,
     /// No other server can be writing: see [`Takeover::alone`](volume_manager::standby::Takeover::alone).
     pub alone: bool,
-    /// It has not read the notice yet, which may say that it was removed. It waits for 3 s.
+    /// This server has not read the notice yet, which may say that it was removed. It waits up to 3 s.
     pub lacks_notice: bool,
-    /// Another standby was last judged fit to take over, and this one was not. It waits for 5 s.
+    /// Another standby was last judged fit to take over, and this server was not. This server waits for 5 s.
     pub has_better_standby: bool,
     /// This daemon was active until it crashed, and a standby remembers the checksums of its last writes. Only a takeover by that
     /// standby uses them, so this server waits for 5 s.
     pub standby_knows_more: bool,
-    /// How many standbys go before this one. Without reservations, they would otherwise power each other off. It waits for a
-    /// minute for each.
+    /// How many standbys take their turn before this server, which waits a minute for each. On disks without reservations, the
+    /// standbys would otherwise power each other off.
     pub rivals: u32,
-    /// A device that the takeover counts on owes an answer. It waits for [`STILL`], or the pool would open without that device's
-    /// volumes.
+    /// A device that the takeover needs has not answered a read yet. This server waits up to [`STILL`], because the pool would
+    /// otherwise open without that device's volumes.
     pub has_late_device: bool,
 }
 
 /// What the server must do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Keep all other servers from the devices, or continue with that. Report success as [`Input::OthersFenced`].
+    /// Start or continue to fence all other servers. Report success as [`Input::OthersFenced`].
     FenceOthers,
     /// Take the devices, and open the pool. Report success as [`Input::Opened`].
     Open {
@@ -137,7 +139,7 @@ impl ServerRole {
         match (self.state, input) {
             (_, Input::DeviceLost) if !self.is_shared => {}
             (_, Input::DeviceLost | Input::Fenced) => {
-                // Each further thread that meets a lost device must stop too.
+                // `is_shared` is set so that each other thread that then finds a lost device is stopped too.
                 (self.state, self.is_shared) = (Fenced, true);
                 return Some(Action::RestartAtOnce);
             }
@@ -164,7 +166,8 @@ impl ServerRole {
         None
     }
 
-    /// Each [`Input::Due`] passes all checks again, because what a standby knows can change while it waits.
+    /// Decides the next step of a takeover. Each [`Input::Due`] runs all checks again, because the facts can change during a
+    /// wait.
     fn prepare(&mut self, mut since: Option<Duration>, due: Due, now: Duration) -> Option<Action> {
         let mut fencing = None;
         let mut waited = || now.saturating_sub(*since.get_or_insert(now));

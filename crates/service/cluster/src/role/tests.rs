@@ -43,7 +43,8 @@ fn each_input_in_each_state_does_what_the_table_says() {
     use Input::{DeviceLost, Fenced, Leave, NotDue, Opened, ServerSeen, Shared};
     let (plain, alone) = (due(|_| ()), due(|it| it.alone = true));
     let waits = due(|it| it.may_be_removed = true);
-    // Standing by, waiting, fencing, opening, active alone, active with a standby, handing over, fenced.
+    // The starting states, in the order of the table's columns: standing by, waiting, fencing, opening, active alone, active with
+    // a standby, handing over, fenced.
     let starts: [&[Input]; 8] = [
         &[],
         &[waits],
@@ -90,7 +91,8 @@ fn a_standby_lets_others_go_first_for_a_limited_time() {
         (due(|it| it.rivals = 2), 120_000),
     ] {
         let mut role = ServerRole::new();
-        // The time before it knows that it is a member does not count. Neither does that of an earlier takeover.
+        // Neither the time of an earlier takeover nor the time before the server knows that it is a member counts towards the
+        // wait.
         at(&mut role, 0, input);
         at(&mut role, 500, Input::NotDue);
         at(&mut role, 600, due(|it| it.may_be_removed = true));

@@ -1,4 +1,5 @@
-//! What a standby copies from the active server, because it lies in the state directories and not on the devices.
+//! The data that a standby copies from the active server, because it does not read it from the devices: credentials, events and
+//! the CA's key.
 
 mod ca_key;
 mod credentials;

@@ -1,9 +1,9 @@
 //! `STATE/counters.json`: the recorded counters of the pool's devices.
 //!
-//! The devices record each other's counters. This copy also shows that all devices went back together, or that the only one did.
-//! Where devices come from a copy of the pool that was served separately, it shows which history this computer served. It
-//! may be older than the devices, or missing: then less is noticed. If the devices have forgotten all that it has, the pool
-//! waits for an operator.
+//! The devices record each other's counters, which reveals a reverted disk. This extra copy also reveals that all devices were
+//! reverted together, or that the pool's only device was. If some devices come from a clone of the pool that was served
+//! separately, the file shows which history this server has served. The file may be older than the devices, or missing, and then
+//! fewer cases are detected. If the devices no longer remember any of the history in the file, the pool waits for an operator.
 
 use std::path::{Path, PathBuf};
 

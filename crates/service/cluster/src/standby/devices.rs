@@ -35,9 +35,10 @@ use self::remembered::Remembered;
 use super::Daemon;
 use crate::{Notice, addresses};
 
-/// Between two attempts to open a device.
+/// The pause between two attempts to open a device.
 const OPEN_EVERY: Duration = Duration::from_secs(2);
-/// The same in a pool of local disks, where a device returns as soon as its computer does.
+/// The pause between two attempts to open a device in a pool of local disks. There, a device returns as soon as its computer
+/// does.
 const OPEN_LENT_EVERY: Duration = Duration::from_millis(250);
 /// A device that has answered only with errors for this long is closed and opened again.
 const REOPEN_AFTER: Duration = Duration::from_secs(5);
@@ -56,28 +57,28 @@ pub(super) struct Devices {
     away: BTreeMap<PathBuf, Away>,
     /// The devices whose new paths an operator has named.
     offers: mpsc::Receiver<Offer>,
-    /// Decides from the marks when a takeover is due.
+    /// Decides from the serving marks when a takeover is due.
     pub(super) watch: Watch,
     remembered: Remembered,
 
     notice: Option<Notice>,
-    /// The opening of the pool in which the notice was written, and its number.
+    /// The opening of the pool in which the notice was written, and the notice's number.
     notice_of: (u64, u64),
-    /// This server has seen the heartbeat of the one that wrote the notice.
+    /// This server has seen the heartbeat of the server that wrote the notice.
     is_notice_current: bool,
-    /// The newest mark of the latest look that found one.
+    /// The newest serving mark from the latest round of reads that found one.
     last_mark: Option<ServingMark>,
 }
 
-/// What a device answered when its mark was read.
+/// The result of reading a device's serving mark.
 enum Reading {
-    /// The mark, if it has one.
+    /// The serving mark, if the device has one.
     Mark(Option<ServingMark>),
     /// An error.
     Failed(String),
-    /// Its computer does not answer.
+    /// The computer that lends the device does not answer.
     Disconnected(String),
-    /// Nothing in time.
+    /// The device has not answered in time.
     Late,
 }
 
@@ -90,19 +91,19 @@ struct OpenDevice {
     disk: Arc<Disk>,
     /// The latest reading succeeded.
     is_answering: bool,
-    /// Its readings have been late since a time when its connection worked.
+    /// The device's reads are late, and a lost connection does not explain it: the connection worked during at least one of them.
     hangs: bool,
-    /// Its target says that this computer may only read it.
+    /// The device's target says that this server may only read it.
     is_write_protected: bool,
-    /// Why this computer cannot take it with a reservation, if it cannot.
+    /// Why this server cannot take the device with a reservation, if it cannot.
     without_reservations: Option<String>,
-    /// The latest mark that was read.
+    /// The latest serving mark that was read. `None` before the first read, and `Some(None)` if the device has no mark.
     read: Option<Option<ServingMark>>,
-    /// When the mark was last seen to change.
+    /// When the serving mark was last seen to change.
     moved: Option<Instant>,
-    /// Since when it answers with errors, and the latest one.
+    /// Since when the device's reads have failed, and the latest error.
     failing: Option<(Instant, String)>,
-    /// Its handle is of no more use.
+    /// The connection to the device's lender is lost, so the device must be opened again.
     is_disconnected: bool,
 }
 
@@ -129,7 +130,7 @@ impl OpenDevice {
         }
     }
 
-    /// Whether its mark has changed lately.
+    /// Whether the device's serving mark has changed within [`STILL`].
     fn has_heartbeat(&self) -> bool {
         self.moved.is_some_and(|moved| moved.elapsed() < STILL)
     }
@@ -215,10 +216,10 @@ impl PoolOpener {
         }
     }
 
-    /// Adds devices to the list in `state`, or gives them another secret file. They are used from the next start.
+    /// Adds devices to the device list in `state`, or changes their secret file. The change takes effect at the next start.
     ///
     /// # Errors
-    /// One of them cannot be opened or is not of the pool. Nothing has changed then.
+    /// A device cannot be opened, or does not belong to the pool. Nothing has changed then.
     pub fn list(
         &self,
         state: &Path,
@@ -236,7 +237,8 @@ impl PoolOpener {
                 secret_file: needs_secret.and(secret_file.map(Path::to_owned)),
                 ..Entry::shared(path)
             };
-            // A device that is listed already is open, and a second opening would be refused or end its session.
+            // Skip a device that is listed already. The standby has it open, and a second open would be refused or end its
+            // session.
             if known != Some(&entry) {
                 let about = entry.path.display().to_string();
                 let open = self.open(&entry).map_err(|failure| failure.about(&about))?;
@@ -278,7 +280,7 @@ impl Devices {
         }
     }
 
-    /// Begins to open the devices that are not open, and takes those whose opening has ended. It waits for none.
+    /// Starts to open the devices that are not open, and collects the attempts that have finished. It does not block.
     pub(super) fn open_missing(&mut self) {
         self.close_failing();
         self.accept_offers();
@@ -306,7 +308,8 @@ impl Devices {
                 let (devices, entry) = (self.opener.clone(), away.entry.clone());
                 let thread = std::thread::Builder::new().name("open-device".to_owned());
                 let is_wanted = is_wanted.clone();
-                // A disk of this computer may have another name now, or here.
+                // The path of a disk may have changed, or may differ from the active server's path. So the disk is found by its
+                // label.
                 let (links, search) = (Arc::clone(&self.links), searches.remove(path));
                 let open = move || match search {
                     Some((address, search)) => devices.open_lent(&links, address, search),
@@ -324,7 +327,7 @@ impl Devices {
         }
         let mut has_moved = false;
         for (path, open) in opened {
-            // Two searches may have found the same disk. One of them looks again.
+            // Two searches may have found the same disk. The second one is discarded, and runs again later.
             if self.links.is_in_pool() && self.open.iter().any(|it| it.uuid == open.uuid) {
                 open.disk.close();
                 continue;
@@ -338,7 +341,8 @@ impl Devices {
         }
     }
 
-    /// Tells whether a device is one that this server has not opened, and that the active server has as one of its own disks.
+    /// Returns a filter for the devices that this server has not opened, and that the notice lists with a local path. Without a
+    /// notice, every device that is not open passes.
     fn lacks(&self) -> impl Fn(Uuid) -> bool + Clone + Send + use<> {
         let open: Vec<Uuid> = self.open.iter().map(|open| open.uuid).collect();
         let listed: Option<Vec<Uuid>> = self.notice.as_ref().map(|notice| {
@@ -350,7 +354,8 @@ impl Devices {
         }
     }
 
-    /// Closes the devices that only fail. An opening may succeed where an old session or file handle never recovers.
+    /// Closes the devices that are disconnected or keep failing. Opening them again may succeed where an old session or file
+    /// handle never recovers.
     fn close_failing(&mut self) {
         for open in std::mem::take(&mut self.open) {
             match open.failing {
@@ -378,12 +383,13 @@ impl Devices {
             }
         }
         if self.notice.is_none() {
-            // This computer may have served until a moment ago, and gave up all it had at once.
+            // This server may have been active until a moment ago, and restarted without removing the pool addresses.
             notice.addresses.iter().for_each(addresses::give_up);
         }
-        // One that has left the pool is not waited for. What the notice does not have yet may also be new.
+        // Stop waiting for devices that have left the pool. A device that the notice lacks may also be new, so its label decides
+        // below.
         let belongs = |open: &OpenDevice| {
-            // A new disk may have taken the place of a dead one.
+            // The notice may list a new disk at the path of a dead one, so compare the devices at this path too.
             let mut there = notice
                 .devices
                 .iter()
@@ -433,8 +439,8 @@ impl Devices {
         }
     }
 
-    /// The job that records the devices. Nobody names them to a server of a pool of local disks, and the next start may not reach
-    /// a notice.
+    /// Returns a job that writes the device list to the state directory. In a pool of local disks, no operator gives a server
+    /// this list, and at its next start the server may not reach a device with a notice.
     fn listing(&self, notice: Option<&Notice>) -> impl FnOnce() -> std::io::Result<()> + use<> {
         let open = self.open.iter().map(|open| &open.entry);
         let mut entries: Vec<Entry> = open

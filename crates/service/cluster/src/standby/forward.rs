@@ -17,11 +17,11 @@ use crate::listen;
 use crate::route::Route;
 use crate::target_ports::Offered;
 
-/// New guests wait while the active server has given no sign for this long. The tunnels to a dead server end later than that, so
-/// their guests log in again during the failover, and find this server when it has taken over.
+/// New connections of guests are held once the active server has shown no heartbeat for this long. The tunnels to a dead server
+/// close later than that. So their guests reconnect during the failover, are held, and are served here after the takeover.
 const QUIET: Duration = Duration::from_millis(1500);
 
-/// They are turned away when no server has been active for this long.
+/// New connections of guests are refused when no server has been active for this long.
 const UNSERVED: Duration = Duration::from_secs(10);
 
 pub(super) struct Portals {
@@ -30,13 +30,13 @@ pub(super) struct Portals {
     api: Option<SocketAddr>,
     advertised: Vec<Advertised>,
     forwarder: Forwarder,
-    /// Those that it should forward; `None` while the pool does not allow that.
+    /// The portals that this standby should forward. `None` while the pool does not allow forwarding.
     wanted: Option<Vec<(Protocol, SocketAddr)>>,
-    /// Why some of them are not bound.
+    /// The errors of the portals that could not be bound.
     problems: Vec<String>,
     /// When a server was last seen to be active.
     served: Instant,
-    /// The opening of the pool that the last notice was of.
+    /// The opening of the pool in which the last notice was written.
     opening: u64,
 }
 
@@ -68,7 +68,7 @@ impl Portals {
             .collect()
     }
 
-    /// What would keep this server from listening at its portals and at the pool's addresses after a takeover.
+    /// The problems that would keep this server from listening at its portals and at the pool's addresses after a takeover.
     pub(super) fn blockers(&self, of_pool: &[PoolAddress]) -> Vec<String> {
         let is_tried = |address: &SocketAddr| {
             self.wanted
@@ -95,7 +95,7 @@ impl Portals {
         .concat()
     }
 
-    /// Why its guests do not reach the active server.
+    /// A message if this standby fails to forward its guests to the active server.
     pub(super) fn note(&self) -> Option<String> {
         self.forwarder
             .failure()
@@ -126,7 +126,7 @@ impl Portals {
         )
     }
 
-    /// Lets new guests wait, because this server is taking over.
+    /// Holds new connections of guests, because this server is taking over.
     pub(super) fn hold(&self) {
         self.forwarder.set_course(Course::Hold);
     }
@@ -150,7 +150,7 @@ impl Standby {
         portals.problems = portals
             .forwarder
             .listen(portals.wanted.as_deref().unwrap_or_default());
-        // The notice of the server that this one was before its restart leads nowhere.
+        // A notice with this server's own name is from before its restart. There is no server to forward to.
         let course = match notice.filter(|notice| is_served && notice.server != self.me.name) {
             Some(notice) => {
                 portals.served = Instant::now();
@@ -161,7 +161,8 @@ impl Standby {
             None => Course::Refuse,
         };
         portals.forwarder.set_course(course);
-        // The course does not show that the stop is over: it also changes when a heartbeat is late.
+        // New connections wait after the active server has announced its stop. Only a new opening of the pool ends that wait. A
+        // change of `course` does not, because a late heartbeat changes it too.
         if std::mem::replace(&mut portals.opening, devices.opening()) != devices.opening() {
             portals.forwarder.forget_stop();
         }

@@ -5,12 +5,12 @@
 //!
 //! | module | question |
 //! | --- | --- |
-//! | `devices` | Which devices are open? What do their marks and the notice say? Which would a takeover use? |
+//! | `devices` | Which devices are open? What do their serving marks and the notice say? Which would a takeover use? |
 //! | `prove` | Could this server take over? What has the active server answered to that proof? |
 //! | `forward` | Where do the guests go that connect to this server? |
-//! | `copies` | Has it the active server's credentials, events and CA? |
+//! | `copies` | Does this server have the active server's credentials, events and CA? |
 //! | `status` | What do operators and alerts see? |
-//! | `take_over` | How does it carry out the steps that its [role](crate::role) decides on? |
+//! | `take_over` | How does this server carry out the steps that its [role](crate::role) decides on? |
 
 mod copies;
 pub mod counters;
@@ -47,20 +47,20 @@ use crate::notice::KnownServer;
 use crate::proof::Initiator;
 use crate::standby_view::View;
 
-/// Between two looks at the devices.
+/// The interval between two reads of the devices.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// How a standby ends.
+/// The reason why a server stops standing by.
 pub enum Turn {
-    /// This server has the pool.
+    /// This server has opened the pool, and becomes the active server.
     Serves {
-        /// Open.
+        /// The open pool.
         pool: Arc<Pool<Disk>>,
-        /// The server that had it before.
+        /// The previous active server.
         before: Option<KnownServer>,
-        /// It has seen the heartbeat of another server, so this is no cold start.
+        /// This server has seen the heartbeat of another server, so this is not a cold start.
         is_takeover: bool,
-        /// The portals that it has listened at.
+        /// The sockets at which this server has listened as a standby.
         portals: portals::forwarder::Listeners,
     },
     /// The daemon is to end.
@@ -77,7 +77,7 @@ pub struct Daemon<'a> {
     pub key: u64,
     /// The options that servers compare.
     pub options: &'a Options,
-    /// Its identity in the marks on the devices.
+    /// Its identity in the serving marks on the devices.
     pub server: &'a Server,
     /// The name with which it logs in to iSCSI targets.
     pub initiator: Initiator,
@@ -124,7 +124,7 @@ pub struct Standby {
 }
 
 impl Standby {
-    /// A standby for the pool `pool`, which has the `devices`.
+    /// Creates a standby for `pool`, whose devices are listed in `devices`.
     pub fn new(daemon: Daemon<'_>, devices: &[Entry], pool: Uuid) -> Self {
         // From now on the active server reports the pool's problems.
         daemon.credentials.alerts.forget();
@@ -154,12 +154,12 @@ impl Standby {
         }
     }
 
-    /// What the commands of operators see.
+    /// The state that operators' commands read.
     pub fn view(&self) -> Arc<Mutex<View>> {
         Arc::clone(&self.status.view)
     }
 
-    /// Opens devices of its pool.
+    /// Returns an opener for the devices of this standby's pool.
     pub fn devices(&self) -> PoolOpener {
         self.devices.opener.clone()
     }
@@ -189,7 +189,7 @@ impl Standby {
             }
             self.devices.remember_counters()?;
             match signals.next_within(LOOK_EVERY.saturating_sub(began.elapsed())) {
-                // A standby has no files to read again.
+                // A standby has no files to reload, and the loop reads the devices next anyway.
                 None | Some(Order::Reload | Order::Look) => {}
                 Some(order) => return Ok(Turn::Ends(order)),
             }
@@ -205,7 +205,7 @@ impl Standby {
         Ok(())
     }
 
-    /// Lets each part follow what the devices have shown.
+    /// Updates each part of the standby after the devices have been read.
     fn follow(&mut self) -> Result<(), Failure> {
         self.devices.count_voters()?;
         if let Some(votes) = self.devices.follow_votes() {
@@ -221,5 +221,5 @@ impl Standby {
     }
 }
 
-/// Where the daemon's own parts send their orders.
+/// The channel on which parts of the daemon send it an [`Order`], such as to stop or restart.
 pub type Orders = mpsc::Sender<Order>;

@@ -19,7 +19,7 @@ use crate::talk::{Ask, Reply, Request};
 use crate::trials::Trials;
 use crate::{Notice, addresses, talk};
 
-/// Between two proofs.
+/// The interval between two proofs.
 const PROVE_EVERY: Duration = Duration::from_secs(1);
 /// For this long after its start a server sends no incomplete proof: it is still opening devices and waiting for a heartbeat.
 const FIRST_LOOKS: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ pub(super) struct Prover {
     trials: Trials,
     /// Tries the pool addresses.
     reach: Reach,
-    /// Which file of the event log cannot be opened.
+    /// The latest result of checking that the files of the event log can be opened.
     log_fault: Reading<Option<String>>,
     /// When the latest proof was made.
     made: Option<Instant>,
@@ -40,7 +40,7 @@ pub(super) struct Prover {
     latest: Option<(Route, Request)>,
     /// What the latest proof found wrong.
     problems: Vec<String>,
-    /// The latest list of servers, and when the proof was made that it answers.
+    /// The latest list of servers from the active server, and the time of the proof to which that list was the answer.
     servers: Option<(Vec<ServerStatus>, Instant)>,
     /// When the active server last answered, even with a refusal.
     answered: Option<Instant>,
@@ -49,7 +49,8 @@ pub(super) struct Prover {
 }
 
 impl Prover {
-    /// The active server listens elsewhere now, so a request that waits at its old portals is abandoned.
+    /// Abandons the pending request, and makes a new proof due. It is called when the active server's portals or secret have
+    /// changed.
     pub(super) fn start_over(&mut self) {
         self.sending = None;
         self.made = None;
@@ -61,7 +62,7 @@ impl Prover {
         (at.elapsed() < limit).then_some(servers)
     }
 
-    /// Whether the active server has answered for as long as a proof is valid.
+    /// Whether the active server has answered within the last [`VALID`].
     pub(super) fn has_answer(&self) -> bool {
         self.answered.is_some_and(|at| at.elapsed() < VALID)
     }
@@ -125,7 +126,8 @@ impl Standby {
         };
         self.devices.check_write_protection()?;
         let from = self.proof(&notice);
-        // A server that has lost its devices says so with the last heartbeat that it saw, for as long as that is accepted.
+        // A standby that has lost its devices reports that with the last heartbeat that it saw. This works until the active
+        // server refuses that heartbeat as too old.
         let Some(last) = self.devices.heartbeat() else {
             return Ok(());
         };
@@ -148,7 +150,7 @@ impl Standby {
         Ok(())
     }
 
-    /// Whether this server could take over now, and what is in the way.
+    /// Builds this standby's report: whether it could take over now, and what would prevent that.
     fn proof(&mut self, notice: &Notice) -> Sender {
         let mut blockers: Vec<String> = self.takeover.failure().into_iter().collect();
         blockers.extend(self.prover.trials.problems().iter().cloned());
@@ -166,7 +168,7 @@ impl Standby {
         let condition = worker::condition(state);
         proof.state_directory = condition.fault(state);
         let is_blocker = match condition {
-            // Only with local disks does a takeover need room there, for the ballot.
+            // A takeover needs free space in the state directory only with local disks, to store the ballot.
             Condition::Full(shortage) => shortage.blocks_writes && self.links.is_in_pool(),
             Condition::Failing(_) | Condition::Hung(_) => true,
             Condition::Well => false,
@@ -191,7 +193,7 @@ impl Standby {
         proof.notes.extend(absent.into_iter().map(|(_, what)| what));
         if let Some(why) = &self.me.options.without_certificate {
             let what = format!("it has no certificate until its daemon is restarted ({why})");
-            // Fence agents would not reach it.
+            // With `--api`, fence agents could not reach this server after a takeover.
             match self.me.options.api {
                 true => blockers.push(what),
                 false => proof.notes.push(what),

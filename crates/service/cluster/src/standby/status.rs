@@ -11,11 +11,11 @@ use volume_manager::standby::STILL;
 use super::Standby;
 use crate::standby_view::View;
 
-/// How often the alerts get this server's health.
+/// How often this server's health is passed to the alerts.
 const ALERT_EVERY: Duration = Duration::from_secs(5);
 
 pub(super) struct Status {
-    /// The commands of operators read it.
+    /// The state that operators' commands read.
     pub(super) view: Arc<Mutex<View>>,
     /// When the alerts last got this server's health.
     alerted: Instant,
@@ -32,20 +32,20 @@ impl Status {
                 unserved_since: Some((Instant::now(), Timestamp::now())),
                 ..View::default()
             })),
-            // A server that has just started has not checked everything yet.
+            // Delay the first alert, because a server that has just started has not checked everything yet.
             alerted: Instant::now(),
             has_explained: false,
         }
     }
 
-    /// The servers that are off, as an operator says.
+    /// The servers that an operator has declared to be off.
     pub(super) fn declared_dead(&self) -> BTreeSet<String> {
         self.view.lock().dead.clone()
     }
 }
 
 impl Standby {
-    /// Whether a server answers initiators, by its own report or else by its heartbeat.
+    /// Whether some server serves initiators. This uses the active server's latest answer, or else its heartbeat.
     fn has_active_server(&self) -> bool {
         match self.prover.servers_within(STILL) {
             _ if self.devices.is_closed() => false,

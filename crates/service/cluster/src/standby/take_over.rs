@@ -20,10 +20,10 @@ use crate::record::{Record, Unreadable};
 use crate::role::{self, Action, Due, Input};
 use crate::standby::Standby;
 
-/// What this server has achieved since it last saw an active one.
+/// The progress of a takeover since this server last saw an active server.
 #[derive(Default)]
 pub(super) struct Takeover {
-    /// Keeps the other servers from the devices.
+    /// Fences the other servers.
     fences: Fences,
     /// Why the last attempt failed.
     failure: Option<String>,
@@ -37,11 +37,11 @@ impl Takeover {
 
 /// The result of one round of a takeover.
 pub(super) enum Outcome {
-    /// None is due, or it must wait.
+    /// No takeover is due, or the takeover must wait.
     Waits,
     /// The pool could not be opened.
     Failed,
-    /// This server has the pool. The other value is the server that had it before.
+    /// This server has opened the pool. The second value is the previous active server.
     Opened(Arc<Pool<Disk>>, Option<KnownServer>),
 }
 
@@ -81,7 +81,7 @@ impl Standby {
             .unwrap_or_default();
         let fit = || servers.iter().filter(|it| it.automatic && !it.serving);
         let (others, reserved) = self.devices.others();
-        // The standbys go in the order of their names.
+        // The standbys take their turns in the order of their names.
         let is_rival =
             |it: &&KnownServer| Some(it.key) != last.map(|mark| mark.key) && it.name < self.me.name;
         let has_crashed =
@@ -96,7 +96,7 @@ impl Standby {
                 && self.devices.notice().is_some_and(|it| it.relies_on_standby),
             rivals: match reserved {
                 true => 0,
-                false => others.iter().filter(is_rival).count() as u32, // a few servers
+                false => others.iter().filter(is_rival).count() as u32, // a pool has few servers, so this fits
             },
             has_late_device,
         }
@@ -125,14 +125,15 @@ impl Standby {
         }
     }
 
-    /// Takes the devices, and opens the pool. `still` has the marks whose lease is over.
+    /// Takes the devices, and opens the pool. `still` has the serving marks whose lease has expired.
     fn open_pool(
         &mut self,
         sources: Vec<DeviceSource<Disk>>,
         still: Vec<ServingMark>,
         alone: bool,
     ) -> Result<Outcome, Failure> {
-        // It would hang too, and could no longer report that nobody serves the pool.
+        // If the state directory hangs, the takeover would hang too. This server could then no longer report that nobody serves
+        // the pool.
         if let Err(error) = worker::check(&self.me.state) {
             return Ok(self.not_taken_over(&error));
         }
@@ -185,7 +186,7 @@ impl Standby {
     }
 }
 
-/// A random time, so that two servers do not block each other forever.
+/// A random pause before the next attempt, so that two servers do not block each other forever.
 fn pause() -> Duration {
     let mut byte = [0];
     // Without random numbers, the servers still differ in the time that their attempts take.

@@ -1,7 +1,7 @@
 //! The numbers of the portals that standbys forward. No two portals that serve at the same time have the same number.
 //!
-//! A standby whose target ports are in use elsewhere gets the same ones plus a multiple of 1,000. So the number still shows the
-//! position of the portal, by which a session finds the registrations that it has made at another server.
+//! If a standby's target ports are in use elsewhere, a multiple of 1,000 is added to them. So the number still shows the portal's
+//! position. A session uses that position to find the registrations that it has made at another server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,11 +15,11 @@ use super::{Entry, Numbered, TargetPorts};
 /// A portal, as its server reports it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
-    /// What it speaks.
+    /// iSCSI or NVMe.
     pub protocol: Protocol,
     /// The address that it is bound to.
     pub address: SocketAddr,
-    /// What discovery reports in its place.
+    /// The address that discovery reports instead of `address`.
     #[serde(default)]
     pub advertised: Option<String>,
 }
@@ -31,7 +31,7 @@ pub struct Served {
     pub server: String,
     /// The portal.
     pub portal: Offered,
-    /// Its number.
+    /// The target port, or the NVMe port identifier.
     pub number: u16,
 }
 
@@ -52,8 +52,8 @@ impl TargetPorts {
         all.iter().filter(|entry| entry.is_current)
     }
 
-    /// The port identifiers of the NVMe portals of `server`, each given with its position from 1. An identifier is `None` if
-    /// other servers have all that are left.
+    /// Chooses a port identifier for each NVMe portal of `server`. `wanted` has each portal with its position, counted from 1. An
+    /// identifier is `None` if none is free.
     pub fn number_nvme(&self, server: &str, wanted: &[Numbered]) -> Vec<Option<u16>> {
         let (own, others): (Vec<&Entry>, Vec<&Entry>) =
             self.nvme.iter().partition(|entry| entry.server == server);
@@ -111,7 +111,8 @@ impl TargetPorts {
         self.nvme.retain(|entry| members.contains(&entry.server));
     }
 
-    /// Numbers the portals that a standby reports. They keep their numbers, unless the pool or another of the `members` has one.
+    /// Numbers the portals that a standby reports. They keep their numbers, unless a pool address or another of the `members`
+    /// uses one of those numbers.
     pub fn note_standby(
         &mut self,
         server: &str,
@@ -169,7 +170,8 @@ impl TargetPorts {
         );
     }
 
-    /// The portals of the standbys among `members`. One whose number another portal has is left out, until its server reports.
+    /// The portals of the standbys among `members`. A portal whose number is already in use is left out, until its server reports
+    /// and gets a new number.
     pub fn of_standbys(
         &self,
         active: &str,

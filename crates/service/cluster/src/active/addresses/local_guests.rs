@@ -23,13 +23,15 @@ const STORED_MAX: usize = 64;
 /// How long a guest may need to log in again after a change of servers.
 const RECONNECTING: SignedDuration = SignedDuration::from_secs(60);
 
-/// How long a guest is missed after a change of servers. It may have been shut down for good.
+/// How long health reports a guest that has not logged in again after a failover. The guest may have been shut down permanently.
 const MISSED_FOR: SignedDuration = SignedDuration::from_hours(1);
 
-/// How often health looks for guests that are registered on one path only, while it has found none. That visits all volumes.
+/// How often health looks for guests that are registered on one path only, while it has found none. The search visits all
+/// volumes.
 const REGISTRATIONS_EVERY: Duration = Duration::from_secs(30);
 
-/// How long a check of Keep Alives goes on when nobody asks, and how long its success counts.
+/// How long a check of NVMe Keep Alives is remembered after it began, or after it last found one missing. Then a new check
+/// begins.
 const KEEP_ALIVE_CHECK: Duration = Duration::from_secs(5);
 
 /// What the active server remembers of the guests' paths.
@@ -41,7 +43,7 @@ pub(crate) struct PathMemory {
     registered_at: Option<Instant>,
     /// By server: when the check of Keep Alives began, and when one was last missing.
     keep_alive_checks: BTreeMap<String, (Instant, Instant)>,
-    /// By server and guest: since when it has had no other path, although all servers were running.
+    /// By server and guest: since when the guest has had no path to another server, although all servers were running.
     alone_since: BTreeMap<String, BTreeMap<String, Instant>>,
 }
 
@@ -58,7 +60,7 @@ impl PathMemory {
         self.alone_since.insert(server.to_owned(), since.collect());
     }
 
-    /// Whether a guest that counts has had the time to open another path.
+    /// Whether a guest for which `counts` is true has had paths only to `server` for at least [`RECONNECTING`].
     fn stays_alone(&self, server: &str, counts: &dyn Fn(&str) -> bool, now: Instant) -> bool {
         let mut guests = self.alone_since.get(server).into_iter().flatten();
         guests.any(|(name, since)| counts(name) && now >= *since + RECONNECTING.unsigned_abs())
@@ -70,7 +72,7 @@ pub(crate) fn name_of(session: &SessionInfo) -> String {
     iscsi_name::tenant::join(session.tenant.as_deref(), &session.initiator)
 }
 
-/// Some guests for a message.
+/// Formats guest names for a message. Names beyond [`NAMED_MAX`] are only counted.
 pub(crate) fn list(names: &[String]) -> String {
     let named = names[..names.len().min(NAMED_MAX)].join(", ");
     match names.len().saturating_sub(NAMED_MAX) {
@@ -93,7 +95,7 @@ fn is_only_writer(state: &State, nexus: &Nexus) -> bool {
 }
 
 impl ActiveServer {
-    /// The names of those at `server`; none unless another server could serve the pool.
+    /// The names of the guests that are logged in only at the own addresses of `server`. Empty if the pool has no other server.
     pub(crate) fn local_guests(&self, server: &str) -> Vec<String> {
         let record = self.record.lock().clone();
         let is_other = |name: &String| name != self.name();
@@ -137,7 +139,8 @@ impl ActiveServer {
         local.into_iter().collect()
     }
 
-    /// Whether one of them is not about to open another path, so that only an operator can help.
+    /// Whether a guest has had paths only to `server` for so long that it will not open another one without an operator. Only
+    /// guests for which `counts` is true are considered.
     pub(crate) fn has_lasting_local_guest(
         &self,
         server: &str,
@@ -149,7 +152,8 @@ impl ActiveServer {
             .stays_alone(server, counts, Instant::now())
     }
 
-    /// The sessions that would end for good if `server` failed, and the others. Discovery sessions are left out.
+    /// Splits the sessions into those that would end permanently if `server` failed, and the others. Discovery sessions are left
+    /// out.
     fn sessions_by_loss_of(&self, server: &str) -> (Vec<SessionInfo>, Vec<SessionInfo>) {
         let addresses = self.address_list();
         let is_lost = |session: &SessionInfo| {
@@ -163,7 +167,7 @@ impl ActiveServer {
         sessions.filter(|it| !it.discovery).partition(is_lost)
     }
 
-    /// What they would lose if `server` failed.
+    /// A message that names the guests that would lose their disks if `server` failed. `None` if there are none.
     pub fn risk_to_local_guests(&self, server: &str) -> Option<String> {
         let guests = self.local_guests(server);
         (!guests.is_empty()).then(|| format!("{} {AT_OWN_ADDRESS}", list(&guests)))
@@ -193,7 +197,8 @@ impl ActiveServer {
             .collect()
     }
 
-    /// The NVMe hosts that would lose a path with `server`, and have sent no Keep Alive on another since this was first asked.
+    /// The NVMe hosts that would lose a path if `server` stopped, and have sent no Keep Alive on another path since the check
+    /// began. The first call begins the check.
     pub(crate) fn awaited_hosts(&self, server: &str, counts: &dyn Fn(&str) -> bool) -> Vec<String> {
         let (lost, others) = self.sessions_by_loss_of(server);
         let hosts = lost.iter().filter(|it| it.nvme.is_some()).map(name_of);
@@ -212,7 +217,8 @@ impl ActiveServer {
         hosts.into_iter().collect()
     }
 
-    /// What keeps guests from doing without `server`. It visits all volumes and pings guests, so only a maintenance asks.
+    /// The reasons why guests would lose their disks if `server` stopped. This visits all volumes and pings guests, so it is only
+    /// called for a maintenance.
     pub(crate) fn guests_that_need(
         &self,
         server: &str,
@@ -313,7 +319,7 @@ impl ActiveServer {
         names
     }
 
-    /// The guests that another server had at its own addresses, and that have not logged in here.
+    /// The guests that were logged in only at another server's own addresses, and have not logged in at this server.
     fn missed_guests(&self, now: Timestamp) -> Vec<LocalGuest> {
         let mut missed = self.record.lock().local_guests.clone();
         missed.retain(|guest| guest.server != self.name());
@@ -333,7 +339,8 @@ impl ActiveServer {
         missed
     }
 
-    /// Stores them in the pool, so that the next server knows whom it should miss.
+    /// Stores in the pool which guests are logged in only at this server's own addresses. After a failover, the next server
+    /// reports those that do not return.
     pub fn record_local_guests(&self) -> Result<(), Failure> {
         let local = self
             .local_guests(self.name())
@@ -345,7 +352,7 @@ impl ActiveServer {
             });
         let missed = self.missed_guests(Timestamp::now());
         let guests: Vec<LocalGuest> = local.chain(missed).take(STORED_MAX).collect();
-        // A daemon that stops has ended the sessions itself.
+        // A stopping daemon has closed the sessions itself, so it must not record that the guests have left.
         if self.parts.service.is_stopping() || self.record.lock().local_guests == guests {
             return Ok(());
         }

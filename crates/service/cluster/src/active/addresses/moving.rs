@@ -10,7 +10,7 @@ use crate::listen;
 use crate::target_ports::{Numbered, TargetPorts};
 
 impl ActiveServer {
-    /// The portals of this computer that are no addresses of the pool, in the order of the command line.
+    /// This server's portals that are not pool addresses, in the order of the command line.
     pub(in crate::active) fn own_portals(&self) -> Vec<Numbered> {
         let of_pool = self.address_list();
         let portals = self.parts.service.portals().into_iter();
@@ -31,9 +31,9 @@ impl ActiveServer {
             .map_err(Failure::failed)
     }
 
-    /// Stores the target ports of this computer's portals in the pool, unless it has them.
+    /// Stores the target ports of this server's own portals in the pool, if they have changed.
     pub fn remember_target_ports(&self) -> Result<(), Failure> {
-        // The portals have the numbers of an imported pool only when the import has ended.
+        // Fail during an import, because the portals get the target ports of the imported pool only at its end.
         let _shared = self.parts.pool_lock.shared()?;
         let _changing = self.addresses.listening.changing();
         let mut ports = self.target_ports()?;
@@ -54,7 +54,7 @@ impl ActiveServer {
         self.addresses.missing.lock().clear();
     }
 
-    /// Gives the portals the target ports that an imported pool knows them by. No volume may be served before.
+    /// Gives the portals the target ports that an imported pool has stored for them. Call it before any volume is served.
     pub fn renumber_portals(&self) -> Result<(), Failure> {
         let _changing = self.addresses.listening.changing();
         let before = self.own_portals();

@@ -7,7 +7,7 @@ use crate::active::ActiveServer;
 use crate::addresses::{Layout, OneNetwork, absent_listeners};
 
 impl ActiveServer {
-    /// The portals, links and ports that do not work yet.
+    /// Warnings about the portals, links and ports at which this server cannot listen yet.
     pub(super) fn listener_findings(&self) -> Vec<Finding> {
         let portals = self
             .addresses
@@ -25,7 +25,7 @@ impl ActiveServer {
         found.collect()
     }
 
-    /// Whether one cable of this server would stop all guests.
+    /// A warning if the failure of one cable of this server would stop all guests. See [`Layout`].
     pub(super) fn one_network_finding(&self) -> Option<Finding> {
         let (roster, me) = (self.parts.links.roster()?, self.parts.links.me()?);
         let (witnesses, servers): (Vec<_>, Vec<_>) =

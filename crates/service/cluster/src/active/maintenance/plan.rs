@@ -14,9 +14,9 @@ use crate::maintenance::check_accepts;
 /// What would happen if a computer were shut down now.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// What would stop, or be at risk.
+    /// The reasons why the computer must not be shut down yet.
     pub(super) obstacles: Vec<String>,
-    /// No waiting removes one of the obstacles.
+    /// At least one obstacle will not go away without an operator's action.
     pub(super) needs_operator: bool,
     /// The only obstacle is a Keep Alive that has not come yet.
     pub(super) is_checking: bool,
@@ -83,7 +83,8 @@ impl ActiveServer {
         Ok(plan)
     }
 
-    /// Whether the others would serve every volume, and which standby would.
+    /// Adds an obstacle to `plan` if the other computers could not serve every volume. If `server` is the active server, also
+    /// chooses the standby that takes over.
     fn plan_volumes(
         &self,
         server: &str,
@@ -91,7 +92,8 @@ impl ActiveServer {
         plan: &mut Plan,
     ) -> Result<(), Failure> {
         if let Some(roster) = self.parts.links.roster() {
-            // This is read first. A device that returns afterwards must not make a missing copy look final.
+            // Read the devices' states first. Otherwise a device that returns in between would make a copy that is only
+            // temporarily missing look like a case for the operator.
             let has_all_devices = self.device_states()?.iter().all(|it| it.unusable.is_none());
             let (pool, paused) = (Arc::clone(&self.parts.pool), accepted.to_vec());
             let states =
@@ -101,7 +103,7 @@ impl ActiveServer {
                 plan.obstacles.push("another server is still copying data that only this one has ('ringfence job list')".to_owned());
                 return Ok(());
             }
-            // The standbys are judged below.
+            // Claim that there is a standby (`true`), because the standbys are judged separately below.
             let all = crate::local_disks::describe::computers(
                 &roster,
                 self.name(),

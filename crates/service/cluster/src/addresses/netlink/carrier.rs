@@ -23,7 +23,7 @@ fn has_flags(link: &LinkMessage) -> bool {
         .contains(LinkFlags::Up | LinkFlags::LowerUp)
 }
 
-/// Whether a bridge has ports that leave this computer, and none of them has a carrier.
+/// Whether `bridge` is a bridge with uplinks, none of which has a carrier. The virtual ports of guests are not uplinks.
 fn is_cut_off(bridge: &LinkMessage, all: &[LinkMessage]) -> bool {
     let is_port = |it: &&LinkMessage| {
         it.attributes
@@ -39,7 +39,8 @@ fn is_cut_off(bridge: &LinkMessage, all: &[LinkMessage]) -> bool {
     kind(bridge) == Some(&InfoKind::Bridge) && uplinks.peek().is_some() && !uplinks.any(has_flags)
 }
 
-/// `all` are the interfaces of this computer.
+/// Whether `link` has a carrier. A bridge, or a VLAN on a bridge, also needs one on an uplink. `all` lists this computer's
+/// interfaces.
 pub(super) fn is_present(link: &LinkMessage, all: &[LinkMessage]) -> bool {
     // The interface below a VLAN may be in another namespace, where its index means something else.
     let is_local = !link
@@ -88,7 +89,7 @@ mod tests {
             for line in lines {
                 run(&mut command("ip", format!("link {line}").split(' '))).unwrap();
             }
-            // The kernel passes a carrier on within a second.
+            // The kernel updates the bridge's carrier within a second.
             let has_carrier = || {
                 Netlink::open()
                     .unwrap()

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, NlasIterator};
 use netlink_packet_route::RouteNetlinkMessage as Route;
 
-/// A message with only the needed attributes. `None` if it is of another type, or even those cannot be decoded.
+/// A message with only the needed attributes. `None` if its type is not used, or if the needed attributes cannot be decoded.
 #[derive(Debug)]
 pub(super) struct Needed(pub(super) Option<Route>);
 
@@ -16,7 +16,7 @@ const RTM_NEWLINK: u16 = 16;
 const RTM_NEWADDR: u16 = 20;
 const RTM_NEWROUTE: u16 = 24;
 const RTM_NEWNEIGH: u16 = 28;
-/// Of its nested attributes, only the kind of the interface is needed.
+/// Of the attributes nested in this one, only `IFLA_INFO_KIND` is needed.
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;
 
@@ -77,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    /// A message that the library refuses as it is.
+    /// Builds a message, checks that the library refuses it, and returns what [`Needed`] decodes from it.
     fn refused(message_type: u16, fixed: &[u8], attributes: &[(u16, &[u8])]) -> Option<Route> {
         let (mut header, mut payload) = (NetlinkHeader::default(), fixed.to_vec());
         header.message_type = message_type;

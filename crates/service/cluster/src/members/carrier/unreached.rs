@@ -1,11 +1,11 @@
-//! Finding out that the guests' network fails here although its carrier is up.
+//! Detects that the guests' network has failed at this server although its carrier is up.
 //!
 //! A server cannot tell a dead network from idle guests, and a standby cannot tell whose network has failed. So the pool moves
 //! only if both agree: no initiator reaches this server, and a standby gets no answer at a pool address but reaches a guest or a
 //! gateway there. The pool records the handover. It does not move for this reason again until a standby gets an answer at every
 //! address.
 //!
-//! On shared disks without a pool address, the same holds when none of this server's portals answers.
+//! On shared disks without a pool address, the standby tries this server's portals instead, and all of them must fail.
 
 use std::time::Instant;
 
@@ -25,7 +25,8 @@ fn attempts(says: &Sender) -> &[Attempt] {
 }
 
 impl Members {
-    /// Whether the reports of a standby may be lost with the guests' network. On shared disks they arrive at the portals.
+    /// Whether a fault of the guests' network may be keeping a standby's reports from this server. On shared disks, the reports
+    /// arrive at the portals.
     pub(super) fn may_miss_reports(&self, has_detours: bool) -> bool {
         if !self.active.is_shared()
             || self.links.is_in_pool()
@@ -45,7 +46,8 @@ impl Members {
         is_cut_off && (has_detours || !self.service.hears_an_initiator())
     }
 
-    /// One check. `since` is when all conditions began to hold.
+    /// Checks once whether this server is cut off from the guests' network. `since` keeps the time since which all conditions of
+    /// this module have held.
     pub(super) fn unreached(
         &self,
         since: &mut Option<Instant>,

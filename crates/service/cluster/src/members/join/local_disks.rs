@@ -111,7 +111,7 @@ impl Members {
         )
     }
 
-    /// The roster. A pool on a single server gets one with only this computer, which is not stored yet.
+    /// Returns the roster. For a pool with a single server, it builds one with only this server, and does not store it yet.
     fn roster_or_first(&self, encrypted: bool) -> Result<Roster, Failure> {
         if let Some(roster) = self.links.roster() {
             return Ok(roster);
@@ -141,7 +141,7 @@ impl Members {
                 .advise("give it one: ringfence serve --server NAME")
         })?;
         self.links.start()?;
-        // A first join that was interrupted may have left one in the pool.
+        // An interrupted first join may have left a roster in the pool. Continue from its revision.
         let revision = self
             .active
             .stored_roster()
@@ -155,13 +155,14 @@ impl Members {
         })
     }
 
-    /// The active server's end. A pool on a single server restarts afterwards, to open its disks through its lender.
+    /// Handles a request to join, on the active server. After the first join, this server restarts to open its disks through its
+    /// lender.
     pub(in crate::members) fn admit_invited(
         &self,
         join: Join,
         reply: &mut dyn FnMut(Result<Joined, Failure>),
     ) {
-        // Anybody can ask, so nobody waits for the lock without an invitation.
+        // Anybody can send this request, so check the invitation before waiting for the lock.
         if let Err(failure) = invitation::check(
             &self.state,
             &join.secret,
@@ -211,7 +212,7 @@ impl Members {
                 ))
                 .advise("upgrade ringfence on this computer, and use the same invitation again"));
             }
-            // The addresses of its disks contain the name.
+            // The new server takes the old name, because the addresses of its disks contain that name.
             (peer.name, server.name) = (old.name.clone(), old.name.clone());
             if roster.with(&old.fingerprint).is_some() {
                 self.replaceable(&old.name, peer.is_witness)?;
@@ -223,7 +224,7 @@ impl Members {
         let same = |other: &&Peer| other.name == peer.name || other.fingerprint == peer.fingerprint;
         match roster.computers.iter().find(same) {
             None => check_room(&roster)?,
-            // It has missed the answer.
+            // The computer has joined already, and asks again because it has missed the answer.
             Some(known)
                 if (&known.name, &known.fingerprint, known.is_witness)
                     == (&peer.name, &peer.fingerprint, peer.is_witness) => {}
@@ -261,7 +262,7 @@ impl Members {
         }
         if !self.links.is_in_pool() {
             self.storage.make_durable_for(&peer.name)?;
-            // The server's key must be the same after the restart.
+            // This stores the server's key, which must be the same after the restart.
             self.active.set_shared_pool(None)?;
             self.active.change_record(|record| record.servers.clear())?;
         }
@@ -303,7 +304,7 @@ impl Members {
         })
     }
 
-    /// The end of the computer that joins.
+    /// Joins the pool of `invitation`. This runs on the computer that joins.
     pub(super) fn accept_invitation(
         &self,
         invitation: Invitation,
@@ -323,7 +324,7 @@ impl Members {
                 "a server or witness that joins must have none: remove its devices ('ringfence device remove'), and add them to the other pool \
                  afterwards",
             )?;
-        // The key must be the same if it has to ask again.
+        // This stores the server's key, which must be the same if the join has to be repeated.
         self.active.set_shared_pool(None)?;
 
         member::join(

@@ -1,4 +1,4 @@
-//! Joining a pool of shared disks: the end of the new server, and that of the active one.
+//! Joining a pool of shared disks: the steps of the new server, and those of the active server.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use crate::route::Route;
 use crate::talk::{Ask, Request};
 use crate::{Notice, addresses, talk};
 
-/// Longer than an active server leaves its mark alone.
+/// A wait that is longer than the interval between two heartbeats of an active server.
 const A_SIGN: Duration = Duration::from_millis(1200);
 
 impl Members {
-    /// A daemon without a pool stands by for the one on `paths` from now on.
+    /// Makes this daemon, which must have no pool, a standby for the pool on `paths`.
     pub(super) fn join_through_disks(
         &self,
         paths: Vec<PathBuf>,
@@ -72,7 +72,7 @@ impl Members {
         Ok(servers)
     }
 
-    /// Pool and identity of a device.
+    /// Reads a device's label, and returns the UUIDs of its pool and of the device.
     fn identify(&self, entry: &Entry, disk: &Arc<Disk>) -> Result<(Uuid, Uuid), Failure> {
         let (path, disk) = (entry.path.display().to_string(), Arc::clone(disk));
         let label = self
@@ -88,7 +88,8 @@ impl Members {
             })
     }
 
-    /// Asks the server that serves the pool; where none does, this one will.
+    /// Asks the active server to admit this one, and returns the pool's servers. If no server is active, the join succeeds with
+    /// an empty list, and this server will take over.
     fn ask_to_join(
         &self,
         pool: Uuid,
@@ -105,7 +106,7 @@ impl Members {
                 let mark = marks
                     .into_iter()
                     .max_by_key(|it| (it.opening, it.counter))?;
-                // Any device's copy will do, because one may be damaged.
+                // Use the newest notice of any device, because the notice on one device may be damaged.
                 notices.retain(|it| it.pool == mark.pool);
                 Some((
                     mark,
@@ -150,14 +151,14 @@ impl Members {
             std::thread::sleep(A_SIGN);
             let moves = look(disks)?.is_none_or(|(now, _)| now != mark);
             if !moves {
-                // It has died: there is nobody to ask.
+                // The serving mark has not changed, so its server has died, and there is nobody to ask.
                 return Ok(Vec::new());
             }
         }
         asked
     }
 
-    /// The active server's end. `counter` is the latest heartbeat that the new server has seen.
+    /// Handles a request to join, on the active server. `counter` is the latest heartbeat that the new server has seen.
     pub(in crate::members) fn admit_through_disks(
         &self,
         from: &Sender,
@@ -196,8 +197,8 @@ impl Members {
         reply
     }
 
-    /// Shares the pool from now on: other computers are kept from its devices, and nothing that was answered dies with this one.
-    /// Returns true if the daemon must restart to stop using the page cache.
+    /// Admits the server `with`. At the first join, this also makes the pool shared: it takes the devices, so that other servers
+    /// cannot write, and makes acknowledged writes durable. Returns true if the daemon must restart to stop using the page cache.
     fn share(&self, with: &Sender) -> Result<bool, Failure> {
         if self.active.is_shared() {
             return self

@@ -17,7 +17,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 impl Members {
-    /// Takes a computer's devices out of the pool. It needs no fence, because the others will refuse it.
+    /// Removes a computer's devices from the pool. The computer need not be fenced, because the others will refuse its
+    /// connections.
     pub(super) fn remove_devices_of(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
         if name == self.active.name() {
             return Err(Failure::refused(format!("{name} serves the pool"))
@@ -47,7 +48,7 @@ impl Members {
         Ok(())
     }
 
-    /// The last step. The computer cannot use its invitation again.
+    /// The last step of a removal: withdraws the computer's invitation, and removes the computer from the roster.
     pub(super) fn remove_from_roster(&self, peer: &Peer) -> Result<(), Failure> {
         crate::local_disks::invitation::withdraw(&self.state, &peer.fingerprint, Timestamp::now())?;
         if let Some(mut roster) = self.links.roster() {
@@ -57,7 +58,7 @@ impl Members {
         Ok(())
     }
 
-    /// What to do about a computer that the pool still needs.
+    /// Advice for the operator when the computer `name` cannot be removed because the pool still needs it.
     fn way_to_remove(&self, name: &str) -> String {
         let mut computers = self.links.roster().into_iter().flat_map(|it| it.computers);
         if computers.any(|it| it.name == name && it.is_witness) {
@@ -82,7 +83,7 @@ impl Members {
         )
     }
 
-    /// The last computer serves the pool as a single server again.
+    /// Makes the last server of a pool of local disks a single server again, and restarts it.
     pub(super) fn stop_lending(&self, stop_chores: &dyn Fn()) -> Result<(), Failure> {
         let _turn = self.turn.lock();
         let computers = self
@@ -106,7 +107,7 @@ impl Members {
         self.need_local_disks(false)?;
         self.active
             .change_record(|record| (record.servers, record.roster) = Default::default())?;
-        // The chores would list the devices by their addresses again.
+        // Stop the periodic work first. It would write the devices' lent addresses into the device list again.
         stop_chores();
         self.active.become_single(&mut self.storage.lock_list())?;
         self.active.start_again("it is a single server again");

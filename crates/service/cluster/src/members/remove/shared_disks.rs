@@ -44,7 +44,7 @@ impl Members {
         Ok(server)
     }
 
-    /// This server alone has the pool again.
+    /// Makes the last server of a pool of shared disks a single server again.
     pub(super) fn stop_sharing(&self) -> Result<(), Failure> {
         let key = self.active.key();
         let known = self.active.known_servers();
@@ -71,7 +71,8 @@ impl Members {
         self.active.set_shared_pool(None)
     }
 
-    /// Waits until a server reports again, or has been silent for as long as a proof is valid.
+    /// Waits until the server `name` reports again, and returns true. Returns false once it has been silent for as long as a
+    /// proof is valid.
     fn still_reports(&self, name: &str) -> bool {
         let asked = Instant::now();
         loop {
@@ -84,7 +85,7 @@ impl Members {
         }
     }
 
-    /// Keeps a server from the devices by its methods, as a takeover would.
+    /// Fences a server with its fence methods, as a takeover would.
     fn fence(&self, server: &KnownServer) -> Result<(), String> {
         let reserved = servers::unreserved(&self.pool).is_empty();
         let mut fences = Fences::default();
@@ -102,7 +103,8 @@ impl Members {
         if is_off {
             return Ok(());
         }
-        // Reservations stop its writes, but not its next takeover. Only a server that reads of its removal refrains from that.
+        // Reservations stop the server's writes, but not its next takeover. Only a version that reads its removal in the notice
+        // refrains from taking over, and a version without features does not.
         if server.features.is_empty() {
             return Err("its version would take the pool over again if it came back".to_owned());
         }

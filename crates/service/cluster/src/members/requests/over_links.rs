@@ -17,7 +17,7 @@ use crate::local_disks::probe::Probes;
 use crate::local_disks::{files, forward, moved};
 use crate::members::Members;
 
-/// What only the active server has.
+/// The parts that are available only while this server is active.
 struct Serving {
     members: Arc<Members>,
     /// Carries out the commands that standbys pass on.
@@ -25,7 +25,7 @@ struct Serving {
 }
 
 impl Serving {
-    /// The first join has stored the roster, and only the next start shares the pool.
+    /// Whether the first join has just stored the roster. The pool becomes shared only after the restart that follows.
     fn is_restarting(&self) -> bool {
         self.members.links.is_in_pool() && !self.members.active.is_shared()
     }
@@ -38,12 +38,12 @@ pub struct Requests {
     /// Wakes the standby.
     orders: mpsc::Sender<Order>,
     serving: OnceLock<Serving>,
-    /// The files that other servers have had created. No other file is ever deleted for them.
+    /// The files that this server has created at the request of another server. [`Call::DeleteFile`] deletes only these.
     created: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl Requests {
-    /// Answers at `links` from now on.
+    /// Creates the service, and makes it answer the requests that arrive at `links`.
     pub fn install(
         links: &Arc<Links>,
         probes: &Arc<Probes>,
@@ -60,7 +60,7 @@ impl Requests {
         requests
     }
 
-    /// This daemon serves the pool, until it restarts.
+    /// Enables the requests that only the active server answers. They stay enabled until the daemon restarts.
     pub fn serve(&self, members: Arc<Members>, commands: Arc<dyn Handler>) {
         self.serving.get_or_init(|| Serving { members, commands });
     }
@@ -95,7 +95,7 @@ impl Service for Requests {
             Ok(_) => (channel.receive_data()?, channel.receive()?),
             Err(_) => (api::protocol::Pieces::default(), channel.receive_short()?),
         };
-        // The answer to an operator's command has another form.
+        // The answer to a forwarded command is a `Frame`, not a `Result`. That also applies to the error for an unknown request.
         let is_command = call.get("forward").is_some();
         let call =
             match serde_json::from_value(call).map_err(|error| links::unknown_request(&error)) {
@@ -177,7 +177,7 @@ impl Service for Requests {
                 let links = self.links.upgrade()?;
                 host::state_file::worker::condition(links.state()).fault(links.state())
             })),
-            // The daemon may be ending.
+            // Sending the order fails only if the daemon is ending.
             Call::Closed => {
                 channel.send(&caller.server().map(|_| drop(self.orders.send(Order::Look))))
             }

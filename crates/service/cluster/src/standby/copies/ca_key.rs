@@ -41,7 +41,8 @@ impl KeyCopier {
             return;
         }
         let key = self.https.ca().map(|it| it.key);
-        // The witness has a copy of the notice, and could name itself in it.
+        // Never exchange the key with a witness. A witness has a copy of the notice, and could name itself as the active server
+        // in it.
         let is_server =
             !links.is_in_pool() || links.peer(&notice.server).is_ok_and(|it| !it.is_witness);
         let is_removed = notice.removed.contains(&self.server_key);

@@ -8,7 +8,7 @@ use credentials::exchange::{Offer, Reply};
 use crate::request::Topic;
 use crate::route::Route;
 
-/// The answer waits for a commit of the pool.
+/// How long to wait for the answer, which comes only after a commit of the pool.
 const ANSWER: Duration = Duration::from_secs(20);
 
 /// Sends `offer` to the active server.

@@ -18,7 +18,7 @@ const EVERY: Duration = Duration::from_secs(1);
 /// Runs the exchanges on a thread, one after the other.
 pub(super) struct EventCopier {
     copies: Arc<Copies>,
-    /// It returns the last message of the active server.
+    /// The thread of the latest exchange. It returns the active server's last message.
     running: Option<JoinHandle<Option<Message>>>,
     due: Instant,
 }

@@ -1,4 +1,5 @@
-//! A takeover reads each label first, and leaves out a device whose label it refuses. A standby does the same now and then.
+//! A takeover first reads each device's label, and leaves out a device whose label is wrong. A standby repeats that check
+//! periodically, so that its proof predicts the result.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use super::OpenDevice;
 const EVERY: Duration = Duration::from_secs(20);
 const AFTER_PROBLEM: Duration = Duration::from_secs(2);
 
-/// The checks of one device.
+/// The state of the periodic label check of one device.
 pub(super) struct LabelCheck {
     due: Instant,
     running: Option<mpsc::Receiver<Option<String>>>,

@@ -1,4 +1,4 @@
-//! The devices of a standby in a pool of local disks: finding those that have new names, and telling which computers have a vote.
+//! The devices of a standby in a pool of local disks: finding disks whose paths have changed, and counting the votes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,8 @@ fn computer_of(path: &Path) -> Option<String> {
 }
 
 impl PoolOpener {
-    /// Opens the device at `address`. If that is no device that this server lacks, its server looks for one.
+    /// Opens the device at `address`. If that fails, or yields a device that is open already, the disk's server searches for a
+    /// missing one.
     pub(super) fn open_lent(
         &self,
         links: &Links,
@@ -56,7 +57,8 @@ impl PoolOpener {
 }
 
 impl Devices {
-    /// The devices of the pool. After a power cut there is no notice until a device was found.
+    /// The pool's devices according to the notice, or else to the state directory. After a power cut, there is no notice until a
+    /// device has been found.
     pub(super) fn known_devices(&self) -> Option<Known> {
         match &self.notice {
             Some(notice) => Some(known(self.opener.pool, notice)),
@@ -85,7 +87,7 @@ impl Devices {
         self.away.keys().filter_map(search).collect()
     }
 
-    /// Ends the searches once all devices are open. Returns what this server sees of the computers, in a pool of local disks.
+    /// Ends the searches once all devices are open, and returns the votes that this server reaches. `None` on shared disks.
     pub(in crate::standby) fn follow_votes(&mut self) -> Option<Votes> {
         if !self.links.is_in_pool() {
             return None;

@@ -1,4 +1,4 @@
-//! What the marks and the notice on the devices say about the servers.
+//! What the serving marks and the notice on the devices say about the servers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::Notice;
 use crate::notice::KnownServer;
 
 impl Devices {
-    /// Reads the marks of all devices at once, and the notice if they name a new one. Returns whether the active server must now
-    /// be reached in another way.
+    /// Reads the serving marks of all devices in parallel, and the notice if the marks name a new one. Returns whether the active
+    /// server's portals or secret have changed.
     pub(in crate::standby) fn look(&mut self) -> Result<bool, Failure> {
         let disks: Vec<_> = self
             .open
@@ -103,7 +103,8 @@ impl Devices {
             .notice
             .as_ref()
             .map_or(0, |notice| notice.devices.len());
-        // This computer's own list may have devices that have left the pool, or newer ones than an old notice has.
+        // Unless the notice is current, use the larger count. This server's own list may have devices that have left the pool,
+        // but also devices that are newer than the notice.
         self.watch.has_devices(match self.is_notice_current {
             true => listed,
             false => listed.max(self.open.len() + self.away.len()),
@@ -142,13 +143,13 @@ impl Devices {
             || self.links.is_in_pool() && self.links.me().is_none()
     }
 
-    /// Whether it has seen the mark of an active server change lately.
+    /// Whether this server has recently seen the serving mark of an active server change.
     pub(in crate::standby) fn sees_heartbeat(&self) -> bool {
         self.last_mark.as_ref().is_some_and(|mark| mark.serving)
             && self.open.iter().any(OpenDevice::has_heartbeat)
     }
 
-    /// Whether a server is active: the newest mark has changed within `limit`.
+    /// Whether a server is active: the newest serving mark has changed within `limit`.
     pub(in crate::standby) fn is_served(&self, limit: Duration) -> bool {
         let serves = self.watch.last().is_some_and(|mark| mark.serving);
         let still = self.watch.still_for(reactor::now());
@@ -194,7 +195,7 @@ impl Devices {
         self.notice_of.0
     }
 
-    /// The newest mark, unless it says that its server has closed the pool.
+    /// The newest serving mark, unless it says that its server has closed the pool.
     pub(in crate::standby) fn heartbeat(&self) -> Option<&ServingMark> {
         self.last_mark.as_ref().filter(|mark| mark.serving)
     }

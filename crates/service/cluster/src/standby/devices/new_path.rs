@@ -13,7 +13,7 @@ use links::Address;
 
 use super::{Devices, OpenDevice, PoolOpener};
 
-/// A device at its new path, and where the standby says whether it uses it.
+/// A device that was opened at its new path, and the channel on which the standby replies whether it accepts the device.
 pub(super) type Offer = (OpenDevice, mpsc::Sender<Result<(), Failure>>);
 
 impl PoolOpener {

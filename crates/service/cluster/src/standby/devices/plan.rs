@@ -17,15 +17,15 @@ use crate::Notice;
 use crate::proof::{StandbyProof, unseen};
 
 impl OpenDevice {
-    /// Whether it owes an answer. A device that is reconnecting counts only if it has hung before, because the server that
-    /// has just left may be restarting.
+    /// Whether a read of the device has timed out and is still pending. A device that is reconnecting counts only if it has hung
+    /// before, because the previous active server may just be restarting.
     fn is_late(&self) -> bool {
         self.disk.abandoned() > 0 && (self.hangs || !self.disk.is_reconnecting())
     }
 }
 
 impl Devices {
-    /// Why a takeover cannot count on an open device. The plan consists of all others.
+    /// Why a takeover cannot rely on an open device. The devices for which this is `None` form the plan.
     fn left_out(&self, open: &OpenDevice) -> Option<String> {
         let mut listed = self.notice.iter().flat_map(|notice| &notice.devices);
         let needs_reservation = listed.any(|it| it.uuid == open.uuid && !it.unreserved);
@@ -58,8 +58,8 @@ impl Devices {
         self.open.iter().any(|it| it.disk.is_foreign_lun())
     }
 
-    /// A server whose link loses packets, while those to the other computers do not. Opening the pool with its disks would keep
-    /// the guests waiting, so they are taken back afterwards.
+    /// The one server whose link loses packets, if the links to the other computers are healthy and those have a majority.
+    /// Opening the pool with that server's disks would keep the guests waiting, so its disks are taken back afterwards.
     fn server_with_bad_cable(&self) -> Option<String> {
         let mut troubled = self.links.roster()?.computers;
         troubled.retain(|it| self.links.quality(&it.name).has_trouble);
@@ -74,8 +74,9 @@ impl Devices {
         (2 * votes > voters.len() && !server.is_witness).then_some(server.name)
     }
 
-    /// The devices to open the pool with, and whether one of the plan is left out because it is late. Those outside the plan are
-    /// tried too, unless they are late. If an attempt `has_failed`, those behind a bad cable are tried as well.
+    /// Returns the devices to open the pool with, and whether a device of the plan is left out because it is late. Devices
+    /// outside the plan are included too, unless they are late. Devices behind a bad cable are included only if an earlier
+    /// attempt `has_failed`.
     pub(in crate::standby) fn sources(&self, has_failed: bool) -> (Vec<DeviceSource<Disk>>, bool) {
         let shunned = self.server_with_bad_cable().filter(|_| !has_failed);
         let is_shunned = |it: &&OpenDevice| {
@@ -103,7 +104,7 @@ impl Devices {
             .collect()
     }
 
-    /// Asks the targets whether this computer may write. A device that does not answer keeps its last result.
+    /// Asks each device's target whether this server may write. A device that does not answer keeps its last result.
     pub(in crate::standby) fn check_write_protection(&mut self) -> Result<(), Failure> {
         let disks = self.open.iter().map(|open| {
             let is_idle = open.is_answering && open.disk.abandoned() == 0;
@@ -152,7 +153,7 @@ impl Devices {
                 proof
                     .still
                     .extend((!open.has_heartbeat()).then_some(device.uuid));
-                // The open session does not need the file, but the next start does.
+                // The open session does not need the secret file, but the next start does.
                 if let Some(Err(failure)) = open.entry.secret_file.as_deref().map(secret::load) {
                     let name = &device.name;
                     proof

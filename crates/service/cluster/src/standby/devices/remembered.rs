@@ -1,5 +1,5 @@
-//! A standby remembers the counters of the devices. So it notices at a takeover that all of them went back together,
-//! or that some come from a copy of the pool.
+//! A standby remembers the counters of the devices. At a takeover, it can then detect that all devices were reverted together, or
+//! that some come from a clone of the pool.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use volume_manager::standby::{self, PROMPT};
 use super::Devices;
 use crate::standby::counters;
 
-/// Between two reads of the counters.
+/// The interval between two reads of the counters.
 const READ_EVERY: Duration = Duration::from_secs(2);
 
-/// The highest recorded values that this server has seen.
+/// The highest device counters that this server has seen.
 pub(super) struct Remembered {
     follower: Follower,
     read: Option<Instant>,
 }
 
 impl Remembered {
-    /// Begins with what this computer saved when it served the pool or stood by.
+    /// Begins with the counters that this server has saved as an active server or a standby.
     pub(super) fn new(state: &Path) -> Self {
         Self {
             follower: Follower::new(counters::load(state)),
@@ -40,7 +40,7 @@ impl Devices {
         self.remembered.follower.counters().clone()
     }
 
-    /// Reads what the devices have recorded, if that is due.
+    /// Reads the counters that the devices have recorded, at most once in [`READ_EVERY`].
     pub(in crate::standby) fn remember_counters(&mut self) -> Result<(), Failure> {
         if self
             .remembered
