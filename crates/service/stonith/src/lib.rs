@@ -1,6 +1,6 @@
-//! STONITH: fencing methods that act on the computer itself, outside of the target.
+//! STONITH: fence methods that power off, reset or pause a guest or a server, instead of blocking it at the target.
 //!
-//! Everything here blocks, for at most the time it is given, and belongs on a thread of its own.
+//! Every function here blocks until it is done or its time limit is reached. Call it on a thread of its own.
 
 mod qmp;
 mod socket;
@@ -11,35 +11,35 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-/// That a member was fenced, in words for the event log.
+/// The evidence that a guest or a server was fenced, as a message for the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FenceProof(pub String);
 
-/// Why a method has not proven that the member is fenced. It may have been all the same.
+/// Why a method could not prove that a guest or a server is fenced. The fence may have taken effect anyway.
 #[derive(Debug, Error)]
 pub enum MethodFailure {
     /// The program is not there, or cannot be run.
     #[error("{agent} cannot be run: {reason}")]
     NotRunnable {
-        /// The agent as named.
+        /// The agent's name, as configured.
         agent: String,
-        /// What the system says.
+        /// The reason, such as the operating system's error.
         reason: String,
     },
-    /// It did not end in its time and was killed.
+    /// The agent or QEMU did not finish within the time limit. An agent is killed then.
     #[error("{what} did not finish within {seconds} s")]
     TimedOut {
         /// What was waited for.
         what: String,
-        /// The limit.
+        /// The time limit.
         seconds: u64,
     },
-    /// It ended with another status than success.
+    /// The agent or QEMU reported a failure, or did not confirm the fence.
     #[error("{what} failed: {reason}")]
     Refused {
         /// What was tried.
         what: String,
-        /// What it said.
+        /// The error message.
         reason: String,
     },
     /// An option is missing, or has a value that is not known.
@@ -50,7 +50,7 @@ pub enum MethodFailure {
 /// The options of a method.
 pub type Options = BTreeMap<String, String>;
 
-/// Looks at a STONITH method before it is needed: the agent is there and says what it is, the options make sense.
+/// Checks a STONITH method before it is needed: its options are valid, and its agent exists and answers `metadata`.
 ///
 /// # Errors
 /// [`MethodFailure`].
@@ -61,7 +61,8 @@ pub fn check(agent: &str, options: &Options) -> Result<(), MethodFailure> {
     stonith::check(agent, options)
 }
 
-/// Asks how the computer of `member` is, as [`fence`] would: whoever answers that can fence it, too.
+/// Tests a method by asking its agent for the power state of `member`. An agent that can report the state is assumed to be able
+/// to fence too. For `qmp`, only the options are checked.
 ///
 /// # Errors
 /// [`MethodFailure`].
@@ -77,7 +78,7 @@ pub fn probe(
     stonith::probe(agent, options, member, limit)
 }
 
-/// Fences the computer of `member` by `agent` within `limit`.
+/// Fences the guest or server `member` with `agent`, within `limit`.
 ///
 /// # Errors
 /// [`MethodFailure`]: there is no proof that it is fenced.

@@ -1,12 +1,15 @@
-//! `stonith:qmp`: a QEMU computer by its QMP socket (QEMU Computer Protocol; `-qmp unix:PATH,server=on,wait=off`).
+//! `stonith:qmp`: fences a QEMU virtual machine through its socket for the QEMU Machine Protocol (QMP).
+//! QEMU creates that socket with `-qmp unix:PATH,server=on,wait=off`.
 //!
 //! Options: `socket=PATH`, `action=reset|quit|pause` (default `reset`), `missing=off`.
 //!
-//! **What is a proof**: the event RESET; a status other than running; or the end of QEMU. That has ended when nobody listens on
-//! its socket any more: the connection is refused, or the socket that it has just answered on is removed, as it does when it ends
-//! in order. A connection that ends is none by itself, and neither is the event SHUTDOWN, which comes while the processors still
-//! run: both are looked into. A socket that is not there from the start may be a slip in the path; `missing=off` says that it is
-//! none.
+//! A fence is proven by the event RESET, by a status other than running, or by the exit of QEMU. QEMU has exited if its socket
+//! refuses connections. It has also exited if the socket on which it has just answered is gone, because a clean exit removes the
+//! socket.
+//!
+//! A closed connection proves nothing by itself. Neither does the event SHUTDOWN, which comes while the virtual CPUs still run.
+//! Both lead to a further check. A socket that is missing from the start may be a typo in the path, so it counts as proof only
+//! with `missing=off`.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -22,7 +25,7 @@ use super::{FenceProof, MethodFailure, Options};
 /// The name of this method.
 pub(super) const AGENT: &str = "qmp";
 
-/// How long QEMU may take to end after it has hung up, and how often it is looked at.
+/// How long QEMU may take to exit after it has closed the connection.
 const END_LIMIT: Duration = Duration::from_secs(10);
 const END_LOOK: Duration = Duration::from_millis(50);
 
@@ -46,15 +49,15 @@ impl Action {
     }
 }
 
-/// What an operator has said of a computer.
+/// The parsed options of the method.
 struct Settings<'a> {
     socket: &'a Path,
     action: Action,
-    /// A socket that is not there is that of a computer that is off.
+    /// A missing socket means that the virtual machine is off.
     missing_is_off: bool,
 }
 
-/// The options name a socket and an action; the computer may be off now.
+/// Validates the options. It does not connect, because the virtual machine may be off now.
 pub(super) fn check(options: &Options) -> Result<(), MethodFailure> {
     parse(options).map(drop)
 }
@@ -100,7 +103,7 @@ fn parse(options: &Options) -> Result<Settings<'_>, MethodFailure> {
     })
 }
 
-/// A conversation with a deadline.
+/// A QMP connection with a deadline.
 struct Monitor {
     reader: BufReader<UnixStream>,
     deadline: Instant,
@@ -149,8 +152,8 @@ impl Monitor {
         }
     }
 
-    /// Sends a command; `seen` is asked about every message that comes, until it has seen enough, or about `None` at the end of
-    /// the connection. An error that QEMU answers is one here.
+    /// Sends a command, and passes each incoming message to `seen` until that returns true. At the end of the connection, `seen`
+    /// gets `None`. An error reply of QEMU is returned as an error.
     fn command(
         &mut self,
         name: &str,
@@ -211,7 +214,7 @@ fn is_event(message: Option<&Value>, name: &str) -> bool {
     event.is_some_and(|event| event == name)
 }
 
-/// Resets, pauses or ends the computer, and waits for the proof.
+/// Resets, pauses or stops the virtual machine, and waits for the proof of that.
 pub(super) fn fence(options: &Options, limit: Duration) -> Result<FenceProof, MethodFailure> {
     let settings = parse(options)?;
     let socket = settings.socket;
@@ -249,7 +252,7 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<FenceProof, Me
         deadline,
         limit,
     };
-    // One client at a time is served: the greeting comes when it is our turn.
+    // QEMU serves one client at a time, and sends its greeting when this client's turn has come.
     match monitor.next() {
         Ok(Some(greeting)) if greeting.get("QMP").is_some() => {}
         Ok(_) => {
@@ -275,7 +278,7 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<FenceProof, Me
                 hung_up = message.is_none();
                 answered |= is_answer(message);
                 reset |= is_event(message, "RESET");
-                // With -no-reboot it ends, or stops for good, in the place of a reset.
+                // With -no-reboot, QEMU exits or stops the virtual machine instead of resetting it.
                 shutdown |= is_event(message, "SHUTDOWN");
                 hung_up || (answered && (reset || shutdown))
             })?;
@@ -304,7 +307,8 @@ pub(super) fn fence(options: &Options, limit: Duration) -> Result<FenceProof, Me
     }
 }
 
-/// Asks whether the computer runs. QEMU answers when it has done what it was told before.
+/// Proves by `query-status` that the virtual machine is not running. QEMU answers only after it has completed the previous
+/// command.
 fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<FenceProof, MethodFailure> {
     let (mut status, mut hung_up) = (None, false);
     monitor.command("query-status", |message| {
@@ -326,7 +330,8 @@ fn does_not_run(monitor: &mut Monitor, socket: &Path) -> Result<FenceProof, Meth
     }
 }
 
-/// The connection has ended. So has QEMU, if nobody listens on its socket any more.
+/// Waits for proof that QEMU has exited, after it has closed the connection. The proof is that nobody listens on its socket any
+/// more.
 fn ended(monitor: &Monitor, path: &Path) -> Result<FenceProof, MethodFailure> {
     let until = monitor.deadline.min(Instant::now() + END_LIMIT);
     loop {
@@ -334,7 +339,7 @@ fn ended(monitor: &Monitor, path: &Path) -> Result<FenceProof, MethodFailure> {
             Err(Unreachable::Refused | Unreachable::Missing) => {
                 return Ok(FenceProof("QEMU has ended".into()));
             }
-            // It is on its way out, or takes the next client.
+            // QEMU is still exiting, or is still running and accepts new clients.
             Ok(_) | Err(Unreachable::Error(_)) if Instant::now() < until => thread::sleep(END_LOOK),
             Ok(_) | Err(Unreachable::Error(_)) => {
                 return Err(MethodFailure::Refused {
@@ -353,7 +358,8 @@ mod tests {
 
     use super::*;
 
-    /// A QMP socket that answers each command by the lines of `script`, then ends.
+    /// Starts a fake QEMU that answers each command with the lines of `script`, and then exits. Returns the options that name its
+    /// socket.
     fn computer(
         directory: &Path,
         script: &'static [(&'static str, &'static [&'static str])],
@@ -361,7 +367,7 @@ mod tests {
         computer_that(directory, script, false)
     }
 
-    /// As [`computer`]; one that `stays` hangs up and takes others.
+    /// Like [`computer`]. With `stays`, the fake QEMU closes the connection after the script, but keeps listening.
     fn computer_that(
         directory: &Path,
         script: &'static [(&'static str, &'static [&'static str])],
@@ -452,7 +458,7 @@ mod tests {
                 true,
                 true,
             ),
-            // The event comes while the processors still run.
+            // SHUTDOWN comes while the virtual CPUs still run, so it is no proof.
             (
                 &[
                     ("qmp_capabilities", &[GOOD]),
@@ -462,7 +468,7 @@ mod tests {
                 true,
                 false,
             ),
-            // It hangs up and lives on.
+            // QEMU closes the connection, but keeps running.
             (
                 &[("qmp_capabilities", &[GOOD]), ("system_reset", &[GOOD])],
                 true,

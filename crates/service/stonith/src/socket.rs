@@ -9,9 +9,10 @@ use std::{io, thread};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect as dial};
 
-/// Between two attempts.
+/// The pause between two attempts to connect.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often in a row nobody must be listening: a process that starts makes its socket before it listens there.
+/// How many consecutive refusals prove that the process has ended. One is not enough, because a starting process creates its
+/// socket before it listens.
 const REFUSALS: u32 = 4;
 
 /// Why there is no connection.
@@ -21,25 +22,25 @@ pub(super) enum Unreachable {
     Refused,
     /// There is no such socket.
     Missing,
-    /// Anything else, which tells nothing of the process.
+    /// Any other error. It does not show whether the process is running.
     Error(io::Error),
 }
 
-/// Connects to `path`, and waits until `deadline` for a place in the queue of whoever listens there.
+/// Connects to `path`. If the listener's backlog is full, it retries until `deadline`.
 pub(super) fn connect(path: &Path, deadline: Instant) -> Result<UnixStream, Unreachable> {
     let mut refusals = 0;
     loop {
         match attempt(path) {
             Ok(stream) => return Ok(stream),
             Err(Errno::NOENT) => return Err(Unreachable::Missing),
-            // A plain file refuses as well, and no process stands behind it.
+            // Connecting to a regular file is refused too, but says nothing about a process.
             Err(Errno::CONNREFUSED) if is_socket(path) => {
                 refusals += 1;
                 if refusals == REFUSALS {
                     return Err(Unreachable::Refused);
                 }
             }
-            // Others wait there already.
+            // The listener's backlog is full.
             Err(Errno::AGAIN) if Instant::now() < deadline => refusals = 0,
             Err(Errno::AGAIN) => return Err(Unreachable::Error(io::ErrorKind::TimedOut.into())),
             Err(error) => return Err(Unreachable::Error(error.into())),
@@ -48,7 +49,7 @@ pub(super) fn connect(path: &Path, deadline: Instant) -> Result<UnixStream, Unre
     }
 }
 
-/// One attempt that does not wait: the connection of the standard library waits for ever where the queue is full.
+/// Makes one non-blocking attempt to connect. The standard library's `connect` would wait forever while the backlog is full.
 fn attempt(path: &Path) -> Result<UnixStream, Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;

@@ -1,5 +1,5 @@
-//! Programs of the fence-agents convention: options by standard input, one `key=value` a line; the exit status says it
-//! all. `off`, `reboot`: 0 is done. `status`: 0 is on, 2 is off.
+//! Runs programs that follow the convention of the fence-agents package. The options go to standard input, one `key=value` per
+//! line, and the exit status is the result. For `off` and `reboot`, 0 means success. For `status`, 0 means on and 2 means off.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -12,18 +12,18 @@ use super::{FenceProof, MethodFailure, Options};
 /// Where agents are looked for.
 const DIRECTORIES: [&str; 4] = ["/usr/local/sbin", "/usr/sbin", "/usr/local/bin", "/usr/bin"];
 
-/// How long an agent may take to say what it is.
+/// How long an agent may take for the action `metadata`.
 const METADATA_LIMIT: Duration = Duration::from_secs(20);
 
 /// The exit status of `status` for a computer that is off.
 const STATUS_OFF: i32 = 2;
 
-/// The options that are known to be no secrets. The values of all others are removed from what an agent says.
+/// The options that are known not to be secret. The values of all other options are removed from an agent's output.
 const PUBLIC_OPTIONS: [&str; 8] = [
     "ip", "ipaddr", "ipport", "login", "nodename", "plug", "port", "username",
 ];
 
-/// The agent answers to `metadata`, and its options name no action that is not one.
+/// Checks that the option `action` is valid, and that the agent succeeds with the action `metadata`.
 pub(super) fn check(agent: &str, options: &Options) -> Result<(), MethodFailure> {
     action(options)?;
     let ended = run(agent, "metadata", &Options::new(), METADATA_LIMIT)?;
@@ -36,7 +36,7 @@ pub(super) fn check(agent: &str, options: &Options) -> Result<(), MethodFailure>
     })
 }
 
-/// The agent says whether the computer is on or off.
+/// Checks that the agent can report whether `member` is on or off.
 pub(super) fn probe(
     agent: &str,
     options: &Options,
@@ -53,8 +53,8 @@ pub(super) fn probe(
     }
 }
 
-/// The options with the name of the computer, where the operator named no other. Agents take nodename only without a plug, or not
-/// at all.
+/// Returns the options without `action`, and with a `plug` that names the computer to fence. Unless the operator has given `plug`
+/// or `port`, the plug is `nodename`, or else `member`. `nodename` alone is not enough, because some agents ignore it.
 fn for_computer(options: &Options, member: &str) -> Options {
     let mut options = options.clone();
     options.remove("action");
@@ -65,7 +65,7 @@ fn for_computer(options: &Options, member: &str) -> Options {
     options
 }
 
-/// Runs `off` and asks whether the computer is off, or `reboot`, which agents confirm themselves.
+/// Runs the action `off` and confirms it with `status`, or runs the action `reboot`, which agents confirm themselves.
 pub(super) fn fence(
     agent: &str,
     options: &Options,
@@ -141,13 +141,13 @@ fn run(
         agent: agent.into(),
         reason: error.to_string(),
     };
-    // Passwords are among the options: they go by the standard input.
+    // The options may include passwords, so they go to standard input and not on the command line.
     let mut input = format!("action={action}\n");
     for (key, value) in options {
         input.push_str(&format!("{key}={value}\n"));
     }
     let mut secrets = options.clone();
-    // A switch such as `lanplus=1` would hide a part of every address.
+    // One-character values are not hidden. Otherwise a switch such as `lanplus=1` would remove each "1" from the agent's output.
     secrets.retain(|key, value| !PUBLIC_OPTIONS.contains(&key.as_str()) && value.len() > 1);
     program::run(&path, &[], input, limit)
         .map_err(not_runnable)?
@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// A fence agent whose computer is a file: it is on while the file is there.
+    /// Creates a fake fence agent. Its computer counts as on while the file `on` exists.
     fn agent(directory: &std::path::Path, body: &str) -> String {
         let path = directory.join("fence_test");
         let state = directory.join("on");
