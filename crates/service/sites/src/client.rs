@@ -39,15 +39,15 @@ pub struct Tuning {
     pub compress: bool,
 }
 
-/// What a [`Client`] needs to know of its group.
+/// The settings and the byte counter of the replica group for which a [`Client`] sends.
 pub struct Sending {
-    /// The settings now. They may change during a transfer.
+    /// Returns the current settings. They may change during a transfer.
     pub tuning: Box<dyn Fn() -> Tuning + Send + Sync>,
     /// Counts the bytes that are sent, after compression.
     pub wire_bytes: Arc<AtomicU64>,
 }
 
-/// The calls of one group to its other site. Dropping it closes its connections.
+/// Sends the requests of one replica group to the other site. Dropping it closes its connections.
 pub struct Client(Arc<Shared>);
 
 struct Shared {
@@ -55,7 +55,7 @@ struct Shared {
     name: String,
     site: Site,
     sending: Sending,
-    /// All connections keep to the rate together. Its time counts from `created`.
+    /// Limits the total rate of all connections. Its times are measured from `created`.
     rate: Rate,
     created: Instant,
     /// The position of the address that has worked last.
@@ -105,7 +105,7 @@ struct Call {
 struct Connection {
     stream: Stream,
     codec: Codec,
-    /// The handle by which it is closed from another thread.
+    /// A second handle of the socket, with which another thread can close the connection.
     socket: Arc<TcpStream>,
     used: Instant,
 }
@@ -189,7 +189,7 @@ fn in_words(error: &io::Error) -> String {
     }
 }
 
-/// Uses an invitation of `site`.
+/// Pairs this site with `site`, using the secret of its invitation.
 ///
 /// # Errors
 /// The site cannot be reached, or refuses.
@@ -279,7 +279,7 @@ impl Shared {
             }
             let result = self.exchange(&mut connection, &call.request, call.frames);
             if result.is_err() {
-                // They would fail in the same way, one after the other.
+                // Fail the queued calls too. Otherwise each would fail in the same way, one after the other.
                 for waiting in self.queue.lock().calls.drain(..) {
                     let _ = waiting.reply.send(result.clone());
                 }
@@ -296,7 +296,7 @@ impl Shared {
         frames: Vec<Frame>,
     ) -> Result<Reply, String> {
         let name = &self.name;
-        // The other site closes a connection that is idle.
+        // The other site closes idle connections, so only a recently used connection is reused.
         let mut connection = match kept.take().filter(|it| it.used.elapsed() < PATIENCE / 2) {
             Some(connection) => connection,
             None => {
@@ -329,7 +329,7 @@ impl Shared {
         };
         let mut output = BufWriter::with_capacity(WRITE_BYTES, paced);
         let written = codec.write(&mut output, request, &frames, tuning().compress);
-        // Dropping the buffer would write its rest after an error.
+        // Discard the buffer without flushing. Dropping a `BufWriter` would write its remaining bytes, even after an error.
         drop((output.into_parts(), frames));
         self.sending
             .wire_bytes

@@ -20,14 +20,14 @@ pub(crate) const PROTOCOL: &[u8] = b"ringfence-site/1";
 pub(crate) const GREETING_BYTES: usize = 16 << 10;
 /// How long a connection may be silent until its greeting is answered.
 pub(crate) const GREETING_PATIENCE: Duration = Duration::from_secs(10);
-/// How long it may be silent afterwards.
+/// How long a connection may be silent after the greeting.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// A site that is still at work says so this often.
+/// How often a site that is still working on a request tells the sender so.
 pub(crate) const STILL_WORKING_EVERY: Duration = Duration::from_secs(5);
-/// The buffer below TLS, which would read 4 KiB at a time.
+/// The size of the read buffer below TLS. Without it, TLS would read 4 KiB at a time.
 const READ_BYTES: usize = 256 << 10;
 
-/// Why a site calls.
+/// The first message of a connection. It says whether the caller wants to pair or to replicate.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Greeting {
@@ -38,14 +38,14 @@ pub(crate) enum Greeting {
 /// The answer to a greeting.
 pub(crate) type Welcome = Result<(), Failure>;
 
-/// What a site says when it uses an invitation.
+/// The message with which a site accepts an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pairing {
     /// The secret of the invitation.
     pub secret: String,
-    /// The name that it proposes for itself.
+    /// The name that the calling site proposes for itself.
     pub name: String,
-    /// Where it listens. The address `0.0.0.0` stands for the one that it calls from.
+    /// The addresses at which the calling site listens. `0.0.0.0` stands for the source address of this connection.
     pub addresses: Vec<String>,
 }
 
@@ -71,7 +71,7 @@ impl Socket {
     }
 }
 
-/// TLS takes the error of a timeout for a socket that is not ready, and would try again.
+/// Turns `WouldBlock` into `TimedOut`. A socket reports a timeout as `WouldBlock`, after which TLS would try again.
 fn timed_out(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "no answer in time"),

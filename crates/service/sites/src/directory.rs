@@ -35,9 +35,9 @@ pub struct Directory {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Site {
-    /// That of its certificate.
+    /// The fingerprint of the site's certificate.
     pub fingerprint: Fingerprint,
-    /// Where it listens, as `HOST:PORT`. They are tried in this order.
+    /// The site's addresses, as `HOST:PORT`. They are tried in this order.
     pub addresses: Vec<String>,
     /// The most space that its replicas may take here.
     pub quota_bytes: Option<u64>,
@@ -46,9 +46,10 @@ pub struct Site {
 /// What an operator has decided about the site that uses an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invited {
-    /// Its name. A site with that name is replaced. The default is the name that the site proposes.
+    /// The name for the invited site. An existing site with that name is replaced. The default is the name that the site
+    /// proposes.
     pub name: Option<String>,
-    /// Its quota.
+    /// The most space that the invited site's replicas may take here.
     pub quota_bytes: Option<u64>,
     /// When the invitation expires.
     pub expires: Timestamp,
@@ -59,7 +60,7 @@ pub struct Invited {
 struct Issued {
     digest: String,
     terms: Invited,
-    /// The site that has used it. That one may use it again, because it may have missed the answer.
+    /// The site that has used the invitation. Only that site may use it again, because it may have missed the answer.
     used_by: Option<Fingerprint>,
 }
 
@@ -70,7 +71,7 @@ fn digest(secret: &str) -> String {
 /// The addresses as `HOST:PORT`. Those without a port get `default_port`.
 ///
 /// # Errors
-/// One is not an address or a name, or there are too many.
+/// An entry is neither an IP address nor a host name, or there are too many entries.
 pub fn checked_addresses(typed: &[String], default_port: u16) -> Result<Vec<String>, Failure> {
     if typed.len() > MOST_ADDRESSES {
         return Err(Failure::usage(format!(
@@ -92,7 +93,7 @@ impl Directory {
     /// A directory with a new key, which listens on the default port.
     ///
     /// # Errors
-    /// The kernel gives no random numbers.
+    /// The kernel provides no random numbers.
     pub fn new() -> Result<Self, Failure> {
         Ok(Directory {
             key_pem: Identity::new_pem().map_err(|error| {
@@ -104,7 +105,7 @@ impl Directory {
         })
     }
 
-    /// What this site shows to the others.
+    /// The certificate and key with which this site authenticates itself to other sites.
     ///
     /// # Errors
     /// The stored key cannot be read.
@@ -135,7 +136,7 @@ impl Directory {
     /// Records an invitation, and returns its secret.
     ///
     /// # Errors
-    /// The kernel gives no random numbers.
+    /// The kernel provides no random numbers.
     pub fn invite(&mut self, terms: Invited) -> Result<String, Failure> {
         let secret = hex::encode(random_bytes::<16>()?);
         self.invitations.push(Issued {
@@ -153,8 +154,8 @@ impl Directory {
         self.invitations.retain(|it| it.digest != digest(secret));
     }
 
-    /// Adds the site that has sent the secret of an invitation, and returns its name. `has_replicas` says whether the pool has
-    /// volumes of an earlier site with some name.
+    /// Adds the site that has sent the secret of an invitation, and returns its name. `has_replicas` says whether the pool still
+    /// has volumes of an earlier site with a given name.
     ///
     /// # Errors
     /// The invitation is not open to that site, or the name that it proposes is taken.
@@ -198,7 +199,7 @@ impl Directory {
         Ok(name)
     }
 
-    /// Adds a site, or replaces the one with that name. A replaced site passes its quota on.
+    /// Adds a site, or replaces the one with that name. If `site` has no quota, it inherits that of the replaced site.
     ///
     /// # Errors
     /// The site has another name already, or there are too many.

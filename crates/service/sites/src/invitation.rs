@@ -9,10 +9,10 @@ use links::pasted_code::{self, from_hexadecimal};
 
 const PREFIX: &str = "rfs1-";
 
-/// What the line says.
+/// The content of the line that an operator pastes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invitation {
-    /// That of the site which invites.
+    /// The certificate fingerprint of the inviting site.
     pub fingerprint: Fingerprint,
     /// Proves that an operator of that site has made the invitation. In hexadecimal.
     pub secret: String,

@@ -19,9 +19,10 @@ use crate::connection::{
 };
 use crate::progress::Reporting;
 
-/// The most connections that have not shown the key of a site.
+/// The most connections that have not yet authenticated as a paired site.
 const MOST_STRANGERS: usize = 32;
-/// The most connections of one site. It sends up to 16 groups at a time, and its operator may add some.
+/// The most connections of one site. A site sends up to 16 groups at a time, and its operator's commands may open more
+/// connections.
 const MOST_OF_A_SITE: usize = 96;
 /// The pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -31,13 +32,14 @@ pub trait Handler: Send + Sync {
     /// Adds the site that uses an invitation.
     ///
     /// # Errors
-    /// What that site is told.
+    /// The pairing is refused. The error is sent to the calling site.
     fn pair(&self, fingerprint: &Fingerprint, pairing: &Pairing) -> Result<(), Failure>;
 
-    /// Whether this is the key of a site.
+    /// Whether `fingerprint` belongs to a paired site.
     fn knows(&self, fingerprint: &Fingerprint) -> bool;
 
-    /// Carries a request out. It calls `wait` for the reply, which keeps the connection alive meanwhile.
+    /// Carries out a request. The implementation waits for the reply by calling `wait`, which keeps the connection alive
+    /// meanwhile.
     fn answer(
         &self,
         fingerprint: &Fingerprint,
@@ -76,7 +78,7 @@ impl Listener {
     /// Opens the port.
     ///
     /// # Errors
-    /// Those of `bind`, or a thread cannot be started.
+    /// The address cannot be bound, or a thread cannot be started.
     pub fn open(
         address: SocketAddr,
         identity: Arc<Identity>,
@@ -204,7 +206,7 @@ impl Shared {
     }
 }
 
-/// Puts in the caller's address where it has asked for that.
+/// Replaces each wildcard address in `pairing` with `from`, the address that the caller has connected from.
 fn called_from(mut pairing: Pairing, from: IpAddr) -> Pairing {
     for address in &mut pairing.addresses {
         if let Some(any) = address
