@@ -1,4 +1,4 @@
-//! Grants.
+//! The commands that set, remove and list grants.
 
 pub(super) mod aliases;
 mod certificates;
@@ -50,7 +50,7 @@ pub(super) fn access(right: AccessRight) -> Access {
     }
 }
 
-/// Windows addresses the LUNs 0 to 254 of a target. An NVMe host has no such limit.
+/// Returns a warning if a Windows guest could not see this LUN. Windows sees only LUNs 0 to 254. NVMe hosts have no such limit.
 fn lun_warning(lun: u16, initiator: &str, access: AccessRight) -> Option<String> {
     (lun >= 255 && access != AccessRight::None && !initiator.starts_with("nqn.")).then(|| {
         format!(
@@ -83,9 +83,9 @@ pub(crate) struct AccessOps {
     credentials: Arc<Credentials>,
     certificates: Arc<Certificates>,
 
-    /// The target name of a restored pool, which the next start uses.
+    /// The target name of a pool that was restored from a backup. The daemon uses it after its next restart.
     restored_name: Mutex<Option<String>>,
-    /// When the expiry of each token was last recorded.
+    /// When the event log last got a warning that each token expires.
     token_warnings: Mutex<Repeats>,
 }
 
@@ -109,7 +109,8 @@ impl AccessOps {
         })
     }
 
-    /// Durable in the pool first, then adopted by the target, which drains what is no longer allowed: promise 1.
+    /// Sets the access of `initiator` to the volume `name`. The grant is committed to the pool first, and then applied to the
+    /// logical unit. After a successful return, no initiator that lost access has I/O in flight.
     pub(super) fn grant(
         &self,
         name: &str,
@@ -212,7 +213,8 @@ impl AccessOps {
         })
     }
 
-    /// Removes a grant, with the same promise as [`AccessOps::grant`]: a more general grant may allow less.
+    /// Removes a grant. A more general grant then applies, and it may allow less. So this waits for I/O in flight, as
+    /// [`AccessOps::grant`] does.
     pub(super) fn grant_remove(
         &self,
         name: &str,
@@ -252,7 +254,8 @@ impl AccessOps {
         Ok(grants_of(&volume))
     }
 
-    /// The role `volumes` must not change who can use the mailbox of a fence domain.
+    /// Refuses a token with the role `volumes` if `volume` is the mailbox of a fence domain. That role must not change the grants
+    /// of a mailbox.
     fn check_mailbox(&self, volume: &PoolVolume<Disk>, operator: &Operator) -> Result<(), Failure> {
         let Operator::Token { token, .. } = operator else {
             return Ok(());
@@ -271,7 +274,8 @@ impl AccessOps {
         Ok(())
     }
 
-    /// The grants that come before the one of `prefix` for some of its initiators: to whom, what, and through which grant.
+    /// Returns the grants that override the grant to `prefix` for some of its initiators. Each tuple has the initiator or the
+    /// longer prefix, its access, and the name of the grant that gives this access.
     fn narrower(&self, volume: &PoolVolume<Disk>, prefix: &str) -> Vec<(String, Access, String)> {
         let (record, policy) = (volume.record(), self.target.policy(volume.uuid()));
         let named = record.grants.iter();
@@ -290,7 +294,8 @@ impl AccessOps {
         all.filter(|(name, ..)| name.starts_with(prefix)).collect()
     }
 
-    /// Every grant that decides for an initiator with this prefix: the general one first, then the narrower ones.
+    /// Returns, for each volume, the grants that apply to initiators with this prefix. The general grant comes first, followed by
+    /// the more specific ones.
     fn grants_to_prefix(&self, prefix: &str) -> Vec<GrantInForce> {
         let mut grants = Vec::new();
         for volume in self.pool.volumes() {
@@ -316,7 +321,8 @@ impl AccessOps {
         grants
     }
 
-    /// Registrations of initiators that may not use the volume: they keep their reservation, and others out.
+    /// Returns the registrations of initiators that have no access to the volume. Such an initiator keeps any reservation that it
+    /// holds, and so can still lock other initiators out.
     fn keys_left(&self, volume: &PoolVolume<Disk>) -> Vec<KeyLeft> {
         let unit = self.target.logical_unit(volume.lun());
         let Some(reservations) = unit.and_then(|unit| unit.reservations()) else {
@@ -341,14 +347,16 @@ impl AccessOps {
         Ok(grants.collect())
     }
 
-    /// What `initiator` may use, and what it is refused by name. Of a domain and of everyone only their own grants.
+    /// Returns the grant that applies to `initiator` on each volume, including grants of `none`. For a fence domain or `*`, it
+    /// returns only the grants to exactly that grantee.
     pub(super) fn grants_to(&self, initiator: &str) -> Result<Vec<GrantInForce>, Failure> {
         let initiator = grantee(initiator).map_err(Failure::usage)?;
         let grants = match Grantee::parse(&initiator).prefix() {
             Some(prefix) => self.grants_to_prefix(prefix),
             None => self.grants_to_name(&initiator),
         };
-        // The answer for a list of names would look like one for each of them.
+        // Refuse a malformed name, such as a list of names, unless a grant or a session has it. The operator would otherwise
+        // think that the result applies to each name in the list.
         if grants.iter().all(|grant| grant.through != initiator)
             && api::names::mistake(&initiator).is_some()
             && self
@@ -362,7 +370,8 @@ impl AccessOps {
         Ok(grants)
     }
 
-    /// It reads the pool's records. A volume has no logical unit while it is reopened, and a revoke must not miss it then.
+    /// Returns the grants that apply to one name. They come from the pool's records, because a volume has no logical unit while
+    /// it is being reopened. A client that revokes access must not miss such a volume.
     fn grants_to_name(&self, initiator: &str) -> Vec<GrantInForce> {
         let is_one = !matches!(
             Grantee::parse(initiator),
@@ -413,7 +422,7 @@ impl AccessOps {
         grants
     }
 
-    /// The grant through which a member of a domain has its access.
+    /// Returns the grantee `domain:NAME` of the fence domain that `initiator` is a member of.
     fn domain_grant(&self, volume: &PoolVolume<Disk>, initiator: &str) -> String {
         let member = self.domains.member_of(volume.record().tenant(), initiator);
         let domain = member
@@ -428,7 +437,8 @@ impl AccessOps {
     }
 }
 
-/// Refuses an exclusive grant while another grant gives access. That of a name which the new prefix covers counts too.
+/// Refuses an exclusive grant while any other grant gives access to the volume. This includes a grant to a name that starts with
+/// the new prefix.
 fn check_alone(
     volume: &PoolVolume<Disk>,
     initiator: &str,
@@ -457,7 +467,7 @@ fn check_alone(
     )
 }
 
-/// Fails while a write of somebody who has lost access could still land.
+/// Fails if a write of an initiator that has lost access could still reach the disk.
 fn check_no_write_is_left(volume: &PoolVolume<Disk>) -> Result<(), Failure> {
     let Some(reason) = volume.writes_refused() else {
         return Ok(());
@@ -489,7 +499,7 @@ fn grants_of(volume: &PoolVolume<Disk>) -> Grants {
         literal: false,
         ..grant(&Grantee::Prefix(prefix).to_string(), right(*access))
     }));
-    // The default is stated, so that the list is never read as if it were open to others.
+    // Always list the default (no access for `*`), so that nobody thinks that unlisted initiators have access.
     if !record.grants.contains_key("*") {
         grants.push(grant("*", AccessRight::None));
     }

@@ -1,4 +1,4 @@
-//! `pool backup`: the pool's configuration as the requests that create it again.
+//! `pool backup`: saves the pool's configuration in the form of the requests that would create it again.
 
 mod restore;
 
@@ -85,7 +85,7 @@ pub(crate) struct BackupOps {
     space: Arc<SpaceOps>,
     whole_pool: Arc<PoolOps>,
 
-    /// One restore runs at a time, because the pool holds the space of one plan.
+    /// Allows only one restore at a time, because the pool can reserve space for only one placement plan.
     turn: Mutex<()>,
 }
 
@@ -124,17 +124,18 @@ impl BackupOps {
     }
 
     pub(super) fn pool_backup(&self, secrets: bool) -> Result<Backup, Failure> {
-        // Neither the pool nor its domains come or go meanwhile.
+        // These locks keep the pool from being imported or exported, and its fence domains from changing, during the backup.
         let shared = self.locks.shared()?;
         let changing_domains = self.fence_domains.hold_changes();
         let volumes = self.pool.volumes();
         let mut records: Vec<_> = volumes.iter().map(|volume| volume.record()).collect();
-        // A view is nothing without its snapshot, and an import may never be completed. The other site creates replicas.
+        // Leave out views, which need their snapshot, and unfinished imports, which may never complete. Also leave out replicas,
+        // which the other site creates.
         records
             .retain(|record| !record.is_view() && !record.incomplete && record.replica.is_none());
-        // The provider's volumes come first, because their LUNs are also their numbers in the pool.
+        // Volumes without a tenant come first, because their LUNs are also their internal numbers in the pool.
         records.sort_by(|a, b| (a.tenant(), a.public_lun()).cmp(&(b.tenant(), b.public_lun())));
-        // After the records, so that every device that they name is known.
+        // List the devices after reading the volume records, so that the list has every device that a record names.
         let infos = lookup::device_infos(&self.pool, &self.threads)?;
         let new_devices = NewDevices::like(&infos);
         let names = infos.iter().map(|info| {
@@ -151,7 +152,7 @@ impl BackupOps {
                 .is_some_and(|it| self.domains.is_mailbox(&it))
                 || documents.iter().any(|it| it.mailbox == record.uuid)
         });
-        // In the order in which a restore plans them: the volumes, then the mailboxes.
+        // Collect the requests in the order in which a restore plans them: first the volumes, then the mailboxes.
         let (mut requests, mut places) = (Vec::new(), Plan::new());
         let mut describe = |record: &VolumeRecord, size_bytes: u64| {
             let request = CreateVolume {
@@ -241,7 +242,7 @@ impl BackupOps {
         Ok(devices.collect())
     }
 
-    /// The volume of `record`, with the size, layout and devices of `request`.
+    /// Returns the request that creates the volume of `record` again. Size, layout and devices come from `request`.
     fn volume_again(
         &self,
         record: &VolumeRecord,
@@ -305,7 +306,7 @@ impl BackupOps {
                 naa: record.designator_text(),
                 serial: record.serial.clone(),
             }),
-            // It is kept with the keys: not known while those cannot be read.
+            // This setting is stored with the keys, so it is unknown while the keys cannot be read.
             registrants: unit
                 .filter(|unit| unit.failure().is_none())
                 .map(|unit| unit.identity().into()),
@@ -320,7 +321,7 @@ impl BackupOps {
         }
     }
 
-    /// All but its mailbox.
+    /// Returns the request that creates `domain` again. The caller adds the mailbox.
     fn domain_anew(&self, domain: &Domain, names: &DeviceNames, secrets: bool) -> DomainCreate {
         let quorum = domain.quorum.as_ref();
         let mut volumes: Vec<String> = domain
@@ -359,7 +360,8 @@ impl BackupOps {
     }
 }
 
-/// Adds the places that the volumes have `now`, if a restore would not find as good ones by itself.
+/// Records the current placement of the volumes (`now`) in the backup, unless a restore would find an equally good one. Also
+/// records the size that each device needs, if that is more than its current size.
 fn record_placement(backup: &mut Backup, volumes: &[CreateVolume], new: &NewDevices, now: Plan) {
     let quorum = &quorum_devices(backup);
     backup.placement = plan::to_record(Wanted { volumes, quorum }, &new.rooms, now);
@@ -371,7 +373,7 @@ fn record_placement(backup: &mut Backup, volumes: &[CreateVolume], new: &NewDevi
     }
 }
 
-/// A method as it is given again.
+/// Returns a fence method as text for the backup. The options of a fence agent are left out unless `secrets` is set.
 fn in_words(method: &Method, secrets: bool) -> String {
     match method {
         Method::Stonith { options, .. } if !secrets && !options.is_empty() => {

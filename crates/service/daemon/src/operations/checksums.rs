@@ -38,7 +38,7 @@ fn period_text(every_s: Option<u64>) -> String {
     every_s.map_or_else(|| "never".to_owned(), seconds_text)
 }
 
-/// Changes of the pool's settings. `None` leaves one as it is.
+/// Changes to the pool's checksum settings. A field that is `None` leaves its setting unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ChecksumChanges {
     default: Option<ChecksumsDefault>,
@@ -92,7 +92,7 @@ impl ChecksumChanges {
     }
 }
 
-/// Whether a request has a period of verification for several copies, which implies checksums.
+/// Whether a request asks for several copies and for regular verification. Such a volume gets checksums automatically.
 fn is_verified_mirror(verify_every: Option<&str>, copies: usize) -> bool {
     copies > 1 && verify_every.is_some_and(|text| matches!(verify_period(text), Ok(Some(_))))
 }
@@ -131,7 +131,7 @@ impl ChecksumOps {
             .run(move || async move { block_checksums::settings(&pool).await })
     }
 
-    /// Whether all servers of the pool know checksums.
+    /// Whether all servers of the pool support checksums.
     fn are_understood(&self) -> bool {
         self.pool.may_write(Feature::BlockChecksums)
     }
@@ -158,7 +158,7 @@ impl ChecksumOps {
             .map_err(|error| explain(&error))
     }
 
-    /// Gives a pool that has just got its first device the defaults of this version.
+    /// Stores this version's default settings in a new pool, after its first device was added.
     pub(super) fn set_up_new_pool(&self) -> Result<(), Failure> {
         self.configure(|settings| *settings = NEW_POOL)
     }
@@ -184,7 +184,7 @@ impl ChecksumOps {
         Ok(())
     }
 
-    /// Adds the pool's settings to a backup, if an operator has chosen others than a new pool has.
+    /// Adds the pool's checksum settings to a backup, if an operator has set them and they differ from those of a new pool.
     pub(super) fn back_up(&self, backup: &mut Backup) -> Result<(), Failure> {
         let mut settings = self.settings()?;
         if std::mem::take(&mut settings.is_chosen) && settings != NEW_POOL {
@@ -195,8 +195,8 @@ impl ChecksumOps {
         Ok(())
     }
 
-    /// Decides for each volume of a backup whether it has checksums. The pool's default does not apply: the volume was without
-    /// them, and its devices may have no room for them.
+    /// Sets `checksums` explicitly for each volume of a backup, so that the pool's default does not apply. A volume that had no
+    /// checksums gets none, because its devices may have no room for them.
     pub(super) fn complete(&self, backup: &mut Backup) {
         for volume in &mut backup.volumes {
             let copies = volume.shape.mirrors.unwrap_or(1);
@@ -211,7 +211,7 @@ impl ChecksumOps {
         wanted.checksums.or(is_implied.then_some(true))
     }
 
-    /// The warning for a new volume that the pool's default would have given checksums.
+    /// Returns a warning if a new volume should have checksums by default, but got none because a server does not support them.
     pub(super) fn withheld_from(&self, record: &VolumeRecord) -> Result<Option<String>, Failure> {
         let is_withheld = record.checksums.is_none()
             && !self.are_understood()
@@ -242,7 +242,7 @@ impl ChecksumOps {
         self.timer.wake(Task::Health);
     }
 
-    /// Turns the checksums of a volume on or off. The caller has taken the volume's turn for changes.
+    /// Turns the checksums of a volume on or off. The caller must hold the volume's change lock.
     pub(super) fn set(&self, name: &str, on: bool, operator: &Operator) -> Result<(), Failure> {
         if lookup::volume(&self.pool, name)?
             .record()
@@ -257,7 +257,8 @@ impl ChecksumOps {
         Ok(())
     }
 
-    /// Whether the pool's default gives a volume checksums when it is mirrored. Those of a store or a slab follow its volumes.
+    /// Whether the volume has no checksums, and the pool's default adds them when it becomes mirrored. This is false for a store
+    /// or a slab, whose checksums depend on the volumes that use it.
     pub(super) fn are_due_with_mirror(&self, name: &str) -> Result<bool, Failure> {
         let lacks_them = |volume: Arc<Volume<Disk>>| {
             volume.record().checksums.is_none() && !self.domains.is_mailbox(&volume)
@@ -266,7 +267,7 @@ impl ChecksumOps {
             && self.settings()?.default.applies_to(2))
     }
 
-    /// Gives a thin volume the checksums that are due, because `jobs` mirror its slabs.
+    /// Turns on the checksums of a thin volume whose slabs `jobs` are mirroring, if the pool's default requires that.
     pub(super) fn add_to_mirror(
         &self,
         name: &str,
@@ -289,7 +290,7 @@ impl ChecksumOps {
         Ok(())
     }
 
-    /// Stores whether the pool's schedule of verifications leaves a volume out.
+    /// Stores whether a volume is exempt from the pool's verification schedule.
     pub(super) fn exempt(&self, name: &str, is_exempt: bool) -> Result<(), Failure> {
         let (pool, volume) = (Arc::clone(&self.pool), lookup::volume(&self.pool, name)?);
         if volume.record().pool_verify.is_exempt == is_exempt {
@@ -303,7 +304,7 @@ impl ChecksumOps {
     }
 }
 
-/// Adds a warning to the first of `jobs`, which mirror a volume without checksums.
+/// Adds the warning that the volume `name` gets no checksums to the first of `jobs`, which are mirroring that volume.
 pub(super) fn warn_of_no_checksums(name: &str, reason: &str, jobs: &mut [Job]) {
     if let Some(job) = jobs.first_mut() {
         job.warnings.push(format!(

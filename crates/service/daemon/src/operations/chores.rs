@@ -26,14 +26,14 @@ use crate::serving::Serving;
 const MEASURE: Duration = Duration::from_secs(1);
 /// How often the chores run when nothing wakes them.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long a failure is left alone.
+/// How long the device chores pause after they have failed.
 const REST: Duration = Duration::from_secs(60);
 
-/// The logical units that may differ from what the pool and the fence domains say.
+/// Tracks the logical units that may be out of date with respect to the pool and the fence domains.
 struct Unfollowed {
     changed: ChangedVolumes,
     luns: BTreeSet<u16>,
-    /// The domains at the last look.
+    /// The fence domains as of the previous run.
     domains: Vec<Arc<Domain>>,
 }
 
@@ -46,7 +46,8 @@ impl Unfollowed {
         }
     }
 
-    /// A domain that has changed is a new object.
+    /// Stores `now`, and returns whether it differs from the previous list. Comparing pointers is enough, because each change of
+    /// a domain creates a new `Arc`.
     fn domains_changed(&mut self, now: Vec<Arc<Domain>>) -> bool {
         let before = std::mem::replace(&mut self.domains, now);
         !before

@@ -52,7 +52,7 @@ impl Operations {
             key: None,
         };
         if let Some(domain) = &add.domain {
-            // No member of that name can leave and join meanwhile.
+            // These locks keep the member from being removed and added again while its certificate is issued.
             let (_pool, _turn) = (self.locks.shared()?, self.fence_domains.hold_changes());
             let found = self.domain_with(domain, &add.name)?;
             let members = Vec::from_iter(found.members.keys().cloned());
@@ -71,7 +71,8 @@ impl Operations {
             let issued = ca.issue(&add.name, &purpose, DEFAULT_CERTIFICATE_DAYS)?;
             let unreadable = || Failure::failed("the new certificate cannot be read");
             let certificate = issued.read().ok_or_else(unreadable)?;
-            // The pool address is only a default. It counts once an agent has used it.
+            // Record only the servers' own addresses that the client was given. The pool address is only a default, and is
+            // recorded once a fence agent has used it.
             let given = |it: &String| setup.addresses.contains(it);
             let of_servers = https.servers.iter().flat_map(|server| {
                 let own = server
@@ -123,7 +124,8 @@ impl Operations {
         Ok(setup)
     }
 
-    /// A fence domain that has `member`. It may be served at another site, so that a change of sites can be prepared.
+    /// Returns the fence domain, and checks that it has `member`. A replicated domain that another site serves is found too, so
+    /// that clients can be set up before a switch of sites.
     pub(super) fn domain_with(
         &self,
         domain: &str,
@@ -145,7 +147,7 @@ impl Operations {
     }
 }
 
-/// Where the client connects to: the `given` addresses, or else one that stays valid through a failover.
+/// Returns the addresses that the client connects to: the `given` ones, or else one that stays valid after a failover.
 fn addresses(
     https: &Https,
     of_pool: Vec<String>,
@@ -184,7 +186,7 @@ fn addresses(
     }
 }
 
-/// The addresses as the fence agent and the CSI driver take them.
+/// Formats the addresses as the comma-separated list that the fence agent and the CSI driver expect.
 fn hosts(setup: &ClientSetup, port: u16, usual_port: u16) -> String {
     let each = setup.addresses.iter().map(|host| match host.contains(':') {
         true => format!("[{host}]:{port}"),
@@ -198,7 +200,7 @@ fn write_file(path: &str, pem: &str) -> String {
     format!("cat > {path} <<'END'\n{}\nEND\n", pem.trim_end())
 }
 
-/// Proxmox would refuse the name only after the token was made.
+/// Checks the name by the rules of Proxmox, which would otherwise refuse it only after the token was created.
 fn check_storage_id(name: &str) -> Result<(), Failure> {
     let is_valid = name.len() > 1
         && name.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -217,7 +219,7 @@ fn for_proxmox(name: &str, setup: &ClientSetup, port: u16) -> String {
     if let [_, others @ ..] = &*setup.addresses
         && !others.is_empty()
     {
-        // Only the node's multipath follows a failover without a pool address.
+        // With several server addresses instead of a pool address, only the node's multipath can handle a failover.
         add += &format!(" --more-servers {} --attach iscsi", others.join(","));
     }
     if port != DEFAULT_HTTP_PORT {
@@ -232,7 +234,7 @@ fn for_proxmox(name: &str, setup: &ClientSetup, port: u16) -> String {
 }
 
 fn for_kubernetes(setup: &ClientSetup, port: u16, pool: &str) -> String {
-    // Only the node's multipath follows a failover without a pool address.
+    // With several server addresses instead of a pool address, only the node's multipath can handle a failover.
     let classes = ["ringfence", "ringfence-shared"]
         .iter()
         .filter(|_| setup.addresses.len() > 1);
@@ -252,9 +254,9 @@ fn for_kubernetes(setup: &ClientSetup, port: u16, pool: &str) -> String {
     )
 }
 
-/// The files of a Pacemaker node. They have the same names on all nodes, because one resource names them.
+/// The TLS files of a Pacemaker node. Their paths are the same on all nodes, because one stonith resource names them.
 struct Files {
-    /// The domain, as a part of a name.
+    /// The name of the fence domain, in a form that can be part of a file name or a resource name.
     word: String,
     /// The certificate, its key, and the CA.
     paths: [String; 3],
@@ -288,7 +290,7 @@ impl Files {
 
     fn pcs(&self, domain: &str, members: &[String], hosts: &str) -> String {
         let [certificate, key, ca] = &self.paths;
-        // In a split of two nodes, the first request wins.
+        // When two nodes split, the first fence request wins. Delay one side, so that the winner is predictable.
         let delay = match members {
             [first, second] => format!(" pcmk_delay_base=\"{first}:30s;{second}:0s\""),
             _ => String::new(),

@@ -1,7 +1,7 @@
-//! `ringfence cluster`: the volumes, the fence domain, its members and the grants of a cluster, by one request.
+//! `ringfence cluster`: creates the volumes, the fence domain, its members and the grants of a guest cluster in one request.
 //!
-//! It sends the commands that an operator would, so each passes its usual checks. The pool stores nothing else about a cluster
-//! than its fence domain and two labels on its volumes.
+//! It sends the same commands as an operator would, so each passes its usual checks. The pool stores only the cluster's fence
+//! domain and two labels on its volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use api::protocol::{Command, Handler, NoFrames, QuorumLocation, Reply, Shape};
 
 use super::Operations;
 
-/// The labels with the name of a volume's cluster, and with its software.
+/// The keys of the two volume labels. They hold the name of the cluster, and the cluster software.
 const CLUSTER: &str = "ringfence/cluster";
 const SOFTWARE: &str = "ringfence/software";
 
@@ -53,7 +53,8 @@ fn check_names(wanted: &mut ClusterAdd) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The software of a cluster that has `disks` and `domain` so far. A domain may have been made without this command.
+/// Determines the cluster software from the request and from the cluster's existing `disks` and `domain`. The domain may have
+/// been created without this command, so the disks may have no labels.
 fn software_of(
     wanted: &ClusterAdd,
     disks: &[&Volume],
@@ -65,7 +66,7 @@ fn software_of(
         .find_map(|it| serde_json::from_value(it.labels.get(SOFTWARE)?.as_str().into()).ok());
     let present = match domain {
         Some(domain) if domain.fence_on_preempt => Some(ClusterSoftware::Pacemaker),
-        // Both use the same kind of domain.
+        // `Node` and `FenceRingfence` use the same kind of domain, so only the request or the label can tell them apart.
         Some(_) if wanted.software.or(labelled) == Some(ClusterSoftware::Node) => {
             Some(ClusterSoftware::Node)
         }
@@ -104,7 +105,8 @@ impl Setup<'_> {
             .collect())
     }
 
-    /// Lets `grantees` write, except those that have a grant. An operator may have taken their access away.
+    /// Grants `rw` to each of `grantees` that has no grant yet. Existing grants are kept, because an operator may have restricted
+    /// them on purpose.
     fn admit<'a>(
         &self,
         volume: &str,
@@ -241,7 +243,8 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Returns the initiators of the members. The grants come last, so that no guest has a disk on which it cannot be fenced.
+    /// Sets up a cluster with a fence domain, and returns the initiators of its members. Write access is granted last, so that no
+    /// guest can write to a disk on which it cannot be fenced.
     fn with_domain(
         &self,
         wanted: &ClusterAdd,
@@ -250,7 +253,8 @@ impl Setup<'_> {
         domain: Option<Domain>,
     ) -> Result<Vec<String>, Failure> {
         let name = &wanted.name;
-        // A member that was revoked, or may only read, must not gain from the grant to the domain.
+        // If a member has only `none` or `ro` on an existing disk, give it the same limit on the new disks. The grant to the
+        // domain would otherwise let it write to them.
         let members = BTreeSet::from_iter(
             domain
                 .iter()
@@ -329,14 +333,16 @@ impl Setup<'_> {
             .collect())
     }
 
-    /// A server's disk would fail together with its guests, so the witness comes first.
+    /// Chooses the quorum device of a new domain. It prefers the witness, because a server's disk would fail together with the
+    /// guests on that server.
     fn quorum_device(&self) -> Result<Option<QuorumLocation>, Failure> {
         let devices = self.ask(commands::DeviceList {})?.into_iter();
         let best = devices.min_by_key(|it| (it.role != DeviceRole::Witness, !it.is_well()));
         Ok(best.map(|it| QuorumLocation::Device(it.name)))
     }
 
-    /// Returns the initiators that may write to all disks. One that has lost a disk gets no new one.
+    /// Sets up a cluster without a fence domain, and returns the initiators that may write to all its disks. An initiator that
+    /// has lost write access to an existing disk gets no grant on the new disks.
     fn without_domain(
         &self,
         wanted: &ClusterAdd,

@@ -1,4 +1,4 @@
-//! What exists before the parts are built.
+//! The shared objects from which the parts of [`super::Operations`] are built.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ use crate::threads::Threads;
 use crate::units::Units;
 use monitoring::job_endings::Endings;
 
-/// Each part's constructor takes from this what the part uses. No part keeps it, so a part's fields show what it can reach.
+/// The shared objects of the daemon. Each part's constructor copies the ones that it needs. No part keeps the whole context, so
+/// the fields of a part show what it can reach.
 pub(super) struct Context {
     pub(super) pool: Arc<Pool<Disk>>,
     pub(super) threads: Threads,
@@ -56,7 +57,7 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Makes this server the active one of an open pool. Also returns what failover uses of the daemon.
+    /// Makes this server the active one of an open pool. Also returns the objects of the daemon that the crate `cluster` needs.
     pub(super) fn new(
         this_server: &ThisServer,
         pool: Arc<Pool<Disk>>,

@@ -53,30 +53,30 @@ use crate::threads::Threads;
 
 const NO_SUCH_FILE: &str = "name an existing file or block device, or give --size to create a file";
 
-/// How a device joins the pool.
+/// The options of `device add`.
 #[derive(Clone, Debug)]
 pub(super) struct Joining {
     /// The operator has asked to bypass the page cache.
     pub(super) direct: bool,
-    /// The operator has asked to use it.
+    /// The operator has asked to use the page cache.
     pub(super) page_cache: bool,
     /// The secret for a disk over the network.
     pub(super) secret_file: Option<PathBuf>,
-    /// Whatever is on it.
+    /// Add the device even if it has other data on it.
     pub(super) force: bool,
 }
 
-/// The file that is made for a device.
+/// A file that `device add` creates as the new device.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewFile {
-    /// Its size.
+    /// The size of the file.
     pub(super) size_bytes: u64,
-    /// Whether it takes its space at once.
+    /// Whether the file is preallocated or sparse.
     pub(super) space: Space,
 }
 
 impl NewFile {
-    /// What a request asks for.
+    /// Returns the file that a request asks for, or `None` if it gives no size.
     pub(super) fn of(size_bytes: Option<u64>, preallocate: bool) -> Result<Option<Self>, Failure> {
         let space = if preallocate {
             Space::Taken
@@ -157,11 +157,11 @@ pub(crate) struct DeviceOps {
 
     /// Which devices to open at startup.
     list: Mutex<DeviceList>,
-    /// The same without its lock, whose holder may be waiting for a device.
+    /// A copy of `list` that can be read without its lock. The holder of that lock may be waiting for a device.
     listed: disks::device_list::Published,
-    /// The target name of an imported pool, once it has been logged.
+    /// The old target name of an imported pool. It is set once the change of name is logged, so that it is logged only once.
     renamed_from: Mutex<Option<String>>,
-    /// What the event log knows of the devices.
+    /// Which conditions of each device have already been logged.
     told: Mutex<Told>,
     reverted: Mutex<reverted::RevertedDisks>,
 }
@@ -222,7 +222,7 @@ impl DeviceOps {
         let _shared = self.locks.shared()?;
         let mut list = self.lock_list();
         let devices = lookup::device_infos(&self.pool, &self.threads)?;
-        // One that was replaced a moment ago may be added again.
+        // First drop the paths of devices that have left the pool, so that a disk that was just replaced can be added again.
         forget_gone(&mut list, &devices)?;
         if let Some(info) = devices.iter().find(|info| info.name == name) {
             return Err(
@@ -238,7 +238,7 @@ impl DeviceOps {
         if let Some(new) = new {
             cluster::local_disks::files::create(&self.links, &path, new.size_bytes, new.space)?;
         } else if cluster::local_disks::files::is_missing_here(&self.links, &path)? {
-            // The lender would hand out a deleted file that is still open.
+            // Check this here, because the lender would open a deleted file if it still has a handle to it.
             return Err(Failure::not_found(format!(
                 "the device cannot be opened: {} does not exist",
                 path.display()
@@ -271,7 +271,7 @@ impl DeviceOps {
         }
     }
 
-    /// Closes the failed devices that were at `path`. Their handles would keep a new disk there from being opened.
+    /// Closes the failed devices that were at `path`. Their open handles would prevent opening a new disk at that path.
     fn release_dead_at(&self, devices: &[DeviceInfo], path: &Path) -> Result<(), Failure> {
         for dead in devices
             .iter()
@@ -285,7 +285,7 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// After an error the device is not in the pool: its file may be deleted.
+    /// Opens the device and adds it to the pool. After an error the device is not in the pool, so the caller may delete its file.
     fn join(
         &self,
         name: &str,
@@ -293,9 +293,9 @@ impl DeviceOps {
         how: Joining,
         sink: &mut dyn Sink,
     ) -> Result<(), Failure> {
-        // Before it is opened, because an unlocked container would only be found to be in use.
+        // Check for a LUKS container before opening the device. Opening an unlocked container would only report "in use".
         let encryption = self.encryption.examine_new(path, how.force)?;
-        // One that left the pool a moment ago may still be let go of.
+        // Retry for a while, because a device that has just left the pool may not be closed yet.
         let deadline = Instant::now() + patience::PATIENCE;
         let entry = Entry {
             path: path.to_owned(),
@@ -309,14 +309,15 @@ impl DeviceOps {
             _ => failure,
         });
         let device = Arc::new(opened?);
-        // It may be gigabytes: nobody else waits for them.
+        // Write back the kernel's cache before locking the list. It may hold gigabytes, and other commands must not wait for
+        // that.
         self.write_back(name, &device, sink)?;
         let mut list = self.lock_list();
         let others = lookup::device_infos(&self.pool, &self.threads)?;
         refuse_twice(&list, &others, path)?;
         self.encryption
             .admit(&path.display().to_string(), encryption)?;
-        // A dead device may have been there.
+        // A failed device may have an entry at this path. Keep that entry, to restore it after an error.
         let before = list.get(path).cloned();
         let source = DeviceSource {
             path: path.display().to_string(),
@@ -336,7 +337,7 @@ impl DeviceOps {
                     tracing::warn!(%failure, "the new pool has no default for checksums and no schedule of verifications");
                 }
                 if let Err(error) = list.settle(path) {
-                    // The next start settles it: the pool knows the device.
+                    // The pool has the device, so the next start corrects the list.
                     tracing::warn!(device = name, failure = %unwritten(&error), "the device list was not updated; the next start updates it");
                 }
                 Ok(())
@@ -356,7 +357,7 @@ impl DeviceOps {
                     PoolError::Foreign { .. } if encryption == Encryption::Encrypted => {
                         failure.advise("a new dm-crypt mapping reads as random data, so it needs --force too")
                     }
-                    // Another server may still have a deleted file open.
+                    // This can also happen with a new file, if another server still has the old, deleted file open.
                     PoolError::DeviceTooSmall { .. } => failure.advise(
                         "name a larger disk; for a file, delete it if it still exists, and give --size to create a larger one",
                     ),
@@ -391,12 +392,13 @@ impl DeviceOps {
         Ok(self.describe(&self.device_entries(), info, condition))
     }
 
-    /// The list as it was stored last.
+    /// Returns the last stored version of the device list, without waiting for its lock.
     pub(super) fn device_entries(&self) -> Vec<Entry> {
         self.listed.entries()
     }
 
-    /// Does what the new number of devices asks for at once, so that the command's end is the end of it.
+    /// Updates the tiebreaker and the device list after the devices have changed. The chores would do so too, but calling this
+    /// completes the work before the command returns.
     pub(super) fn tidy_up(&self) {
         if let Err(failure) = self.keep_tiebreaker_and_list() {
             tracing::warn!(%failure, "the tiebreaker could not be updated");
@@ -411,7 +413,8 @@ impl DeviceOps {
     ) -> Result<Device, Failure> {
         object_name(new_name).map_err(Failure::usage)?;
         let _shared = self.locks.shared()?;
-        // Adding, removing and bringing back a device rely on its name while they hold this lock.
+        // Lock the device list. Commands that add or remove a device, or bring it online, rely on its name while they hold this
+        // lock.
         let list = self.lock_list();
         let (pool, old, new) = (Arc::clone(&self.pool), name.to_owned(), new_name.to_owned());
         self.threads
@@ -499,7 +502,7 @@ impl DeviceOps {
         let begun = self
             .threads
             .run(move || async move { jobs::replace(&pool, &owned, &with, rate).await })?;
-        // The next volume of a tenant must know the new device. The chores try again after a failure.
+        // Reload the tenants, so that a tenant's next volume can use the new device. If this fails, the chores try again.
         if let Err(failure) = self.tenants.follow() {
             tracing::warn!(%failure, "the tenants cannot be read");
         }
@@ -554,7 +557,7 @@ impl DeviceOps {
         self.device_show(name)
     }
 
-    /// Opens a device again and takes it back. The old handle is closed first: it holds the lock on the device.
+    /// Opens a device again and returns it to the pool. The old handle is closed first, because it holds the lock on the device.
     pub(super) fn device_online(
         &self,
         name: &str,
@@ -590,7 +593,8 @@ impl DeviceOps {
         self.device_show(name)
     }
 
-    /// The part of that which cannot wait until the other disks of a server are back too.
+    /// Reopens a device and serves its volumes again. Unlike [`DeviceOps::bring_online`], it does not update the tiebreaker, so
+    /// that a caller can first bring back all disks of a server.
     pub(super) fn take_back(
         &self,
         name: &str,
@@ -601,7 +605,7 @@ impl DeviceOps {
         let mut list = self.lock_list();
         let info = lookup::device_info(&self.pool, &self.threads, name)?;
         let before = PathBuf::from(&info.path);
-        // A new path is one of the server that the device is in.
+        // A new path refers to the server that already has the device.
         let path = match (path, lent(&before)) {
             (Some(path), Some(old)) => Some(self.place_on(Some(&old.computer), path)?),
             (path, _) => path,
@@ -623,7 +627,7 @@ impl DeviceOps {
                     .run(move || async move { devices::reopen(&pool, &owned).await })?
                     .map_err(|error| explain(&error))?;
             }
-            // One that was missing may have been taken back a moment before somebody asked for it.
+            // The device is already online. That is no error, because the daemon may just have brought it back automatically.
             return Ok(());
         }
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
@@ -631,13 +635,13 @@ impl DeviceOps {
             .run(move || async move { devices::release(&pool, &owned).await })?
             .map_err(|error| explain(&error))?;
         let as_before = list.get(&before).cloned().unwrap_or_default();
-        // The entry at the old path may be of another disk, which has that name now.
+        // Look up `direct` by the device's UUID. The entry at the old path may belong to another disk that has this path now.
         let known_direct = list
             .known()
             .and_then(|known| Some(known.get(info.uuid)?.direct));
         let entry = Entry {
             path: path.clone(),
-            // Neither is for the other kind of device.
+            // `direct` applies only to a local device, so it is dropped if the new path is a network address.
             direct: known_direct.unwrap_or(as_before.direct) && address(&path)?.is_none(),
             secret_file: secret_file.or(as_before.secret_file),
             unsettled: true,
@@ -655,7 +659,8 @@ impl DeviceOps {
             self.encryption.admit_path(&path)?;
         }
         let known = list.get(&path).cloned();
-        // A disk that returns to its old place does not depend on the state directory.
+        // Do not write the list if its entry is unchanged. A disk can then return to its old path even if the state directory
+        // cannot be written.
         let settled = Entry {
             unsettled: false,
             ..entry.clone()
@@ -676,7 +681,7 @@ impl DeviceOps {
             Ok(_) if is_listed => {}
             Ok(_) => {
                 list.settle(&path).map_err(|error| unwritten(&error))?;
-                // Two disks may have exchanged their names.
+                // Keep the entry of the old path if another device uses that path now. Two disks may have swapped their paths.
                 if path != before && in_use_at(&devices, &before).is_none_or(|it| it.name == name) {
                     list.remove(&before).map_err(|error| unwritten(&error))?;
                 }
@@ -689,7 +694,7 @@ impl DeviceOps {
                 };
                 undone.map_err(|error| unwritten(&error))?;
                 drop(list);
-                // A volume may have been reopened before it came to that.
+                // The pool may have reopened some volumes before the error occurred.
                 if let Err(failure) = self.volumes.serve_what_can_be() {
                     tracing::warn!(device = name, %failure, "not all volumes are served");
                 }
@@ -759,8 +764,9 @@ fn in_use_at<'a>(devices: &'a [DeviceInfo], path: &Path) -> Option<&'a DeviceInf
     in_use.find(|it| Path::new(&it.path) == path)
 }
 
-/// Refuses a device that is in the pool already, perhaps under another path. The path of a missing or failed device is not
-/// refused: another disk may be there now, and its label tells. Neither is that of an addition which was interrupted.
+/// Refuses a device that is already in the pool, perhaps under another path. The path of a missing or failed device is allowed,
+/// because another disk may be there now; the disk's label shows which it is. The path of an interrupted `device add` is allowed
+/// too.
 fn refuse_twice(list: &DeviceList, devices: &[DeviceInfo], path: &Path) -> Result<(), Failure> {
     let is_vacant = |entry: &Entry| {
         let is_known = devices.iter().any(|it| Path::new(&it.path) == entry.path);
@@ -778,7 +784,8 @@ fn refuse_twice(list: &DeviceList, devices: &[DeviceInfo], path: &Path) -> Resul
     }
 }
 
-/// Whether `document` ends with the pool. No command deletes it, so it must not keep the last device from being removed.
+/// Whether `document` may be discarded together with the pool. No command deletes such a document, so it must not prevent the
+/// removal of the last device.
 fn ends_with_pool(document: &DocumentRecord) -> bool {
     let kinds = [
         cluster::target_ports::KIND.kind,

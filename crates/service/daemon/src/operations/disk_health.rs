@@ -45,19 +45,19 @@ api::handles! { Operations (self, operator, sink):
 
 #[derive(Default)]
 struct State {
-    /// The pool that the rest belongs to.
+    /// The UUID of the pool that the other fields describe.
     pool: Option<Uuid>,
     log: DeviceLog,
-    /// What the pool's document has.
+    /// The records as they are stored in the pool's document.
     stored: Records,
     /// Why a device that keeps damaging data is not evacuated.
     held: BTreeMap<Uuid, String>,
 }
 
-/// What the periodic task remembers.
+/// The state that the periodic task keeps between runs.
 #[derive(Default)]
 struct Rounds {
-    /// The symptoms that the event log has, by device and kind.
+    /// The symptoms that have already been logged, by device and kind.
     logged: BTreeSet<(Uuid, String)>,
     stored_at: Option<Instant>,
     refused_at: Option<Instant>,
@@ -77,7 +77,7 @@ pub(crate) struct DiskHealthOps {
 
     begun: Instant,
     inquiries: Inquiries,
-    /// It is never held while the pool is waited for.
+    /// This lock is never held while waiting for the pool.
     state: Mutex<State>,
     /// Keeps the samples of the counters in order.
     counting: Mutex<()>,
@@ -126,13 +126,13 @@ impl DiskHealthOps {
         self.inquiries.facts_of(device)
     }
 
-    /// Brings the counts up to date before `devices` are described. It waits briefly for a disk that was never asked before.
+    /// Updates the error counts and disk facts before `devices` are described. Waits briefly for a device that has no facts yet.
     pub(super) fn refresh(&self, devices: &[DeviceInfo]) -> Result<(), Failure> {
         self.count()?;
         self.inquire(devices)
     }
 
-    /// Asks about the disks below `devices`, and tells the pool, which places copies by them.
+    /// Gets the facts about the disks below `devices`, and passes them to the pool. The pool uses them to place copies.
     fn inquire(&self, devices: &[DeviceInfo]) -> Result<(), Failure> {
         self.inquiries.refresh(devices);
         let disks = BTreeMap::from_iter(devices.iter().map(|info| {
@@ -166,7 +166,8 @@ impl DiskHealthOps {
         device
     }
 
-    /// Adds what the devices have counted to the totals. Those of a pool that has just been opened are loaded first.
+    /// Adds the new checksum errors of the devices to the totals. If the pool has just been opened, it first loads the stored
+    /// totals.
     fn count(&self) -> Result<(), Failure> {
         let _counting = lock(&self.counting);
         let (pool, known) = (Arc::clone(&self.pool), lock(&self.state).pool);
@@ -273,7 +274,8 @@ impl DiskHealthOps {
     fn watch(&self, rounds: &mut Rounds) -> Result<(), Failure> {
         self.count()?;
         let infos = {
-            // Otherwise the first errors of a device that has just been added could be forgotten.
+            // Hold this lock from listing the devices until `retain`. Otherwise the first errors of a device that was added in
+            // between could be dropped.
             let _counting = lock(&self.counting);
             let infos = self.infos()?;
             let mut state = lock(&self.state);
@@ -331,8 +333,8 @@ impl DiskHealthOps {
         self.timer.wake(Task::Health);
     }
 
-    /// Evacuates a device that keeps damaging data, and returns whether it has begun to. The device is never failed, because it
-    /// may have the only good copy of some block. It serves as a copy until the jobs have ended.
+    /// Starts to evacuate each device that keeps damaging data, and returns whether it started any evacuation. The device is
+    /// never marked as failed, because it may have the only good copy of some block. It stays in use until the jobs have ended.
     fn evacuate(&self, infos: &[DeviceInfo], rounds: &mut Rounds) -> Result<bool, Failure> {
         let (mut held, mut has_begun) = (BTreeMap::new(), false);
         let has_suspects = lock(&self.state).log.has_suspects();

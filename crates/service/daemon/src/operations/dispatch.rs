@@ -1,4 +1,4 @@
-//! From requests to the operations that carry them out. Each operation's file says which commands it handles.
+//! Passes requests to the operations that carry them out. Each operation's file lists the commands that it handles.
 
 use std::sync::Arc;
 
@@ -41,14 +41,15 @@ impl Handler for Operations {
         let own = self
             .threads
             .on_control(move || async move { pool.uuid().await })?;
-        // A tenant knows its own UUID as that of its pool.
+        // A tenant is shown its own UUID in place of the pool's, so compare with that.
         let uuid = match (own, request.tenant()) {
             (None, _) => None,
             (Some(own), None) => Some(own.to_string()),
             (Some(_), Some(tenant)) => Some(self.tenants.uuid(tenant)?),
         };
         wanted.check(uuid.as_deref())?;
-        // The first four need the pool for themselves. The others only wait, and must not keep it from being exported.
+        // Release the shared pool lock for these requests. The first four need the lock exclusively. The other two only wait, and
+        // must not block an export.
         let lets_go = matches!(
             request.innermost(),
             Request::PoolImport(_)
@@ -81,7 +82,8 @@ impl Operations {
         command(&commands)
     }
 
-    /// A standby does not know of the tenants, and so passes on what a local program asks without a token.
+    /// Refuses a request without a token if the pool has tenants. A standby does not know about tenants, so it forwards such
+    /// requests from local programs, and the active server must check them.
     fn check_anonymous(&self, operator: &Operator) -> Result<(), Failure> {
         let is_anonymous = matches!(operator, Operator::Token { token, .. } if token == "none");
         match is_anonymous

@@ -44,7 +44,7 @@ pub(crate) struct EncryptionOps {
     state: PathBuf,
     links: Arc<Links>,
 
-    /// What each locked device waits for.
+    /// The devices that wait to be unlocked, each with the reason that operators see.
     locked: Mutex<BTreeMap<Uuid, String>>,
 }
 
@@ -61,7 +61,7 @@ impl EncryptionOps {
         })
     }
 
-    /// Asks the server that has `place`. Nothing is known if it does not answer.
+    /// Gets the facts about the disk at `place` from the server that has it. They are "unknown" if that server does not answer.
     fn look(&self, place: &Path) -> DiskFacts {
         let facts = cluster::local_disks::files::facts(&self.links, place, Smart::Skip);
         facts.unwrap_or_else(|failure| DiskFacts::unknown(failure.to_string()))
@@ -74,7 +74,7 @@ impl EncryptionOps {
             .run(move || async move { pool.is_needed(Feature::RequiredEncryption).await })
     }
 
-    /// Turns the rule on or off. The caller has locked the list of devices, so none is added meanwhile.
+    /// Turns `--require-encryption` on or off. The caller has locked the list of devices, so no device is added meanwhile.
     pub(super) fn set_required(
         &self,
         _list: &DeviceList,
@@ -108,7 +108,7 @@ impl EncryptionOps {
         Ok(())
     }
 
-    /// Refuses unless all servers know the rule, and all devices meet it.
+    /// Fails unless all servers support `--require-encryption`, and all devices are encrypted.
     pub(super) fn check_can_require(&self) -> Result<(), Failure> {
         let understood = self
             .pool
@@ -148,7 +148,8 @@ impl EncryptionOps {
     /// Refuses a LUKS container as a new device, and says whether `place` is encrypted.
     pub(super) fn examine_new(&self, place: &Path, force: bool) -> Result<Encryption, Failure> {
         let facts = match cluster::local_disks::files::facts(&self.links, place, Smart::Skip) {
-            // An older server refuses the question. Any other must answer before something is erased.
+            // An older server refuses this request, which is tolerated. Any other error stops `--force`, which could otherwise
+            // erase a LUKS container.
             Err(failure) if force && failure.kind != FailureKind::Refused => return Err(failure),
             facts => facts.unwrap_or_default(),
         };
@@ -158,7 +159,7 @@ impl EncryptionOps {
         refusal.map_or(Ok(facts.encryption), Err)
     }
 
-    /// Refuses `what` if it breaks the rule.
+    /// Refuses the device `what` if the pool requires encryption and the device is not known to be encrypted.
     pub(super) fn admit(&self, what: &str, encryption: Encryption) -> Result<(), Failure> {
         let what = for_people(what);
         let (fact, advice) = match encryption {
@@ -178,7 +179,8 @@ impl EncryptionOps {
         }
     }
 
-    /// As [`EncryptionOps::admit`], for a path that exists. Its server is asked only if the pool has the rule.
+    /// Like [`EncryptionOps::admit`], but asks the device's server whether `place` is encrypted. It asks only if the pool
+    /// requires encryption.
     pub(super) fn admit_path(&self, place: &Path) -> Result<(), Failure> {
         match self.is_required()? {
             true => self.admit(&place.display().to_string(), self.look(place).encryption),
@@ -191,7 +193,7 @@ impl EncryptionOps {
         Ok(!self.is_required()? || self.look(&self.state).encryption == Encryption::Encrypted)
     }
 
-    /// The problem of a single server's pool that needs a tiebreaker, and may not have one.
+    /// Returns a health warning if the pool needs a tiebreaker, but cannot have one because the state directory is not encrypted.
     pub(super) fn tiebreaker_finding(&self) -> Result<Option<Finding>, Failure> {
         let pool = Arc::clone(&self.pool);
         if !self
@@ -211,7 +213,7 @@ impl EncryptionOps {
         ))))
     }
 
-    /// Asks which of the missing `devices` are locked, and stops their repair. Returns those.
+    /// Returns the missing `devices` that wait to be unlocked. The pool does not rebuild their copies elsewhere.
     pub(super) fn find_locked<'a>(
         &self,
         devices: impl IntoIterator<Item = &'a DeviceInfo>,
@@ -236,7 +238,8 @@ impl EncryptionOps {
         found
     }
 
-    /// Forgets that any other devices were locked. The caller first tries to take them back, so that no repair starts in between.
+    /// Forgets all locked devices except `devices`. The caller must first try to bring the others online, so that the pool does
+    /// not start to rebuild their copies.
     pub(super) fn keep_locked(&self, devices: &BTreeSet<Uuid>) {
         self.change_locked(|locked| locked.retain(|uuid, _| devices.contains(uuid)));
     }

@@ -13,7 +13,7 @@ api::handles! { Operations (self, operator, sink):
     Events(request) => stream_events(self.audit.log(), request, sink),
 }
 
-/// Sends the events of a log, and with `follow` those that come.
+/// Sends the stored events of a log to the client. With `follow`, it then keeps sending new events.
 pub(crate) fn stream_events(
     log: &EventLog,
     request: commands::Events,
@@ -32,7 +32,7 @@ pub(crate) fn stream_events(
     event_log::stream::send(log, reader, request.follow, &mut client)
 }
 
-/// Leaves out the events at which an older client would give up.
+/// A sink that drops the events that an older client could not parse.
 struct Client<'a> {
     sink: &'a mut dyn Sink,
     all_jobs: bool,

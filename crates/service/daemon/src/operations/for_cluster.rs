@@ -1,4 +1,4 @@
-//! What the daemon gives to the crate `cluster`.
+//! The daemon's implementations of the traits that the crate `cluster` needs.
 
 use std::collections::BTreeSet;
 use std::path::Path;

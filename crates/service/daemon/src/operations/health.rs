@@ -63,10 +63,10 @@ use crate::threads::Threads;
 
 /// How often health is judged for the alerts.
 const PERIOD: Duration = Duration::from_secs(5);
-/// How long an inspection may take before health is reported without it. Monitoring plugins get 10 s as a rule.
+/// How long an inspection may take before health is reported without it. Monitoring plugins usually time out after 10 s.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// A pool is nearly full when less than this share of it is free, and less than so many bytes.
+/// A pool is nearly full when its free space is below both this percentage and `LOW_BYTES`.
 const LOW_PERCENT: u64 = 5;
 const LOW_BYTES: u64 = 64 << 30;
 
@@ -74,24 +74,24 @@ const LOW_BYTES: u64 = 64 << 30;
 #[derive(Clone, Debug, Default)]
 struct Inspection {
     findings: Vec<Finding>,
-    /// What is said when there is no problem.
+    /// The summary that is shown when there is no problem.
     well: String,
-    /// What was judged. Of the volumes, it has those that are not well.
+    /// The facts behind the findings. They include only the volumes that have a problem or a job.
     facts: Arc<Facts>,
 }
 
-/// What is known of earlier looks, and of the start.
+/// The state that the health check keeps between inspections, and the problems that occurred at startup.
 #[derive(Debug)]
 pub(crate) struct Watch {
     memory: Mutex<Memory>,
     crash: OnceLock<(Timestamp, Crash)>,
     /// Why nothing is served over HTTP.
     without_http: OnceLock<String>,
-    /// The server's own portals were not opened at the start.
+    /// Set if the server's own portals could not be opened at startup.
     without_portals: OnceLock<Finding>,
-    /// The certificate or the agent port could not be used.
+    /// Set if the certificate or the agent port could not be used.
     without_tls: OnceLock<Finding>,
-    /// The time of the last event before this daemon's.
+    /// The time of the last event that was logged before this daemon started.
     last_event: Option<Timestamp>,
     clock: Mutex<Clock>,
     state_files: Reading<Vec<Finding>>,
@@ -151,7 +151,7 @@ pub(crate) struct HealthOps {
     space: Arc<SpaceOps>,
     whole_pool: Arc<PoolOps>,
 
-    /// What health is judged by, beside the pool.
+    /// The inputs of the health check that do not come from the pool.
     watch: Watch,
     watched: parking_lot::Mutex<Option<overview::Watched>>,
 }
@@ -189,12 +189,13 @@ impl HealthOps {
         })
     }
 
-    /// The daemon before this one did not stop by itself.
+    /// Records that the previous run of the daemon ended without a clean shutdown.
     pub(crate) fn started_after(&self, crash: Crash) {
         self.watch.crash.get_or_init(|| (Timestamp::now(), crash));
     }
 
-    /// The target ports could not be read at the start. The portals stay closed even if that record is discarded.
+    /// Records that the portals are closed, because the record of target ports could not be read at startup. They stay closed
+    /// until a restart, even if that record is discarded.
     pub(crate) fn without_portals(&self) {
         let what = "this server's own iSCSI portals are closed, because their target ports could not be read at the start";
         let finding = Finding::new(
@@ -208,7 +209,7 @@ impl HealthOps {
         });
     }
 
-    /// The certificate or the agent port was asked for and cannot be used.
+    /// Records that the configured certificate or agent port cannot be used.
     pub(crate) fn without_tls(&self, failure: &Failure) {
         let what =
             format!("fence agents, quorum servers or HTTPS do not work on this server: {failure}");
@@ -217,7 +218,7 @@ impl HealthOps {
         self.watch.without_tls.get_or_init(|| finding);
     }
 
-    /// HTTP was asked for and cannot be served.
+    /// Records that HTTP is configured but cannot be served.
     pub(crate) fn without_http(&self, failure: &Failure) {
         self.watch.without_http.get_or_init(|| failure.to_string());
     }
@@ -277,7 +278,7 @@ impl HealthOps {
             }
             Inspected::Stopped => return Err(Failure::refused("the daemon is stopping")),
         };
-        // A pool that hangs may hang because of the state directory, so this is no part of the inspection.
+        // Check the state directory outside the inspection, because a hung state directory can be the reason why that hangs.
         findings.extend(state_directory::findings(
             (&self.state, self.servers.name()),
             !facts.devices.is_empty(),
@@ -290,7 +291,7 @@ impl HealthOps {
         Ok((Health::with_causes(problems, &causes, &well), facts))
     }
 
-    /// Judges what can have changed: the cost does not follow the number of volumes.
+    /// Inspects the pool. It examines only the volumes that have changed or had a problem, so idle volumes cost nothing.
     fn inspect(
         &self,
         unwell: &mut UnwellVolumes,
@@ -378,7 +379,8 @@ impl HealthOps {
         Ok((!vital.is_empty()).then(|| finding.after(Duration::from_secs(30))))
     }
 
-    /// Snapshots take their room from the pool while guests write. A full pool without any harms nobody.
+    /// Warns if the pool is nearly full and has snapshots, whose stores grow while guests write. There is no warning for a pool
+    /// without snapshots.
     fn pool_space_finding(&self, pool: &api::model::Pool) -> Option<Finding> {
         let is_low = pool.free_bytes < LOW_BYTES.min(pool.size_bytes / 100 * LOW_PERCENT);
         (is_low && snapshots::exist(&self.pool)).then(|| {
@@ -463,7 +465,7 @@ impl HealthOps {
 /// The time since the server was booted, sleep included.
 pub(crate) fn since_boot() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
-    // It begins at 0.
+    // The boot clock is never negative, so the conversion cannot fail.
     Duration::try_from(time).unwrap_or_default()
 }
 

@@ -45,7 +45,8 @@ impl Receipts {
         }
     }
 
-    /// Waits for other requests on the same topic. Then it makes sure that no unfinished one, other than `own`, is ever repeated.
+    /// Takes the lock of a request's topic, which waits for other requests on that topic. Then marks the topic's unfinished
+    /// receipts, except `own`, as superseded. A late retry of such a request can then not undo this one.
     fn take_topic(
         &self,
         conflicts: Conflicts,
@@ -64,7 +65,8 @@ impl Receipts {
         Ok(turn)
     }
 
-    /// This also finds out what became of a commit that failed, so that the caller decides by the state that counts.
+    /// Returns the receipt documents that match `wanted`. If an earlier commit failed, this first resolves its outcome, so that
+    /// the caller sees the state that is really stored.
     fn find(
         &self,
         wanted: impl Fn(&DocumentRecord) -> bool + Send + 'static,
@@ -74,7 +76,7 @@ impl Receipts {
         on_reactor(&self.control, finding)?.map_err(|error| explain(&error))
     }
 
-    /// New keys must leave the reserve of the configuration to fences and repairs.
+    /// Fails if a new idempotency key would use the configuration's reserved space, which is kept for fences and repairs.
     fn check_room(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         let checking = move || async move { pool.check_config_room().await };
@@ -141,7 +143,7 @@ impl Operations {
     ) -> Result<Answer, Failure> {
         let (mut request, identity) =
             Identity::of(call.operator, &key, &request).map(|identity| (*request, identity))?;
-        // Retries that waited would use up the threads of the API.
+        // Refuse a retry while the first request runs. Waiting retries would use up the threads of the API.
         let running = || {
             Failure::refused("the first request with this idempotency key is still running")
                 .with_code(Code::TryAgain)
@@ -165,7 +167,7 @@ impl Operations {
             Some(Found::Unfinished(_)) | None => {}
         }
         let _turn = self.take_topic(&request, Some(&identity))?;
-        // Another request on the topic may have come first.
+        // Look again, because another request on this topic may have changed the receipt while this one waited for the lock.
         let earlier = match look_up()? {
             Some(Found::Answer(answer)) => return Ok(*answer),
             Some(Found::Unfinished(before)) => Some(before),
@@ -229,7 +231,7 @@ impl Operations {
         result
     }
 
-    /// What the request is about, as it is now.
+    /// Returns the current state of the volume, grant or snapshot that the request is about.
     fn observe(&self, request: &Request) -> Before {
         let subject = Subject::of(request);
         let volume = subject.and_then(|subject| lookup::volume(&self.pool, subject.volume()?).ok());
@@ -253,7 +255,8 @@ impl Operations {
         }
     }
 
-    /// The answer, if the interrupted request has done what must not be done twice.
+    /// Returns the answer to an interrupted request if it has already created, deleted or grown its volume, which must not happen
+    /// twice. Returns `None` if the request has to run again.
     fn finished(
         &self,
         request: &Request,
@@ -293,7 +296,7 @@ impl Operations {
         Ok(Some(self.volumes.described(&volume)?.into_answer()))
     }
 
-    /// The answer, if a repeated request has failed only because its first try had worked.
+    /// Turns the failure of a repeated request into success, if the only cause is that the first attempt had worked.
     fn excused(
         &self,
         request: &Request,

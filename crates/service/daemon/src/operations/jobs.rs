@@ -29,12 +29,12 @@ use crate::lookup;
 use crate::operations::context::Context;
 use crate::threads::Threads;
 
-/// The shortest and the longest time between two looks at a job that a client waits for.
+/// The shortest and the longest interval for polling a job that a client waits for.
 const FIRST_LOOK: Duration = Duration::from_millis(10);
 const LOOK: Duration = Duration::from_millis(100);
-/// How often that client gets the progress.
+/// How often a waiting client gets a progress report.
 const TELL: Duration = Duration::from_millis(500);
-/// The end of a job is durable before its event. After this time, no event will come.
+/// How long to wait for the result of a job that has left the list. The end of a job is committed before its event is logged.
 const TOLD: Duration = Duration::from_secs(2);
 
 api::handles! { Operations (self, operator, sink):
@@ -51,14 +51,14 @@ api::handles! { Operations (self, operator, sink):
     },
 }
 
-/// The pool's limit of jobs.
+/// Returns how many jobs the pool runs at a time.
 pub(super) fn limit_of<D: block::BlockDevice>(pool: &volume_manager::Pool<D>) -> JobLimit {
     JobLimit {
         limit: u16::try_from(jobs::limit(pool)).unwrap_or(u16::MAX),
     }
 }
 
-/// The limit, unless it is the default. That is not stored, so that older versions can read a backup.
+/// Returns `limit`, or `None` if it is the default. The default is not stored, so that older versions can read a backup.
 pub(super) fn chosen_limit(limit: u16) -> Option<u16> {
     (usize::from(limit) != DEFAULT_LIMIT).then_some(limit)
 }
@@ -102,7 +102,7 @@ impl JobOps {
         Ok(jobs)
     }
 
-    /// The jobs that every client can read, with their speed.
+    /// Describes jobs with their speed. Kinds of jobs that older clients do not know are left out.
     pub(super) fn describe_jobs(&self, infos: Vec<JobInfo>) -> Vec<Job> {
         let jobs = self.with_rates(infos).into_iter();
         jobs.filter(|job| job.job.is_basic())
@@ -128,13 +128,15 @@ impl JobOps {
         jobs
     }
 
-    /// If this finds no job, the result of the last one is known.
+    /// Describes the current job of a volume. If there is none, the result of the last job has been recorded by the time this
+    /// returns.
     fn job_show(&self, volume: &str, choice: JobChoice<'_>) -> Result<Job, Failure> {
         if let Some(job) = self.find_combined(volume, choice) {
             return Ok(job);
         }
         self.job_of(volume, choice, false).or_else(|_| {
-            // The keeper takes a job out of the record and notes its result in one turn of its thread.
+            // The keeper removes a job from the volume's record and notes its result without yielding. Running an empty task on
+            // its thread waits until it has done both.
             self.threads.run(|| async {})?;
             self.job_of(volume, choice, false)
         })
@@ -181,7 +183,7 @@ impl JobOps {
         drop(self.threads.background.spawn(move || async move {
             drop(report.send(jobs::control_of(&pool, &name, Some(id), control).await));
         }));
-        // A cancellation verifies what the job has filled, and continues without its client.
+        // Cancelling can take long, because it verifies the data that the job has copied. It continues if the client leaves.
         let verification = || {
             jobs::verification_of(&self.pool, &found)
                 .filter(|it| control == JobControl::Cancel && it.id() != id)
@@ -191,7 +193,7 @@ impl JobOps {
             .ok_or_else(|| Failure::failed("the request did not finish"))?;
         let job = describe_exactly(info.map_err(|error| explain(&error))?, None);
         Ok(match control {
-            // The description is from before the cancel.
+            // `job` describes the state before the cancellation, so correct it.
             JobControl::Cancel => Job {
                 state: JobStatus::Cancelled,
                 reason: None,
@@ -204,7 +206,7 @@ impl JobOps {
         })
     }
 
-    /// The caller keeps the pool from being exported.
+    /// Sets how many jobs the pool runs at a time. The caller must hold the shared pool lock, which prevents an export.
     pub(super) fn set_job_limit(
         &self,
         limit: u16,
@@ -234,7 +236,7 @@ impl JobOps {
         let began = Instant::now();
         let mut tell = began;
         loop {
-            // On the keeper's thread, so that a daemon that stops ends the wait.
+            // List the jobs on the keeper's thread. That fails when the daemon stops, which ends this wait.
             let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
             let jobs = self.with_rates(
                 self.threads
@@ -274,13 +276,14 @@ impl JobOps {
             if sink.is_gone() {
                 return Err(Failure::failed("the client is no longer waiting"));
             }
-            // The wait adds little to the time of a short job, and takes little of the keeper's thread in a large pool.
+            // Sleep for 1% of the time waited so far, so that a short job is noticed quickly. Sleep at least ten times as long as
+            // the poll took, so that polling a large pool takes little of the keeper's time.
             let rest = (began.elapsed() / 100).max(looked_at.elapsed() * 10);
             std::thread::sleep(rest.clamp(FIRST_LOOK, LOOK));
         }
     }
 
-    /// How the last job of a volume ended, where none is under way.
+    /// Returns the result of a volume's last job. Fails if the job is still in progress.
     fn job_ended(&self, volume: &str, choice: JobChoice<'_>) -> Result<JobEnd, Failure> {
         if let Some(end) = self.last_combined_end(volume, choice)? {
             return Ok(end);
@@ -301,7 +304,7 @@ impl JobOps {
             .ok_or_else(|| no_job(volume, choice))
     }
 
-    /// What became of a job that has not been in the list for as long as `since`; `None` while that is not known.
+    /// Returns the result of a job that left the list `since` ago, or `None` if the result is not known yet.
     fn gone(&self, name: &JobName, last: Option<&Job>, since: Duration) -> Option<JobEnd> {
         let id: Option<Uuid> = name.id.parse().ok();
         let volume = last.map_or(&name.volume, |last| &last.volume);
@@ -337,7 +340,7 @@ impl JobOps {
                     JobOutcome::Stalled,
                     Some(format!("the volume is not served: {fault}")),
                 ),
-                // There is nothing left to do; a resync has no other ending.
+                // A resync leaves the list only when nothing is left to copy.
                 None if is_resync => end(JobOutcome::Done, None),
                 None => None,
             };
@@ -364,13 +367,13 @@ impl JobOps {
         end(JobOutcome::Unknown, Some(reason.to_owned()))
     }
 
-    /// Notes how far the jobs are.
+    /// Samples the progress of all jobs, from which their speed is computed.
     pub(super) fn measure(&self, now: Duration) {
         let pool = Arc::clone(&self.pool);
         let jobs = self
             .threads
             .run(move || async move { jobs::known(&pool).await });
-        // The reactor is gone only at the end of the daemon.
+        // This fails only when the daemon is stopping.
         let jobs = jobs.unwrap_or_default();
         let mut rates = lock(&self.rates);
         rates.retain(|id| jobs.iter().any(|job| job.id == id));
@@ -382,7 +385,7 @@ impl JobOps {
     }
 }
 
-/// A job is known by its identity, over a change of the volume's name too.
+/// Compares only the IDs, because the volume may have been renamed.
 fn is(job: &Job, name: &JobName) -> bool {
     job.id == name.id
 }
@@ -405,7 +408,7 @@ fn no_job(volume: &str, choice: JobChoice<'_>) -> Failure {
         .advise("'ringfence job list' shows the jobs in progress")
 }
 
-/// A job as every client can read it, at `rate` bytes per second.
+/// Describes a job in a form that older clients can read too. `rate` is its speed in bytes per second.
 pub(super) fn describe(info: JobInfo, rate: Option<u64>) -> Job {
     describe_exactly(info, rate).for_every_client()
 }
@@ -439,7 +442,7 @@ fn describe_exactly(info: JobInfo, rate: Option<u64>) -> Job {
         warnings: Vec::new(),
         done_bytes: info.done_bytes,
         total_bytes: info.total_bytes,
-        // A job that does not know its size yet has not done everything.
+        // Show 0% instead of 100% for a job that does not know its size yet.
         percent: match (info.total_bytes, JobKind::from(info.kind).is_basic()) {
             (0, false) => 0,
             _ => Job::percent(info.done_bytes, info.total_bytes),

@@ -1,4 +1,4 @@
-//! Shows a volume's keys as its devices have them.
+//! Shows a volume's keys as they are stored on its devices.
 
 mod recover;
 mod registrants;
@@ -78,7 +78,7 @@ fn present(name: &str, inspection: KeysInspection) -> Keys {
     }
 }
 
-/// Replicas as the command line shows them.
+/// Converts the status of each copy of the keys to its form in the API.
 pub(super) fn replicas(replicas: Vec<KeysReplicaStatus>) -> Vec<KeysReplica> {
     replicas
         .into_iter()
@@ -90,7 +90,7 @@ pub(super) fn replicas(replicas: Vec<KeysReplicaStatus>) -> Vec<KeysReplica> {
         .collect()
 }
 
-/// What ends the condition of a state whose information was lost.
+/// If `state` is marked as "reservation information lost", returns what will clear that mark.
 pub(super) fn lost_until(state: &State) -> Option<LostUntil> {
     let lost = state.lost.as_ref()?;
     Some(match lost.until() {
@@ -99,7 +99,7 @@ pub(super) fn lost_until(state: &State) -> Option<LostUntil> {
     })
 }
 
-/// The group reservation of a state.
+/// Describes the persistent reservation in `state`, if there is one.
 pub(super) fn reservation(state: &State) -> Option<KeysReservation> {
     let reservation = state.reservation.as_ref()?;
     let holder = reservation.holder.as_ref();
@@ -128,7 +128,7 @@ pub(super) fn registrations(state: &State) -> Vec<KeysRegistration> {
         .collect()
 }
 
-/// The holder is a registrant ([`State`]).
+/// Returns the key of `nexus`. [`State`] guarantees that a holder is registered, so the fallback is never used for one.
 fn key_of(state: &State, nexus: &Nexus) -> Key {
     state
         .registrants

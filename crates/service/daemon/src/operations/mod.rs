@@ -1,7 +1,8 @@
 //! Operators' commands and the daemon's periodic work.
 //!
-//! Each subject is a part, such as [`VolumeOps`], with a module of its own. A part's fields are private to that module. They
-//! are its own state, and what [`wiring`] has given it. The parts form no cycle, and none of them can reach [`Operations`].
+//! The code is divided into *parts*, such as [`VolumeOps`], each with its own module and private fields. The fields hold the
+//! part's own state and the objects that [`wiring`] passed to it. Dependencies between parts have no cycles, and no part can
+//! reach [`Operations`].
 
 mod access;
 mod backup;

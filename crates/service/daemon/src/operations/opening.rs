@@ -1,7 +1,7 @@
 //! Commands that arrive while the [volumes are being opened](volume_manager::pool::opening).
 //!
-//! Fences, grants and what fence agents need run at once. `health` says how far the opening is. All other commands wait for its
-//! end, so none takes an unopened volume for a failed one.
+//! Fences, grants and the other commands that fence agents need run at once. `health` reports the progress. All other commands
+//! wait until all volumes are open, so that none mistakes an unopened volume for a failed one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use volume_manager::pool::opening;
 
 use super::Operations;
 
-/// How long `health` waits for the opening before it reports it.
+/// How long `health` waits for the volumes to open before it reports that they are still being opened.
 const HEALTH_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a command from the network waits. Programs that poll would otherwise use up the connections that a fence needs.
 const NETWORK_PATIENCE: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ impl Operations {
         Ok(())
     }
 
-    /// The same for at most `patience`. Returns whether they are open.
+    /// Like [`Self::wait_until_open`], but waits for at most `patience`. Returns whether all volumes are open.
     pub(crate) fn opens_within(&self, patience: Duration) -> Result<bool, Failure> {
         let pool = Arc::clone(&self.pool);
         let ended = move || async move {

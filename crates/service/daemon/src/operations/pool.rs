@@ -116,7 +116,7 @@ impl PoolOps {
         self.describe_pool(&self.devices.device_list()?, &self.volumes.volume_list()?)
     }
 
-    /// The pool, of which these are all devices, and at least the volumes that are not well.
+    /// Describes the pool. `devices` must be all its devices. `volumes` must include at least all volumes that have a problem.
     pub(super) fn describe_pool(
         &self,
         devices: &[Device],
@@ -209,7 +209,7 @@ impl PoolOps {
         self.encryption.set_required(&list, required, operator)
     }
 
-    /// Takes up the pool on `paths`, and serves its volumes.
+    /// Imports the pool on the devices at `paths`, and serves its volumes.
     pub(super) fn pool_import(
         &self,
         paths: Vec<PathBuf>,
@@ -248,7 +248,7 @@ impl PoolOps {
             let device = patience::until(deadline, || self.opener.open(&entry))?;
             opened.push((entry, Arc::new(device)));
         }
-        // The tiebreaker of a pool that was exported here is where it was.
+        // If the pool was exported from this server, its tiebreaker is still in the state directory.
         let tiebreakers = tiebreaker::files(&self.state)
             .into_iter()
             .filter(|path| !paths.contains(path))
@@ -262,7 +262,7 @@ impl PoolOps {
                 Some((entry, Arc::new(device)))
             })
             .collect::<Vec<_>>();
-        // Nothing is served, by anybody, before it is known who is fenced.
+        // No volume may be served until the fence domains are loaded, because they say which guests are fenced.
         self.domains.forget();
         let taken = self.take_up(&mut list, &opened, &tiebreakers);
         drop((opened, tiebreakers));
@@ -295,8 +295,8 @@ impl PoolOps {
         Ok(pool)
     }
 
-    /// Takes the addresses of an imported pool. If the pool has another target name, the daemon restarts and takes both then:
-    /// an initiator that finds the address without its target gives up.
+    /// Activates the pool addresses of an imported pool. If the pool has another target name, the daemon restarts instead, and
+    /// activates the name and the addresses together. An initiator would give up if it reached the address without its target.
     fn take_name_and_addresses(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         let name = self
@@ -311,7 +311,7 @@ impl PoolOps {
         self.servers.take_addresses()
     }
 
-    /// Opens the pool on `opened`, with `tiebreakers` where they belong to it, and notes its devices for the next start.
+    /// Opens the pool on `opened`, and on those `tiebreakers` that belong to it. Records its devices for the next start.
     fn take_up(
         &self,
         list: &mut DeviceList,
@@ -324,7 +324,7 @@ impl PoolOps {
         }
         let mut result = self.open_pool(opened.iter().chain(tiebreakers));
         if result.is_err() && !tiebreakers.is_empty() {
-            // They may be of another pool, which says nothing about this one.
+            // Try again without the tiebreakers, because they may belong to another pool.
             result = self.open_pool(opened.iter());
         }
         let known: Vec<PathBuf> = match &result {
@@ -359,7 +359,7 @@ impl PoolOps {
             .map_err(|error| explain(&error))
     }
 
-    /// Stops serving all volumes and lets go of the pool.
+    /// Stops serving all volumes, and closes the pool and its devices.
     pub(super) fn pool_export(&self, force: bool, operator: &Operator) -> Result<Pool, Failure> {
         if self.links.is_in_pool() {
             return Err(Failure::refused("the pool is made of the disks of several servers")
@@ -370,7 +370,7 @@ impl PoolOps {
                 "switch to another server ('ringfence server switch NAME'), or stop sharing the pool ('ringfence server leave')",
             ));
         }
-        // The pool must not leave without a removal that it could not store earlier.
+        // Store pending changes of the credentials first. Otherwise a removed token or account could stay in the exported pool.
         if let Err(failure) = self.servers.share_credentials() {
             tracing::warn!(%failure, "the pool may be missing changes to tokens, webhooks or CHAP accounts");
         }
@@ -404,7 +404,7 @@ impl PoolOps {
                 return Err(self.not_exported(&held, failure));
             }
         }
-        // A guest may have logged in, and used a volume, before that was withdrawn.
+        // Check again, because a guest may have logged in and used a volume before the volumes were withdrawn.
         users.extend(check_sessions().map_err(|failure| self.not_exported(&held, failure))?);
         let pool = Arc::clone(&self.pool);
         let exported = self.threads.run(move || async move {
@@ -412,7 +412,7 @@ impl PoolOps {
                 Ok(()) => pool.export().await,
                 Err(error) => Err(error),
             };
-            // With a pool that is still there, or with the next one.
+            // Restart the keeper in any case: for this pool if the export failed, or else for the next pool.
             pool.resume();
             exported
         })?;
@@ -421,7 +421,7 @@ impl PoolOps {
         }
         self.servers.let_addresses_go();
         for volume in held {
-            // When the pool comes back, others may be fenced than now.
+            // Drop the state of the logical unit. Different guests may be fenced when the pool is imported again.
             volume.bring_in_line()?;
         }
         self.tenants.follow()?;
@@ -449,14 +449,14 @@ impl PoolOps {
 }
 
 impl PoolOps {
-    /// Ends the tasks of all domains; what is fenced stays so.
+    /// Stops the tasks of all fence domains. Fenced members stay fenced.
     fn stop_domains(&self, force: bool) -> Result<(), Failure> {
         for running in self.domains.all() {
             if self.domains.stop(&running, force) {
                 continue;
             }
             let name = running.domain().name.clone();
-            // Those that have ended already go on.
+            // Restart the domains that this loop has already stopped.
             let domains = Arc::clone(&self.domains);
             self.threads
                 .on_control(move || async move { domains.load().await })??;
@@ -473,7 +473,7 @@ impl PoolOps {
             .on_control(move || async move { domains.start(&service).await })
     }
 
-    /// Goes on with the pool, and says why.
+    /// Serves the pool again after a failed export, and returns `failure`. If serving fails too, that is added as advice.
     fn not_exported(&self, held: &[Held], failure: Failure) -> Failure {
         match self.serve_again(held) {
             Ok(()) => failure,
@@ -483,7 +483,7 @@ impl PoolOps {
         }
     }
 
-    /// Serves what is not served of the pool that could not be exported.
+    /// Reloads and restarts the fence domains, and serves the `held` volumes again.
     fn serve_again(&self, held: &[Held]) -> Result<(), Failure> {
         let domains = Arc::clone(&self.domains);
         self.threads

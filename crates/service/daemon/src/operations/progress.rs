@@ -17,15 +17,15 @@ use volume_manager::job_engine::{Job, JobState};
 /// How often the client gets a report.
 const TELL: Duration = Duration::from_millis(500);
 
-/// How long a request waits for a job that is paused or queued, if its client repeats it. Otherwise some waiting jobs would take
-/// all connections of the HTTP server.
+/// How long a request waits for a paused or queued job, if its client can repeat the request. Without a limit, waiting requests
+/// could use up all connections of the HTTP server.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A future that is ready when the request no longer waits for its job.
 pub(super) type ClientGone = futures_lite::future::BoxedLocal<()>;
 
-/// Waits for what the work called `job` on `name` sends to `result`; `None` if it ends without a result. `reached` returns the
-/// bytes that are done, and the bytes in all.
+/// Waits for a result on `result`, and sends progress reports labelled `name` and `job` to the client. Returns `None` if the work
+/// ends without a result. `reached` returns the completed bytes and the total bytes.
 ///
 /// # Errors
 /// The client has gone. The work continues.
@@ -40,8 +40,8 @@ pub(super) fn wait<T>(
     })
 }
 
-/// The same for work that belongs to the `job` of a volume. The reports also keep a proxy from closing the connection while the
-/// job is paused or queued.
+/// Like [`wait`], but reports the progress of a volume's `job`. The reports also keep a proxy from closing the connection while
+/// the job is paused or queued.
 pub(super) fn wait_for_job<T>(
     result: &Receiver<T>,
     sink: &mut dyn Sink,
@@ -104,7 +104,7 @@ where
         })
 }
 
-/// Ends when `job` is paused or queued after [`WAIT_MAX`]. Without a job it never ends.
+/// Checks `job` every [`WAIT_MAX`], and returns when it is paused or queued. Never returns if `job` is `None`.
 async fn until_waiting(job: Option<Job>) {
     let Some(job) = job else {
         return std::future::pending().await;

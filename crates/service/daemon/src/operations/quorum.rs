@@ -1,4 +1,4 @@
-//! This daemon as a quorum server: registers of other servers' domains, kept as documents of the pool.
+//! This daemon as a quorum server. It stores the vote registers of other pools' fence domains as documents in its own pool.
 
 use std::sync::{Arc, Mutex};
 
@@ -41,7 +41,7 @@ impl QuorumOps {
         })
     }
 
-    /// Carries a request out on the register `name`; what it changes is durable before the answer.
+    /// Applies a request to the register `name`. Any change is durable before this returns.
     pub(super) fn quorum(
         &self,
         name: &str,

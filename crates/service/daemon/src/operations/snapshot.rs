@@ -34,7 +34,7 @@ use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
-/// About how many ranges a reply has.
+/// The approximate number of ranges in one reply to `SnapshotChanges`.
 const RANGES: usize = 5000;
 
 api::handles! { Operations (self, operator, sink):
@@ -66,12 +66,13 @@ api::handles! { Operations (self, operator, sink):
     },
     SnapshotRollback { name, volumes, domain, no_undo, accept_damage, dry_run } => {
         let volumes = self.snapshots.chosen(volumes, domain)?;
-        // The pool lets a protected replica be rolled back, because replication needs that.
+        // Check the protection here. The pool itself allows a rollback of a protected replica, because replication needs that.
         for volume in &volumes {
             lookup::check_unprotected(&*lookup::volume(&self.pool, volume)?)?;
         }
         for volume in &volumes {
-            // Without checksums, a damaged block stalls even a rollback that has an undo.
+            // Check for damage if there is no undo snapshot. A dry run also checks a volume without checksums, because there a
+            // damaged block stalls the rollback even with an undo snapshot.
             if no_undo || dry_run && lookup::volume(&self.pool, volume)?.record().checksums.is_none() {
                 self.snapshots.check_damage(volume, &name, accept_damage || !no_undo)?;
             }
@@ -274,7 +275,7 @@ impl SnapshotOps {
             .change_volumes(volumes.iter().map(String::as_str))?;
         for volume in volumes {
             let found = snapshots::get(&self.pool, volume, name);
-            // The next increment finds the file of its base by this name.
+            // The next incremental backup finds the file of its base by the snapshot's name, so the name must not change.
             if found.is_ok_and(|(_, it)| it.last_sent) {
                 let release = advice::command!("snapshot release {}@{}", volume, name);
                 return Err(Failure::wrong_state(format!(
@@ -386,7 +387,7 @@ impl SnapshotOps {
                 },
                 by: operator.clone(),
             });
-            // No job reports the end of a thin volume's rollback.
+            // A thin volume is rolled back without a job, so log the end of the rollback here.
             if found.record().thin.is_some() {
                 let event = PoolEvent::RollbackEnded {
                     volume: volume.clone(),
@@ -403,8 +404,9 @@ impl SnapshotOps {
         }
     }
 
-    /// Keeps the data of volumes from all guests, unless an initiator with access is logged in. A guest that logs in from then on
-    /// gets NOT READY. The first check spares the guests that are running already.
+    /// Blocks guest I/O to `volumes` until the result is dropped. Fails if an initiator with access is logged in. A guest that
+    /// logs in later gets NOT READY. The sessions are also checked before blocking, so that a refusal does not disturb running
+    /// guests.
     pub(super) fn close_unused(
         &self,
         volumes: &[Arc<Volume<Disk>>],
@@ -422,7 +424,8 @@ impl SnapshotOps {
         Ok(closed)
     }
 
-    /// A guest that is logged in may have the newer data in its caches, and would corrupt the older data with it.
+    /// Fails if an initiator with access to the volume is logged in. Its guest may have newer data in its cache, and would
+    /// corrupt the older data by writing it back.
     fn check_nobody_logged_in(&self, volume: &Volume<Disk>, what: &str) -> Result<(), Failure> {
         check_not_replica(volume, "run the command")?;
         let sessions = self.service.sessions();
@@ -500,7 +503,7 @@ impl SnapshotOps {
         snapshots::get(&self.pool, volume, name).map_err(|error| explain(&error))
     }
 
-    /// The snapshots with a name that some volumes have.
+    /// Describes the snapshot called `name` of each of `volumes` that has one.
     fn snapshots_of(
         &self,
         volumes: Vec<Arc<Volume<Disk>>>,
@@ -513,7 +516,8 @@ impl SnapshotOps {
         )
     }
 
-    /// Counting the space of a snapshot walks the whole table of its volume. So a list is cut to its page before this is called.
+    /// Describes snapshots, including the space that they use. That reads the whole table of each volume, so callers should
+    /// paginate the list first.
     fn describe_listed(&self, listed: Vec<Listed>) -> Result<Vec<Snapshot>, Failure> {
         let volumes: BTreeMap<_, _> = listed
             .iter()
@@ -531,7 +535,8 @@ impl SnapshotOps {
                         "its volume is a clone whose unfilled part cannot be read: {trouble}"
                     )),
                     None => volume.snapshot_usage().await.map_err(|error| match error {
-                        // A thin volume has no snapshot store.
+                        // Use the bare reason. The full error message mentions a snapshot store, which a thin volume does not
+                        // have.
                         SnapshotReadError::Unavailable(why) if volume.record().thin.is_some() => {
                             why
                         }
@@ -557,7 +562,8 @@ impl SnapshotOps {
             ..describe(&it.volume_name, &it.snapshot, &usages[&it.volume.uuid()])
         });
         let (mut all, mut damage) = (Vec::from_iter(all), BTreeMap::new());
-        // Released clients refuse a new state, so a damaged snapshot is good and has a reason.
+        // Released clients cannot parse a new state. So a damaged snapshot keeps the state `good`, and `reason` reports the
+        // damage.
         for (snapshot, it) in all.iter_mut().zip(listed.iter()) {
             let ranges = damage
                 .entry(it.volume.uuid())
@@ -583,7 +589,7 @@ pub(super) fn unreadable(volume: &str, source: SnapshotReadError) -> Failure {
     )
 }
 
-/// A snapshot as its volume's record has it.
+/// The record of a snapshot, together with its volume.
 struct Listed {
     volume: Arc<Volume<Disk>>,
     volume_name: String,

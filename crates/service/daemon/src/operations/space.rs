@@ -1,4 +1,4 @@
-//! The pool's space: `pool space`, its settings, and the threshold that guests are told of.
+//! The pool's space: `pool space`, its settings, and the low-space threshold that is reported to guests.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -23,16 +23,16 @@ use crate::locks::ChangeLocks;
 use crate::operations::context::Context;
 use crate::threads::Threads;
 
-/// How often the space is looked at while the pool has thin volumes.
+/// How often the space is checked while the pool has thin volumes.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How often while it has none.
+/// How often the space is checked while the pool has no thin volumes.
 const PERIOD_WITHOUT: Duration = Duration::from_secs(5);
 
 api::handles! { Operations (self, operator, sink):
     PoolSpace {} => self.space.of_pool(),
 }
 
-/// Changes of the settings. `None` leaves one as it is.
+/// Changes to the pool's space settings. A field that is `None` leaves its setting unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SpaceSettings {
     overcommit: Option<Overcommit>,
@@ -69,7 +69,7 @@ impl SpaceSettings {
     }
 }
 
-/// Reports the pool's space, and follows its level.
+/// Reports the pool's space, and watches for it to run low.
 pub(crate) struct SpaceOps {
     pool: Arc<Pool<Disk>>,
     threads: Threads,
@@ -78,7 +78,7 @@ pub(crate) struct SpaceOps {
     timer: Timer,
     target: Arc<Target<Disk>>,
 
-    /// It is held while a report is made, so that reports are noted in their order.
+    /// This lock is held while a report is made, so that reports are processed in the order in which they were made.
     watch: Mutex<SpaceWatch>,
     /// The slabs that could not be used in the last report.
     unusable_slabs: Mutex<Vec<String>>,
@@ -118,7 +118,8 @@ impl SpaceOps {
             })
     }
 
-    /// The space now; `None` if there is no pool. A change of a level goes to the event log, to the alerts and to the guests.
+    /// Returns the pool's current space, or `None` if there is no pool. If the warning level has changed, it also informs the
+    /// event log, the alerts and the guests.
     pub(super) fn look(&self) -> Result<Option<PoolSpace>, Failure> {
         let mut watch = lock(&self.watch);
         let pool = Arc::clone(&self.pool);
@@ -149,7 +150,8 @@ impl SpaceOps {
         Ok(Some(space))
     }
 
-    /// Lets health and the web UI describe the thin volumes again when a slab stops or returns. No record changes then.
+    /// Marks all thin volumes as changed when a slab becomes unusable or usable again, so that health and the web UI describe
+    /// them again. Nothing else would, because no volume record changes.
     fn follow_slabs(&self, space: &PoolSpace) {
         let now = Vec::from_iter(space.slab_troubles.iter().map(|it| it.slab.clone()));
         let before = std::mem::replace(&mut *lock(&self.unusable_slabs), now.clone());
@@ -166,7 +168,7 @@ impl SpaceOps {
         }
     }
 
-    /// Notes which devices lie on a full file system. A report does not ask the devices, because one may hang.
+    /// Records which devices are on a full file system. A space report uses this instead of asking the devices, which may hang.
     pub(super) fn note_devices(&self, devices: &[Device]) {
         let full = devices.iter().filter(|it| it.state == DeviceStatus::Full);
         lock(&self.watch).set_full_devices(full.map(|it| it.name.clone()).collect());
@@ -217,7 +219,7 @@ impl SpaceOps {
         ))
     }
 
-    /// The setting for snapshots in a backup. It is left out unless an operator has chosen another than a new pool has.
+    /// Returns `give_up_snapshots` for a backup, or `None` if it is unset or has the default of a new pool.
     pub(super) fn give_up_to_back_up(&self) -> Result<Option<GiveUpSnapshots>, Failure> {
         let pool = Arc::clone(&self.pool);
         let report = self
@@ -231,7 +233,7 @@ impl SpaceOps {
             .map(Into::into))
     }
 
-    /// Refuses a restore of these volumes into an empty pool that would promise too much.
+    /// Refuses a restore into an empty pool if these volumes would exceed the overcommit limit.
     pub(super) fn check_restore(
         &self,
         volumes: &[CreateVolume],

@@ -1,4 +1,4 @@
-//! The parts that each have one subject. A part can use only those that are built before it.
+//! Builds the parts that each handle one subject, such as volumes or devices. A part can use only those built before it.
 
 use std::sync::{Arc, Mutex};
 
@@ -23,7 +23,8 @@ use super::tenant::TenantOps;
 use super::verify::VerifyOps;
 use super::volume::VolumeOps;
 
-/// Health, the backup, the status and the periodic work are built from these, because they concern the whole pool.
+/// The parts that each handle one subject. Health, backup, status and the chores span the whole pool, and are built on top of
+/// them.
 pub(super) struct Subjects {
     pub(super) checksums: Arc<ChecksumOps>,
     pub(super) verification: Arc<VerifyOps>,

@@ -34,7 +34,7 @@ api::handles! { Operations (self, operator, sink):
     AsTenant { tenant, request } => self.tenants.carry_out(self, &tenant, *request, operator, sink),
 }
 
-/// Refuses to connect what different tenants own.
+/// Fails unless the two named objects belong to the same tenant, or both to the provider.
 pub(super) fn check_same_owner(one: &str, other: &str) -> Result<(), Failure> {
     match tenant::of(one) == tenant::of(other) {
         true => Ok(()),
@@ -85,7 +85,7 @@ impl TenantOps {
     }
 
     pub(super) fn tenant_delete(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
-        // First, so that a later tenant of this name finds none.
+        // Remove the schedules first, so that a later tenant with this name cannot inherit them.
         if self.tenants.show(name)?.volumes == 0 {
             self.schedules.remove_schedules_of(name)?;
         }
@@ -94,7 +94,7 @@ impl TenantOps {
             .and_then(|_pool| self.tenants.delete(name, operator))
     }
 
-    /// Refuses a volume that something of the provider refers to, or that an initiator has as a disk.
+    /// Refuses a volume that an initiator uses, or that a fence domain, replica group or schedule of the provider refers to.
     fn check_unattached(&self, name: &str) -> Result<(), Failure> {
         let in_use = |what: String, advice: String| {
             Err(Failure::refused(format!("volume {name} {what}"))
@@ -160,12 +160,13 @@ impl TenantOps {
             })?
             .map_err(|error| explain(&error))?;
         self.check_unattached(old)?;
-        // A guest may have begun to use it since that check.
+        // Block guest I/O and check again, because a guest may have begun to use the volume since the first check.
         let closed = held.volume().close_data();
         self.check_unattached(old)?;
         held.withdraw()?;
         drop(closed);
-        // A guest whose access was revoked may still have a device at this LUN, which is free once the tenant deletes the volume.
+        // Keep the old LUN from being reused during the current sessions. It becomes free when the tenant deletes the volume, and
+        // a guest whose access was revoked may still have a device for it.
         let sessions = self
             .service
             .sessions()

@@ -44,13 +44,13 @@ pub(super) struct Run {
     pub(super) volume: Arc<Volume<Disk>>,
     pub(super) job: Job,
     pub(super) options: VerifyOptions,
-    /// The data of a thin volume is left out.
+    /// Whether the slabs, which hold a thin volume's data, are skipped.
     skips_slabs: bool,
     pub(super) result: Receiver<Result<jobs::Verified, PoolError>>,
 }
 
 impl Run {
-    /// Who started it. That is a schedule if a later version has stored an unknown kind of operator.
+    /// Returns who started the verification. An unknown kind of operator, stored by a later version, counts as a schedule.
     pub(super) fn operator(&self) -> Operator {
         serde_json::from_value(self.options.by.clone()).unwrap_or_else(|_| schedule::operator())
     }
@@ -103,7 +103,7 @@ impl VerifyOps {
         })
     }
 
-    /// Has the schedules read again at once.
+    /// Makes the verification task reload the pool's schedule on its next run.
     pub(super) fn plan_again(&self) {
         self.pool_schedule.plan_again();
     }
@@ -191,12 +191,12 @@ impl VerifyOps {
             if sink.is_gone() {
                 return Err(Failure::failed("the client is no longer waiting"));
             }
-            // It may take hours: volumes are renamed and deleted meanwhile.
+            // Look the volume up again. This loop can take hours, and volumes may be renamed or deleted meanwhile.
             let now = || self.pool.volume_with(listed.uuid());
             // A clone cannot be compared until it is filled, and is reported as not verified.
             let Some(volume) = now() else { continue };
             let name = volume.record().name.clone();
-            // Thin volumes share their slabs, and each slab has its own turn.
+            // Skip the slabs of a thin volume. Volumes share them, so this loop verifies each slab separately.
             match self.verify_and_wait(volume, (repair, None), true, operator, sink)? {
                 Ok(mut found) => {
                     found.mismatches.truncate(LISTED_OF_EACH);
@@ -214,7 +214,8 @@ impl VerifyOps {
         Ok(all)
     }
 
-    /// Takes over the same verification if it runs without a command, as after a restart, or else begins one.
+    /// Returns a matching verification that no command waits for, such as one resumed after a restart. Otherwise starts a new
+    /// one.
     fn resume_or_begin(
         &self,
         volume: Arc<Volume<Disk>>,
@@ -251,7 +252,8 @@ impl VerifyOps {
         })
     }
 
-    /// The outer error says that the client has gone, which cancels the job. The inner one is the volume's.
+    /// Runs a verification and waits for it. The outer error means that the client has left, which cancels the job. The inner
+    /// error means that the verification failed.
     fn verify_and_wait(
         &self,
         volume: Arc<Volume<Disk>>,
@@ -290,13 +292,13 @@ impl VerifyOps {
         run
     }
 
-    /// Stores that a verification has compared everything.
+    /// Stores the time of a complete verification, and how many bytes it repaired.
     fn note_time(&self, run: &Run, repaired_bytes: u64) -> Result<(), Failure> {
         let Some(part) = self.pool.volume_with(run.volume.uuid()) else {
             return Ok(());
         };
         let record = part.record();
-        // The slabs have times of their own, and count their own repairs.
+        // If the slabs were skipped, store no time for the thin volume. Each slab records its own time and repairs.
         let is_in_slabs = run.skips_slabs && !thin::slabs_read_by(&self.pool, &record).is_empty();
         if !is_comparable(&record)
             || lacks_copy(&record)
@@ -317,7 +319,7 @@ impl VerifyOps {
             .map_err(|error| explain(&error))
     }
 
-    /// Gives the result of a verification to health and to the event log.
+    /// Reports the result of a verification to health and to the event log, and returns it.
     pub(super) fn conclude_verification(
         &self,
         run: &Run,
@@ -369,7 +371,8 @@ impl VerifyOps {
         }
         self.note_differences(&run.volume, &found);
         self.timer.wake(Task::Health);
-        // The event would say "no difference" of the skipped part too. The job's failure is in the log instead.
+        // Log no event for an incomplete run without differences, because it would suggest that the skipped part is good too. The
+        // log has the job's failure instead.
         if gap.is_none() || found.mismatched_bytes > 0 {
             self.audit.log().record(Event::VolumeVerified {
                 volume: name.clone(),
@@ -378,7 +381,8 @@ impl VerifyOps {
                 by: run.operator(),
             });
         }
-        // A result with a remaining difference is returned, because it fails the command too and lists the difference.
+        // An incomplete run is an error only if it found no difference. Otherwise return the result, which lists the differences
+        // and makes the command fail too.
         match gap.filter(|_| has_lost_copy && found.is_clean()) {
             Some(gap) => Err(Failure::failed(format!(
                 "the verification of volume {name} is incomplete: {gap}"
@@ -392,12 +396,12 @@ impl VerifyOps {
     }
 }
 
-/// Whether a verification has anything to compare its data with.
+/// Whether a volume can be verified: it has a second copy or checksums, and is not a view.
 fn is_comparable(record: &VolumeRecord) -> bool {
     (record.plexes.len() > 1 || record.checksums.is_some()) && !record.is_view()
 }
 
-/// Whether a copy is detached. With checksums, a verification reads the others and skips nothing.
+/// Whether a copy is detached. With checksums, a verification then reads the other copies and reports nothing as skipped.
 fn lacks_copy(record: &VolumeRecord) -> bool {
     record.plexes.iter().any(|plex| !plex.is_attached())
 }

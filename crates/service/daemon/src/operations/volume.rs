@@ -55,7 +55,8 @@ pub(super) enum Content {
     Transfer,
 }
 
-/// A request of a client, whose grants mean what they mean to `grant`. Those of a backup are literal.
+/// Moves the grants whose names are patterns from `grants` to `prefix_grants`, as the command `grant` would read them. This is
+/// for requests of clients. In a backup, the names in `grants` are literal.
 pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
     let is_pattern = |(name, _): &(String, AccessRight)| Grantee::parse(name).is_pattern();
     let (patterns, names): (BTreeMap<_, _>, _) = std::mem::take(&mut wanted.grants)
@@ -66,7 +67,7 @@ pub(super) fn with_prefixes(mut wanted: VolumeCreate) -> VolumeCreate {
     wanted
 }
 
-/// Adds why the command had to wait for the zeroing.
+/// Adds a warning that explains why the command had to wait until the new space was zeroed, if it had to.
 fn with_reason(mut volume: Volume, zeroed_first: Option<ZeroedFirst>) -> Volume {
     volume.zeroed_first = zeroed_first.is_some();
     volume.warnings.extend(
@@ -76,7 +77,8 @@ fn with_reason(mut volume: Volume, zeroed_first: Option<ZeroedFirst>) -> Volume 
     volume
 }
 
-/// A new volume as the pool makes it. A grant to a fence domain counts as soon as there is one of that name.
+/// Validates a request for a new volume, and converts it to the pool's form. A grant may name a fence domain that does not exist
+/// yet. It takes effect when that domain is created.
 pub(super) fn new_volume(
     wanted: VolumeCreate,
     luns_held: BTreeSet<u16>,
@@ -223,7 +225,7 @@ impl VolumeOps {
             .map(|(volume, _)| volume)
     }
 
-    /// Returns the volume, and the ID of the transfer that is to fill it.
+    /// Creates a volume. Returns its description and, for [`Content::Transfer`], the ID of the transfer that will fill it.
     pub(super) fn create_volume(
         &self,
         wanted: VolumeCreate,
@@ -254,7 +256,7 @@ impl VolumeOps {
         let (name, registrants) = (wanted.name.clone(), wanted.registrants);
         let is_default = wanted.shape.mirrors.is_none();
         let mut request = new_volume(wanted.clone(), luns_held)?;
-        // A view has no copies of its own.
+        // A view has no copies of its own, so the tenant's rules for copies and devices do not apply to it.
         let has_rules = !matches!(&content, Content::Clone(new) if new.reader == volume_manager::config::Reader::View);
         let least = if has_rules {
             self.tenants.least_copies_for(&name)
@@ -469,7 +471,8 @@ impl VolumeOps {
         if !force && let Some(failure) = used.refusal(name) {
             return Err(failure);
         }
-        // A guest may have begun to use it since that check. A volume that is not served has no data to close.
+        // Block guest I/O and check again, because a guest may have begun to use the volume since the first check. Ignore an
+        // error of `close_data`: it means that the volume is not served anyway.
         let closed = (!force).then(|| volume.close_data());
         if !force && let Some(failure) = self.access.who_uses(volume).refusal(name) {
             return Err(failure);
@@ -483,9 +486,9 @@ impl VolumeOps {
         let (earlier, mut users) = (ids(), self.sessions_of(volume));
         held.withdraw()?;
         drop(closed);
-        // Whoever has logged in meanwhile may have seen the volume too.
+        // Sessions that logged in while the volume was being withdrawn may have seen it too.
         users.extend(ids().difference(&earlier));
-        // Before it can be free.
+        // Hold the LUN before deleting the volume, so that no new volume can take it in between.
         self.held_luns.hold(
             (
                 volume.record().tenant().map(str::to_owned),
@@ -524,7 +527,7 @@ impl VolumeOps {
         Ok(())
     }
 
-    /// Refuses for a volume that is of a domain.
+    /// Fails if the volume is in a fence domain, or is the mailbox of one.
     pub(super) fn of_no_domain(&self, volume: &PoolVolume<Disk>) -> Result<(), Failure> {
         let Some(domain) = self.domains.of_volume(volume.uuid()) else {
             return Ok(());
@@ -549,9 +552,9 @@ impl VolumeOps {
         })
     }
 
-    /// Serves again what could not be served before and can be now: a device that it needs is back.
+    /// Reopens the volumes that have a fault, and serves those that work again. Call this after a device has returned.
     pub(super) fn serve_what_can_be(&self) -> Result<(), Failure> {
-        // Stores first: a write that waits for one gives its snapshots up.
+        // Reopen the stores first. A write that has to wait for an unavailable store makes its volume lose its snapshots.
         let mut volumes = self.pool.volumes_and_stores();
         volumes.sort_by_key(|volume| !volume.is_store());
         for mut volume in volumes {
@@ -563,7 +566,7 @@ impl VolumeOps {
                     .run(move || async move { pool.volume_reopen(&name).await })?;
                 volume = opened.map_err(|error| explain(&error))?;
             }
-            // The pool may have reopened it by itself, too.
+            // Check every volume, because the pool may have reopened some by itself.
             if !volume.is_store()
                 && volume.record().replica.is_none()
                 && !self.serving.serves(&volume)
@@ -620,10 +623,10 @@ impl VolumeOps {
             }
         }
         let zeroed_first = grown.map_err(|error| explain(&error))?;
-        // It may have been reopened meanwhile.
+        // Look the volume up again, because it may have been reopened meanwhile.
         let volume = lookup::volume(&self.pool, name)?;
         if let Err(failure) = self.serving.bring_in_line(&volume) {
-            // It is larger all the same. The chores go on with the rest.
+            // The volume has grown despite this error. The chores update its logical unit later.
             tracing::warn!(volume = name, %failure, "a change to the volume could not be applied to the iSCSI target");
         }
         self.audit.log().record(Event::VolumeGrown {

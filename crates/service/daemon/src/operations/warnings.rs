@@ -1,4 +1,5 @@
-//! What a command would do to guests that it does not name. Each answer comes from the check that would later refuse them.
+//! Predicts the side effects of a command on guests, so that the operator can be warned first. Each prediction uses the same
+//! check that would later refuse those guests.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -31,7 +32,7 @@ impl Operations {
             Request::TenantSet(set) => self.about_tenant(&set.name, request)?,
             Request::ChapAdd(add) => self.about_accounts(|pool| {
                 let is_new = |old: &ChapAccount| add.accounts.iter().any(|it| it.user == old.user);
-                // The command will be refused.
+                // The account exists, so the command will be refused and changes nothing.
                 if !add.replace && pool.iter().any(is_new) {
                     return;
                 }
@@ -112,7 +113,8 @@ impl Operations {
         }))
     }
 
-    /// Who uses one of these volumes, and would have less access with these records and `domains`.
+    /// Warns about the initiators that use one of these volumes, and would have less access if `records` and `domains` were in
+    /// force.
     fn about_access(&self, records: &[VolumeRecord], domains: &[Domain]) -> Vec<String> {
         let (mut guests, mut volumes) = (BTreeSet::new(), BTreeSet::new());
         for record in records {
@@ -177,7 +179,8 @@ impl Operations {
         Ok(self.about_access(&records, &domains))
     }
 
-    /// The members that can fence now, but could not with these settings, or if the pool also refused `more`.
+    /// Warns about the members that can fence now, but could not with the settings `https`, or if the pool also refused the
+    /// certificate `more`.
     fn about_agents(&self, https: &Https, more: Option<&String>) -> Vec<String> {
         let already = self
             .certificates
@@ -189,7 +192,8 @@ impl Operations {
         )
     }
 
-    /// The same if the servers no longer listened at some addresses.
+    /// Warns about the members that could no longer fence if the servers stopped listening at the addresses that `is_closed`
+    /// selects.
     fn about_agents_without(&self, is_closed: impl Fn(IpAddr) -> bool) -> Vec<String> {
         let mut https = self.servers.https_show();
         for server in &mut https.servers {
@@ -198,7 +202,8 @@ impl Operations {
         self.about_agents(&https, None)
     }
 
-    /// The pool does not know all that a cluster has in `ip=` now.
+    /// Returns a conditional warning for fence agents that may use `what`. The pool cannot tell, because it does not know the
+    /// current `ip=` option of each cluster.
     fn agents_that_use(&self, what: &str) -> Option<String> {
         let domains = BTreeSet::from_iter(self.domains.holders().into_iter().map(|it| it.domain));
         (!domains.is_empty()).then(|| {
@@ -249,7 +254,7 @@ impl Operations {
                 advice::command!("server invite --replace {}", name)
             ));
         }
-        // Otherwise clients connect to the pool address.
+        // Clients use a server's own address only if the pool has no pool address.
         if self.servers.address_list().is_empty() {
             let address = format!("an address of {name}");
             warnings.extend(self.agents_that_use(&address));

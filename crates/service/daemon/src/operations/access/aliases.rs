@@ -1,4 +1,4 @@
-//! The aliases of initiators. One document of the pool has them all.
+//! The aliases of initiators. They are all stored in one document of the pool.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use super::AccessOps;
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
-/// Kind and name of the document. A daemon that does not know it leaves it alone.
+/// The kind and name of the document. An older daemon that does not know this kind leaves the document unchanged.
 const KIND: DocumentKind<Aliases> = DocumentKind::new("aliases").removed_when(Aliases::is_empty);
 const NAME: &str = "aliases";
 
@@ -108,7 +108,7 @@ impl AccessOps {
         self.alias_list()
     }
 
-    /// Sets all of them with one commit.
+    /// Stores all aliases of a backup in one commit.
     pub(in crate::operations) fn restore_aliases(&self, saved: &[Alias]) -> Result<(), Failure> {
         let new = check(saved)?;
         if new.is_empty() {

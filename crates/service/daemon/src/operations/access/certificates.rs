@@ -23,7 +23,8 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl AccessOps {
-    /// Refuses, from the next request on, the certificates of a name or the one with a serial number; or accepts them again.
+    /// Makes the API refuse a certificate from the next request on, or accept it again. `certificate` is a serial number, or a
+    /// name that stands for all certificates with that name.
     pub(in crate::operations) fn certificate_change(
         &self,
         certificate: &str,
@@ -54,7 +55,8 @@ impl AccessOps {
         Ok(self.certificates.list())
     }
 
-    /// Takes over what the pool refuses, and warns of the daemon's own certificates and of tokens that expire.
+    /// Reloads the list of refused certificates from the pool. Also logs warnings about the daemon's own certificates and about
+    /// tokens that expire.
     pub(crate) fn follow_certificates(&self) -> Result<(), Failure> {
         self.certificates.warn();
         for token in self.credentials.tokens.expiring(jiff::Timestamp::now()) {

@@ -1,4 +1,4 @@
-//! How a volume is reached.
+//! The addresses, names and device paths that a guest needs to connect to a volume.
 
 use api::failure::Failure;
 use api::model::{Connection, IscsiConnection, NvmeConnection, Reach, is_loopback_portal};
@@ -17,7 +17,7 @@ impl AccessOps {
         let record = lookup::volume(&self.pool, &name)?.record();
         let (iscsi, nvme) = self.service.lasting_addresses();
         let (addresses, mut paths) = (servers.address_list(), servers.server_paths());
-        // Older clients prefer any path to a pool address.
+        // Drop the paths that have only loopback portals. Older clients prefer any listed path to a pool address.
         if !iscsi.iter().all(|it| is_loopback_portal(it)) {
             paths.retain(|path| {
                 !path

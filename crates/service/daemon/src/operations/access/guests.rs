@@ -1,4 +1,4 @@
-//! What health needs to know about guests. The cost follows the number of sessions, and no lock of the pool is taken.
+//! Facts about guests for the health check. The cost depends only on the number of sessions, and no lock of the pool is taken.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -76,7 +76,8 @@ impl AccessOps {
     }
 }
 
-/// What has become of the registration of the initiator that is logged in as `nexus`, if that is a problem.
+/// Returns the problem with the registration of the initiator that is logged in as `nexus`, or `None` if there is none. `is_up`
+/// says whether a nexus has a session.
 fn registration(
     keys: &State,
     nexus: &Nexus,

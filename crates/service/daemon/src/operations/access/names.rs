@@ -1,4 +1,4 @@
-//! Initiator names that no guest has. Taking access from such a name stops nobody, so the operator must hear of it.
+//! Detects mistyped initiator names. Revoking access from a name that no guest has stops nobody, so the operator must be told.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use volume_manager::pool::ChangedVolumes;
 use super::AccessOps;
 use crate::operations::lock;
 
-/// The volumes that have a grant to a mistaken name. An inspection reads only these and the volumes that have changed.
+/// The volumes that have a grant to a malformed name. A health inspection reads only these and the volumes that have changed.
 pub(in crate::operations) struct MistakenGrants {
     changed: ChangedVolumes,
     luns: BTreeSet<u16>,
@@ -30,7 +30,7 @@ impl MistakenGrants {
     }
 }
 
-/// Refuses the first of the names of a new object that is a list or a damaged name.
+/// Refuses the initiator names of a new object if one is malformed, for example several names pasted as one.
 pub(in crate::operations) fn check_new<'a>(
     names: impl IntoIterator<Item = &'a String>,
 ) -> Result<(), Failure> {
@@ -56,14 +56,15 @@ impl AccessOps {
             .unwrap_or_default()
     }
 
-    /// Whether an initiator really has this name. A guest chooses its own name, and it must be possible to lock any guest out.
+    /// Whether an initiator with this name is logged in, or is registered on the volume. Such a name is accepted even if it looks
+    /// malformed: a guest chooses its own name, and it must be possible to lock out any guest.
     fn is_real(&self, volume: &Volume<Disk>, name: &str) -> bool {
         self.names_logged_in(volume.record().tenant())
             .contains(name)
             || self.registered_on(volume).contains(name)
     }
 
-    /// Refuses a grant to a list of names or to a damaged name.
+    /// Refuses a grant to a malformed name, such as a list of names, unless an initiator really has that name.
     pub(super) fn check_one_name(&self, volume: &Volume<Disk>, name: &str) -> Result<(), Failure> {
         let record = volume.record();
         let is_wrapped = || {
@@ -104,13 +105,13 @@ impl AccessOps {
         domain: &fencing::Domain,
         member: &str,
     ) -> Vec<String> {
-        // The earlier fence has removed the member's keys, and perhaps its sessions.
+        // The member is already fenced, which has removed its keys and perhaps its sessions. Their absence proves nothing.
         if domain.is_fenced(member) {
             return Vec::new();
         }
         let mut unknown = crate::domains::policy::names_to_fence(domain, member);
         let logged_in = self.names_logged_in(tenant::of(&domain.name));
-        // What was probably meant counts instead of a mistaken name.
+        // Skip malformed names. `names_to_fence` also returns the names that were probably meant, and those are checked.
         unknown.retain(|name| !logged_in.contains(name) && mistake(name).is_none());
         for uuid in &domain.volumes {
             if unknown.is_empty() {
@@ -125,7 +126,8 @@ impl AccessOps {
         unknown.into_iter().collect()
     }
 
-    /// The mistaken names that an older version or a backup has stored.
+    /// Reports malformed names of grantees, members and the target, which an older version or a restore may have stored. Also
+    /// reports a restored target name that is not in use yet.
     pub(in crate::operations) fn name_findings(
         &self,
         known: &mut MistakenGrants,
@@ -140,7 +142,7 @@ impl AccessOps {
         found
     }
 
-    /// Notes the target name of a restored pool. It is a problem until the daemon is started with it.
+    /// Remembers the target name of a restored pool. Health reports a problem until the daemon is restarted with that name.
     pub(in crate::operations) fn note_restored_name(&self, name: &str) {
         *lock(&self.restored_name) = Some(name.to_owned());
     }
@@ -157,7 +159,7 @@ impl AccessOps {
         )
     }
 
-    /// One finding for all of them, with the command for the first.
+    /// Returns one finding for all grants to malformed names. Its advice has the command that removes the first such grant.
     fn mistaken_grants(&self, known: &mut MistakenGrants) -> Option<Finding> {
         known.luns.extend(known.changed.take());
         let mut grants: Vec<(Arc<Volume<Disk>>, String)> = Vec::new();

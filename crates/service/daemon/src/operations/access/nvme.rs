@@ -1,4 +1,4 @@
-//! What operators are told about NVMe.
+//! The status of NVMe, and the health problems that concern it.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::explain::explain;
 use crate::lookup;
 
 impl AccessOps {
-    /// Refuses while a server of the pool does not know NVMe.
+    /// Fails if a server of the pool runs a version without NVMe.
     pub(in crate::operations) fn require_nvme(&self) -> Result<(), Failure> {
         self.pool
             .require(Feature::Nvme, "NVMe")
@@ -30,8 +30,9 @@ impl AccessOps {
         })
     }
 
-    /// Finds the ways around a fence: a member that is known under one protocol only, on a volume that admits any name of the
-    /// other. It also finds a server that keeps NVMe hosts from connecting.
+    /// Returns the health problems of NVMe. One is a fence that can be bypassed: a member has names for only one protocol, and a
+    /// volume is granted to any name of the other protocol. The others are NQNs in the wrong case, a server that is too old for
+    /// NVMe, and hosts that have not authenticated.
     pub(in crate::operations) fn nvme_findings(&self, domains: &[Domain]) -> Vec<Finding> {
         if self.service.nvme_portals().is_empty() {
             return Vec::new();
@@ -94,7 +95,8 @@ impl AccessOps {
         }
     }
 
-    /// Linux removes the disks of a host that is asked for a secret and has none.
+    /// Warns about NVMe hosts that connected without authentication, if it is required now. When such a host reconnects and has
+    /// no secret, Linux removes its disks.
     fn unauthenticated(&self) -> Option<Finding> {
         self.credentials.chap()?;
         let sessions = self.service.sessions().into_iter().filter(|session| {

@@ -1,4 +1,4 @@
-//! Who would lose a volume.
+//! Finds out who uses a volume, so that it is not deleted by mistake.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::AccessOps;
 /// Who uses a volume.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::operations) struct Users {
-    /// Initiators that have it as a disk: they sent it commands since they logged in.
+    /// The initiators that have sent commands to the volume since they logged in.
     pub(in crate::operations) disks: BTreeSet<String>,
     /// How many registrations there are; `None` when they cannot be read.
     registrations: Option<usize>,
@@ -29,7 +29,7 @@ impl AccessOps {
 }
 
 impl Users {
-    /// Why the volume `name` is not deleted, and what to do; `None` when nobody uses it.
+    /// Returns the error that refuses to delete the volume `name`, with advice. Returns `None` if nobody uses the volume.
     pub(in crate::operations) fn refusal(&self, name: &str) -> Option<Failure> {
         let (mut uses, mut advice) = (Vec::new(), Vec::new());
         if let Some(first) = self.disks.first() {

@@ -42,7 +42,8 @@ fn space_settings(backup: &Backup) -> Result<SpaceSettings, Failure> {
     .map_err(|failure| failure.advise("correct it in the backup"))
 }
 
-/// Older versions wrote the identity of a device that had left the pool into `on` and `keys_on`. Nothing was on such a device.
+/// Returns the backup without the UUIDs of removed devices, which older versions wrote into `on` and `keys_on`. Such a device
+/// held no data.
 fn without_removed_devices(backup: &Backup) -> Backup {
     let is_device = |name: &String| backup.devices.iter().any(|device| device.name == *name);
     let stays = |name: &String| name.parse::<uuid::fmt::Hyphenated>().is_err() || is_device(name);
@@ -63,7 +64,7 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl BackupOps {
-    /// Nothing has changed when it fails, or what was made is taken back.
+    /// Restores a backup. If a volume or a fence domain cannot be created, those created so far are deleted again.
     pub(super) fn pool_restore(
         &self,
         backup: &Backup,
@@ -113,7 +114,7 @@ impl BackupOps {
         let planned = self.plan_restore(backup)?;
         self.space
             .check_restore(&planned.volumes, space_settings(backup)?)?;
-        // Before the volumes, so that none is served without CHAP.
+        // Restore the credentials before the volumes, so that no volume is served without CHAP.
         let mut warnings =
             self.servers
                 .restore_credentials(backup.credentials.as_ref(), dry_run, operator)?;
@@ -155,8 +156,8 @@ impl BackupOps {
         })
     }
 
-    /// A disk of the same identity beside its old one, or under a computer that still has the old one in its caches, is how
-    /// data is lost.
+    /// Refuses a restore if the pool has volumes or initiators are logged in. A restored volume is empty but has the identity of
+    /// the original. Data is lost if a guest sees both, or still has the original's data in its cache.
     fn check_nothing_is_there(&self) -> Result<(), Failure> {
         let volumes = self.pool.volumes();
         if let Some(first) = volumes.first() {
@@ -181,7 +182,7 @@ impl BackupOps {
         }
     }
 
-    /// Refuses where a device is missing that something is to lie on.
+    /// Refuses the restore if the pool lacks a device on which the backup places a volume, its keys or a quorum region.
     fn check_devices(&self, backup: &Backup) -> Result<(), Failure> {
         let quorum = quorum_devices(backup);
         let of_mailboxes = backup.domains.iter().flat_map(|domain| &domain.mailbox_on);
@@ -227,7 +228,7 @@ impl BackupOps {
             .unwrap_or_default();
         let turns_encryption_on = backup.require_encryption && !self.encryption.is_required()?;
         let mut make = || -> Result<(), Failure> {
-            // First, so that a stolen certificate never reaches a restored volume.
+            // Refuse the certificates first, so that a stolen one never gives access to a restored volume.
             for certificate in backup.refused_certificates.difference(&refused_before) {
                 self.access
                     .certificate_change(certificate, true, operator)?;
@@ -270,12 +271,13 @@ impl BackupOps {
                 self.tenants.finish_restore(saved, operator)?;
             }
             self.access.restore_aliases(&backup.aliases)?;
-            // Last, because a volume with snapshots could not be taken back.
+            // Restore the schedules last. They take snapshots, and the cleanup after a failure cannot delete a volume that has
+            // any.
             self.schedules
                 .restore_schedules(&backup.schedules, operator)
         };
         let Err(failure) = make() else {
-            // A protected volume could not be taken back.
+            // Protect the volumes only after everything has succeeded, because the cleanup cannot delete a protected volume.
             let protected = backup.protected.iter().try_for_each(|name| {
                 let _changing = self.locks.change_volumes([name.as_str()])?;
                 self.volumes.set_protected(name, true, operator)
@@ -315,8 +317,8 @@ impl BackupOps {
         })
     }
 
-    /// Lets the next start take up the name that initiators know, where the operator has not given another one. Says what is
-    /// to be done until then.
+    /// Handles a backup whose target name (`known`) differs from the one being served. Stores that name for the next start,
+    /// unless the operator has set `--target-name`. Returns a warning that tells the operator what to do.
     fn other_name(&self, known: &str, dry_run: bool) -> Result<Option<String>, Failure> {
         let served = &self.target_name;
         if known == served {
@@ -345,7 +347,7 @@ impl BackupOps {
     }
 }
 
-/// The command that adds such a device.
+/// Returns the `device add` command for a device of the backup.
 fn how_to_add(device: &BackupDevice, links: &links::Links) -> String {
     let BackupDevice { name, path, .. } = device;
     let in_server = lent(path);

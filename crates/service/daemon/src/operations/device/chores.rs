@@ -42,11 +42,11 @@ impl DeviceOps {
             let done_with = devices::witnesses_to_remove(&pool).await;
             (needed, done_with, devices::states(&pool).await)
         })?;
-        // On shared disks, the other servers could not reach a file of this one.
+        // A pool of shared disks gets no tiebreaker, because the other servers could not reach a file on this server.
         if needed && (!self.servers.is_shared() || self.links.is_in_pool()) {
             self.tiebreaker_add()?;
         }
-        // The keys that are on it are moved by the keeper first.
+        // Remove a tiebreaker only after the keeper has moved all keys off it.
         for unneeded in done_with
             .iter()
             .filter(|unneeded| unneeded.volumes.is_empty())
@@ -76,7 +76,7 @@ impl DeviceOps {
             return Ok(());
         }
         let file = tiebreaker::new_path(&self.state);
-        // Sparse: what is put on it gets its space when it is put there.
+        // The file is sparse. Space is allocated only when something is stored in it.
         new_file::create(&file, WITNESS_BYTES, Space::Sparse)?;
         let path = match self.links.me() {
             Some(me) => PathBuf::from(links::Address {
@@ -100,7 +100,7 @@ impl DeviceOps {
             let added = self.threads.run(move || async move { devices::witness_add(&pool, source).await })?;
             let info = added.map_err(|error| explain(&error))?;
             if let Err(error) = list.put(entry(false)) {
-                // The pool has it: its file must stay, and the next start settles it.
+                // The tiebreaker is in the pool now, so its file must not be deleted. The next start corrects the list.
                 tracing::warn!(failure = %unwritten(&error), "a new tiebreaker could not be recorded in the device list");
             }
             Ok(info)
@@ -132,7 +132,7 @@ impl DeviceOps {
         self.audit.log().record(Event::WitnessRemoved {
             device: name.to_owned(),
         });
-        // If its file was deleted, the tiebreaker that replaces it has the same path.
+        // If the old tiebreaker's file was deleted, its replacement has the same path. Keep that file and its entry.
         let others = lookup::device_infos(&self.pool, &self.threads)?;
         if others.iter().any(|other| Path::new(&other.path) == path) {
             return Ok(());
@@ -140,7 +140,7 @@ impl DeviceOps {
         list.remove(path).map_err(|error| unwritten(&error))?;
         let own = lent(path).filter(|it| self.links.me().is_some_and(|me| me.name == it.computer));
         let path = own.as_ref().map_or(path, |own| &own.path);
-        // Nothing but a file that this daemon made is ever deleted.
+        // Delete the file only if this daemon created it.
         if crate::operations::pool::is_tiebreaker(&self.state, path)
             && let Err(error) = std::fs::remove_file(path)
         {
@@ -156,8 +156,8 @@ impl DeviceOps {
     }
 }
 
-/// Forgets the paths of devices that the pool has let go of (one that was replaced, for instance): those that are not among
-/// `devices`, which are all that it has.
+/// Removes the paths of devices that have left the pool, such as a replaced one, from `list`. `devices` must be all devices of
+/// the pool.
 pub(super) fn forget_gone(list: &mut DeviceList, devices: &[DeviceInfo]) -> Result<(), Failure> {
     if devices.is_empty() {
         return Ok(());

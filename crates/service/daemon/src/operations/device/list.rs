@@ -10,7 +10,7 @@ use super::DeviceOps;
 use crate::{lookup, tiebreaker};
 
 impl DeviceOps {
-    /// Notes for the next start where the devices are that were added while this server was a standby.
+    /// Adds the devices that joined the pool while this server was a standby to the list for the next start.
     pub(in crate::operations) fn list_shared_devices(&self) -> Result<(), Failure> {
         let mut list = self.lock_list();
         for info in lookup::device_infos(&self.pool, &self.threads)?
@@ -26,11 +26,11 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// The page cache is lost with this server, so the next start opens all disks without it. Returns true if a disk uses it
-    /// now.
+    /// Makes the next start open all disks without the page cache, whose content would be lost in a failover. Returns true if a
+    /// disk uses the page cache now, so that a restart is needed.
     pub(in crate::operations) fn bypass_the_cache(&self) -> Result<bool, Failure> {
         let mut list = self.lock_list();
-        // The tiebreaker leaves the pool.
+        // Skip the tiebreaker, because it is removed from a shared pool.
         let tiebreakers = tiebreaker::files(&self.state);
         let cached: Vec<Entry> = list
             .entries()

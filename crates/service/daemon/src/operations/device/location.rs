@@ -1,4 +1,4 @@
-//! Where the devices are while the daemon runs: recording that for the next start, and looking for those that are not in use.
+//! Tracks the paths of devices: records them for the next start, and searches for devices that are missing.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl DeviceOps {
                 is_left_out,
                 ..KnownDevice::at(state.uuid, &entry)
             });
-            // Its entry has gone with that of a missing disk whose name it has.
+            // Restore the list entry of a device in use. It was removed with that of a missing disk that had the same path.
             if is_in_use && listed.is_none() && before.is_some() && entry.path.is_absolute() {
                 list.put(entry).map_err(|error| unwritten(&error))?;
             }
@@ -64,7 +64,7 @@ impl DeviceOps {
         list.know(known).map_err(|error| unwritten(&error))
     }
 
-    /// Where a local disk is now, of this server or of another server; `None` for other devices.
+    /// Searches for a local disk by its label, on this server or on another one. Returns `None` for other kinds of device.
     fn locate(&self, info: &DeviceInfo, recent: bool) -> Option<Result<PathBuf, Failure>> {
         let pool = Arc::clone(&self.pool);
         let pool = self
@@ -96,12 +96,12 @@ impl DeviceOps {
         }
     }
 
-    /// Whether an operator or another server named the device to this daemon. After the import of a copy of the pool, the path
-    /// and the label of any other device lead to the original.
+    /// Whether an operator or another server has told this daemon to use the device. No other device is opened automatically:
+    /// after a copy of a pool was imported, its recorded path and its label would lead to a disk of the original pool.
     fn is_named(&self, info: &DeviceInfo) -> bool {
         let path = Path::new(&info.path);
         let list = self.lock_list();
-        // A disk loses its entry when another one gets its name, and is still known by its label.
+        // A disk loses its list entry when another disk takes its path. It is then still known by the UUID in its label.
         let known = list.known().and_then(|known| known.get(info.uuid));
         let is_known = known.is_some_and(|known| !known.is_left_out);
         let is_named = self.servers.is_shared() || is_known || list.get(path).is_some();
@@ -168,7 +168,7 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// Where to open a device that is to come online: at the path that was `given`, or else where its label is.
+    /// Returns the path at which to open a device that comes online: the `given` path, or else the one where its label is found.
     pub(super) fn place_of(
         &self,
         list: &mut DeviceList,
@@ -183,7 +183,8 @@ impl DeviceOps {
             Some(path) => path,
             None => self.locate(info, false).unwrap_or(Ok(before.clone()))?,
         };
-        // The disk may have the old name of one that is still missing. That one is found by its label, without an entry.
+        // The disk may now have the old path of another disk that is still missing. Remove the missing disk's entry. That disk
+        // can be found by its label without one.
         let node = |path: &Path| {
             path.canonicalize()
                 .ok()
@@ -202,7 +203,7 @@ impl DeviceOps {
         let stale: Vec<PathBuf> = stale
             .filter(|old| !is_open(old) && node(old).as_ref() == Some(&found))
             .collect();
-        // An empty list would say that there is no pool.
+        // Keep at least one entry, because an empty list means that there is no pool.
         for old in stale.iter().take(list.entries().len().saturating_sub(1)) {
             list.remove(old).map_err(|error| unwritten(&error))?;
         }
@@ -211,7 +212,8 @@ impl DeviceOps {
 }
 
 impl DeviceOps {
-    /// Where a new device is, as the pool records it. `head` is the server that an operator has named.
+    /// Returns the path of a new device as the pool records it. In a pool of local disks, that path includes `server`, which
+    /// defaults to this server.
     pub(super) fn place_on(&self, server: Option<&str>, path: PathBuf) -> Result<PathBuf, Failure> {
         let computer = server.unwrap_or(self.servers.name()).to_owned();
         if !self.links.is_in_pool() && computer == self.servers.name() {
@@ -234,7 +236,7 @@ impl DeviceOps {
         Ok(address.into())
     }
 
-    /// Refuses to empty or remove the file of a witness, which would end the failover unnoticed.
+    /// Refuses to evacuate or remove the device of the witness. Failover would stop working without anyone noticing.
     pub(super) fn check_not_witness(&self, device: &str) -> Result<(), Failure> {
         let computer = lent(
             lookup::device_info(&self.pool, &self.threads, device)?

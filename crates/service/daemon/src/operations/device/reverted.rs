@@ -18,20 +18,20 @@ use crate::explain::explain;
 use crate::lookup;
 use crate::operations::{Operations, lock};
 
-/// How long a device that could not be brought online is left alone.
+/// The time until the next attempt to bring a reverted device online, after an attempt has failed.
 const REST: Duration = Duration::from_secs(60);
 
-/// How long guests wait for the first counters of a single server.
+/// How long a single server waits for the devices to record new counters before it serves guests.
 const START_PATIENCE: Duration = Duration::from_secs(10);
-/// The same with several servers, where they may be waiting for a failover.
+/// The same limit in a pool of several servers. It is short, because guests may be waiting for a failover.
 const FAILOVER_PATIENCE: Duration = Duration::from_millis(500);
 
-/// What the chores remember.
+/// The state that the chores keep to detect and rebuild reverted disks.
 #[derive(Debug, Default)]
 pub(super) struct RevertedDisks {
-    /// What the state directory has.
+    /// The device counters that were last saved in the state directory.
     saved: Counters,
-    /// When a device could not be brought online.
+    /// When the last attempt to bring each device online failed.
     refused: BTreeMap<Uuid, Instant>,
 }
 
@@ -50,7 +50,8 @@ fn zero_again(zero: ZeroAgain) -> volume_manager::pool::ZeroAgain {
 }
 
 impl DeviceOps {
-    /// Serves the older data of a volume, from the copy on `believe` if that is given. `zero` decides about its new space.
+    /// Accepts the older data of a volume on a reverted disk, and serves it again. `believe` names the device whose copy is used.
+    /// `zero` says which of the volume's new space is zeroed again.
     pub(super) fn volume_accept_rollback(
         &self,
         name: &str,
@@ -82,13 +83,14 @@ impl DeviceOps {
             .threads
             .run(accepting)?
             .map_err(|error| explain(&error));
-        // The data may be accepted although the decision about its new space was refused.
+        // Update the logical unit even after an error. The data may have been accepted although the zeroing was refused.
         let served = held.bring_in_line();
         self.serving.tell(&accepted?, served?);
         self.volumes.volume_show(name)
     }
 
-    /// Refuses a device that a recovery has left behind, unless an operator gives its data up with `force`.
+    /// Refuses a device that was left out when the pool was recovered, because it may have newer data than the pool. With
+    /// `force`, the operator agrees to overwrite that data.
     pub(super) fn check_overwrite(&self, name: &str, force: bool) -> Result<(), Failure> {
         let _shared = self.locks.shared()?;
         let cause = lookup::device_info(&self.pool, &self.threads, name)?.failure_cause;
@@ -101,11 +103,11 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// Records new counters before guests write. Otherwise a disk that went back to the last stop would look current after an
-    /// early crash, and overwrite its mirror.
+    /// Records new device counters before guests can write. Otherwise, after an early crash, a disk that was reverted to its
+    /// state at the last shutdown would look current, and would overwrite its mirror.
     pub(crate) fn begin_counters(&self, is_shared: bool) {
         let (pool, (report, done)) = (Arc::clone(&self.pool), std::sync::mpsc::channel());
-        // It goes on after the wait, because a write that is abandoned would take a slow device out of use.
+        // The task continues after the timeout below, because abandoning a write would take a slow device out of use.
         drop(self.threads.background.spawn(move || async move {
             Box::pin(servers::begin_counters(&pool)).await;
             let _ = report.send(());
@@ -131,8 +133,8 @@ impl DeviceOps {
         );
     }
 
-    /// Brings devices online that failed because they went back to an older state, so that their copies are rebuilt. A device in
-    /// whose place another disk was found waits for an operator.
+    /// Brings reverted devices online, so that their copies are rebuilt. If a different disk was found in the place of a device,
+    /// that device is left to the operator.
     pub(in crate::operations) fn rebuild_reverted(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         for device in self

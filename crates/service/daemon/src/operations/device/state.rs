@@ -1,4 +1,4 @@
-//! A device as operators see it: one word for its state, why, and what may go wrong with where it is kept.
+//! Describes a device for operators: its state, the reason for that state, and warnings about the storage below it.
 
 use std::path::{Path, PathBuf};
 
@@ -13,14 +13,14 @@ use volume_manager::{DeviceClosed, DeviceInfo};
 
 use super::DeviceOps;
 
-/// Why nothing is put on a device that is well.
+/// The reasons shown for a healthy device that is being evacuated, or has been evacuated.
 const EMPTYING: &str = "jobs are moving all data off it; nothing new is put on it";
 const EMPTIED: &str = "it is empty; nothing new is put on it until 'ringfence device online', or until a command names it";
 
-/// A file system with less than this has no room: what guests write at once takes more.
+/// A file system with less free space counts as full, because one burst of guest writes can need more than this.
 const FULL_BYTES: u64 = 64 << 20;
 
-/// Whether writes to a device fail, or are about to, for want of space below.
+/// Returns the space figures of a device's file system if that is so full that writes fail or are about to. Otherwise `None`.
 pub(in crate::operations) fn is_full(condition: &Condition) -> Option<Room> {
     let copies = matches!(condition.below, Some(Below::CopyOnWrite { .. }));
     let full = |room: &Room| {
@@ -30,7 +30,7 @@ pub(in crate::operations) fn is_full(condition: &Condition) -> Option<Room> {
     condition.room.filter(full)
 }
 
-/// Why the path of a device does not lead to it, and what to do; `None` where it does.
+/// Explains why the recorded path no longer leads to the device, and what to do. Returns `None` if the path is correct.
 pub(super) fn path_lost(info: &DeviceInfo, condition: &Condition) -> Option<String> {
     let (name, path) = (&info.name, &info.path);
     match &condition.place {
@@ -104,7 +104,7 @@ fn move_back(now: &str, path: &str) -> String {
     }
 }
 
-/// A size that is read again as the same number.
+/// Formats a size as an argument for `--size`, rounded up to whole MiB.
 fn exact(size_bytes: u64) -> String {
     match size_bytes {
         gib if gib.is_multiple_of(1 << 30) => format!("{}G", gib >> 30),
@@ -112,7 +112,7 @@ fn exact(size_bytes: u64) -> String {
     }
 }
 
-/// What may cost data or a fence later.
+/// Returns warnings about the storage below a device that could later lose data or make a fence fail.
 pub(super) fn warnings(info: &DeviceInfo, condition: &Condition) -> Vec<String> {
     // Tests name their temporary folder here. Its file system may be in memory, copy-on-write or small.
     let scratch = std::env::var_os("RINGFENCE_SCRATCH").filter(|folder| !folder.is_empty());
@@ -243,7 +243,7 @@ fn full_reason(info: &DeviceInfo, room: Room) -> String {
 }
 
 impl DeviceOps {
-    /// `condition` is that of a device that is in use and answers.
+    /// Describes a device in full. `condition` is `None` unless the device is in use and responds.
     pub(in crate::operations) fn describe(
         &self,
         entries: &[Entry],
@@ -274,7 +274,7 @@ impl DeviceOps {
         }
     }
 
-    /// The same without what costs a visit of all volumes.
+    /// Like [`DeviceOps::describe`], but without `direct` and `keys_of`. Computing `keys_of` would visit all volumes.
     pub(in crate::operations) fn describe_for_health(
         &self,
         info: DeviceInfo,
@@ -287,7 +287,7 @@ impl DeviceOps {
         self.encryption.describe(uuid, self.with_cause(device))
     }
 
-    /// Gives a missing device the reason why it could not be opened, where there is more to say than that it is not there.
+    /// Adds to a missing device the reason why it could not be opened, if a more specific one than "not found" is known.
     fn with_cause(&self, mut device: Device) -> Device {
         if device.state == DeviceStatus::Missing {
             let place = match device.server.clone() {
@@ -316,7 +316,7 @@ impl DeviceOps {
     }
 }
 
-/// A device without what health does not need: how it was opened, and whose keys it has.
+/// Describes a device from `info` and `condition` alone. `direct`, `keys_of` and the facts about its disks stay empty.
 pub(in crate::operations) fn describe_briefly(
     info: DeviceInfo,
     condition: Option<&Condition>,
@@ -384,10 +384,10 @@ mod tests {
             (1_000, 900, None, false),
             (63, 900, None, true),
             (0, 900, None, true),
-            // All of it has its space.
+            // The file is fully allocated, so it needs no free space.
             (0, 0, None, false),
             (2, 1, None, false),
-            // Overwriting needs space, too.
+            // On a copy-on-write file system, even overwriting needs free space.
             (0, 0, btrfs, true),
             (64, 0, btrfs, false),
         ] {

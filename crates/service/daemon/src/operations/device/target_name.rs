@@ -11,8 +11,8 @@ use crate::operations::lock;
 use crate::target_name::{remember, remembered};
 
 impl DeviceOps {
-    /// Keeps the name that is served in the pool. A pool that was served by another name keeps that, so that the next start takes
-    /// it up, unless this daemon was told its name.
+    /// Stores the served target name in the pool. If the pool already has another name, that name is kept for the next start,
+    /// unless the operator has set `--target-name`.
     pub(crate) fn remember_target_name(&self) -> Result<(), Failure> {
         let pool = Arc::clone(&self.pool);
         let kept = self

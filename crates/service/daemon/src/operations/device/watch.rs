@@ -1,4 +1,4 @@
-//! Detects the changes of a device that nothing announces: its file is deleted, its file system fills, it grows, or it returns.
+//! Polls the devices for changes that cause no notification: a file is deleted, a file system fills, a device grows or returns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use super::state::{is_full, path_lost, trouble, warnings};
 use crate::explain::explain;
 use crate::operations::lock;
 
-/// How long a device that could not be taken back is left alone.
+/// The time until the next attempt to bring a device online, after an attempt has failed.
 const REST: Duration = Duration::from_secs(60);
 
-/// What is said of a device whose places for fences could not take their space.
+/// The warning for a device on which the areas that a fence writes could not be preallocated.
 const NO_ROOM: &str = "its file system has no room for the data that a fence may need to write: registrations and fences may fail until \
      you free space there";
 
-/// What was told of each device, so that it is told once.
+/// The conditions of each device that have been logged, so that each is logged only once.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     devices: BTreeMap<Uuid, Known>,
@@ -38,12 +38,12 @@ struct Known {
     warned: bool,
     unsecured: bool,
     troubled: bool,
-    /// When it could not be taken back.
+    /// When the last attempt to bring the device online failed.
     refused: Option<Instant>,
 }
 
 impl Known {
-    /// What is new about a device.
+    /// Stores the current condition of the device, and returns an event for each change since the last call.
     fn news(&mut self, info: &DeviceInfo, condition: &Condition) -> Vec<DeviceEvent> {
         let mut news = Vec::new();
         let device = || info.name.clone();
@@ -95,10 +95,11 @@ impl DeviceOps {
         lock(&self.list)
     }
 
-    /// Looks at all devices: tells what is new, uses what has grown, takes back what was missing and is there now.
+    /// Checks all devices. Logs new conditions, uses the new space of devices that have grown, and brings missing devices online
+    /// if they have returned.
     pub(in crate::operations) fn watch_devices(&self) -> Result<(), Failure> {
         let Ok(shared) = self.locks.shared() else {
-            return Ok(()); // the pool comes or goes
+            return Ok(()); // The pool is being imported or exported.
         };
         let pool = Arc::clone(&self.pool);
         let domains = self.domains.documents();
@@ -142,7 +143,7 @@ impl DeviceOps {
                     }
                 }
                 let rests = known.refused.is_some_and(|when| when.elapsed() < REST);
-                // Those of other servers are looked for more often, by a thread of their own.
+                // In a pool of local disks, a separate thread looks for missing devices, and does so more often.
                 if !info.present && info.failed.is_none() && !rests && !self.links.is_in_pool() {
                     back.push(info.clone());
                 }
@@ -152,7 +153,7 @@ impl DeviceOps {
             self.use_growth(name, size_bytes)?;
         }
         drop(shared);
-        // Without the locks: a target or a disk may take seconds to answer.
+        // No locks are held from here on, because a remote target or a disk may take seconds to respond.
         let locked = (!self.links.is_in_pool()).then(|| self.encryption.find_locked(&infos));
         for info in back.into_iter().filter(|info| self.is_back(info)) {
             if let Err(failure) = self.bring_online(&info.name, None, None) {
@@ -167,7 +168,7 @@ impl DeviceOps {
         Ok(())
     }
 
-    /// At the start, finds the locked devices of a server that reaches all devices itself.
+    /// Finds the missing devices that wait to be unlocked (dm-crypt), at startup. Does nothing in a pool of local disks.
     pub(crate) fn note_locked(&self) -> Result<(), Failure> {
         if !self.links.is_in_pool() {
             let pool = Arc::clone(&self.pool);

@@ -1,5 +1,5 @@
-//! Writing back what the kernel still has of a device that is to join the pool. Until that is done the device answers nothing,
-//! and it may take minutes: who asked is told how far it is.
+//! Writes back the kernel's cached data of a device before the device joins the pool. This can take minutes, during which the
+//! device serves no other I/O. So the client gets progress reports.
 
 use std::io;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::operations::progress;
 
 /// The name of this work in [`api::model::Progress`].
 const JOB: &str = "writing back the kernel's cache";
-/// How long the device may take for a part that should take a second.
+/// The timeout for each step of the write-back. A step normally takes about a second.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// All of it, then a flush, each part in its time.
+/// Writes back the whole device step by step, and then flushes it. Each step and the flush must end within `patience`.
 async fn write_back<D: BlockDevice>(
     device: &D,
     done_bytes: &AtomicU64,
@@ -48,7 +48,7 @@ impl DeviceOps {
         let done = Arc::new(AtomicU64::new(0));
         let (report, result) = channel();
         let (working, seen) = (Arc::clone(device), Arc::clone(&done));
-        // Nobody waits for the task itself: what it has to say comes through the channel.
+        // The task is detached. It sends its result through the channel.
         drop(self.threads.background.spawn(move || async move {
             let _ = report.send(write_back(&*working, &seen, PATIENCE).await);
         }));
@@ -77,7 +77,7 @@ mod tests {
 
     const PARTS: u64 = 1000;
 
-    /// A disk with a thousand parts to write back, of which the first `answers` come to an end.
+    /// A disk whose write-back takes [`PARTS`] steps. The first `answers` steps complete, and the next one hangs.
     struct Slow {
         answers: u64,
         flushed: AtomicBool,
@@ -125,7 +125,7 @@ mod tests {
         }
     }
 
-    /// What came of it, how far it got, and whether the disk was flushed.
+    /// Writes back a [`Slow`] disk. Returns the result, the bytes written back, and whether the disk was flushed.
     fn written_back(answers: u64, patience: Duration) -> (Result<(), io::ErrorKind>, u64, bool) {
         let config = reactor::Config {
             reactors: 1,

@@ -11,9 +11,9 @@ use links::Links;
 use uuid::Uuid;
 use volume_manager::DeviceInfo;
 
-/// How often a device is asked about. Its server runs smartctl less often.
+/// How often the facts of a device are requested. The server that has the device runs smartctl less often than this.
 const PERIOD: Duration = Duration::from_secs(60);
-/// The same after a server has not answered.
+/// The time until the next request if the server has not answered.
 const RETRY: Duration = Duration::from_secs(10);
 /// How long a caller waits for the first facts about a device, which need only sysfs.
 const FIRST: Duration = Duration::from_secs(2);
@@ -90,8 +90,8 @@ fn inquire(links: &Links, subject: (String, bool), last: Option<Found>) -> Found
     }
 }
 
-/// The facts after an inquiry. The last known disks are kept while there is nothing better, because their serial numbers are
-/// needed most when a disk has died.
+/// Merges the answer to an inquiry with the `last` facts. If the answer has no usable disks, the last known disks are kept,
+/// because their serial numbers are needed most when a disk has died.
 fn merge(mut last: DiskFacts, answer: Result<DiskFacts, Failure>, is_in_use: bool) -> DiskFacts {
     let serials =
         |facts: &DiskFacts| Vec::from_iter(facts.disks.iter().map(|disk| disk.serial.clone()));

@@ -1,4 +1,4 @@
-//! Making and deleting domains.
+//! Creates and deletes fence domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub(super) fn mailbox_name(domain: &str) -> String {
     format!("{domain}-mailbox")
 }
 
-/// The copies of the volume that has most. A copy that a job takes away, as a repair does, does not count.
+/// Returns the highest number of copies among `volumes`. A copy that a job, such as a repair, is removing does not count.
 pub(super) fn most_copies(volumes: &[Arc<PoolVolume<Disk>>]) -> usize {
     let copies = volumes.iter().map(|it| it.record().planned_copies());
     copies.max().unwrap_or(1)
@@ -42,7 +42,7 @@ pub(super) fn most_copies(volumes: &[Arc<PoolVolume<Disk>>]) -> usize {
 
 api::handles! { Operations (self, operator, sink):
     DomainCreate(wanted) => {
-        // A restore does not come this way: it keeps the names that an older version has stored.
+        // A restore bypasses this check, so that it keeps malformed names that an older version has stored.
         check_new(wanted.members.values().flat_map(|member| &member.initiators))?;
         self.replicas.check_may_join(&wanted.name, &wanted.volumes)?;
         self.fence_domains.domain_create(wanted, operator)
@@ -114,7 +114,7 @@ impl DomainOps {
                 }));
         }
         if !domain.members.is_empty() {
-            // What was granted to the domain is theirs now.
+            // Apply the existing grants to the domain to its new members.
             for volume in self.pool.volumes() {
                 self.serving.bring_in_line(&volume)?;
             }
@@ -122,7 +122,7 @@ impl DomainOps {
         self.describe_domain(&running)
     }
 
-    /// Makes a virtual machine a member of a domain that is not there yet.
+    /// Adds a member to a domain that is still being planned, and checks the result.
     fn join_from_the_beginning(
         &self,
         domain: &mut Domain,
@@ -145,7 +145,7 @@ impl DomainOps {
         self.check(domain)
     }
 
-    /// Whether all these domains could be made, one after the other, of volumes of which none is there yet.
+    /// Checks, for a restore, that all `wanted` domains could be created one after the other. `volumes` do not exist yet.
     pub(in crate::operations) fn domains_fit(
         &self,
         wanted: &[DomainCreate],
@@ -174,12 +174,12 @@ impl DomainOps {
         Ok(())
     }
 
-    /// The domain as it is to be, but for its mailbox and the place of its quorum device.
+    /// Builds and checks the requested domain. Its mailbox and the region on its quorum device are not assigned yet.
     fn planned(&self, wanted: &DomainCreate, volumes: BTreeSet<Uuid>) -> Result<Domain, Failure> {
         let secret = random_bytes()?;
         let window_ms = match wanted.window_ms {
             None => DEFAULT_WINDOW_MS,
-            // What does not fit is far beyond the limit that is checked below.
+            // A value that overflows `u32` is far above the limit, so `check` below refuses it.
             Some(window_ms) => u32::try_from(window_ms).unwrap_or(u32::MAX),
         };
         let place = self.quorum_place(wanted.quorum.as_ref())?;
@@ -213,7 +213,7 @@ impl DomainOps {
         Ok(domain)
     }
 
-    /// Where a quorum device is to be, without its region.
+    /// Resolves the requested quorum device or quorum server. No region is reserved on the device yet.
     pub(in crate::operations) fn quorum_place(
         &self,
         wish: Option<&QuorumLocation>,
@@ -241,7 +241,7 @@ impl DomainOps {
         })
     }
 
-    /// Whether a domain is as it may be, beside the others.
+    /// Checks that a domain is valid, and does not conflict with the other domains.
     pub(super) fn check(&self, domain: &Domain) -> Result<(), Failure> {
         domain.check().map_err(|error| wrong(&error))?;
         if domain.fence_on_preempt {
@@ -259,7 +259,7 @@ impl DomainOps {
             api::names::tenant::of(&other.name) == api::names::tenant::of(&domain.name)
         });
         for other in &others {
-            // In the operator's words: the domain knows only identities.
+            // `check_beside` finds this conflict too, but knows only UUIDs. Checking here lets the error name the volume.
             for volume in domain.volumes.iter() {
                 let theirs = other.uuid != domain.uuid
                     && (other.volumes.contains(volume) || other.mailbox == *volume);
@@ -290,8 +290,8 @@ impl DomainOps {
         })
     }
 
-    /// The mailbox of a new domain. Unless the request describes it, it has `copies`: as many as the volume of the domain that
-    /// has most.
+    /// Returns the request that creates the mailbox of a new domain. Unless `wanted` describes the mailbox, it gets `copies`
+    /// copies. Callers pass the highest number of copies among the domain's volumes.
     pub(in crate::operations) fn mailbox_request(
         &self,
         wanted: &DomainCreate,
@@ -442,7 +442,7 @@ impl DomainOps {
             ));
             failure
         };
-        // Between the first look and the stop somebody may have been fenced.
+        // Check again, because a member may have been fenced between the first check and the stop.
         if !fenced(&domain).is_empty() {
             return Err(again(busy()));
         }
@@ -486,7 +486,7 @@ impl DomainOps {
         check_ended(&volumes, &format!("domain {name} is deleted"))
     }
 
-    /// Takes back what was granted to the members of a domain that is no more.
+    /// Removes all grants to a deleted domain, and revokes the access that its members had through them.
     fn give_up_grants(&self, domain: &Arc<Domain>) -> Result<(), Failure> {
         let grantee = policy::grantee_of(&domain.name);
         let (pool, domains) = (Arc::clone(&self.pool), Arc::clone(&self.domains));

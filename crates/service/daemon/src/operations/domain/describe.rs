@@ -134,7 +134,7 @@ impl DomainOps {
         registered: &BTreeSet<String>,
     ) -> DomainMember {
         let domain = running.domain();
-        // The name comes from the members of the same domain; one that has gone since is shown without anything.
+        // The member may have been removed since the caller listed it. It is then shown with empty fields.
         let member = domain.members.get(name);
         let initiators: Vec<String> = member
             .map(|member| member.initiators.iter().cloned().collect())
@@ -198,7 +198,7 @@ impl DomainOps {
         })
     }
 
-    /// All domains in short, for `status`.
+    /// Returns a summary of each domain, for `status`.
     pub(in crate::operations) fn status_domains(&self) -> Vec<StatusDomain> {
         let mut domains: Vec<StatusDomain> = self
             .domains

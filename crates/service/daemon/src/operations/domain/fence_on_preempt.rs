@@ -49,13 +49,13 @@ impl DomainOps {
             };
             self.audit.log().record(Event::Domain(event));
         }
-        // After a timeout, the change may still be made.
+        // Return early on an error, and keep the pool's feature flag. After a timeout, the change may still take effect.
         let changed = changed?;
         self.drop_unused_need();
         Ok(changed)
     }
 
-    /// Refuses the option while a server of the pool does not know it.
+    /// Refuses `--fence-on-preempt` while a server of the pool runs a version without it.
     pub(super) fn check_servers_fence_on_preempt(&self) -> Result<(), Failure> {
         let allowed = self
             .pool
@@ -63,13 +63,13 @@ impl DomainOps {
         allowed.map_err(|error| explain(&error))
     }
 
-    /// Gives a volume `--registrants initiator` and `--persist always`, before it joins such a domain.
+    /// Sets `--registrants initiator` and `--persist always` on a volume, as a domain with `--fence-on-preempt` requires.
     pub(super) fn prepare_for_preempts(
         &self,
         name: &str,
         operator: &Operator,
     ) -> Result<(), Failure> {
-        // A long command on one volume must not hold up the changes of all domains.
+        // Refuse instead of waiting for the volume's lock. The caller blocks changes to all domains, and the wait could be long.
         if !self.locks.is_idle(&name.to_owned()) {
             let busy = Failure::refused(format!("another command is changing volume {name}"));
             return Err(busy
@@ -79,7 +79,8 @@ impl DomainOps {
         self.volumes.keep_keys_by_initiator(name, operator)
     }
 
-    /// Lets older versions open the pool again, if no stored domain has the option any more.
+    /// Clears the pool's feature flag if no stored domain has `--fence-on-preempt`, so that older versions can open the pool
+    /// again.
     pub(super) fn drop_unused_need(&self) {
         let pool = Arc::clone(&self.pool);
         let dropped = self.threads.run(move || async move {
@@ -97,12 +98,13 @@ impl DomainOps {
         }
     }
 
-    /// Refuses `--registrants session` for a volume of such a domain. No domain changes until the result is dropped.
+    /// Refuses `--registrants session` for a volume in a domain with `--fence-on-preempt`. On success, no domain can change until
+    /// the returned guard is dropped.
     pub(in crate::operations) fn allow_session_registrants(
         &self,
         name: &str,
     ) -> Result<MutexGuard<'_, ()>, Failure> {
-        // It waits for a long command on the volume before it holds up the domains.
+        // First wait for any long command on the volume, so that changes to domains are not blocked during that wait.
         drop(self.locks.change_volumes([name])?);
         let held = self.hold_changes();
         let volume = lookup::volume(&self.pool, name)?.uuid();

@@ -20,7 +20,8 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl DomainOps {
-    /// An earlier member may have had the name of one that is about to join. Its certificates must not become valid again.
+    /// Revokes the certificates of former members that had the same names as the `joining` ones, so that they do not become valid
+    /// again.
     pub(super) fn revoke_earlier_certificates(
         &self,
         domain: &str,
@@ -103,7 +104,7 @@ impl DomainOps {
         let is_member = || running.domain().members.contains_key(member);
         let was_member = is_member();
         let changed = self.change(&running, change);
-        // It has left, too, where what it had begun does not end.
+        // Log the removal even after an error. The member is removed even if its I/O in flight has not ended.
         if was_member && !is_member() {
             self.audit
                 .log()

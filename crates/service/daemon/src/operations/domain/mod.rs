@@ -33,9 +33,9 @@ use crate::operations::context::Context;
 use crate::serving::Serving;
 use crate::threads::Threads;
 
-/// How long a change of a domain may take: a commit of the configuration and the drain of those who lose access.
+/// The timeout for a change of a domain. It covers the commit, and draining the I/O of the members that lose access.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(60);
-/// How often a request that waits long looks whether anybody still waits for it.
+/// How often a waiting request checks whether its client is still connected.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The commands for fence domains.
@@ -52,7 +52,7 @@ pub(crate) struct DomainOps {
     access: Arc<AccessOps>,
     volumes: Arc<VolumeOps>,
 
-    /// Domains and their members and volumes are changed one at a time.
+    /// Serializes all changes to domains, their members and their volumes.
     turn: Mutex<()>,
 }
 
@@ -78,7 +78,7 @@ impl DomainOps {
         })
     }
 
-    /// Waits for a change of a domain to end. No other begins until the result is dropped.
+    /// Waits until no domain is being changed, and blocks further changes until the guard is dropped.
     pub(super) fn hold_changes(&self) -> MutexGuard<'_, ()> {
         super::lock(&self.turn)
     }
@@ -92,7 +92,7 @@ impl DomainOps {
         }
     }
 
-    /// The volumes that the members of a domain have access to by being its members.
+    /// Returns the volumes that are in the domain or have a grant to it, except its mailbox.
     fn volumes_of(&self, domain: &fencing::Domain) -> Vec<Arc<Volume<Disk>>> {
         let grantee = policy::grantee_of(&domain.name);
         let mut volumes = self.pool.volumes();
@@ -104,7 +104,7 @@ impl DomainOps {
         volumes
     }
 
-    /// Changes a domain: durable and published when it returns.
+    /// Changes a domain. After a successful return, the change is durable and in force on the logical units.
     fn change(&self, running: &Arc<Running>, change: Change) -> Result<Domain, Failure> {
         self.check_stays(&running.domain())?;
         let id = Uuid::new_v4();
@@ -140,8 +140,8 @@ impl DomainOps {
     }
 }
 
-/// An error where an atomic write that was begun before members of a domain lost access to these volumes may still be carried
-/// out. `done` says what has changed all the same.
+/// Fails if an atomic write to one of `volumes` may still be carried out, although it began before members lost their access.
+/// `done` describes the change, which has been made in any case. It starts the error message.
 fn check_ended(volumes: &[Arc<Volume<Disk>>], done: &str) -> Result<(), Failure> {
     let refusing = volumes.iter().filter_map(|volume| {
         let reason = volume.writes_refused()?;
@@ -158,7 +158,7 @@ fn check_ended(volumes: &[Arc<Volume<Disk>>], done: &str) -> Result<(), Failure>
     .advise("fix the devices of these volumes; 'ringfence volume list' shows when they are healthy again"))
 }
 
-/// Waits for the answer with the identity `id`; `None` when `patience` is over or `gone` says that nobody wants it any more.
+/// Waits for the reply to the request `id`. Returns `None` after `patience`, or when `gone` reports that the client has left.
 fn wait(
     running: &Running,
     id: Uuid,
@@ -188,7 +188,7 @@ fn unexpected(reply: &Reply) -> Failure {
     Failure::failed(format!("the domain gave an unexpected answer: {reply:?}"))
 }
 
-/// What is wrong with a domain, as a failure.
+/// Converts a [`DomainError`] to a failure of the API.
 fn wrong(error: &DomainError) -> Failure {
     let kind = match error {
         DomainError::NoSuchMember { .. } => FailureKind::NotFound,
@@ -215,7 +215,7 @@ fn wrong(error: &DomainError) -> Failure {
     }
 }
 
-/// Why a request was refused, as a failure.
+/// Converts the coordinator's refusal of a request to a failure of the API.
 fn refused(error: &RequestError) -> Failure {
     match error {
         RequestError::Domain(error) => wrong(error),
@@ -229,7 +229,7 @@ fn refused(error: &RequestError) -> Failure {
     }
 }
 
-/// Why a claim is none, as a failure.
+/// Converts the coordinator's refusal of a claim to a failure of the API.
 fn no_claim(refusal: &ClaimRefusal) -> Failure {
     match refusal {
         ClaimRefusal::NoSuchMember { .. } => Failure::not_found(refusal.to_string()),

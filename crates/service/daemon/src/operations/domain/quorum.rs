@@ -1,8 +1,10 @@
-//! Another quorum device for a domain.
+//! Changes the quorum device of a fence domain.
 //!
-//! What a quorum device remembers binds nobody once nobody is fenced for it and nothing is under way: then the domain rests,
-//! one commit of its document names the new one, whose register is empty, and the domain is taken up as after a restart. A
-//! register at a quorum server is another matter: other servers may have somebody fenced for it.
+//! The votes recorded on a quorum device no longer matter once no member is fenced and no operation is in progress. The domain's
+//! task is then stopped, and one commit names the new device, whose register is empty. The task then starts again, as after a
+//! restart.
+//!
+//! A quorum server cannot be replaced in this way, because fences in other pools may depend on its register.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use fencing::{Domain, Quorum, QuorumPlace};
 use super::DomainOps;
 use crate::operations::{Operations, lock};
 
-/// Refuses while somebody is fenced.
+/// Fails if a member of the domain is fenced.
 fn nobody_is_fenced(domain: &Domain) -> Result<(), Failure> {
     let (name, fenced) = (&domain.name, domain.state.fenced.keys().next());
     fenced.map_or(Ok(()), |member| {
@@ -72,10 +74,10 @@ impl DomainOps {
                 advice::command!("domain show {}", name)
             )));
         }
-        // Between the first look and now somebody may have been fenced.
+        // Check again, because a member may have been fenced between the first check and the stop of the domain.
         let made = planned(&running.domain())
             .and_then(|domain| self.make_durable(wish.as_ref(), domain).map(drop));
-        // Whatever became of it: the domain goes on as its document is.
+        // Restart the domain from its stored document, whether or not the change succeeded.
         let domains = Arc::clone(&self.domains);
         let ended = Arc::clone(&running);
         self.threads

@@ -19,7 +19,8 @@ use crate::domains::Running;
 use crate::explain::explain;
 use crate::operations::Operations;
 
-/// A race ends with its window and the fences of its losers, which go on until they are proven.
+/// How long a client waits for the verdict of a race. This is very long, because a race ends only when the fences of its losers
+/// are proven, and they are retried until then.
 const RACE_PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
 fn left(name: &str) -> Failure {
@@ -56,7 +57,7 @@ impl DomainOps {
         group.insert(racing.member.clone());
         let mut epoch = racing.epoch;
         let mut id = racing.id;
-        // A claim of an epoch that has just ended is made once more, for the one that is now.
+        // If the claim's epoch has just ended, repeat the claim once with the current epoch.
         for again in [true, false] {
             let claim = Claim {
                 id,
@@ -126,7 +127,7 @@ impl DomainOps {
             .asked_by
             .iter()
             .find_map(|it| domain.member_of(&api::names::fold(it)));
-        // A guest whose initiator is the hypervisor's knows no initiator name.
+        // Fall back to the certificate's name. A guest whose hypervisor runs the initiator does not know its initiator name.
         let by = by.or(certificate_of(operator));
         let input = Input::Fence {
             id,
@@ -173,7 +174,7 @@ impl DomainOps {
         domain.member(member).map_err(|error| wrong(&error))?;
         let incarnation = boot.map(|boot| fencing::incarnation(domain.uuid, boot, member));
         if incarnation.is_some() {
-            // Without that record, the boot that was fenced would pass for a new one.
+            // Load the record of the members' boots first. Without it, the boot that was fenced would look like a new one.
             let (domains, uuid) = (Arc::clone(&self.domains), domain.uuid);
             self.threads
                 .on_control(
@@ -187,7 +188,7 @@ impl DomainOps {
             let message = format!(
                 "{member} still has a session from before its fence, so it has not rebooted"
             );
-            // That session may just have ended.
+            // The session may be about to close, so let the client try again.
             return Err(Failure::refused(message)
                 .with_code(Code::TryAgain)
                 .advise(format!("reboot {member}")));
@@ -215,8 +216,8 @@ impl DomainOps {
         }
         match reply? {
             Some(Reply::Unfenced { .. }) => {
-                // Before the answer: whoever asked goes to work with it, and a fence must find this boot also after a restart of
-                // the daemon.
+                // Store the boot ID before replying. The member starts to use the volumes as soon as it gets the reply, and a
+                // later fence must know this boot even after a restart of the daemon.
                 if incarnation.is_some() || domain.is_fenced(member) {
                     self.remember_boot(&running, member, incarnation)?;
                 }

@@ -17,7 +17,8 @@ use crate::explain::explain;
 use crate::operations::lock;
 use crate::operations::volume::describe::DeviceNames;
 
-/// How long a fence or a race may take before its domain is stopped. The other site then completes it.
+/// How long to wait for a running fence or race before the domain is stopped by force. The other site then completes that fence
+/// or race.
 const IDLE_PATIENCE: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -62,7 +63,7 @@ impl DomainOps {
 
     fn stored_domain(&self, uuid: Uuid) -> Result<Option<Domain>, Failure> {
         let pool = Arc::clone(&self.pool);
-        // The commits of a domain run on that reactor too, so none is overtaken.
+        // Read on the control reactor, where the domain's commits run too, so that this read cannot overtake one of them.
         let found = self.threads.on_control(move || async move {
             documents::find(&pool, KIND, |it| it.uuid == uuid).await
         })?;
@@ -138,7 +139,7 @@ impl DomainOps {
             _ => None,
         };
         let pool = Arc::clone(&self.pool);
-        // Nodes find their mailbox by its content, so a takeover does not depend on its LUN.
+        // If the mailbox's LUN or identity is taken here, use another. Members find the mailbox by its content.
         let creating = move || async move {
             loop {
                 match pool.volume_create(request.clone()).await {

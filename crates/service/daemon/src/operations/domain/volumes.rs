@@ -55,7 +55,8 @@ impl DomainOps {
         Ok(described)
     }
 
-    /// A domain's members write to its volumes, and its volumes do not disappear by themselves.
+    /// Looks up a volume that is to join a domain. Refuses replicas and views, because members must be able to write. Refuses an
+    /// unfinished import, because it may be deleted automatically.
     pub(super) fn volume_for_domain(
         &self,
         name: &str,

@@ -13,7 +13,7 @@ use super::HealthOps;
 use crate::lookup;
 use crate::operations::Operations;
 
-/// The time that is looked at.
+/// The interval over which `load` measures.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 api::handles! { Operations (self, operator, sink):
@@ -22,7 +22,7 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl HealthOps {
-    /// What all counters say now.
+    /// Reads the current I/O counters of all volumes and devices.
     pub(crate) fn sample(&self) -> Result<Sample, Failure> {
         let pool = Arc::clone(&self.pool);
         let devices = self
@@ -76,7 +76,7 @@ impl HealthOps {
         Ok(self.history.of(which.as_ref().map(|it| &it[..]), recent))
     }
 
-    /// What is done in the second to come.
+    /// Measures the I/O during the next [`INTERVAL`], and blocks for that long.
     pub(in crate::operations) fn load(&self) -> Result<Load, Failure> {
         let before = self.sample()?;
         if !self.pause(INTERVAL) {
@@ -88,7 +88,8 @@ impl HealthOps {
         Ok(self.sample()?.since(&before))
     }
 
-    /// Lets some time go by; false when the daemon stops meanwhile, of which those hear who wait for events.
+    /// Sleeps for `time`. Returns false if the daemon stops meanwhile. It waits on the event log, because the log wakes its
+    /// waiters at shutdown.
     fn pause(&self, time: Duration) -> bool {
         let log = self.audit.log();
         let end = Instant::now() + time;

@@ -1,4 +1,4 @@
-//! Fences by reservation that have ended although nobody has lifted them.
+//! Detects fences by reservation that have lost their effect, although nobody lifted them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use volume_manager::pool::ChangedVolumes;
 use volume_manager::{Persist, Pool};
 
 const DROPPED: &str = "reservation-dropped";
-/// For how long a return is reported. The session of a hypervisor's initiator outlasts the advised reboot.
+/// How long health reports a fenced guest that has registered again. A limit is needed, because the session of a hypervisor's
+/// initiator survives the reboot that health advises.
 const RETURN_REPORTED: Duration = Duration::from_secs(24 * 3600);
 
 /// One finding for each guest that has registered again on a session that was fenced.
@@ -61,9 +62,10 @@ pub(super) fn fenced_on_preempt(domains: &[Domain]) -> impl Iterator<Item = &Str
 /// The volumes whose reservation was dropped by a reboot of the server.
 pub(super) struct DroppedReservations {
     changed: ChangedVolumes,
-    /// Those that the previous daemon was reporting, by name, until they appear in the pool.
+    /// The names of the volumes that were being reported before the daemon restarted. Each is removed when it is seen in the
+    /// pool.
     remembered: BTreeSet<String>,
-    /// All that this daemon has found. The server cannot reboot again while it runs, so each is reported only once.
+    /// All such volumes that this daemon has found. Each is reported only once, because another reboot would end this daemon.
     found: BTreeSet<Uuid>,
     unresolved: BTreeSet<Uuid>,
 }
@@ -78,7 +80,8 @@ impl DroppedReservations {
         }
     }
 
-    /// A volume is reported until it is reserved again, or the operator gives it `--persist always`. A domain does that unasked.
+    /// Reports each such volume until it is reserved again, or the operator sets `--persist always`. In a domain with
+    /// `--fence-on-preempt` that setting is automatic, so only a new reservation ends the report.
     pub(super) fn findings(
         &mut self,
         pool: &Pool<Disk>,

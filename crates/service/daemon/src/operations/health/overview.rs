@@ -1,4 +1,4 @@
-//! What the web UI asks for every second. The cost follows what has changed, not the number of volumes.
+//! The overview that the web UI polls every second. Its cost depends on what has changed, not on the number of volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use super::HealthOps;
 use crate::lookup;
 use crate::operations::Operations;
 
-/// How long a request waits for another one, which may wait for a device.
+/// How long a request waits for another overview request, which may be blocked by a device.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The same for a first request, such as that of `pool status`, whose client has no earlier answer to show.
+/// The same limit for a client's first request, such as `pool status`. It is longer, because that client has nothing to show yet.
 const FIRST_PATIENCE: Duration = Duration::from_secs(20);
 
 /// How many volumes are described at once.
 const BATCH: usize = 128;
 
-/// It exists from the first request on.
+/// The state from which overviews are answered. The first request creates it.
 pub(super) struct Watched {
     feed: Feed,
     changed: (ChangedVolumes, ChangedUnits),
@@ -84,7 +84,7 @@ impl HealthOps {
         Ok(watched.feed.since(cursor, events))
     }
 
-    /// Also returns the volumes that have a problem or a job.
+    /// Returns the summary of the pool, and the LUNs of the volumes that have a problem or a job.
     fn summary(&self) -> Result<(Summary, Vec<u16>), Failure> {
         let (health, facts) = self.health_and_facts()?;
         let pool = facts

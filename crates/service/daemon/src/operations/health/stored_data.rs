@@ -9,7 +9,7 @@ use volume_manager::Pool;
 use volume_manager::config::StoreKind;
 use volume_manager::pool::thin;
 
-/// The renewal of another slab takes room for a while.
+/// How long the shortage must last before it is reported. Replacing another slab uses free space temporarily.
 const PASSING: Duration = Duration::from_secs(60);
 
 pub(super) fn findings(pool: &Pool<Disk>) -> Option<Finding> {

@@ -16,19 +16,19 @@ use volume_manager::Pool;
 use super::lost_fences::fenced_on_preempt;
 use crate::audit::key_text;
 
-/// How long an operator may take to put the volumes of a new cluster into a domain.
+/// How long the warning is delayed, so that an operator has time to put the volumes of a new cluster into a domain.
 const SETUP: Duration = Duration::from_secs(60);
 
 fn few<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     first_few(Vec::from_iter(names).into_iter().map(String::as_str))
 }
 
-/// What the volumes of a domain show, by the names of initiators or members.
+/// Who writes to a domain's volumes and who has keys on them. This shows the gaps in the domain's fencing.
 #[derive(Default)]
 struct Gaps {
-    /// They write or have a key, and are no members.
+    /// The initiators that write to a volume or have a key on it, but belong to no member.
     outsiders: BTreeSet<String>,
-    /// The volumes that each member writes to, unless it is fenced.
+    /// For each member that is not fenced, the volumes that it writes to.
     written: BTreeMap<String, BTreeSet<String>>,
     /// The members with a key on a reserved volume. One preempt there fences them on all volumes.
     registered: BTreeSet<String>,
@@ -105,7 +105,7 @@ impl Gaps {
     }
 }
 
-/// What keeps a domain from fencing a guest of its volumes.
+/// Returns the problems that would prevent a domain from fencing a guest that uses its volumes.
 pub(super) fn in_domain(domain: &Domain, pool: &Pool<Disk>, target: &Target<Disk>) -> Vec<Finding> {
     let (mut found, mut gaps) = (Vec::new(), Gaps::default());
     for name in domain.volumes.iter().map(|it| &it.volume) {
@@ -117,7 +117,7 @@ pub(super) fn in_domain(domain: &Domain, pool: &Pool<Disk>, target: &Target<Disk
             continue;
         };
         gaps.note(domain, name, &unit.writers(), &keys);
-        // `keys recover` can bring that setting back.
+        // `keys recover` can restore an older copy of the keys that has `--registrants session`.
         if domain.fence_on_preempt && keys.identity == Identity::Session {
             let what = format!(
                 "volume {name} has lost the setting --registrants initiator, which its fence domain needs"
@@ -134,8 +134,9 @@ pub(super) fn in_domain(domain: &Domain, pool: &Pool<Disk>, target: &Target<Disk
     found
 }
 
-/// Whether several initiators share a reservation in the way of `fence_scsi` and `fence_mpath`. The keys of `fence_scsi` have 32
-/// bits, and those of `fence_mpath` are small as a rule. Windows decides a split itself.
+/// Whether several initiators share a reservation in the way that `fence_scsi` and `fence_mpath` set it up. The keys of
+/// `fence_scsi` have 32 bits, and those of `fence_mpath` are usually small too. Windows initiators are excluded, because a
+/// Windows cluster resolves a split itself.
 fn is_of_stock_agents(keys: &State) -> bool {
     let kind = keys.reservation.as_ref().map(|it| it.kind);
     let names = BTreeSet::from_iter(keys.registrants.keys().map(|it| &*it.initiator.name));
@@ -147,7 +148,8 @@ fn is_of_stock_agents(keys: &State) -> bool {
         && keys.registrants.values().all(|it| it.key.0 >> 32 == 0)
 }
 
-/// The volumes in use on which a split of these agents could have two winners.
+/// Warns about volumes that `fence_scsi` or `fence_mpath` use outside any domain with `--fence-on-preempt`. In a split, both
+/// sides could then win.
 pub(super) fn outside(domains: &[Domain], target: &Target<Disk>) -> Option<Finding> {
     let sessions = target.sessions();
     let units = sessions.iter().flat_map(|it| it.logical_units());
@@ -172,7 +174,7 @@ pub(super) fn outside(domains: &[Domain], target: &Target<Disk>) -> Option<Findi
     (!volumes.is_empty()).then(|| finding.after(SETUP))
 }
 
-/// The members whose `fence_ringfence` would be refused.
+/// Warns about the members whose `fence_ringfence` would be refused. `unable` has the reason for each member.
 pub(super) fn agents(unable: BTreeMap<String, String>) -> Option<Finding> {
     let what = format!("these members cannot fence: {}", with_reasons(unable)?);
     Some(Finding::new("members-cannot-fence", "", Level::Warning, what).advise(

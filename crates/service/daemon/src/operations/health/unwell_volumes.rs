@@ -12,13 +12,13 @@ use volume_manager::pool::ChangedVolumes;
 
 use super::HealthOps;
 
-/// What one inspection passes on to the next.
+/// The state that one health inspection keeps for the next.
 #[derive(Debug)]
 pub(super) struct UnwellVolumes {
     changed: ChangedVolumes,
     /// The LUNs whose volumes and stores are described again in any case.
     luns: BTreeSet<u16>,
-    /// What of each device has a bearing on its volumes.
+    /// The state of each device that affects its volumes: name, whether present, whether usable, and the reason of a failure.
     devices: Vec<(String, bool, bool, Option<String>)>,
 }
 
@@ -48,7 +48,7 @@ impl HealthOps {
             )
         };
         let devices: Vec<_> = devices.iter().map(state).collect();
-        // The keeper reports all volumes after a device has changed, but it may not have looked yet.
+        // A device has changed, so examine all volumes. The keeper marks them all as changed too, but may not have run yet.
         if devices != known.devices {
             let all = self.pool.volumes_and_stores();
             known.luns.extend(all.iter().map(|volume| volume.lun()));
@@ -59,7 +59,7 @@ impl HealthOps {
         let awake = self.pool.awake_volumes();
         known.luns.extend(awake.iter().map(|volume| volume.lun()));
 
-        // A view or clone is as well as its snapshot.
+        // Also examine the views and clones that read from these volumes' snapshots, because their health depends on those.
         let records: Vec<_> = known
             .luns
             .iter()

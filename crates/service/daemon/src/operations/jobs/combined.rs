@@ -1,4 +1,4 @@
-//! The commands on the one job of a device or of the pool.
+//! Commands on combined jobs. A combined job shows many jobs of volumes, its *parts*, as one job of a device or of the pool.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn end_of(kind: JobKind, name: &str, outcome: JobOutcome, reason: Option<String>
 }
 
 impl JobOps {
-    /// Takes all current jobs, and returns them as people see them.
+    /// Returns the job list that operators see, with the parts merged into combined jobs. `infos` must be all current jobs.
     pub(super) fn combine(&self, infos: Vec<JobInfo>) -> Vec<Job> {
         let mut jobs = self.with_rates(infos);
         let of_pool = self.verification.whole_pool_job(&mut jobs);
@@ -46,24 +46,25 @@ impl JobOps {
         self.combine(block_on(jobs::list(&self.pool)))
     }
 
-    /// The same without a look at the idle volumes. A new resync may be missing.
+    /// Like `list_combined`, but cheaper because it skips idle volumes. A resync that has just become necessary may be missing.
     pub(in crate::operations) fn known_combined(&self) -> Vec<Job> {
         self.combine(block_on(jobs::known(&self.pool)))
     }
 
-    /// Notes the jobs that a command has started for a device. They may end before anybody lists them.
+    /// Records the jobs that a command has started for a device, because they may end before the jobs are next listed.
     pub(in crate::operations) fn note_begun(&self, device: &str, kind: JobKind, jobs: &[Job]) {
         lock(&self.combined).begin(device, kind, jobs);
     }
 
-    /// A name means the volume that has it, unless the ID of a combined job is given.
+    /// Whether a request may refer to a combined job. If a volume has this name, only the ID of a combined job selects one.
     fn may_mean_combined(&self, name: &str, choice: JobChoice<'_>) -> bool {
         choice
             .0
             .is_some_and(|word| is_combined(word) || self.pool.volume(name).is_err())
     }
 
-    /// The volume of a request that has found no combined job.
+    /// Looks up the volume of a request that matched no combined job. For the name of a device or the pool, the error is "no such
+    /// job".
     pub(super) fn volume_of_job(&self, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
         lookup::volume_or_store(&self.pool, name).map_err(|no_volume| {
             match name == Job::POOL || lookup::device_info(&self.pool, &self.threads, name).is_ok()
@@ -80,7 +81,7 @@ impl JobOps {
             return None;
         }
         if name == Job::POOL {
-            // The daemon may have only just started.
+            // Right after a start of the daemon, the pool's verification may not have been resumed yet. Do that now.
             self.verification.advance_whole_pool();
         }
         let mut jobs = self.list_combined().into_iter();
@@ -107,7 +108,7 @@ impl JobOps {
         if is_pool_verification(&job.id) {
             self.verification.control_whole_pool(action, operator)?;
         }
-        // A part that refuses does not keep the others from following.
+        // Apply the action to all parts, even if some refuse it.
         let (parts, mut failures) = (self.parts(&job.id), Vec::new());
         for part in &parts {
             let done = self.job_control(
@@ -140,7 +141,7 @@ impl JobOps {
         })
     }
 
-    /// The client may leave at any time, and the job continues.
+    /// Waits until a combined job ends or stalls, and reports its progress. If the client leaves, the job continues.
     pub(super) fn wait_for_combined(
         &self,
         name: &JobName,
@@ -149,7 +150,7 @@ impl JobOps {
         let (parts, began) = (self.parts(&name.id), Instant::now());
         let mut tell = began;
         loop {
-            // On the keeper's thread, so that a daemon that stops ends the wait.
+            // List the jobs on the keeper's thread. That fails when the daemon stops, which ends this wait.
             let (pool, looked_at) = (Arc::clone(&self.pool), Instant::now());
             let jobs = self.combine(
                 self.threads
@@ -179,7 +180,7 @@ impl JobOps {
         }
     }
 
-    /// What became of a job that is not listed, and had these `parts`. `None` while that is not known.
+    /// Returns the result of a combined job that is no longer listed and had these `parts`, or `None` if it is not known yet.
     fn result_of(
         &self,
         name: &JobName,
@@ -261,7 +262,8 @@ impl JobOps {
         )))
     }
 
-    /// The state of the device decides, because the daemon remembers the results of only so many parts.
+    /// Returns the result of an evacuation or a replacement, or `None` if it has not ended. The result is derived from the
+    /// device's state, because the daemon remembers the results of only a limited number of parts.
     fn end_of_emptying(
         &self,
         kind: JobKind,
@@ -275,7 +277,7 @@ impl JobOps {
             return Ok(end(JobOutcome::Unknown, Some(reason.to_owned())));
         }
         let Some(device) = devices.iter().find(|it| it.name == name) else {
-            // It has left the pool, unless it was renamed before all parts were done.
+            // No device has this name. It has left the pool, unless it was renamed before all parts were done.
             let ids = BTreeSet::from_iter(ids.iter().filter_map(|id| id.parse::<Uuid>().ok()));
             let has_part = |record: &VolumeRecord| {
                 let waiting = record.waiting_jobs().map(|it| it.job.uuid);
@@ -312,7 +314,8 @@ impl JobOps {
                     )
                 })
             }
-            // Something was left on it, or it was taken into use again.
+            // The device is open for new data again. Either some data could not be moved, or an operator brought the device
+            // online.
             None => {
                 let mut endings = ids
                     .iter()

@@ -1,4 +1,4 @@
-//! `keys recover`: a person chooses one copy of the keys where no quorum can.
+//! `keys recover`: an operator chooses one copy of a volume's keys when the copies have no quorum.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ impl KeyOps {
             .map_err(|error| explain(&error))
     }
 
-    /// What taking the keys of `volume` from the device `from` would do.
+    /// Shows what recovering the keys of `volume` from the device `from` would do. Changes nothing.
     pub(super) fn keys_recover_show(
         &self,
         volume: &str,
@@ -43,7 +43,9 @@ impl KeyOps {
         present(volume, from, inspection)
     }
 
-    /// Goes on from the copy of the keys on `from`, lost `until` what ends that; without it an end is put to that at once.
+    /// Recovers the keys of `volume` from the copy on the device `from`. Guests are told that reservation information was lost,
+    /// until the condition in `until` is met. With `None`, the lost state is cleared at once. `proof` is the token that
+    /// `keys_recover_show` returned.
     pub(in crate::operations) fn keys_recover(
         &self,
         volume: &str,
@@ -58,12 +60,12 @@ impl KeyOps {
         let _acting = self.audit.acting(volume, operator);
         let (pool, owned, device) = (Arc::clone(&self.pool), volume.to_owned(), from.to_owned());
         held.withdraw()?;
-        // What is cleared in a moment must not end by itself before.
+        // With `None`, the lost state is cleared below. Use `Replaced`, so that it cannot end by itself before that.
         let lost_until = match until {
             Some(LostUntil::Registered) => reservation::LostUntil::Registered,
             Some(LostUntil::Replaced) | None => reservation::LostUntil::Replaced,
         };
-        // The pool looks once more, and refuses when it finds anything else than what was shown.
+        // The pool reads the copies again, and refuses if they differ from what the operator was shown.
         let recovered = self.threads.run(move || async move {
             recover_keys::recover(&pool, &owned, &device, proof, lost_until).await
         })?;

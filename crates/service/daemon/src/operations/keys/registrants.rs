@@ -12,7 +12,7 @@ use super::KeyOps;
 use crate::lookup;
 
 impl KeyOps {
-    /// The caller has the lock of the volume.
+    /// Sets whether the volume's registrants are sessions or initiators. The caller must hold the volume's lock.
     pub(in crate::operations) fn set_registrants(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! `keys remove` and `keys clear`: registrations that nobody is left to remove.
+//! `keys remove` and `keys clear`: an operator removes registrations that no guest will remove any more.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl KeyOps {
-    /// Removes registrations, with promise 1: the answer comes when it is durable and their owners' I/O has ended.
+    /// Removes registrations. Returns only when the removal is durable and their owners' I/O has ended.
     pub(super) fn keys_remove(
         &self,
         name: &str,

@@ -1,5 +1,5 @@
-//! What the pool remembers of its backups. The command line makes them, and reports each run. One document has all records, so
-//! they survive a failover.
+//! The pool's records of its backups. The command line makes the backups, and reports each run. The records are stored in one
+//! document of the pool, so they survive a failover.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,13 +16,13 @@ use super::PoolOps;
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
-/// Kind and name of the document. A daemon that does not know it leaves it alone.
+/// The kind and name of the document. An older daemon that does not know this kind leaves the document unchanged.
 pub(super) const KIND: DocumentKind<Vec<BackupState>> =
     DocumentKind::new("backups").removed_when(Vec::is_empty);
 
 const RECORDS_MAX: usize = 32;
 const PATH_MAX_BYTES: usize = 1024;
-/// A longer failure or choice of volumes is cut.
+/// Error messages and lists of volumes are truncated to this length.
 const TEXT_MAX_BYTES: usize = 500;
 
 /// Held while the document is read, changed and written.
@@ -77,7 +77,7 @@ impl PoolOps {
                 "the directory of a backup must be an absolute path of at most {PATH_MAX_BYTES} bytes, without control characters"
             )));
         }
-        // The client may have another clock.
+        // Compute the start time from this server's clock, because the client's clock may differ.
         let begun = Timestamp::now() - SignedDuration::from_secs(note.took_s.unwrap_or(0).into());
         let (volumes, failure) = (
             shortened(&note.volumes),

@@ -14,7 +14,7 @@ use crate::explain::explain;
 const MIN_BYTES: u64 = 16 << 20;
 const MAX_BYTES: u64 = 64 << 40;
 
-/// The setting.
+/// The value of `--dirty-limit`.
 #[derive(Clone, Copy)]
 pub(in crate::operations) struct DirtyLimit {
     pub(in crate::operations) bytes: u64,
@@ -42,7 +42,8 @@ impl DirtyLimit {
 }
 
 impl PoolOps {
-    /// The setting, as far as it has an effect in this pool. So older versions can read the backup of a single server.
+    /// Returns the dirty limit for a backup. "Unlimited" has an effect only in a pool of local disks, and is left out otherwise.
+    /// Older versions can then read the backup of a single server.
     pub(in crate::operations) fn dirty_limit_to_back_up(&self) -> Result<DirtyLimit, Failure> {
         let pool = Arc::clone(&self.pool);
         self.threads.run(move || async move {

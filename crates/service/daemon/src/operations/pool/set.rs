@@ -41,7 +41,7 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl PoolOps {
-    /// Where repair stands; `None` when there is no pool.
+    /// Returns the status of automatic repair, or `None` if there is no pool.
     pub(super) fn repair(&self) -> Result<Option<Repair>, Failure> {
         let pool = Arc::clone(&self.pool);
         let status = self
@@ -50,8 +50,8 @@ impl PoolOps {
         Ok(status.map(Repair::from))
     }
 
-    /// The setting for a backup. It is left out unless an operator chose something else than a new pool has: older versions can
-    /// read such a backup.
+    /// Returns `--repair-after` for a backup. Returns `None` if it is unset or the default, so that older versions can read the
+    /// backup.
     pub(in crate::operations) fn repair_after_to_back_up(&self) -> Result<Option<String>, Failure> {
         let pool = Arc::clone(&self.pool);
         let status = self
@@ -72,7 +72,7 @@ impl PoolOps {
         dirty_limit: Option<DirtyLimit>,
         operator: &Operator,
     ) -> Result<Pool, Failure> {
-        // First, because it is the most likely to be refused.
+        // Apply this setting first, because it is the most likely to be refused.
         if let Some(required) = require_encryption {
             self.require_encryption(required, operator)?;
         }
@@ -145,7 +145,8 @@ impl PoolOps {
 }
 
 impl PoolOps {
-    /// Lets the pool erase the chunks that nobody reads, after its configuration may have gone back.
+    /// Allows the pool to erase unused chunks of thin volumes again. Erasing is suspended after a recovery of the pool, because
+    /// the configuration may then be out of date.
     fn reclaim(&self, operator: &Operator) -> Result<Pool, Failure> {
         let _shared = self.locks.shared()?;
         let pool = Arc::clone(&self.pool);

@@ -1,5 +1,5 @@
-//! Records of the pool that this version cannot read. None counts as empty or is overwritten. What depends on it stops, until an
-//! operator runs the version that wrote it, or discards it.
+//! Records of the pool that this version cannot read. Such a record is never treated as empty, and never overwritten. The
+//! features that need it stop working until an operator discards it, or runs the version that wrote it.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ struct Record {
     kind: &'static str,
     is_unreadable: fn(&DocumentRecord) -> bool,
     level: Level,
-    /// What stops without it.
+    /// The consequence if the record cannot be read, as text for health.
     effect: &'static str,
     /// What an operator does after discarding it.
     afterwards: &'static str,

@@ -6,7 +6,8 @@ use replication::{Group, SiteRole};
 use super::ReplicaOps;
 
 impl ReplicaOps {
-    /// Asks whether a conflict still exists. Without an answer, it is taken to exist.
+    /// Asks the other site whether the group's conflict still exists. If the site does not answer, the conflict is assumed to
+    /// exist.
     pub(super) fn ask_about_conflict(&self, group: &Group) {
         if group.rival.is_none() && group.role != SiteRole::Superseded {
             return;
@@ -20,8 +21,8 @@ impl ReplicaOps {
         }
     }
 
-    /// Completes the start of the groups that were served without an answer of the other site. If the first news of that site is
-    /// its promotion, the group is closed. If guests have written to it, that waits until none is logged in.
+    /// Handles groups that were served at startup before the other site had answered. If that site turns out to have been
+    /// promoted, this site stops serving the group. If guests have written to the group, it first waits until none is logged in.
     pub(super) fn follow_late_answers(&self) {
         for group in self.replicator.groups() {
             if group.role == SiteRole::Primary

@@ -30,7 +30,7 @@ fn lack(lack: replication::Lack) -> Lack {
     }
 }
 
-/// What a restore says about the sites and the groups of a backup.
+/// Returns a warning for each site and replica group of a backup. A restore does not create them, so the warning says how to.
 pub(in crate::operations) fn left_out(backup: &Backup) -> impl Iterator<Item = String> {
     let sites = backup.sites.iter().map(|site| {
         let add = advice::command!("site add {}", site.name)
@@ -147,7 +147,7 @@ impl ReplicaOps {
         }
     }
 
-    /// It waits for nothing, and costs nothing in a pool without groups.
+    /// Describes all replica groups. It never blocks, and costs nothing in a pool without groups.
     pub(in crate::operations) fn replica_list(&self) -> Vec<ReplicaGroup> {
         let groups = self.replicator.groups();
         let mut drills = if groups.is_empty() {
@@ -176,7 +176,7 @@ impl ReplicaOps {
         })
     }
 
-    /// The requests that create the groups which this site serves.
+    /// Returns, for a backup, the requests that create the groups for which this site is the primary.
     pub(in crate::operations) fn to_back_up(&self) -> Vec<ReplicaCreate> {
         let served = self
             .replicator

@@ -1,4 +1,4 @@
-//! The pool's document of other sites, and the port on which they call.
+//! The pool's document that lists the paired sites, and the port on which this site listens for them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use crate::threads::Threads;
 
 const KIND: DocumentKind<Directory> = DocumentKind::new("sites");
 const NAME: &str = "sites";
-/// The most addresses of this server that another site is told by default.
+/// The maximum number of this server's addresses that are advertised to another site by default.
 const OWN_ADDRESSES: usize = 4;
 
-/// The pool's document with its key in a usable form.
+/// The document of paired sites, and this site's TLS identity, which is parsed from that document.
 pub(super) struct Known {
     pub(super) directory: Directory,
     pub(super) identity: Arc<Identity>,
 }
 
-/// The document of the sites, and the port for them.
+/// Manages the document of paired sites, and the port on which this site listens for them.
 pub(in crate::operations) struct SiteOps {
     pool: Arc<Pool<Disk>>,
     threads: Threads,
@@ -77,7 +77,7 @@ impl SiteOps {
         self.known.lock().clone()
     }
 
-    /// A site, and what this one shows to it.
+    /// Returns the paired site `name`, and the TLS identity with which this site authenticates to it.
     pub(super) fn site(&self, name: &str) -> Result<(Site, Arc<Identity>), Failure> {
         let found = self.known().and_then(|known| {
             Some((
@@ -137,7 +137,8 @@ impl SiteOps {
         self.remember(self.read()?)
     }
 
-    /// Changes the document. Without a site or an invitation it is removed, and older versions can open the pool again.
+    /// Changes the document of sites. If no site and no invitation is left, the document is removed. Older versions can then open
+    /// the pool again, unless it has replica groups.
     pub(super) fn edit<T>(
         &self,
         change: impl FnOnce(&mut Directory) -> Result<T, Failure>,
@@ -157,7 +158,8 @@ impl SiteOps {
                     .is_empty();
                 return pool.set_needed(Feature::Replicas, has_groups).await;
             };
-            // The new address of a known site may use the reserve of the configuration, because replication stops without it.
+            // Only additions must leave the configuration's reserved space free. A new address of a known site may use that
+            // space, because replication would stop without it.
             if is_addition {
                 documents::check_room(&pool).await?;
             }
@@ -186,7 +188,7 @@ impl SiteOps {
         }
     }
 
-    /// Opens, moves or closes the port, as the document says. Without a handler it closes it.
+    /// Opens, moves or closes the listening port to match the document of sites. With no `handler`, it closes the port.
     pub(super) fn follow_port(&self, handler: Option<Arc<dyn Handler>>) {
         let mut port = self.port.lock();
         let known = self.known().filter(|_| !self.timer.has_stopped());
@@ -200,7 +202,7 @@ impl SiteOps {
         if !port.as_ref().is_some_and(|it| {
             it.wanted == wanted && Arc::ptr_eq(&it.identity, &known.identity) && it.listener.is_ok()
         }) {
-            // The new address may overlap the old one.
+            // Close the old listener first, because the new address may overlap the old one.
             *port = None;
             let listener = Listener::open(wanted, Arc::clone(&known.identity), handler);
             let listener = listener.map_err(|error| {
@@ -214,7 +216,7 @@ impl SiteOps {
         }
     }
 
-    /// Where another site reaches this one, unless the operator says so.
+    /// Returns the addresses that are advertised to another site if the operator gives none.
     fn own_addresses(&self, listen: SocketAddr) -> Vec<String> {
         let of_pool = self.servers.address_list();
         let mut addresses = match listen.ip() {
@@ -230,7 +232,7 @@ impl SiteOps {
             .collect()
     }
 
-    /// The addresses that the other site is told. Those without a port get the one that this site listens on.
+    /// Returns the addresses to advertise to the other site. A `typed` address without a port gets the port of `listen`.
     pub(super) fn advertised(
         &self,
         typed: &[String],

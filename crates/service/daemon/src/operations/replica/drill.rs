@@ -52,7 +52,7 @@ impl ReplicaOps {
 
     fn clones_of(&self, group: &Group) -> Vec<String> {
         let mut clones = self.drills().remove(&group.name).unwrap_or_default();
-        // The other site chooses the labels of its volumes.
+        // Exclude volumes that belong to a group. Their labels come from the other site, so they may have the drill's label too.
         let groups = self.replicator.groups();
         clones.retain(|name| {
             lookup::volume(&self.pool, name).is_ok_and(|volume| {
@@ -102,7 +102,7 @@ impl ReplicaOps {
             let new = VolumeCreate {
                 name: format!("{:.58}{SUFFIX}", record.name),
                 thin: Some(true),
-                // The volumes of a drill are thrown away afterwards.
+                // Missing copies are acceptable, because the volumes of a drill are deleted afterwards.
                 allow_degraded: true,
                 shape: Shape {
                     mirrors: Some(snapshots::thin_copies(&self.pool, &record.name).unwrap_or(1)),

@@ -1,4 +1,5 @@
-//! What is found out ahead of a switch or a promotion: the plans for health, the way back, and the room of clones.
+//! Checks in advance whether a switch or a promotion would work. This covers the forecasts that health reports, the connection
+//! back from the other site, and the space that clones need there.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use super::ReplicaOps;
 
 /// The least time between two forecasts of a group.
 const PAUSE: Duration = Duration::from_secs(5);
-/// The pause is so many times as long as the forecasts took.
+/// The pause between two rounds of forecasts is this many times the duration of the last round.
 const REST: u32 = 20;
-/// How long a site tries to call the one that asks for a switch.
+/// The timeout for the test call back to the site that plans a switch.
 const PROBE_PATIENCE: Duration = Duration::from_secs(10);
 
 impl ReplicaOps {
-    /// This task is apart from the transfers, because a plan waits for the pool.
+    /// Starts the periodic forecasts. They have their own task, so that their waiting for the pool does not delay transfers.
     pub(super) fn start_forecasts(self: &Arc<Self>) -> std::io::Result<()> {
         let this = Arc::clone(self);
         self.timer
@@ -84,7 +85,7 @@ impl ReplicaOps {
             holders.any(|it| it.member == **member && !it.certificates.is_empty())
         };
         let lacking = Vec::from_iter(domain.members.keys().filter(|it| !has_one(it)));
-        // With a CA of the operator's, the pool does not know who has a certificate.
+        // Do not warn if the operator uses an external CA. The pool then does not know which members have a certificate.
         let first = lacking
             .first()
             .filter(|_| !self.domains.can_ask_servers())?;
@@ -95,7 +96,7 @@ impl ReplicaOps {
         ))
     }
 
-    /// Says how much room the other site needs, if volumes of a group share data here.
+    /// Returns a warning if thin volumes of the group share chunks. Replicas share none, so the other site needs more space.
     pub(super) fn sharing_warning(&self, group: &Group) -> Result<Option<String>, Failure> {
         let records = Vec::from_iter(self.replicator.volumes(group).iter().map(|it| it.record()));
         let pool = Arc::clone(&self.pool);
@@ -130,7 +131,7 @@ impl ReplicaOps {
     }
 }
 
-/// A site that is asked to test the way back.
+/// A client whose requests also ask the other site to test that it can call this site.
 struct WithWayBack(sites::Client);
 
 impl Peer for WithWayBack {
@@ -140,7 +141,8 @@ impl Peer for WithWayBack {
     }
 }
 
-/// Calls the site that plans a switch. A failure is only a note, because a site that never receives needs no port.
+/// Tests whether this site can call the site that plans a switch. A failure is only a note, because a site that never receives
+/// data needs no open port.
 pub(super) async fn test_way_back(
     client: &sites::Client,
     site: &str,

@@ -30,7 +30,7 @@ api::handles! { Operations (self, operator, sink):
     ReplicaRelease { volume } => self.replicas.replica_release(volume, operator),
 }
 
-/// Reads a setting that may be left out.
+/// Parses an optional setting. A parse error becomes a usage error.
 fn read<T, U>(
     given: Option<T>,
     parse: impl FnOnce(T) -> Result<U, String>,
@@ -39,7 +39,7 @@ fn read<T, U>(
 }
 
 impl ReplicaOps {
-    /// Refuses volumes whose fences would stay behind.
+    /// Refuses volumes that are in a fence domain. Replicating them without the domain would not replicate its fences.
     fn check_in_no_domain(&self, volumes: &[String]) -> Result<(), Failure> {
         for name in volumes {
             if let Some(domain) = self
@@ -155,7 +155,7 @@ impl ReplicaOps {
             pause: wanted.pause,
             drop_points: drops_points,
         };
-        // Whatever can be refused comes before a transfer is interrupted or a setting is stored.
+        // Run all steps that can be refused before a transfer is interrupted or a setting is stored.
         let planned = self
             .replicator
             .plan_change(&group, &change)
@@ -167,7 +167,7 @@ impl ReplicaOps {
             .map(|it| it.record())
         {
             if wanted.mirrors > Some(record.plexes.len().max(record.queued_copies())) {
-                // It is not queued, because the job that runs may be adding this copy.
+                // Do not queue this job, because the volume's running job may already be adding the copy.
                 self.volumes.submit(
                     &record.name,
                     CommandKind::AddCopy,
@@ -221,7 +221,7 @@ impl ReplicaOps {
             group,
             by: operator.clone(),
         });
-        // With its last site and its last group, the pool no longer needs replication.
+        // If no site is left, an empty edit clears the pool's replication feature flag once the last group is gone.
         if self.sites.known().is_none() {
             self.sites.edit(|_| Ok(()))
         } else {

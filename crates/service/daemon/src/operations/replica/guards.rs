@@ -9,7 +9,7 @@ use volume_manager::pool::{replicas, snapshots};
 use super::ReplicaOps;
 use crate::lookup;
 
-/// Refuses a replica. `instead` says what to do at the other site.
+/// Fails if `volume` is a replica. `instead` is the action that the advice tells the operator to take at the other site.
 pub(in crate::operations) fn check_not_replica(
     volume: &Volume<Disk>,
     instead: &str,
@@ -35,7 +35,8 @@ pub(in crate::operations) fn check_not_replica(
 }
 
 impl ReplicaOps {
-    /// Groups find their recovery points by name, so no snapshot may lose or get such a name.
+    /// Refuses to rename a snapshot of a replicated volume from or to the name of a recovery point. Groups find their points by
+    /// name.
     pub(in crate::operations) fn check_renaming(
         &self,
         volumes: &[String],
@@ -44,7 +45,7 @@ impl ReplicaOps {
     ) -> Result<(), Failure> {
         let groups = self.replicator.groups();
         let points = Vec::from_iter(groups.iter().flat_map(|it| &it.points));
-        // A point that is being made is not in its group yet.
+        // Check the prefix too, because a point that is being created is not listed in its group yet.
         let is_point =
             |name: &str| name.starts_with("replica-") || points.iter().any(|it| it.name == name);
         for volume in volumes {
@@ -67,7 +68,7 @@ impl ReplicaOps {
         Ok(())
     }
 
-    /// Refuses the snapshots that a promotion would serve.
+    /// Refuses a snapshot that belongs to a replica group's last recovery point, because a promotion would serve that point.
     pub(in crate::operations) fn check_not_last_point(
         &self,
         volumes: &[String],
@@ -93,8 +94,9 @@ impl ReplicaOps {
         })
     }
 
-    /// Refuses to delete a replica that its group needs. One that has left its group is taken out of the older points. One that
-    /// is lost, or is to become thin, may be deleted by force, and the next point creates it again.
+    /// Prepares the deletion of a volume, and refuses if it is a replica that its group needs. A replica that has left its group
+    /// is removed from the older recovery points. A replica that is lost, or that is to become thin, may be deleted with `force`.
+    /// The next recovery point then creates it again.
     pub(in crate::operations) fn prepare_deletion(
         &self,
         name: &str,
@@ -107,7 +109,7 @@ impl ReplicaOps {
         let (record, owned) = (volume.record(), name.to_owned());
         let group = self.group_with(&record).and_then(|it| self.group(&it).ok());
         if record.replica.is_none() {
-            // A pool whose configuration is full must still be able to delete volumes.
+            // Only log a failure here. It must be possible to delete volumes even when the pool's configuration is full.
             if let Some(group) = group
                 && let Err(failure) =
                     self.replicate(async move |it| it.note_deletion(&group.name, &owned).await)
@@ -136,7 +138,7 @@ impl ReplicaOps {
         self.replicate(async move |it| it.separate(&owned).await)
     }
 
-    /// Refuses volumes for a fence domain if they are replicated without it.
+    /// Refuses to add volumes to a fence domain if they are in a replica group that does not replicate that domain.
     pub(in crate::operations) fn check_may_join(
         &self,
         domain: &str,
@@ -174,7 +176,7 @@ impl ReplicaOps {
         found.map(|group| group.name.clone())
     }
 
-    /// The name of a fence domain that this site has given to another one.
+    /// Returns the name of the replicated fence domain `uuid`, if this site is not the primary of its group.
     pub(in crate::operations) fn absent_domain(&self, uuid: uuid::Uuid) -> Option<String> {
         let mut groups = self.replicator.groups();
         groups.retain(|it| it.role != replication::SiteRole::Primary);

@@ -56,12 +56,12 @@ fn listen_address(text: &str) -> Result<Option<SocketAddr>, Failure> {
 /// An invitation that is stored in the pool.
 struct Recorded {
     secret: String,
-    /// What the site listened on before.
+    /// The address on which this site listened before the invitation.
     listen_before: Option<SocketAddr>,
 }
 
 impl ReplicaOps {
-    /// Opens the port for a new document. The command fails if that is not possible.
+    /// Opens the listening port after the document of sites has changed. Fails if the port cannot be opened.
     fn check_port(self: &Arc<Self>) -> Result<(), Failure> {
         self.follow_port();
         self.sites.port_failure().map_or(Ok(()), |why| {
@@ -70,7 +70,8 @@ impl ReplicaOps {
         })
     }
 
-    /// Records an invitation, and returns it with what this site listens on. That also keeps a new key in the pool.
+    /// Stores an invitation, and returns it with the updated document of sites. If the document is new, this also stores this
+    /// site's new TLS key in the pool.
     fn invite(
         self: &Arc<Self>,
         listen: Option<&str>,
@@ -97,7 +98,7 @@ impl ReplicaOps {
         Ok((recorded, known))
     }
 
-    /// Withdraws an invitation that nobody was given. A command that `has_failed` leaves the port as it was.
+    /// Withdraws an invitation that was never handed out. If the command `has_failed`, the earlier listening address is restored.
     fn withdraw(self: &Arc<Self>, recorded: &Recorded, has_failed: bool) {
         let withdrawn = self.sites.edit(|directory| {
             directory.withdraw(&recorded.secret);
@@ -182,7 +183,8 @@ impl ReplicaOps {
             addresses,
             quota_bytes: wanted.quota_bytes.filter(|it| *it > 0),
         };
-        // The key has to be in the pool before the other site learns it.
+        // Store a placeholder invitation, which also stores this site's TLS key. The key must be durable before the other site
+        // learns it.
         let (placeholder, known) = self.invite(
             wanted.listen.as_deref(),
             Invited {
@@ -199,7 +201,7 @@ impl ReplicaOps {
             known.directory.clone().insert(&name, site.clone())?;
             let addresses = match known.directory.listen {
                 None => checked_addresses(&wanted.advertise, DEFAULT_SITE_PORT)?,
-                // The other site sees best which address of this server it can reach.
+                // Send the wildcard address. The other site knows best which address of this server it can reach.
                 Some(any)
                     if any.ip().is_unspecified()
                         && wanted.advertise.is_empty()
@@ -230,7 +232,7 @@ impl ReplicaOps {
                 .edit(|directory| directory.insert(&name, site.clone()))
         });
         match paired {
-            // The other site may have added this one. The same key must be there for the next attempt.
+            // The other site may have completed the pairing. Keep the placeholder, so that the next attempt uses the same key.
             Err(failure) if failure.kind == FailureKind::Failed => return Err(failure),
             paired => {
                 self.withdraw(&placeholder, paired.is_err());

@@ -51,7 +51,8 @@ impl Handler for Receiver {
         let redeem = |directory: &mut sites::Directory| {
             directory.redeem(fingerprint, pairing, jiff::Timestamp::now(), has_replicas)
         };
-        // A stranger must not make this server wait for the pool.
+        // First check the invitation on a copy in memory, so that an unauthenticated caller cannot make this server wait for the
+        // pool.
         redeem(&mut this.sites.known().ok_or_else(stopping)?.directory.clone())?;
         let site = this.sites.edit(redeem)?;
         this.record_of_replica(ReplicaEvent::SitePaired {
@@ -95,7 +96,7 @@ impl Handler for Receiver {
         }));
         let reply = wait(replied);
         this.follow_late_answers();
-        // A server that has lost its pool may know an old role.
+        // Do not reply if this server has lost its lease, because its view of the group's role may be out of date.
         reply.filter(|_| cluster::active::still_serves(&this.pool).is_ok())
     }
 }

@@ -18,7 +18,7 @@ use super::{ReplicaOps, failure};
 use crate::operations::access::right;
 use crate::operations::{Operations, progress};
 
-/// How long a site that starts waits for the other one.
+/// How long a starting site waits for the other site to answer.
 const ASK_PATIENCE: Duration = Duration::from_secs(10);
 const ASK_PAUSE: Duration = Duration::from_millis(250);
 
@@ -44,7 +44,7 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl ReplicaOps {
-    /// Runs a transfer, and tells the client its progress. It continues if the client goes away.
+    /// Runs `work` on a new thread, and reports the transfer's progress to the client. The work continues if the client leaves.
     fn with_progress<T: Send + 'static>(
         self: &Arc<Self>,
         name: &str,
@@ -87,7 +87,7 @@ impl ReplicaOps {
         }))
     }
 
-    /// Keeps the data of a group from all guests, unless one is logged in.
+    /// Blocks guest I/O to the group's volumes until the result is dropped. Fails if a guest with access to them is logged in.
     pub(super) fn close_unused(
         &self,
         group: &Group,
@@ -113,11 +113,11 @@ impl ReplicaOps {
             })
     }
 
-    /// Returns the warnings of its plan.
+    /// Hands the group over to the other site, or with `dry_run` only checks that. Returns the warnings from planning the switch.
     fn switch(&self, turn: &Turn, dry_run: bool, by: Operator) -> Result<Vec<String>, Failure> {
         let (name, what, mut warnings) = (&turn.group.name, "change sites", Vec::new());
         if dry_run {
-            // Only a round shows whether the present volumes and their changes fit there.
+            // Only a real transfer shows whether the current volumes and their changes fit at the other site.
             match self.replicator.is_paused(name) {
                 true => warnings.push(
                     "the group is paused, so it was not checked whether its changes fit".to_owned(),
@@ -125,7 +125,7 @@ impl ReplicaOps {
                 false => self.sync(turn, Purpose::Switch)?,
             }
             warnings.extend(self.plan_switch(&turn.group)?);
-            // A dry run is useful before the cluster is stopped.
+            // Guests that are logged in cause only a warning here, so that a dry run works before the cluster is stopped.
             match self.close_unused(&turn.group, what) {
                 Err(failure) if failure.code == Code::InUse => warnings.push(failure.message),
                 closed => drop(closed?),
@@ -234,7 +234,7 @@ impl ReplicaOps {
     fn rejoin(&self, name: String, operator: &Operator) -> Result<Rejoined, Failure> {
         let (_pool, group) = (self.locks.shared()?, self.group(&name)?);
         if group.role.has_own_data() {
-            // The other site may have rejoined meanwhile, and then no site would serve.
+            // Ask the other site first. If it has already become a replica, rejoining here would leave no site serving the group.
             let (client, owned) = (self.client(&name, &group.site)?, name.clone());
             let asked = self.replicate(async move |it| it.ask_standing(&owned, &client).await);
             asked.or_else(|failure| {
@@ -272,8 +272,9 @@ impl ReplicaOps {
             .any(|it| it.role == SiteRole::Primary)
     }
 
-    /// Closes the data of each group that this site serves, until the other site has said whether it was promoted. It waits for
-    /// nothing. If that site does not answer in time, the group is served, unless it `must_answer`.
+    /// Blocks guest I/O to each group that this site serves, until the other site has said whether it was promoted. Returns at
+    /// once, and asks in the background. If the other site does not answer in time, the group is served anyway, unless
+    /// `must_answer` is set.
     pub(crate) fn ask_before_serving(self: &Arc<Self>, must_answer: bool) {
         for group in self
             .replicator
@@ -309,7 +310,7 @@ impl ReplicaOps {
                     }
                     reactor::sleep(ASK_PATIENCE / 10).await;
                 }
-                // The data stays closed until that is durable.
+                // If the other site was promoted, keep guest I/O blocked until the group is durably marked as superseded.
                 while let Err(error) = replicator.close_if_outdated(name).await {
                     if !replicator
                         .group(name)
@@ -327,7 +328,7 @@ impl ReplicaOps {
     }
 }
 
-/// A site that is called again and again for [`ASK_PATIENCE`]. The network of a server that has just booted may not be up yet.
+/// A client that retries each call for up to [`ASK_PATIENCE`]. The network of a server that has just booted may not be up yet.
 struct Awaited(sites::Client);
 
 impl Peer for Awaited {
@@ -342,7 +343,7 @@ impl Peer for Awaited {
                 reactor::sleep(ASK_PAUSE).await;
             }
         };
-        // The last error says more than the timeout.
+        // Return the error of the last attempt, which is more informative than a timeout.
         let _ = reactor::timeout(ASK_PATIENCE, calling).await;
         last
     }

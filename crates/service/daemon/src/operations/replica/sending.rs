@@ -1,4 +1,4 @@
-//! When each group is sent, and the threads that wait for it.
+//! Decides when each replica group is sent, and starts a thread for each transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,40 +16,40 @@ use uuid::Uuid;
 
 use super::ReplicaOps;
 
-/// The time between two looks at the groups.
+/// How often the task checks which groups are due.
 const LOOK: Duration = Duration::from_secs(1);
-/// The same in a pool without another site.
+/// How often it checks in a pool that has no paired site.
 const IDLE_LOOK: Duration = Duration::from_secs(10);
-/// The pause after a first failure. It doubles up to the second time.
+/// The pause after the first failure, and the longest pause. The pause doubles with each failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
-/// How often a site that takes no points removes old ones.
+/// How often old recovery points are removed while this site creates no new ones for a group.
 const UPKEEP: Duration = Duration::from_secs(60);
 /// How often the other site is asked during a conflict, or while no site is known to serve.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 /// The most groups that the schedule sends to one site at a time.
 const AT_ONCE: usize = 16;
 
-/// What is known of the attempts for each group, by its identity.
+/// The state of each group's transfer attempts, by the UUID of the group.
 #[derive(Default)]
 pub(super) struct Attempts(Mutex<BTreeMap<Uuid, Attempt>>);
 
 #[derive(Default)]
 struct Attempt {
-    /// The transfers and commands that are running.
+    /// How many transfers and commands are running for the group.
     running: usize,
-    /// When the last one ended, and the epoch and the role that the group had then.
+    /// When the last attempt ended, and the group's epoch and role at that time.
     ended: Option<(Instant, u64, SiteRole)>,
-    /// Why it failed, and the pause after it.
+    /// Why the last attempt failed, and the pause before the next one.
     failed: Option<(String, Duration)>,
-    /// The event log has a failure, and no success since.
+    /// Whether a failure has been logged, and no attempt has succeeded since.
     is_logged: bool,
-    /// A command has changed something while it ran. If it fails, the next attempt begins at once.
+    /// Whether a command changed settings during the running attempt. If that attempt fails, the next one begins at once.
     is_outdated: bool,
     wire_bytes: Arc<AtomicU64>,
 }
 
 impl Attempt {
-    /// When the last one ended, if the group had its present epoch and role then.
+    /// Returns when the last attempt ended, unless the group's epoch or role has changed since.
     fn ended_in(&self, group: &Group) -> Option<Instant> {
         self.ended
             .filter(|it| (it.1, it.2) == (group.epoch, group.role))
@@ -79,7 +79,7 @@ impl Attempt {
 }
 
 impl Attempts {
-    /// Why the last attempt of a group has failed, and what it has sent on the network.
+    /// Returns why the group's last attempt failed, if it did, and how many bytes the group has sent over the network.
     pub(super) fn of(&self, group: &Group) -> (Option<String>, u64) {
         let all = self.0.lock();
         all.get(&group.uuid).map_or((None, 0), |it| {
@@ -94,7 +94,7 @@ impl Attempts {
     }
 }
 
-/// Keeps the schedule from sending a group, until it is dropped.
+/// A guard for a running transfer or command. While it exists, the schedule starts no transfer of the group.
 pub(super) struct Turn {
     ops: Arc<ReplicaOps>,
     pub(super) group: Arc<Group>,
@@ -116,7 +116,8 @@ impl Turn {
     /// Notes the result of a transfer.
     pub(super) fn note(&self, result: Result<(), Failure>) -> Result<(), Failure> {
         let (Turn { ops, group, begun }, failure) = (self, result.as_ref().err());
-        // The step of a replica sends nothing, so it does not count for a role that the site has got meanwhile.
+        // Record the attempt under the group's current role, unless it began as a replica. A replica's step sends nothing, so it
+        // must not count as an attempt in a new role.
         let now = match ops.group(&group.name) {
             Ok(now) if group.role != SiteRole::Replica => now,
             _ => Arc::clone(group),
@@ -153,7 +154,7 @@ impl Turn {
         result
     }
 
-    /// Does what the role of the group asks for.
+    /// Does the periodic work for the group's current role, such as sending a recovery point or removing old ones.
     pub(super) fn step(&self) -> Result<(), Failure> {
         let (ops, name) = (&self.ops, self.group.name.clone());
         let stepped = match self.group.role {
@@ -169,7 +170,7 @@ impl Turn {
         };
         if ops.seeks_primary(&self.group) {
             let name = self.group.name.clone();
-            // A primary needs no open port, so it is no failure if it cannot be reached.
+            // Ignore errors. A primary needs no open port, so it may be unreachable.
             let _ = ops.client(&name, &self.group.site).and_then(|client| {
                 ops.replicate(async move |it| it.ask_who_serves(&name, &client).await)
             });
@@ -200,7 +201,7 @@ impl ReplicaOps {
             && self.replicator.activity(&group.name).other_is_replica != Some(false)
     }
 
-    /// The connections of a group, which need not exist yet.
+    /// Returns a client that calls `site` with the settings of the group `name`. The group need not exist yet.
     pub(super) fn client(&self, name: &str, site: &str) -> Result<Client, Failure> {
         let (known, identity) = self.sites.site(site)?;
         let counter = self.group(name).map(|group| {
@@ -248,7 +249,7 @@ impl ReplicaOps {
         let this = Arc::clone(self);
         self.timer
             .add(Task::Replicas, Next::After(Duration::ZERO), move |_| {
-                // An import reads the documents itself.
+                // The lock is refused during an import or an export, and those reload the sites and groups themselves.
                 let Ok(_pool) = this.locks.shared() else {
                     return Next::After(LOOK);
                 };
@@ -290,7 +291,7 @@ impl ReplicaOps {
         let (now, now_ms) = (Instant::now(), jiff::Timestamp::now().as_millisecond());
         attempts
             .retain(|uuid, it| it.running > 0 || groups.iter().any(|group| group.uuid == *uuid));
-        // The running ones come first, and then those that have waited longest.
+        // Sort the running groups first, so that they count towards `AT_ONCE`. Then come those that have waited longest.
         groups.sort_by_key(|group| {
             attempts
                 .get(&group.uuid)
@@ -317,7 +318,7 @@ impl ReplicaOps {
             let sending = std::thread::Builder::new()
                 .name("replica".to_owned())
                 .spawn(move || {
-                    // The turn has noted a failure for health and for the event log.
+                    // A failure of `step` needs no handling here. `step` has recorded it for health and in the event log.
                     if turn
                         .ops
                         .locks

@@ -93,7 +93,8 @@ impl DaemonServices {
         names
     }
 
-    /// Runs something that waits for the reactors. It gets its own thread, because the reactor's threads may do its I/O.
+    /// Runs blocking `work` that waits for the reactors. It gets a new thread, because the reactor's own worker threads may be
+    /// needed for the I/O that it waits for.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Failure> + Send + 'static,

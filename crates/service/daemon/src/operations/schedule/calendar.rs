@@ -10,7 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 
 const DAY_S: u64 = 86_400;
 const WEEK_S: u64 = 7 * DAY_S;
-/// With a shorter period, two periods would begin at the same instant when daylight saving time begins.
+/// The shortest period that may begin at a time of day. With a shorter one, two periods would begin at the same instant when
+/// daylight saving time starts.
 const SHORTEST_S: u64 = 2 * 3600;
 const EPOCH: Date = date(1970, 1, 1);
 
@@ -60,7 +61,7 @@ pub(super) fn of(new: &NewSchedule, period: Period) -> Result<Option<Calendar>, 
     }))
 }
 
-/// UTC is known also on a server without the package tzdata.
+/// Looks up a time zone. UTC works even on a server without the package tzdata.
 fn zone_named(name: &str) -> Result<TimeZone, jiff::Error> {
     match name.eq_ignore_ascii_case("UTC") {
         true => Ok(TimeZone::UTC),
@@ -68,7 +69,7 @@ fn zone_named(name: &str) -> Result<TimeZone, jiff::Error> {
     }
 }
 
-/// Why this server cannot follow the calendar. Another server has accepted it.
+/// Returns a warning if this server does not know the calendar's time zone. The schedule may have been set on another server.
 pub(super) fn trouble(calendar: &Calendar) -> Option<String> {
     let name = &calendar.time_zone;
     zone_named(name).is_err().then(|| {
@@ -93,8 +94,8 @@ impl<'a> Periods<'a> {
         }
     }
 
-    /// When a period begins. A time that daylight saving time skips is moved ahead by the gap. Of a time that it repeats, the
-    /// first counts.
+    /// Returns when a period begins. If daylight saving time skips that local time, the start moves forward by the length of the
+    /// gap. If the local time occurs twice, the first occurrence is used.
     pub(super) fn start(&self, period: i64) -> Option<Timestamp> {
         let At { weekday, time } = self.calendar.at;
         let civil = match self.calendar.months {

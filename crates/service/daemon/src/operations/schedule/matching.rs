@@ -1,7 +1,7 @@
 //! Schedules for all volumes that match a prefix or a label.
 //!
-//! Their volumes have nothing to do with each other, so one that fails is skipped. The period then stays due, also after a
-//! failover. The next attempt leaves out the volumes that have their snapshot.
+//! The volumes are independent of each other, so a volume whose snapshot fails is skipped. The schedule then stays due, even
+//! after a failover. The next attempt leaves out the volumes that already have this period's snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use super::rules::Stored;
 const PATIENCE: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Replicas, views and unfinished images can have no snapshots of their own. Kubernetes has deleted the claim of the last kind.
+/// Whether a schedule may take snapshots of the volume. Replicas, views and unfinished imports cannot have their own snapshots. A
+/// volume whose Kubernetes claim was deleted is skipped too.
 fn takes_snapshots(record: &VolumeRecord) -> bool {
     record.replica.is_none()
         && !record.origin.as_ref().is_some_and(|it| it.is_view)
@@ -29,7 +30,8 @@ fn takes_snapshots(record: &VolumeRecord) -> bool {
 }
 
 impl ScheduleOps {
-    /// The names of the volumes that match now. Those of a fence domain are one group, and any other is a group of its own.
+    /// Returns the names of the matching volumes, in groups. The volumes of a fence domain form one group. Each other volume is a
+    /// group of its own.
     pub(super) fn matching_groups(&self, matching: &Matching) -> Vec<Vec<String>> {
         let (domains, mut groups) = (self.domains.documents(), BTreeMap::<_, Vec<_>>::new());
         for record in self.pool.volumes().iter().map(|it| it.record()) {
@@ -93,7 +95,7 @@ impl ScheduleOps {
                 .ok_or_else(|| Failure::busy("another command is changing it"))?;
             std::thread::sleep(LOOK);
         }
-        // A volume may be at its limit of snapshots, and `keep` may have been lowered for that reason.
+        // Delete old snapshots first. A volume may be at its limit of snapshots, and `keep` may have been lowered to make room.
         self.expire(name, stored.keep, volumes)?;
         self.take(name, stored, volumes, now)?;
         // `keep` may have been raised while the snapshot was taken.

@@ -1,4 +1,4 @@
-//! Schedules of snapshots. The pool stores them, so they move with it to the server that serves.
+//! Snapshot schedules. They are stored in the pool, so they continue on the new active server after a failover.
 
 mod calendar;
 mod matching;
@@ -36,10 +36,10 @@ use crate::threads::Threads;
 const MAX_SCHEDULES: usize = 256;
 const MAX_SCHEDULES_OF_TENANT: usize = 32;
 
-/// It leaves room for other snapshots below the limit of a volume.
+/// The most snapshots that a schedule may keep. This is below a volume's limit, to leave room for other snapshots.
 const MAX_KEEP: u16 = 200;
 
-/// What the daemon has of schedules apart from their document.
+/// The state of the schedules that is kept only in memory.
 #[derive(Default)]
 pub(super) struct Scheduler {
     /// Held while the document is read, changed and written.
@@ -54,7 +54,7 @@ api::handles! { Operations (self, operator, sink):
     ScheduleRemove { name } => self.schedules.schedule_remove(name, operator),
 }
 
-/// Checks what needs no pool. Returns the name, and the period with its calendar.
+/// Validates a schedule without accessing the pool. Returns its name, its period in seconds, and its calendar.
 pub(super) fn check(new: &NewSchedule) -> Result<(String, (NonZeroU32, Option<Calendar>)), String> {
     let period = schedule_period(&new.every)?;
     let calendar = calendar::of(new, period)?;
@@ -179,7 +179,8 @@ impl ScheduleOps {
         }
         let body =
             serde_json::to_vec(&schedules).map_err(|error| Failure::failed(error.to_string()))?;
-        // The rest is for the provider's schedules, and for the times that each schedule records.
+        // Tenants may add schedules only while the document is at most half full. The other half is for the provider's schedules,
+        // and for the timestamps that each schedule records.
         if body.len() > MAX_DOCUMENT_BYTES / 2 && count_of_tenants(&schedules) > tenants_before {
             return Err(
                 Failure::refused("the pool has no room for more schedules of tenants")
@@ -231,7 +232,8 @@ impl ScheduleOps {
         }
     }
 
-    /// Whether all volumes of a schedule are replicas. It continues when this site serves them.
+    /// Whether the schedule is suspended because its volumes are all replicas, or its domain is at another site. It resumes when
+    /// this site serves them.
     fn is_suspended(&self, subject: &Subject) -> bool {
         if subject.matching().is_some() {
             return false;
@@ -379,8 +381,8 @@ impl ScheduleOps {
         }
     }
 
-    /// The schedules that can still have volumes. The volumes have the names of `records`, though one may be renamed by
-    /// now.
+    /// Returns the schedules for a backup, except those whose volumes or domain no longer exist. Volume names come from
+    /// `records`, so they match the rest of the backup even if a volume has been renamed since.
     pub(super) fn schedules_to_back_up(
         &self,
         records: &[Arc<VolumeRecord>],
@@ -403,7 +405,7 @@ impl ScheduleOps {
             .collect())
     }
 
-    /// Sets all of them with one commit.
+    /// Stores all schedules of a backup together.
     pub(super) fn restore_schedules(
         &self,
         saved: &[NewSchedule],

@@ -9,19 +9,19 @@ use uuid::Uuid;
 
 use super::calendar::Periods;
 
-/// The end of a snapshot's name.
+/// The format of the timestamp at the end of a snapshot's name.
 const STAMP: &str = "-%Y%m%d-%H%M%S";
-/// Its length.
+/// The length of that timestamp once it is formatted.
 pub(super) const STAMP_BYTES: usize = 16;
 
 /// The schedules of a pool, by name.
 pub(super) type Schedules = BTreeMap<String, Stored>;
 
-/// What a schedule takes snapshots of. Volumes and domains go by identity, so it follows a new name.
+/// What a schedule takes snapshots of. Volumes and domains are stored by UUID, so renaming them does not affect the schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Subject {
-    /// Sorted.
+    /// The UUIDs of the volumes, sorted.
     Volumes(Vec<Uuid>),
     Domain(Uuid),
     Matching(Matching),
@@ -41,7 +41,7 @@ impl Subject {
 pub(super) struct Stored {
     pub(super) of: Subject,
     pub(super) every_s: std::num::NonZeroU32,
-    /// It is stored in a document of its own.
+    /// The calendar is stored in a separate document, so that older versions do not drop it.
     #[serde(skip)]
     pub(super) calendar: Option<Calendar>,
     pub(super) keep: u16,
@@ -60,8 +60,8 @@ impl Stored {
         }
     }
 
-    /// When the next snapshot is or was due. If the clock was set back to an earlier period, that is now. Otherwise one wrong
-    /// time could stop the schedule for years.
+    /// Returns when the next snapshot is or was due. If the clock was set back to an earlier period, a snapshot is due now.
+    /// Otherwise a single timestamp from a wrong clock could stop the schedule for years.
     pub(super) fn next(&self, now: Timestamp) -> Timestamp {
         let start = |period: i64| match &self.calendar {
             Some(calendar) => Periods::new(calendar, self.every_s)
@@ -85,9 +85,9 @@ impl Stored {
         done.next(now)
     }
 
-    /// Whether an interrupted attempt has already taken the snapshot of this period. A volume's good snapshots are given oldest
-    /// first, with their times in milliseconds. Only the newest one counts: after the clock was set back, older ones have
-    /// times in this period too.
+    /// Whether an interrupted attempt has already taken this period's snapshot. `snapshots` are a volume's good snapshots, oldest
+    /// first, with their times in milliseconds. Only the schedule's newest snapshot counts, because older ones can have times in
+    /// this period after the clock was set back.
     pub(super) fn is_taken<'a>(
         &self,
         schedule: &str,
@@ -107,7 +107,8 @@ impl Stored {
     }
 }
 
-/// The name for a new snapshot. After the clock was set back, the name of this second may exist. The next free one is used then.
+/// Returns the name for a new snapshot. If the clock was set back, the name for `time` may exist already. The next free second is
+/// used then.
 pub(super) fn free_name(
     schedule: &str,
     mut time: Timestamp,
@@ -129,7 +130,7 @@ fn snapshot_name(schedule: &str, time: Timestamp) -> String {
     )
 }
 
-/// Whether a snapshot has a name that the schedule gives.
+/// Whether a snapshot's name consists of the schedule's name and a timestamp.
 pub(super) fn is_own(schedule: &str, snapshot: &str) -> bool {
     snapshot
         .strip_prefix(api::names::tenant::split(schedule).1)
@@ -138,8 +139,8 @@ pub(super) fn is_own(schedule: &str, snapshot: &str) -> bool {
         })
 }
 
-/// Those of a volume's snapshots that the schedule deletes. They are given oldest first, each with whether it is good. Lost ones
-/// are counted apart, so that they never push a good one out.
+/// Returns the snapshots of a volume that the schedule should delete. `snapshots` are ordered oldest first, each with whether it
+/// is good. Lost snapshots are counted separately, so that they never cause a good one to be deleted.
 pub(super) fn expired<'a>(
     schedule: &str,
     keep: u16,

@@ -14,14 +14,14 @@ use super::rules::{Stored, expired, free_name};
 use crate::lookup;
 use crate::operations::lock;
 
-/// How often a schedule is checked that is due and cannot run yet.
+/// How often a schedule is checked while it is due but cannot run yet.
 const LOOK: Duration = Duration::from_millis(500);
-/// The longest wait for the next schedule. The clock may be set meanwhile.
+/// The longest sleep between two checks of the schedules. It is short, because the clock may be changed meanwhile.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
-/// The longest time between two attempts. An attempt may hold the guests' writes, so it is not repeated at once.
+/// The longest pause after a failed attempt. There is a pause because each attempt may briefly block the guests' writes.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// The last attempt of a schedule.
+/// The last attempt of a schedule, if it failed.
 pub(super) struct Failed {
     pub(super) reason: String,
     /// The matching volumes for which it failed. The others have their snapshots.
@@ -36,12 +36,13 @@ fn operator(schedule: &str) -> Operator {
 }
 
 impl ScheduleOps {
-    /// This task is apart from the chores, because a snapshot waits for other changes of its volumes.
+    /// Starts the task that runs the schedules. It is separate from the chores, because a snapshot may have to wait for other
+    /// commands on its volumes.
     pub(in crate::operations) fn start_schedules(self: &Arc<Self>) -> std::io::Result<()> {
         let this = Arc::clone(self);
         self.timer
             .add(Task::Schedules, Next::After(LOOK), move |_| {
-                // Health warns if they cannot be read.
+                // If the schedules cannot be read, none runs. Health reports that.
                 let mut schedules = this.stored_schedules().unwrap_or_default();
                 schedules.retain(|_, stored| !this.is_suspended(&stored.of));
                 for (name, stored) in &schedules {
@@ -85,7 +86,8 @@ impl ScheduleOps {
             let (mut volumes, domain) = self.names_of(&stored.of);
             volumes.retain(|name| !self.is_replica(name));
             let volumes = self.snapshots.chosen(volumes, domain);
-            // A volume may grow for hours, and the other schedules must not wait for it. Health says when this one is late.
+            // Skip this round if a command is changing one of the volumes. That can take hours, and the other schedules must not
+            // wait. Health reports when this schedule is late.
             if volumes.as_ref().is_ok_and(|it| !self.are_idle(it)) {
                 return;
             }
@@ -145,7 +147,8 @@ impl ScheduleOps {
         volumes.iter().all(|volume| self.locks.is_idle(volume))
     }
 
-    /// Any step may have failed in an earlier attempt. Those that were done are not repeated.
+    /// Takes this period's snapshots and deletes the expired ones. It is safe to call again after a failure, because completed
+    /// steps are skipped.
     fn take_and_expire(
         &self,
         name: &str,
@@ -156,7 +159,7 @@ impl ScheduleOps {
         if volumes.is_empty() {
             return Err(Failure::refused("it has no volumes"));
         }
-        // A volume may be at its limit of snapshots, and `keep` may have been lowered for that reason.
+        // Delete old snapshots first. A volume may be at its limit of snapshots, and `keep` may have been lowered to make room.
         self.expire(name, stored.keep, volumes)?;
         if now < stored.next(now) {
             return Ok(());
@@ -215,7 +218,7 @@ impl ScheduleOps {
         Ok(())
     }
 
-    /// Stores that this period is done. Returns how many snapshots the schedule keeps by now, or `None` if it was removed.
+    /// Records that this period is done. Returns the schedule's current `keep`, or `None` if the schedule was removed.
     pub(super) fn note_taken(
         &self,
         name: &str,
@@ -242,7 +245,7 @@ impl ScheduleOps {
                 keep,
                 record.snapshots.iter().map(|it| (&*it.name, it.is_good())),
             ) {
-                // It is deleted in a later period, when no view, clone, hold or backup needs it.
+                // Keep a snapshot that a view, a clone, a hold or a backup needs. A later period deletes it.
                 if record.snapshot(snapshot).is_some_and(|it| {
                     !it.readers.is_empty() || it.held || it.last_sent && it.is_good()
                 }) {

@@ -1,8 +1,8 @@
 //! The three documents of the pool that hold the schedules.
 //!
-//! An older server rewrites the first document after each snapshot, without the fields that it does not know. So the calendars
-//! are in a second one, which it leaves alone. It runs such a schedule by its period alone, until a newer server serves.
-//! It could not read a schedule for matching volumes at all, so those are in a third document.
+//! An older version rewrites the first document after each snapshot, and drops the fields that it does not know. So the calendars
+//! are in a second document, which it does not touch. While an older version is active, it runs such a schedule by its period
+//! alone. An older version cannot parse schedules for matching volumes at all, so those are in a third document.
 
 use std::num::NonZeroU32;
 
@@ -79,7 +79,8 @@ pub(super) async fn load(pool: &Pool<Disk>) -> Result<Schedules, Failure> {
     Ok(schedules)
 }
 
-/// After each of its commits, every stored schedule has its calendar.
+/// Stores the schedules in several commits. Their order ensures that every stored schedule has its calendar, even after a crash
+/// between two commits.
 pub(super) async fn save(pool: &Pool<Disk>, schedules: &Schedules) -> Result<(), Failure> {
     let entry = |(name, stored): (&String, &Stored)| {
         Some(Entry {

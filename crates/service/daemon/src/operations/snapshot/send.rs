@@ -1,7 +1,7 @@
 //! Reading the data of snapshots. The reads of one `snapshot send` are a job.
 //!
-//! The client knows where it is, and each read says so. So the daemon stores nothing, and the job comes back with the first read
-//! after a restart.
+//! Each read request carries the client's progress. So the daemon stores nothing, and after a restart the first read creates the
+//! job again.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -30,7 +30,7 @@ use crate::operations::{Operations, progress};
 const SENDS_MAX: usize = 64;
 /// How long a cancelled send is remembered, so that its client does not begin it again.
 const CANCELLED_FOR: Duration = Duration::from_secs(600);
-/// The same for a send that has failed.
+/// How long a failed send is remembered.
 const FAILED_FOR: Duration = Duration::from_secs(5);
 
 /// One send. Each read in flight holds a reference.
@@ -50,7 +50,8 @@ type Key = (Uuid, Uuid);
 pub(super) struct Sends(Arc<Mutex<BTreeMap<Key, Arc<Sending>>>>);
 
 impl Sends {
-    /// Finds a send, or else begins it with the job of `register`. A new send is [watched](Sends::watch) on `reactor`.
+    /// Returns the send with this key. If there is none, creates it with the job that `register` returns, and
+    /// [watches](Sends::watch) it on `reactor`.
     fn find(
         &self,
         key: Key,
@@ -85,11 +86,11 @@ impl Sends {
         Ok(send)
     }
 
-    /// Forgets a send when its job has ended. The job of a silent client leaves the list without an event, because the client may
-    /// only be waiting for its output.
+    /// Removes a send when its job ends or its client stops reading. In the second case no event is logged, because the client
+    /// may only be blocked on writing its output.
     async fn watch(&self, key: Key, send: Arc<Sending>) {
         let silent = async {
-            // The map and this task have the two other references.
+            // More than two references mean that a read is in flight. The map and this task hold the other two.
             while send.was_used.swap(false, Relaxed) || Arc::strong_count(&send) > 2 {
                 reactor::sleep(TRANSFER_PATIENCE).await;
             }
@@ -101,7 +102,7 @@ impl Sends {
             send.job.end(Outcome::Cancelled);
             reactor::sleep(CANCELLED_FOR).await;
         } else if send.failed.get().is_some() {
-            // A read that is still on its way must not begin the job again.
+            // Keep the failed send for a while, so that a read that arrives late does not create the job again.
             reactor::sleep(FAILED_FOR).await;
         }
         send.job.leave();
@@ -110,14 +111,14 @@ impl Sends {
 }
 
 impl Sending {
-    /// Reads end in any order, and the progress never goes back.
+    /// Updates the job's progress. Reads complete in any order, so a lower value than the current one is ignored.
     fn reach(&self, done_bytes: u64, total_bytes: u64) {
         let listed_bytes = self.job.status().map_or(0, |status| status.done_bytes);
         self.job
             .set_progress(listed_bytes.max(done_bytes).min(total_bytes), total_bytes);
     }
 
-    /// Ends the job if another try cannot help.
+    /// Converts a read error to a failure. If a retry cannot help, it also ends the job as failed.
     fn read_has_failed(&self, volume: &str, error: SnapshotReadError) -> Failure {
         let is_final = matches!(
             error,

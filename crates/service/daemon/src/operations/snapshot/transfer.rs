@@ -1,5 +1,5 @@
-//! Transfers of images into volumes. The client parses the image, and sends only offsets and data. Also the marks that keep the
-//! snapshots of backups.
+//! Transfers of images into volumes. The client parses the image, and sends only offsets and data. This module also sets the
+//! flags `held` and `last_sent`, which keep the snapshots that backups need.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -63,7 +63,7 @@ fn no_space(volume: &str, needed_bytes: Option<u64>) -> Failure {
 }
 
 fn decode(part: &TransferPart, capacity_bytes: u64) -> Result<(u64, TransferData), Failure> {
-    // Two writes into one block of a device could undo each other.
+    // Require aligned parts, because two concurrent writes into the same block of a device could undo each other.
     let is_last = part.offset_bytes.checked_add(part.length_bytes) == Some(capacity_bytes);
     if !part.offset_bytes.is_multiple_of(4096)
         || !is_last && !part.length_bytes.is_multiple_of(4096)
@@ -149,7 +149,7 @@ impl SnapshotOps {
             .collect()
     }
 
-    /// Refuses to delete a snapshot that is held. The caller has the turn of the volumes.
+    /// Refuses to delete a snapshot that is held. The caller must hold the change locks of the volumes.
     pub(super) fn check_not_held(&self, volumes: &[String], name: &str) -> Result<(), Failure> {
         let is_held = |volume: &&String| {
             snapshots::get(&self.pool, volume, name).is_ok_and(|(_, it)| it.held)
@@ -223,7 +223,8 @@ impl SnapshotOps {
             .map_or(0, |it| it.capacity_bytes());
         let writes = parts.iter().map(|part| decode(part, capacity_bytes));
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
-        // A paused write must not keep the pool from being exported. An export waits for writes in flight, as for a guest's.
+        // Take the pool lock only briefly, so that a paused write does not block an export. An export waits for these writes in
+        // flight as it does for a guest's.
         drop(self.locks.shared()?);
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let write = move |client_gone: progress::ClientGone| async move {
@@ -247,7 +248,8 @@ impl SnapshotOps {
         data_bytes: Option<u64>,
         changes: Option<(u64, Vec<u64>)>,
     ) -> Result<Transfer, Failure> {
-        // A request that finishes the transfer may still be running, although its client has lost the connection.
+        // Take the volume's lock. A request that finishes the transfer may still be running, although its client has
+        // disconnected.
         let _changing = self.locks.change_volumes([&*volume])?;
         let (pool, name) = (Arc::clone(&self.pool), volume.clone());
         let resume = move || async move {

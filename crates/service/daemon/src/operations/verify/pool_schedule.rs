@@ -1,7 +1,7 @@
 //! When the pool's schedule verifies which volume, snapshot store and slab.
 //!
-//! The first turn of each is at a point of the period that its UUID determines. So the runs are spread out, and a restart does
-//! not postpone them.
+//! The first verification of each falls at a point in the period that is derived from its UUID. So the verifications are spread
+//! over the period, and a restart does not postpone them.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,7 +17,8 @@ use volume_manager::VolumeRecord;
 use super::schedule::{OVERDUE, RETRY};
 use crate::operations::lock;
 
-/// The longest time between two looks at all volumes. No first turn comes sooner after the start of the daemon.
+/// The longest time between two plannings. It is also the least time from the daemon's start to a first verification, unless the
+/// period is shorter.
 const PLAN_EVERY: SignedDuration = SignedDuration::from_mins(10);
 
 /// The operator of the pool's verifications.
@@ -32,14 +33,14 @@ pub(in crate::operations) fn follows_pool(record: &VolumeRecord) -> bool {
     record.verify.is_none() && !record.pool_verify.is_exempt && !record.is_view()
 }
 
-/// A clone, an import and a volume that is being converted are verified only afterwards.
+/// Whether a volume is ready for scheduled verification. Clones, imports and conversions must finish first.
 pub(super) fn is_complete(record: &VolumeRecord) -> bool {
     (record.filling().is_none() || record.zeroing().is_some())
         && !record.incomplete
         && record.resume.conversion.is_none()
 }
 
-/// The turns of everything that the pool's schedule covers.
+/// When each volume, snapshot store and slab is due under the pool's schedule.
 #[derive(Default)]
 pub(super) struct PoolSchedule(Mutex<Turns>);
 
@@ -53,11 +54,11 @@ struct Turns {
 
 struct Turn {
     due: Timestamp,
-    /// When the next attempt is, and why the last one failed. One that was cancelled has no reason.
+    /// The time of the next attempt, and why the last attempt failed. The reason is `None` if it was cancelled.
     postponed: Option<(Timestamp, Option<String>)>,
 }
 
-/// The first turn of something that was never verified.
+/// Returns when to verify a volume, store or slab that has never been verified. `since` is when the daemon learned the period.
 fn first_turn(uuid: Uuid, period: SignedDuration, since: Timestamp) -> Timestamp {
     let earliest = since + period.min(PLAN_EVERY);
     let period_s = period.as_secs().max(1);
@@ -66,12 +67,13 @@ fn first_turn(uuid: Uuid, period: SignedDuration, since: Timestamp) -> Timestamp
 }
 
 impl PoolSchedule {
-    /// Has the settings read again at once.
+    /// Makes the next call of [`Self::begins_planning`] return true.
     pub(super) fn plan_again(&self) {
         lock(&self.0).planned_at = None;
     }
 
-    /// Whether the caller is to read the settings now, and [plan](Self::plan).
+    /// Returns true if it is time to read the settings and [plan](Self::plan) again. It then records `now` as the time of
+    /// planning.
     pub(super) fn begins_planning(&self, now: Timestamp) -> bool {
         let mut turns = lock(&self.0);
         let every = turns
@@ -86,7 +88,8 @@ impl PoolSchedule {
         is_due
     }
 
-    /// Takes the period, and what it covers, each with the end of its last run in milliseconds since 1970.
+    /// Computes when each of `parts` is due, for a period of `every_s` seconds. Each part is the UUID of a volume, store or slab,
+    /// and the end of its last verification in milliseconds since 1970.
     pub(in crate::operations) fn plan(
         &self,
         every_s: Option<u64>,
@@ -117,7 +120,7 @@ impl PoolSchedule {
         }
     }
 
-    /// What is to be verified now, the most urgent first.
+    /// Returns the UUIDs that are due for verification, the most overdue first.
     pub(in crate::operations) fn due(&self, now: Timestamp) -> Vec<Uuid> {
         let turns = lock(&self.0);
         let time = |turn: &Turn| turn.postponed.as_ref().map_or(turn.due, |(time, _)| *time);

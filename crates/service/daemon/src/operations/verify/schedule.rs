@@ -28,23 +28,24 @@ use crate::operations::lock;
 pub(super) const LOOK: Duration = Duration::from_secs(1);
 /// The longest time until a verification that has failed is tried again.
 pub(super) const RETRY: SignedDuration = SignedDuration::from_mins(10);
-/// A verification is overdue after a further period, but at least after this.
+/// A verification is reported as overdue when it is late by more than one period, and by more than this.
 pub(super) const OVERDUE: SignedDuration = SignedDuration::from_hours(24);
 
 struct Planned {
     due: Timestamp,
     period: SignedDuration,
-    /// When the next attempt is, and why the last one failed. One that was cancelled has no reason.
+    /// The time of the next attempt, and why the last attempt failed. The reason is `None` if it was cancelled.
     postponed: Option<(Timestamp, Option<String>)>,
 }
 
 /// The volumes that are verified regularly, and the verifications that no command waits for.
 #[derive(Default)]
 pub(super) struct Verifier {
-    /// By LUN.
+    /// The volumes that have their own schedule, by LUN.
     planned: Mutex<BTreeMap<u16, Planned>>,
     unattended: Mutex<Vec<Run>>,
-    /// When each job was last resumed. One that fails at once, and whose end cannot be stored, must not run again and again.
+    /// When each job was last resumed. This keeps a job from being resumed in a loop if it fails at once and its end cannot be
+    /// stored.
     resumed_at: Mutex<BTreeMap<Uuid, Timestamp>>,
 }
 
@@ -56,14 +57,14 @@ pub(super) fn operator() -> Operator {
 }
 
 impl Verifier {
-    /// Hands an unattended verification to a command.
+    /// Removes and returns an unattended verification that matches `is_wanted`, so that a command can wait for it.
     pub(in crate::operations) fn take(&self, is_wanted: impl Fn(&Run) -> bool) -> Option<Run> {
         lock(&self.unattended)
             .extract_if(.., |run| is_wanted(run))
             .next()
     }
 
-    /// Lets a verification run without a command.
+    /// Adds a running verification that no command waits for. The periodic task collects its result.
     pub(super) fn leave(&self, run: Run) {
         lock(&self.unattended).push(run);
     }
@@ -120,7 +121,7 @@ impl VerifyOps {
                 {
                     this.resume_verifications(&slab);
                 }
-                // First, because it takes over its own verification after a restart.
+                // Advance `pool verify` first, so that it claims its own resumed verification after a restart.
                 let rest = this.advance_whole_pool();
                 this.conclude_unattended();
                 this.plan_verification(luns);
@@ -188,13 +189,13 @@ impl VerifyOps {
         }
     }
 
-    /// Reads the pool's schedule again if that is due, and cancels the runs that it no longer has.
+    /// Reloads the pool's schedule if that is due, and cancels the running verifications that it no longer covers.
     fn plan_for_pool(&self) {
         let now = Timestamp::now();
         if !self.pool_schedule.begins_planning(now) {
             return;
         }
-        // The reactor is gone only at the end of the daemon.
+        // This fails only when the daemon is stopping.
         let Ok(settings) = self.checksums.settings() else {
             return;
         };
@@ -213,8 +214,8 @@ impl VerifyOps {
         self.pool_schedule.plan(settings.verify_every_s, parts, now);
     }
 
-    /// Whether the pool's schedule verifies a thick volume, a snapshot store or a slab. Thin volumes share their slabs, so each
-    /// slab has its own turn.
+    /// Whether the pool's schedule covers `part`, which may be a thick volume, a snapshot store or a slab. Thin volumes are
+    /// covered through their slabs, because they share them.
     fn is_covered_by_pool(&self, part: &Volume<Disk>) -> bool {
         let record = part.record();
         let follows = match self.pool.owner_of(part) {
@@ -230,7 +231,8 @@ impl VerifyOps {
             && pool_schedule::is_complete(&record)
     }
 
-    /// A mirror waits until its copies are complete. Health warns of that already.
+    /// Whether all copies of the volume and its slabs are attached and up to date. A scheduled verification waits until they are.
+    /// Health already warns about incomplete copies.
     fn has_all_copies(&self, volume: &Arc<Volume<Disk>>) -> bool {
         let slabs = thin::slabs_read_by(&self.pool, &volume.record());
         slabs.iter().chain([volume]).all(|part| {
@@ -328,7 +330,8 @@ impl VerifyOps {
         }
     }
 
-    /// A scheduled run verifies the volume, then its snapshot store, and then stores the time. `part` is what has ended.
+    /// Continues a volume's scheduled verification after `part` has ended. The steps are: verify the volume, verify its snapshot
+    /// store, and store the time.
     fn continue_schedule(
         &self,
         part: &Arc<Volume<Disk>>,
@@ -338,7 +341,7 @@ impl VerifyOps {
             return Ok(());
         };
         match is_whole_run(found) {
-            // The store goes with the last snapshot.
+            // The snapshot store was deleted together with the last snapshot. That is no failure.
             Err(_) if part.is_store() && self.pool.volume_with(part.uuid()).is_none() => {}
             ended => ended?,
         }

@@ -23,7 +23,7 @@ use super::{Run, VerifyOps, is_comparable, lacks_copy, last_verified};
 use crate::explain::explain;
 use crate::operations::{Operations, lock};
 
-/// The time until the first look at a part. Most parts of a large pool are small.
+/// The shortest interval for polling a part's verification. It is short, because most parts of a large pool are small.
 const FIRST_LOOK: Duration = Duration::from_millis(10);
 
 api::handles! { Operations (self, operator, sink):
@@ -31,20 +31,20 @@ api::handles! { Operations (self, operator, sink):
     PoolVerifyStart { rate_bytes_per_second } => self.verification.start_whole_pool(rate_bytes_per_second, operator),
 }
 
-/// What the daemon knows about the job beyond its record.
+/// The state of `pool verify` that is kept only in memory.
 #[derive(Default)]
 pub(super) struct WholePool {
-    /// The lock is held while the record is read and changed.
+    /// The part that is being verified. This lock is also held while the job's record is read and changed.
     part: Mutex<Option<Part>>,
-    /// The lists of jobs read this, so that they never wait for a commit.
+    /// A copy of the job's status for job lists, so that they never wait for a commit.
     shown: Mutex<Option<Shown>>,
 }
 
-/// The volume, store or slab whose turn it is.
+/// The volume, store or slab that is being verified.
 struct Part {
     run: Run,
     begun: Instant,
-    /// Its result, until the record has that.
+    /// The result of the part, kept here until it is stored in the job's record.
     found: Option<Result<Verified, Failure>>,
 }
 
@@ -58,7 +58,7 @@ struct Shown {
     part_done_bytes: u64,
 }
 
-/// The share of a part in the percentage.
+/// Returns how many bytes a part contributes to the job's progress.
 fn work_bytes(part: &Volume<Disk>) -> u64 {
     let record = part.record();
     match is_comparable(&record) {
@@ -124,7 +124,7 @@ impl VerifyOps {
 
     /// The running or the last verification of the whole pool.
     pub(in crate::operations) fn last_run(&self) -> Option<VerificationRun> {
-        // Its end is reported together with its event.
+        // Take the lock, so that the end of the job is not visible before its event is logged.
         let _part = lock(&self.whole_pool.part);
         let record = block_on(self.pool.verification())?;
         Some(VerificationRun {
@@ -182,7 +182,7 @@ impl VerifyOps {
         }
         self.advance(&mut part)?;
         self.timer.wake(Task::Verification);
-        // A pool without volumes is done already.
+        // If the pool has no volumes, the job has already ended.
         let job = self.whole_pool_job(&mut Vec::new());
         Ok(job.unwrap_or_else(|| Job::combined(JobKind::Verify, Job::POOL, 0, 0)))
     }
@@ -224,7 +224,7 @@ impl VerifyOps {
         self.advance(&mut part)
     }
 
-    /// Does what the record demands now. Returns the time until the next look.
+    /// Advances the job according to its stored record. Returns the time until this should be called again.
     pub(in crate::operations) fn advance_whole_pool(&self) -> Duration {
         let mut part = lock(&self.whole_pool.part);
         let failure = self.advance(&mut part).err();
@@ -282,7 +282,7 @@ impl VerifyOps {
         Ok(())
     }
 
-    /// Stores the result of a part that has ended. Returns whether its turn is over.
+    /// Stores the result of a part if its verification has ended. Returns whether the next part may begin.
     fn finish_part(
         &self,
         part: &mut Part,
@@ -298,15 +298,16 @@ impl VerifyOps {
             return Ok(false);
         };
         let uuid = part.run.volume.uuid();
-        // One that was interrupted gets another turn.
+        // An interrupted part is not recorded as done, so it is verified again.
         let is_interrupted = matches!(found, Err(it) if it.kind == FailureKind::Unreachable);
-        // A commit that has failed may have taken effect.
+        // Compare with `record.done`, so that no part is counted twice. An earlier commit may have taken effect although it
+        // failed.
         if !is_interrupted && record.done < Some(uuid) && self.pool.volume_with(uuid).is_some() {
             add(record, &part.run.volume, found);
             record.done = Some(uuid);
             self.store_record(record)?;
         }
-        // A part that reads no data would not notice the pause, so none begins.
+        // Begin no new part while the job is paused. A part that reads no data would run despite the pause.
         Ok(!record.job.paused)
     }
 
@@ -339,7 +340,7 @@ impl VerifyOps {
         })
     }
 
-    /// The job, if it runs. The job of its present part is taken out of `jobs`.
+    /// Returns the pool's verification job, if it is running. Removes the job of its current part from `jobs`.
     pub(in crate::operations) fn whole_pool_job(&self, jobs: &mut Vec<Job>) -> Option<Job> {
         let mut shown = lock(&self.whole_pool.shown);
         let shown = shown.as_mut()?;

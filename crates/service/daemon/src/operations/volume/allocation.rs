@@ -1,5 +1,5 @@
-//! How much space each volume takes on its devices. The devices are asked about every run, so the figures are kept. They are
-//! measured again only when somebody looks, and the more rarely the longer that takes.
+//! Measures how much space each volume takes on its devices. A measurement queries every extent, so the results are cached. It is
+//! repeated only on demand, and the longer it took, the longer its result is kept.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::mpsc::channel;
@@ -15,7 +15,7 @@ use crate::operations::lock;
 
 /// How long a reply waits for new figures.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// A measurement is repeated after this many times the part of its duration that exceeds [`CHEAP`].
+/// After a measurement, the next one waits for `REST` × (duration − [`CHEAP`]).
 const REST: u32 = 50;
 const CHEAP: Duration = Duration::from_millis(20);
 /// A measurement that takes longer is taken to hang, and another one may begin.
@@ -24,7 +24,7 @@ const HANG: Duration = Duration::from_secs(600);
 #[derive(Default)]
 pub(super) struct Allocation {
     bytes: Mutex<HashMap<Uuid, u64>>,
-    /// Before when a volume is not measured again. `None` stands for all volumes together.
+    /// The earliest time for the next measurement of each volume. The key `None` stands for measuring all volumes.
     resting: Mutex<HashMap<Option<Uuid>, Instant>>,
 }
 
@@ -58,7 +58,7 @@ impl VolumeOps {
         let (pool, (ended, end)) = (Arc::clone(&self.pool), channel::<()>());
         drop(self.threads.background.spawn(move || async move {
             for volume in volumes {
-                // Health reports the device that fails.
+                // If no copy can be measured, drop the figure. Health reports the failing device.
                 match pool.allocated_bytes(&volume).await {
                     Some(bytes) => lock(&allocation.bytes).insert(volume.uuid(), bytes),
                     None => lock(&allocation.bytes).remove(&volume.uuid()),

@@ -43,7 +43,7 @@ pub(in crate::operations) fn check_rollback(
 }
 
 impl VolumeOps {
-    /// What guests will get from the damaged blocks of a volume once its checksums are off.
+    /// Returns warnings about what guests will read from the volume's damaged blocks once its checksums are turned off.
     pub(super) fn warnings_without_checksums(&self, name: &str) -> Result<Vec<String>, Failure> {
         let (pool, volume) = (Arc::clone(&self.pool), lookup::volume(&self.pool, name)?);
         let mut exposed = integrity::damage_of(&pool, &volume);
@@ -57,7 +57,7 @@ impl VolumeOps {
         let marks = self
             .threads
             .run(move || async move { integrity::marks_of(&pool, &volume).await })?;
-        // Checksums that cannot be read are a reason to turn them off, so the command goes on.
+        // Only warn about an error here. Unreadable checksums are a reason to turn them off, so the command must continue.
         let mut marks = marks.unwrap_or_else(|error| {
             warnings.push(format!(
                 "some damaged blocks may read as the text {:?}; they cannot be listed: {error}",

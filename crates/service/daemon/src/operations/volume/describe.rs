@@ -27,7 +27,7 @@ use crate::threads::Threads;
 pub(in crate::operations) struct DeviceNames(pub(in crate::operations) HashMap<Uuid, String>);
 
 impl DeviceNames {
-    /// Reads them on the control reactor, so a fence does not wait for background work.
+    /// Reads the device names on the control reactor, so that a fence does not wait for background work.
     pub(in crate::operations) fn read(
         pool: &Arc<volume_manager::Pool<Disk>>,
         threads: &Threads,
@@ -46,7 +46,7 @@ impl DeviceNames {
             .unwrap_or_else(|| device.to_string())
     }
 
-    /// The names of several, each once, in the order given.
+    /// Returns the names of `devices` in the given order, without duplicates.
     pub(in crate::operations) fn names(
         &self,
         devices: impl IntoIterator<Item = Uuid>,
@@ -62,24 +62,24 @@ impl DeviceNames {
     }
 }
 
-/// How the copies of a volume's keys are.
+/// The health of the copies of a volume's keys.
 #[derive(Clone, Debug)]
 struct KeyCopies {
-    /// Those that are current and on a device that is in use.
+    /// How many copies are current and on a device in use, out of how many.
     quorum: Quorum,
-    /// What is wrong with the others.
+    /// What is wrong with the other copies, if there are any.
     behind: Option<String>,
 }
 
-/// What the description of every volume needs.
+/// A snapshot of the pool's state, collected once and then used to describe several volumes.
 pub(in crate::operations) struct View {
     pub(in crate::operations) devices: DeviceNames,
     sessions: Vec<SessionInfo>,
-    /// By volume.
+    /// The job of each volume, by volume name.
     jobs: BTreeMap<String, Job>,
-    /// By volume.
+    /// The copies of each volume, by volume name.
     plexes: BTreeMap<String, Vec<PlexInfo>>,
-    /// How the copies of the keys are, by volume; not of those whose keys cannot be read.
+    /// The health of each volume's keys, by volume name. Volumes whose keys cannot be read are missing.
     keys: BTreeMap<String, KeyCopies>,
     /// Why devices are out of use or cannot be read, by name.
     away: BTreeMap<String, String>,
@@ -90,18 +90,18 @@ pub(in crate::operations) struct View {
 }
 
 impl VolumeOps {
-    /// The view for these volumes.
+    /// Collects the state that is needed to describe `volumes`.
     pub(in crate::operations) fn view(
         &self,
         volumes: &[Arc<PoolVolume<Disk>>],
     ) -> Result<View, Failure> {
         let pool = &self.pool;
-        // Nothing here may ask about all volumes: this is done for each that is made or changed.
-        // It does no I/O, and runs on the caller's thread: a list of thousands of volumes holds up no reactor.
+        // This runs for each volume that is created or changed, so it must not iterate over all volumes of the pool. It does no
+        // I/O and runs on the caller's thread, so that listing thousands of volumes blocks no reactor.
         let (states, unreadable, jobs, plexes, keys) = futures_lite::future::block_on(async {
             let states = devices::states(pool).await;
             let away = states.iter().filter(|state| state.unusable.is_some());
-            // Why is told of the device.
+            // The reason is left out here, because the description of the device shows it.
             let away: BTreeMap<Uuid, String> = away
                 .map(|state| (state.uuid, format!("device {} is out of use", state.name)))
                 .collect();
@@ -138,7 +138,7 @@ impl VolumeOps {
         });
         let names = states.iter().map(|state| (state.uuid, state.name.clone()));
         let devices = DeviceNames(names.collect());
-        // Of a volume's two jobs, the first counts.
+        // If a volume has two jobs, show the first. The order is reversed, because the last entry wins in the map.
         let jobs = self.jobs.describe_jobs(jobs).into_iter().rev();
         let unreadable = unreadable
             .into_iter()
@@ -253,7 +253,7 @@ impl VolumeOps {
                 .iter()
                 .filter(|plex| plex.state != PlexStatus::Filling)
         };
-        // The first copy that is whole tells the layout; all of them have the same.
+        // Take the layout from the first copy that is not being filled. All such copies have the same layout.
         let main = settled().next().or(plexes.first());
         let mut status = self.pool.origin_status(volume);
         let zeroing = status
@@ -272,7 +272,8 @@ impl VolumeOps {
         });
         let is_good = |plex: &&Plex| plex.state != PlexStatus::Detached && plex.reason.is_none();
         let (good, copies) = (settled().filter(is_good).count(), settled().count());
-        // A pool may have shrunk to two servers on purpose, so a third copy is missed only once it is queued.
+        // Count at most two remembered copies, because the pool may have shrunk to two servers on purpose. A third copy counts as
+        // missing only once it is queued.
         let wanted_copies = record
             .queued_copies()
             .max(record.resume.remembered_copies.min(2));
@@ -280,7 +281,7 @@ impl VolumeOps {
         let copies = copies + missing_copies;
         let missing = (missing_copies > 0)
             .then(|| format!("it has yet to get {missing_copies} of its {copies} copies"));
-        // Otherwise the reason would name only the keys, which are the smaller loss.
+        // Also mention missing copies of the data. The reason would otherwise name only the keys, which matter less.
         let keys_behind = keys_behind.map(|keys| match good < copies {
             true => format!("{good} of {copies} copies of the data and {keys}"),
             false => keys,
@@ -422,7 +423,8 @@ fn what_is_lost(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<String> {
     no_whole_copy(settled).or_else(|| partly_unavailable(volume, plexes))
 }
 
-/// Why a part of the data cannot be read: something is wrong with every copy. The last one stays attached.
+/// Returns a reason if every copy has a problem, so that some data cannot be read. The reason comes from the copy that is still
+/// attached: the pool never detaches the last one.
 fn no_whole_copy<'a>(mut copies: impl Iterator<Item = &'a Plex> + Clone) -> Option<String> {
     let last = copies
         .clone()
@@ -432,7 +434,8 @@ fn no_whole_copy<'a>(mut copies: impl Iterator<Item = &'a Plex> + Clone) -> Opti
     all.then(|| format!("no copy of the data is complete: {why}"))
 }
 
-/// Why a part of the data cannot be read although a copy works: that copy is incomplete, and the one with the rest is not usable.
+/// Returns a reason if some data cannot be read although a copy works. That happens when the working copy is incomplete, and the
+/// copy with the missing data is unusable.
 fn partly_unavailable(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<String> {
     let attached = || plexes.iter().filter(|it| it.state != PlexStatus::Detached);
     let why = attached().find_map(|plex| plex.reason.as_ref())?;
@@ -448,7 +451,7 @@ fn partly_unavailable(volume: &PoolVolume<Disk>, plexes: &[Plex]) -> Option<Stri
     })
 }
 
-/// What writes wait for, and what to do about it.
+/// Returns a message that names the device for which writes are waiting, and says what to do.
 fn waits(awaited: &Awaited, plexes: &[Plex]) -> String {
     let mut copies = plexes.iter();
     let copy = copies.find(|copy| copy.uuid == awaited.plex.to_string());
@@ -482,7 +485,7 @@ fn what_ails(
     }
 }
 
-/// Why nobody makes the copies of the data the same, when they are not.
+/// Returns a message if `job` is a resync that is paused or stalled.
 fn halted_resync(job: &Job) -> Option<String> {
     match (job.job, job.state) {
         (JobKind::Resync, JobStatus::Paused) => Some(format!(
@@ -508,7 +511,7 @@ fn once(names: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 fn describe_plex(plex: PlexInfo, away: &BTreeMap<String, String>) -> Plex {
-    // The last copy stays attached whatever becomes of its devices.
+    // Check the devices of an attached copy too, because the last copy stays attached even if its devices fail.
     let why = || plex.devices.iter().find_map(|device| away.get(device));
     let (state, reason) = match plex.state {
         PlexState::Detached { reason } => (PlexStatus::Detached, Some(reason)),
@@ -542,7 +545,7 @@ impl VolumeOps {
         }
         let status = snapshots::status(&self.pool, volume);
         let lost = record.snapshots.iter().filter(|it| !it.is_good());
-        // The record of a transfer says how it would be undone.
+        // A transfer also has a rollback source, which serves to undo it. Do not show that as a rollback.
         let rollback = record
             .rollback_source()
             .filter(|_| !volume.is_receiving())

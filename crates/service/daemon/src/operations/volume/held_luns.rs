@@ -1,5 +1,5 @@
-//! LUNs of volumes that were deleted under their initiators. A guest takes the disk that it knows by a LUN for the same one for
-//! as long as its session lasts: what it has in its caches would be written to the next volume there.
+//! Prevents the reuse of a deleted volume's LUN while initiators that could use it are still logged in. A guest assumes that a
+//! LUN is the same disk for as long as its session lasts. It would write its cached data to a new volume at that LUN.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use super::VolumeOps;
 use crate::lookup;
 use crate::operations::lock;
 
-/// The sessions that may still have something of each LUN.
+/// For each LUN of a deleted volume, the IDs of the sessions that may still have cached data for it.
 #[derive(Debug, Default)]
 pub(in crate::operations) struct HeldLuns(Mutex<BTreeMap<Lun, BTreeSet<u64>>>);
 
@@ -19,12 +19,13 @@ pub(in crate::operations) struct HeldLuns(Mutex<BTreeMap<Lun, BTreeSet<u64>>>);
 type Lun = (Option<String>, u16);
 
 impl HeldLuns {
-    /// Notes that the volume of `lun` is gone, which `sessions` could use.
+    /// Holds `lun` until all `sessions` have ended. These are the sessions that could use the deleted volume.
     pub(in crate::operations) fn hold(&self, lun: Lun, sessions: BTreeSet<u64>) {
         lock(&self.0).entry(lun).or_default().extend(sessions);
     }
 
-    /// The LUNs that one of `sessions`, all that there are, may still have something of.
+    /// Returns the LUNs of `tenant` that are still held. `sessions` must be all current sessions. A LUN none of whose sessions
+    /// remains is released.
     pub(super) fn held(&self, tenant: Option<&str>, sessions: &BTreeSet<u64>) -> BTreeSet<u16> {
         let mut held = lock(&self.0);
         held.retain(|_, holders| !holders.is_disjoint(sessions));
@@ -45,7 +46,7 @@ impl VolumeOps {
             .collect()
     }
 
-    /// LUNs that a new volume of this name is not to have.
+    /// Returns the LUNs that a new volume called `name` must not get. The name determines the tenant.
     pub(in crate::operations) fn luns_held(&self, name: &str) -> BTreeSet<u16> {
         let sessions = self.service.sessions().into_iter();
         self.held_luns.held(

@@ -21,7 +21,7 @@ use crate::operations::Operations;
 use crate::operations::checksums::warn_of_no_checksums;
 use crate::operations::jobs::describe;
 
-/// What `shape` says of the layout; `None` when it says nothing.
+/// Returns the layout that `shape` asks for, or `None` if it specifies none.
 pub(super) fn layout_of(shape: &Shape) -> Result<Option<LayoutRequest>, Failure> {
     let striped = shape.columns.is_some() || shape.stripe_unit_bytes.is_some();
     match shape.layout {
@@ -38,7 +38,8 @@ pub(super) fn layout_of(shape: &Shape) -> Result<Option<LayoutRequest>, Failure>
     }
 }
 
-/// What a migration converts the volume to, if anything. It `moves` the volume if it names devices.
+/// Returns whether a migration converts the volume to thin or to thick, or `None` for neither. `moves` is true if the request
+/// names devices.
 fn conversion(
     thin: Option<bool>,
     chunk_bytes: Option<u32>,
@@ -107,7 +108,8 @@ impl VolumeOps {
         self.volume_show(new_name)
     }
 
-    /// Begins a migration or a new copy. If the volume has another job and this one `may_wait`, it is queued.
+    /// Starts a job that migrates the volume or adds a copy. If the volume already has a job and `may_wait` is set, the new job
+    /// is queued.
     pub(in crate::operations) fn submit(
         &self,
         name: &str,
@@ -237,7 +239,7 @@ impl VolumeOps {
         self.submit(name, CommandKind::AddPlex, request, false, operator)
     }
 
-    /// Begins a job of one volume in the operator's name. The caller has taken the volume's turn for changes.
+    /// Starts a job on a volume, and attributes its events to `operator`. The caller must hold the volume's change lock.
     fn begin_job<F: Future<Output = Result<JobInfo, PoolError>> + 'static>(
         &self,
         name: &str,
@@ -289,7 +291,7 @@ impl VolumeOps {
         drop(self.threads.background.spawn(move || async move {
             drop(report.send(jobs::remove_mirror_with(&pool, &owned, which, with_related).await));
         }));
-        // The removal continues without its client, and still needs its event.
+        // If the client leaves, keep waiting. The removal continues, and its event must still be logged.
         let removal = crate::operations::progress::wait_for_job(&result, sink, name, || {
             jobs::verification_of(&self.pool, &volume)
         })

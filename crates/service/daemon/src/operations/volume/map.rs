@@ -1,4 +1,4 @@
-//! Where a volume lies.
+//! `volume map`: shows where on the devices a volume is stored.
 
 use api::failure::Failure;
 use api::model::{MapEntry, MapRegion, VolumeMap};
@@ -53,7 +53,7 @@ impl VolumeOps {
             });
         }
         match thin {
-            // The own copies of a thin volume hold none of its data.
+            // A thin volume's data is in its slabs, not in its own copies.
             true => {
                 for slab in thin::slabs_read_by(&self.pool, &record) {
                     let record = slab.record();
@@ -103,7 +103,7 @@ fn data(map: &Map, record: &VolumeRecord, devices: &DeviceNames) -> Vec<MapEntry
             PlexLayout::Linear => {
                 whole(map, Area::Public { plex: position }, devices, &mut extents);
             }
-            // A line for each stripe unit would be millions: the columns as they lie.
+            // List the extents of each column. One line for each stripe unit would make millions of lines.
             PlexLayout::Striped { .. } => {
                 for (column, runs) in plex.columns.iter().enumerate() {
                     let mut offset_bytes = 0;
@@ -141,16 +141,16 @@ fn checksum_areas(
     }
 }
 
-/// All of an area that is not striped.
+/// Appends the entries for a whole area that is not striped.
 fn whole(map: &Map, area: Area, devices: &DeviceNames, extents: &mut Vec<MapEntry>) {
-    // The whole of an area is inside it.
+    // This cannot fail, because the range is exactly the area.
     let ranges = map.translate(area, 0, map.area_bytes(area));
     let ranges = ranges.unwrap_or_default();
     extents.extend(ranges.iter().map(|range| entry(area, range, devices)));
 }
 
 fn entry(area: Area, range: &DeviceRange, devices: &DeviceNames) -> MapEntry {
-    // Released clients refuse a new word for the region.
+    // Checksum areas are reported as `Log` with a flag, because released clients cannot parse a new kind of region.
     let checksums = matches!(area, Area::Checksums { .. });
     let (area, position) = match area {
         Area::Public { plex } => (MapRegion::Public, plex),
@@ -170,7 +170,7 @@ fn entry(area: Area, range: &DeviceRange, devices: &DeviceNames) -> MapEntry {
     }
 }
 
-/// A volume has far fewer plexes and replicas.
+/// Converts the index of a copy to `u16`. A volume never has enough copies to overflow that.
 fn copy(position: usize) -> u16 {
     u16::try_from(position).unwrap_or(u16::MAX)
 }

@@ -29,13 +29,14 @@ impl VolumeOps {
                 .advise("let another join ('ringfence server invite'), and add its disks ('ringfence device add NAME SERVER:/path'); \
                     evacuated disks take data again after 'ringfence device online NAME'"));
         }
-        // A volume that is restricted to devices of its server may use these too.
+        // List all usable data devices. They are named explicitly for a volume that is restricted to certain devices, so that its
+        // new copy can go to another server.
         let mut devices = lookup::device_infos(&self.pool, &self.threads)?;
         devices.retain(|it| {
             it.online && it.closed.is_none() && it.role == volume_manager::config::DeviceRole::Data
         });
         devices.sort_by_key(|device| std::cmp::Reverse(device.free_bytes));
-        // Thin volumes get their second copy with their slabs.
+        // A thin volume gets its second copy when its slabs do. Remember these volumes, to turn on their checksums below.
         let mut thin = Vec::from_iter(self.pool.volumes().iter().map(|volume| volume.record()));
         thin.retain(|record| record.thin.is_some() && record.plexes.len() == 1);
         let (mut jobs, mut failures) = (Vec::new(), Vec::new());

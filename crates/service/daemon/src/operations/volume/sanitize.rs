@@ -12,7 +12,8 @@ api::handles! { Operations (self, operator, sink):
 }
 
 impl VolumeOps {
-    /// The answer comes when the last write of the SANITIZE has ended, and no restart begins it again.
+    /// Cancels a SANITIZE. Returns only when its last write has ended and the cancellation is durable, so that no restart resumes
+    /// it.
     fn cancel_sanitize(&self, name: &str, operator: &Operator) -> Result<Volume, Failure> {
         let _shared = self.locks.shared()?;
         let held = self.serving.hold_named(name)?;

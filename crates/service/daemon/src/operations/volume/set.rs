@@ -32,7 +32,8 @@ api::handles! { Operations (self, operator, sink):
         let changes = Changes { settings, registrants, checksums, protected, persist_always, on: on.as_deref(), follows_pool, by_tenant };
         let by_session = registrants == Some(Registrants::Session);
         let _domains = by_session.then(|| self.fence_domains.allow_session_registrants(&name)).transpose()?;
-        // Wrong labels change no setting, and a refused setting changes no label.
+        // Validate the labels first, and store them last. Then invalid labels change no setting, and a refused setting changes no
+        // label.
         if !labels.is_empty() {
             self.volumes.labels_after(&name, &labels)?;
         }
@@ -81,7 +82,7 @@ impl Changes<'_> {
 impl VolumeOps {
     pub(in crate::operations) fn status_writes(&self) -> StatusWrites {
         let mut volumes = self.pool.volumes();
-        // A mailbox has no data of a guest.
+        // Do not count mailboxes, because they hold no guest data.
         let mailboxes = Vec::from_iter(self.domains.documents().iter().map(|it| it.mailbox));
         volumes.retain(|it| !mailboxes.contains(&it.uuid()));
         let durable = |volume: &Arc<PoolVolume<Disk>>| {
@@ -165,7 +166,7 @@ impl VolumeOps {
         self.volume_change(name, changes, operator).map(drop)
     }
 
-    /// Turns the protection from deletion and rollback on or off. The caller has the right to change the volume.
+    /// Turns the protection from deletion and rollback on or off. The caller must hold the volume's change lock.
     pub(in crate::operations) fn set_protected(
         &self,
         name: &str,
@@ -188,7 +189,7 @@ impl VolumeOps {
         Ok(())
     }
 
-    /// The caller has the right to change the volume.
+    /// Sets `--persist always`. The caller must hold the volume's change lock.
     fn persist_always(&self, name: &str, operator: &Operator) -> Result<(), Failure> {
         let (pool, owned) = (Arc::clone(&self.pool), name.to_owned());
         self.threads
@@ -277,7 +278,7 @@ impl VolumeOps {
         self.threads
             .run(move || async move { pool.volume_set_as(&owned, settings, by_tenant).await })?
             .map_err(|error| explain(&error))?;
-        // It may have been reopened meanwhile.
+        // Look the volume up again, because it may have been reopened meanwhile.
         let volume = lookup::volume(&self.pool, name)?;
         let after = volume.record();
         let followed = self.serving.bring_in_line(&volume);
@@ -318,7 +319,8 @@ impl VolumeOps {
             ));
         }
         followed?;
-        // Without checksums, a schedule could not repair a difference between two copies.
+        // Turn on checksums when a mirrored volume gets its first schedule. Without them, a verification could not repair a
+        // difference between two copies.
         let is_first_schedule = before.verify.is_none() && after.verify.is_some();
         let implied = (is_first_schedule && after.plexes.len() > 1 && checksums.is_none())
             .then(|| self.checksums.set(name, true, operator));

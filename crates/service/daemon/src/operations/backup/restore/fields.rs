@@ -70,7 +70,7 @@ fn wrong(what: String) -> impl Fn(String) -> Failure {
     move |why| Failure::usage(format!("{what}: {why}")).advise("correct it in the backup")
 }
 
-/// Returns its name.
+/// Checks a schedule of the backup, and returns the schedule's name.
 fn check_schedule(schedule: &NewSchedule, backup: &Backup) -> Result<String, String> {
     let (name, _) = crate::operations::schedule::check(schedule)?;
     let mut volumes = schedule
@@ -131,7 +131,7 @@ fn check_mailbox(domain: &DomainCreate) -> Result<(), String> {
 fn check_address(address: &PoolAddress) -> Result<(), String> {
     let ip = address.address;
     let bits = if ip.is_ipv4() { 32 } else { 128 };
-    // The name ends up in a command that the operator pastes into a shell.
+    // Allow only harmless characters in the interface name, because it appears in a command that is pasted into a shell.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
     let is_name = |name: &String| (1..=15).contains(&name.len()) && name.chars().all(is_plain);
     if ip.is_unspecified() || ip.is_multicast() || address.tcp_port == 0 {

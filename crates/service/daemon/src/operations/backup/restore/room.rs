@@ -1,4 +1,4 @@
-//! Where the volumes of a backup go: see [`volume_manager::pool::plan`].
+//! Plans on which devices a restore places the volumes. See [`volume_manager::pool::plan`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use crate::lookup;
 use crate::operations::backup::BackupOps;
 use crate::operations::volume::new_volume;
 
-/// The volumes and mailboxes of a backup, and their places.
+/// The volumes and mailboxes of a backup, and their planned placement.
 #[derive(Default)]
 pub(super) struct Planned {
     pub(super) volumes: Vec<CreateVolume>,
     quorum: Vec<String>,
     plan: Plan,
-    /// In what the restored pool will be worse than the backup asks for.
+    /// The ways in which the restored pool will differ from what the backup asks for.
     pub(super) warnings: Vec<String>,
 }
 
@@ -38,7 +38,8 @@ impl Planned {
         explain(error).about(&format!("volume {name}"))
     }
 
-    /// Chooses the places: the recorded ones if they fit. Without any, the pool tries the volumes one by one.
+    /// Uses the placement recorded in the backup if it fits, and otherwise searches for one. If none is found, the plan stays
+    /// empty and the pool places the volumes one by one.
     fn place(&mut self, backup: &Backup, rooms: &[Room]) {
         let recorded = plan::follow(self.wanted(), &backup.placement, rooms);
         if recorded.is_none() && !backup.placement.is_empty() {
@@ -86,7 +87,8 @@ impl BackupOps {
             plan::check(request, backup.placement.get(&request.name))
                 .map_err(|error| planned.about(position, &error))?;
         }
-        // The search knows nothing of computers. Their pool places the volumes one by one, by its own rules.
+        // The search does not know which server has which device. So a pool of local disks skips it, and places the volumes one
+        // by one by its own rules.
         if !self.links.is_in_pool() {
             let pool = Arc::clone(&self.pool);
             let rooms = self
@@ -110,7 +112,7 @@ impl BackupOps {
         }
     }
 
-    /// Does `work` while the pool holds the planned space for the volumes.
+    /// Runs `work` while the pool reserves the planned space for the volumes.
     pub(super) fn with_held<T>(
         &self,
         planned: &Arc<Planned>,
@@ -130,7 +132,7 @@ impl BackupOps {
         done
     }
 
-    /// The volumes, and then the mailboxes.
+    /// Returns the requests that create the backup's volumes, followed by those for its mailboxes.
     fn requests(&self, backup: &Backup) -> Result<Vec<CreateVolume>, Failure> {
         let volumes = backup.volumes.iter().map(|volume| {
             let request = new_volume(volume.clone(), BTreeSet::new());

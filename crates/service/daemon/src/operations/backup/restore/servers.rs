@@ -1,4 +1,4 @@
-//! Restoring a backup onto another number of servers than it was made on.
+//! Adapts a backup to a pool that has a different number of servers than the original pool.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::lookup;
 use crate::operations::backup::BackupOps;
 
 impl BackupOps {
-    /// The backup as this pool can hold it, and a warning for each way in which that differs.
+    /// Returns the backup adapted to the servers of this pool, and a warning for each change.
     pub(super) fn adapt_to_servers(
         &self,
         backup: &Backup,
@@ -63,17 +63,19 @@ fn volumes(backup: &mut Backup) -> impl Iterator<Item = &mut VolumeCreate> {
     backup.volumes.iter_mut().chain(mailboxes)
 }
 
-/// How many servers hold data on these devices. One that is down counts: its volumes must not silently lose a copy.
+/// Counts the servers that have a data device among `devices`. A server that is down counts too, so that volumes do not silently
+/// get fewer copies.
 fn servers_of<'a>(devices: impl Iterator<Item = &'a DeviceInfo>) -> usize {
     let data = devices.filter(|it| it.role == DeviceRole::Data);
     let servers = data.filter_map(|it| Some(lent(it.path.as_ref())?.computer));
     servers.collect::<BTreeSet<_>>().len()
 }
 
-/// In a pool of local disks the keys follow the votes, and all writes are durable.
+/// Adapts the backup to a pool of local disks, which places the keys on its voting devices and allows only durable writes.
+/// Returns a warning if a volume had cached writes.
 fn follow_rules_of_servers(backup: &mut Backup) -> Option<String> {
     backup.placement.clear();
-    // The operator has not chosen how a mailbox is written.
+    // Mailboxes cause no warning, because the operator did not choose their write mode.
     let was_cached = backup.volumes.iter().any(|it| it.writes == Writes::Cached);
     for volume in volumes(backup) {
         volume.keys_on.clear();
@@ -83,7 +85,8 @@ fn follow_rules_of_servers(backup: &mut Backup) -> Option<String> {
         .then(|| "all volumes get durable writes, as a pool of several servers requires".to_owned())
 }
 
-/// Gives each volume at most as many copies as `most` says. Returns which volumes had more.
+/// Limits each volume to the number of copies that `most` returns for it. Returns a phrase that names the volumes that had more
+/// copies, if there were any.
 fn limit_copies(backup: &mut Backup, most: impl Fn(&VolumeCreate) -> usize) -> Option<String> {
     let mut lowered = Vec::new();
     for volume in volumes(backup) {
