@@ -1,4 +1,5 @@
-//! The changes that operators make. Each is in force on this server when it returns; the caller then shares it with the pool.
+//! The changes that operators make to credentials. Each change is in force on this server when its function returns. The caller
+//! then shares the change with the pool.
 
 use api::alert::{Alert, Format};
 use api::credentials::{ChapAccount, ChapUser, Webhook};
@@ -11,7 +12,7 @@ use monitoring::alert;
 use super::document::{MAX_BYTES, id_of, token_id};
 use super::{Credentials, Document, State};
 
-/// A token needs less room in the document than this.
+/// An upper bound on the size of one token in the encoded document.
 const TOKEN_BYTES: usize = 300;
 
 impl State {
@@ -35,7 +36,7 @@ impl State {
 }
 
 impl Credentials {
-    /// Makes a token. Only the result contains it.
+    /// Creates a token. Only the return value contains its secret; the server stores a hash.
     pub fn add_token(
         &self,
         name: &str,
@@ -101,8 +102,8 @@ impl Credentials {
         Ok(find().as_ref().unwrap_or(&alert).shown())
     }
 
-    /// Removes an alert and its queue; one that runs a program only if `commands_too`. Returns whether the pool or another server
-    /// may have it.
+    /// Removes an alert and its queue. An alert that runs a program is removed only if `commands_too` is set. Returns whether the
+    /// pool or another server may have the alert.
     pub fn remove_alert(&self, name: &str, commands_too: bool) -> Result<bool, Failure> {
         let mut state = self.state.lock();
         let found = self
@@ -170,8 +171,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Removes a CHAP account of the pool; the last one only with `force`, because CHAP is then no longer required. Returns
-    /// whether the pool or another server may have it.
+    /// Removes a CHAP account of the pool. Removing the last account needs `force`, because CHAP is then no longer required.
+    /// Returns whether the pool or another server may have the account.
     pub fn remove_chap(&self, user: &str, force: bool) -> Result<bool, Failure> {
         let mut state = self.state.lock();
         let accounts = &state.cache.document.chap;

@@ -3,7 +3,8 @@
 use api::credentials::ChapAccount;
 use host::chap_file::Accounts;
 
-/// The accounts in force. Of two with the same user, that of the file counts, and otherwise the newer one.
+/// Returns the accounts in force. If two accounts have the same user, the one from the file wins. Between two accounts of the
+/// pool, the newer one wins.
 pub fn combine<'a>(
     file: Option<&Accounts>,
     pool: impl Iterator<Item = &'a ChapAccount>,

@@ -1,4 +1,4 @@
-//! The credentials that follow a pool, as the pool stores them and servers exchange them.
+//! The tokens, webhooks and CHAP accounts of a pool, as the pool stores them and servers exchange them.
 //!
 //! An entry never changes, and its id is never used again. The ids of removed entries are kept. Two copies are merged by taking
 //! all entries of both that neither has removed. So the order of merges does not matter, and no old copy can bring an entry back.
@@ -14,14 +14,16 @@ use host::token;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Nothing is added to a document of this size. Encrypted and encoded, it fits into a line between servers.
+/// The size limit of the encoded document. A document of this size, once encrypted and encoded again, still fits into one line of
+/// the protocol between servers.
 pub const MAX_BYTES: usize = 180 << 10;
 /// The length of an id in hexadecimal digits.
 const ID_DIGITS: usize = 16;
-/// A generation ends with so many removals. Older versions cannot read the next one, so few pools should reach it.
+/// The number of removals that ends a generation. Older versions cannot read a document of a later generation, so the limit is
+/// high enough that few pools reach it.
 pub(super) const MAX_REMOVALS: usize = 4000;
 
-/// All entries, by id. A field that this version does not know may restrict an entry, so it is an error.
+/// All tokens, webhooks and CHAP accounts, by id. An unknown field is a parse error, because it may restrict an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Document {
@@ -55,7 +57,8 @@ pub fn token_id(token: &token::Stored) -> String {
 }
 
 impl Document {
-    /// Begins the next generation if this one is full. The pool must store the result before any server uses it.
+    /// Begins the next generation if this one has `MAX_REMOVALS` removals. The pool must store the result before any server uses
+    /// it.
     pub fn forget_removals_if_many(&mut self) {
         if self.removed.len() >= MAX_REMOVALS {
             self.removed.clear();
@@ -63,13 +66,15 @@ impl Document {
         }
     }
 
-    /// Drops what belongs to one pool. CHAP accounts protect the volumes of that pool.
+    /// Drops the parts that are valid for one pool only: the generation, and the CHAP accounts, which protect that pool's
+    /// volumes.
     pub(super) fn leave_pool(&mut self) {
         self.chap.clear();
         self.generation = None;
     }
 
-    /// Whether a file that has the entry `id` must be an old one.
+    /// Whether the entry `id` was removed, or may have been removed in an earlier generation. A file that still has such an entry
+    /// is treated as outdated.
     pub(super) fn may_have_removed(&self, id: &String) -> bool {
         self.removed.contains(id) || !self.has(id) && self.generation.is_some()
     }
@@ -85,7 +90,7 @@ impl Document {
         self.chap.retain(|id, _| is_kept(id));
     }
 
-    /// Merges another copy into this one. The entries in `new` count in any generation.
+    /// Merges another copy into this one. A copy of an earlier generation can add only the entries whose ids are in `new`.
     pub(super) fn merge(&mut self, other: &Document, new: &BTreeSet<String>) {
         let mut older = other.clone();
         if self.generation < older.generation {
@@ -106,7 +111,7 @@ impl Document {
             removed: &BTreeSet<String>,
         ) {
             for (id, entry) in theirs {
-                // They differ only if a file was edited. All servers must choose the same one.
+                // Two entries with the same id differ only if a file was edited. Taking the smaller one makes all servers agree.
                 if ours.get(id).is_none_or(|known| entry < known) {
                     ours.insert(id.clone(), entry.clone());
                 }
@@ -133,7 +138,7 @@ impl Document {
             .chain(self.chap.values().map(|it| it.user.as_str()))
     }
 
-    /// Its digests.
+    /// The digests of the whole document and of its removals. Servers compare them to detect that their copies differ.
     pub fn digests(&self) -> Digests {
         Digests {
             all: id_of(self),

@@ -13,7 +13,7 @@ use super::Document;
 pub struct Offer {
     /// The reservation key of the standby, by which the pool knows it.
     pub key: u64,
-    /// Its copy.
+    /// The standby's copy of the document.
     pub document: Document,
 }
 

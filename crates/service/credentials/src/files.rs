@@ -1,8 +1,9 @@
 //! The files of the state directory that hold credentials, and what happens when one is damaged.
 //!
 //! `tokens.json` and `alerts.json` have the form that older versions read and change. `credentials.json` is this server's copy of
-//! the pool's document, plus its command alerts. It is written only after the other two. So an entry that it has and they lack
-//! was removed, and one that only they have was added. Tokens that older versions cannot read are only in the copy.
+//! the pool's document, plus its command alerts. It is written only after the other two files. So an entry that is only in
+//! `credentials.json` was removed, and an entry that is only in one of the other files was added. The exception is tokens that
+//! older versions cannot read: they are stored only in `credentials.json`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,7 +21,7 @@ use uuid::Uuid;
 
 use super::document::{Document, id_of, token_id};
 
-/// This server's copy.
+/// The file with this server's copy of the pool's document.
 pub const FILE: StateFile<Cache> = StateFile::new("credentials.json").queued();
 
 /// The content of `credentials.json`.
@@ -29,15 +30,15 @@ pub const FILE: StateFile<Cache> = StateFile::new("credentials.json").queued();
 pub struct Cache {
     /// The pool that the CHAP accounts belong to.
     pub pool: Option<Uuid>,
-    /// What follows the pool.
+    /// This server's copy of the pool's tokens, webhooks and CHAP accounts.
     pub document: Document,
     /// The ids of entries that the pool or another server may have.
     pub published: BTreeSet<String>,
-    /// The settings of this computer's command alerts.
+    /// The settings of this server's command alerts: the alerts that run a program.
     pub commands: Vec<Alert>,
 }
 
-/// What the files say together.
+/// The combined content of the three files.
 pub struct Loaded {
     /// The credentials.
     pub cache: Cache,
@@ -45,11 +46,11 @@ pub struct Loaded {
     pub alerts: Vec<Alert>,
     /// The files that were set aside, by this start or an earlier one.
     pub damaged: Vec<Damaged>,
-    /// The files do not agree with `cache`.
+    /// Whether the files must be written again, because they may not agree with `cache`.
     pub must_write: bool,
 }
 
-/// Reads the three files. One that cannot be used is set aside, and the others stand in for it.
+/// Reads the three files. An unusable file is renamed to `NAME.damaged`, and its content is recovered from the other files.
 pub fn load(state: &Path) -> Loaded {
     let mut damaged = Vec::new();
     let mut cache = usable(state, FILE.name, FILE.read(state), &mut damaged).unwrap_or_default();
@@ -63,7 +64,7 @@ pub fn load(state: &Path) -> Loaded {
         let commands = alerts.iter().filter(|alert| alert.to.url().is_none());
         cache.commands = commands.map(Alert::settings).collect();
     }
-    // An old file may have brought a removed webhook. It must not deliver what it had queued.
+    // An outdated `alerts.json` may list a webhook that was removed. Drop that webhook, so that its queue is not delivered.
     let mut alerts = alerts.unwrap_or_default();
     let webhooks = &cache.document.webhooks;
     alerts.retain(|alert| {
@@ -116,7 +117,7 @@ fn follow_tokens(document: &mut Document, file: &[Stored]) {
         tokens: tokens.collect(),
         ..Document::default()
     };
-    // A file with a removed token is an old copy. What it lacks was not removed.
+    // A file that lists a removed token is outdated. Tokens that are missing from such a file do not count as removed.
     if !change.ids().any(|id| document.may_have_removed(id)) {
         let gone = document.tokens.iter().filter(|(id, token)| {
             token.is_for_older_versions() && !change.tokens.contains_key(*id)

@@ -1,8 +1,8 @@
-//! Credentials that follow the pool: tokens, webhooks and CHAP accounts.
+//! The credentials that all servers of a pool share: tokens, webhooks and CHAP accounts.
 //!
 //! Each server has a copy of the pool's [`Document`] in its state directory, because alerts must work when the pool cannot be
-//! opened. A change is made in the copy, and then merged with the pool: by the serving server directly, by a standby through the
-//! serving server. Alerts that run a program belong to the computer, and never leave it.
+//! opened. A change is made in that copy first, and then merged with the pool. The active server merges directly, and a standby
+//! merges through the active server. An alert that runs a program belongs to one server, and is never shared.
 
 mod changes;
 mod chap;
@@ -50,15 +50,15 @@ pub struct Credentials {
     pub tokens: Arc<Tokens>,
     directory: PathBuf,
     state: Mutex<State>,
-    /// Held while the serving server merges with the pool, so that an older document never overwrites a newer one.
+    /// Held while the active server merges with the pool, so that an older document never overwrites a newer one.
     pub storing: Mutex<()>,
 }
 
 struct State {
     cache: Cache,
-    /// Of the document in `cache`.
+    /// The digests of the document in `cache`.
     digests: Digests,
-    /// The entries that this process has added, and is about to share.
+    /// The ids of the entries that this process has added, and is about to share.
     new: BTreeSet<String>,
     chap_file: Option<Accounts>,
     chap_observer: Option<ChapObserver>,
@@ -69,7 +69,7 @@ struct State {
     unreadable: Option<Timestamp>,
 }
 
-/// Records a failure or its end. The time is that of the first failure.
+/// Stores `failure` in `problem`, or clears `problem` if there is no failure. Repeated failures keep the time of the first one.
 fn note(problem: &mut Option<(Timestamp, String)>, failure: Option<&Failure>) {
     let since = problem
         .as_ref()
@@ -131,7 +131,8 @@ impl Credentials {
         (before, state.cache.document.clone())
     }
 
-    /// This server's copy, to be given to the pool. From now on, removing one of its entries counts only when the pool knows it.
+    /// Returns this server's copy for sending to the pool, and marks its entries as published. The removal of a published entry
+    /// is complete only when the pool has stored the removal.
     pub fn publish(&self) -> Document {
         let mut state = self.state.lock();
         let document = state.cache.document.clone();
@@ -142,7 +143,8 @@ impl Credentials {
         document
     }
 
-    /// This server is the active server of `pool`. `stored` is the result of loading the pool's document.
+    /// Records that this server is now the active server of `pool`, and merges the pool's document into this server's copy.
+    /// `stored` is the result of loading the pool's document.
     ///
     /// # Errors
     /// This version does not understand the document. No token is accepted then, and CHAP is required.
@@ -177,7 +179,7 @@ impl Credentials {
         note(&mut self.state.lock().unshared, failure);
     }
 
-    /// Refuses if the last change is not in the files.
+    /// Fails if the last change could not be saved in the state directory.
     pub fn check_saved(&self) -> Result<(), Failure> {
         match &self.state.lock().unsaved {
             Some((_, why)) => Err(Failure::failed(format!(
@@ -207,13 +209,13 @@ impl Credentials {
         self.state.lock().chap()
     }
 
-    /// The same at a server without `--chap-file`.
+    /// The CHAP settings that a server without `--chap-file` has; `None` if CHAP is not required there.
     pub fn chap_without_file(&self) -> Option<Accounts> {
         let state = self.state.lock();
         state.chap_of(None, state.cache.document.chap.values())
     }
 
-    /// The same if `change` were made to the accounts of the pool.
+    /// The CHAP settings that would be in force after `change` to the pool's accounts; `None` if CHAP would not be required.
     pub fn chap_after(&self, change: impl FnOnce(&mut Vec<ChapAccount>)) -> Option<Accounts> {
         let state = self.state.lock();
         let mut pool = Vec::from_iter(state.cache.document.chap.values().cloned());
@@ -280,7 +282,8 @@ impl Credentials {
         }
     }
 
-    /// Gives the copy to those who use it, and writes the files in the order that [`files`] relies on.
+    /// Passes this server's copy to the token store, the alerts and the CHAP observer. Writes the files in the order that
+    /// [`files`] relies on.
     fn put_in_force(&self, state: &mut State) {
         let Cache {
             document,

@@ -12,7 +12,7 @@ use monitoring::alert;
 use super::{Credentials, Document};
 
 impl Credentials {
-    /// What a backup has; `None` for nothing, so that older versions can restore it.
+    /// The credentials to put into a backup. Returns `None` if there are none, so that older versions can restore the backup.
     pub fn saved(&self, secrets: bool) -> Option<Saved> {
         let Document { webhooks, chap, .. } = self.document();
         let mut saved = Saved::default();

@@ -1,7 +1,8 @@
 //! How a standby keeps its copy of the credentials current.
 //!
-//! The notice on the devices has the digests of the serving server's document. When they differ from those of the copy, the
-//! standby exchanges documents. Until it knows every removal that the notice speaks of, it accepts no token.
+//! The active server's notice on the devices contains the digests of its document. When they differ from the digests of the
+//! standby's copy, the standby exchanges documents with the active server. The standby accepts no token until it has merged all
+//! removals that those digests cover.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,13 +17,13 @@ use super::{Credentials, Sharing, State};
 
 /// The shortest time between two automatic exchanges.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The notice on the devices may be this many exchanges behind.
+/// The length of `Standby::merged`. The active server's notice on the devices may be this many exchanges behind.
 const MERGED_MAX: usize = 8;
 
-/// What a standby knows of the serving server.
+/// What a standby knows about the active server.
 pub(super) struct Standby {
     key: u64,
-    /// `None` until a notice was read.
+    /// `None` until the standby has read the active server's notice from the devices.
     serving: Option<Serving>,
     /// The digests of the removals of the last documents that were merged.
     merged: VecDeque<String>,
@@ -33,7 +34,7 @@ pub(super) struct Standby {
 #[derive(Clone)]
 struct Serving {
     ask: Ask,
-    /// `None` if some server of the pool is of an older version.
+    /// The digests of the active server's document. `None` if some server of the pool runs an older version.
     digests: Option<Digests>,
 }
 
@@ -53,7 +54,8 @@ impl State {
 }
 
 impl Credentials {
-    /// This server stands by for `pool`, which knows it by `key`.
+    /// Records that this server is a standby of `pool`, with the reservation key `key`. Tokens are suspended until the copy is
+    /// known to have all removals.
     pub fn stand_by(&self, pool: Uuid, key: u64) {
         let mut state = self.state.lock();
         state.standby = Some(Standby {
@@ -66,7 +68,8 @@ impl Credentials {
         self.tokens.suspend(true);
     }
 
-    /// Takes the digests of the newest notice, and starts an exchange if one is needed. It does not wait for the network.
+    /// Stores the digests from the active server's newest notice, and starts an exchange in the background if they differ from
+    /// this copy's. Does not wait for the network.
     pub fn see(self: &Arc<Self>, digests: Option<Digests>, ask: Ask) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -88,7 +91,7 @@ impl Credentials {
             let this = Arc::clone(self);
             let thread = std::thread::Builder::new().name("credentials".to_owned());
             let started = thread.spawn(move || {
-                // A failure is a health problem, and is tried again.
+                // Health reports a failed exchange, and a later call tries again.
                 let _ = this.exchange();
                 if let Some(standby) = &mut this.state.lock().standby {
                     standby.idle_since = Some(Instant::now());
@@ -101,7 +104,7 @@ impl Credentials {
         self.tokens.suspend(state.may_be_stale());
     }
 
-    /// Sends this standby's copy to the serving server, and merges the answer.
+    /// Sends this standby's copy to the active server, and merges the answer.
     pub fn exchange(&self) -> Result<Sharing, Failure> {
         let (key, serving) = match &self.state.lock().standby {
             Some(Standby {
@@ -123,11 +126,13 @@ impl Credentials {
         let offered = document.generation;
         let reply = (serving.ask)(&Offer { key, document });
         self.note_sharing(reply.as_ref().err());
-        // Without an answer, the pool may have the new entries, and an operator may remove them there.
+        // If the exchange fails, the pool may still have stored the new entries, and an operator may remove them there. So they
+        // no longer count as new; otherwise a later merge could bring them back.
         let theirs = reply.inspect_err(|_| self.state.lock().new.clear())?;
         let (_, merged) = self.merge(&theirs);
         if offered < theirs.generation && merged != theirs {
-            // The pool has not taken the new entries of an earlier generation.
+            // The pool ignored the new entries because the offer was of an earlier generation. Offer them again in the current
+            // one.
             return self.exchange();
         }
         let mut state = self.state.lock();

@@ -75,7 +75,8 @@ fn in_any_order_of_merges_all_agree_and_nothing_removed_returns() {
         added: Timestamp::UNIX_EPOCH,
         sha256: String::new(),
     };
-    // In every third history the first copy begins. The others are the same with the copies rotated.
+    // The short run takes every third history: those in which copy 0 acts first. The others differ only by a rotation of the
+    // copies.
     let stride = if random::is_long() { 1 } else { 3 };
     for mut history in (0..9_u32.pow(5)).step_by(stride) {
         let mut copies: [Document; 3] = Default::default();
