@@ -1,4 +1,4 @@
-//! Builds what serves an open pool. The order matters: no initiator is admitted before the fences and keys are in force.
+//! Builds the parts that serve an open pool. The order matters: no initiator is admitted before the fences and keys are in force.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -23,16 +23,16 @@ use crate::target_name;
 use crate::this_server::{PoolFiles, ThisServer};
 use crate::units::Units;
 
-/// All that serves a pool; nobody can reach it yet.
+/// The parts that serve a pool, before any initiator or operator can reach them.
 pub struct Assembled {
-    /// It has all the parts.
+    /// The command handlers, which hold all the other parts.
     pub operations: Arc<Operations>,
     /// The portals: bound, and not serving.
     pub listening: Arc<Listening>,
 }
 
-/// Builds everything around `pool`. `before` is the server that had it. `inherited` are the sockets that this server had as a
-/// standby. `orders` stop or restart the daemon.
+/// Builds the parts that serve `pool`. `before` is the previous active server. `inherited` are the portal sockets that this
+/// server opened as a standby. `orders` is the channel that stops or restarts the daemon.
 pub fn all(
     this_server: &ThisServer,
     files: PoolFiles,
@@ -59,7 +59,8 @@ pub fn all(
             let record = match Record::load(&pool).await {
                 Ok(record) => record,
                 Err(error) if is_shared => return Err(error.into()),
-                // A single server serves the volumes at its own portals. The record is never overwritten, and health reports it.
+                // A single server can still serve the volumes at its own portals. The unreadable record is never overwritten, and
+                // health reports it.
                 Err(error) => {
                     tracing::error!(%error, "the pool is served without its addresses");
                     Record::default()
@@ -87,7 +88,8 @@ pub fn all(
             &record.addresses,
             (&this_server.name, &ports),
         )?,
-        // More queues than reactors would only share them. A host with a few processors still gets a queue for each.
+        // Queues beyond the number of reactors would only share reactors. The minimum of 8 still gives a small host one queue for
+        // each processor.
         queues_max: u16::try_from(this_server.data.handles().len())
             .unwrap_or(u16::MAX)
             .clamp(8, 64),
@@ -192,14 +194,14 @@ fn bind_portals(
         }
     };
     let mut ports = stored.clone();
-    // A server that has only stood by has last served no pool at all.
+    // A server that has only ever been a standby has no earlier portals of this pool to learn target ports from.
     let has_served = || {
         let mut kinds = ["head-serves", "head-joined", "machine-joined"].into_iter();
         stored == TargetPorts::default()
             || kinds.any(|it| event_log::has_kind(this_server.state, it))
     };
     if has_pool && !ports.knows(server) && has_served() {
-        // The portals may have been changed together with the upgrade.
+        // Use the portals of the last run, from the event log: the operator may have changed the portals during the upgrade.
         ports.learn_positions(
             server,
             &event_log::last_portals(this_server.state),

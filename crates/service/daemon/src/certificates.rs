@@ -1,4 +1,4 @@
-//! The certificates that the daemon has to do with: its own, those of the clients that came, and those that are refused.
+//! Tracks the daemon's own certificates, those that clients have presented, and those that are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,14 +22,14 @@ use volume_manager::pool::devices;
 
 use crate::domains::Domains;
 
-/// Kind and name of the document in which the pool keeps what is refused. A daemon that does not know it leaves it alone.
+/// The kind and name of the pool document that lists the refused certificates. Versions that do not know the document ignore it.
 const KIND: DocumentKind<BTreeSet<String>> = DocumentKind::new("certificates");
 const NAME: &str = "refused";
 
-/// How often the same thing is recorded.
+/// The shortest time between two identical events about a certificate.
 pub const REST: Duration = Duration::from_secs(24 * 3600);
 
-/// How many clients are kept in mind.
+/// The maximum number of client certificates that are remembered.
 const CLIENTS_MAX: usize = 1000;
 
 /// A client's certificate.
@@ -40,12 +40,13 @@ struct Known {
     at: Option<String>,
     /// When it was last used, or else issued.
     latest: Timestamp,
-    /// The pool's record says whether it still counts.
+    /// Whether the pool's CA issued the certificate. The pool's record then decides whether it is still valid.
     is_of_pool: bool,
 }
 
 impl Known {
-    /// Whether `other` has taken its place.
+    /// Whether `other` replaces this certificate: it has the same name and domain, expires no earlier, and was used or issued
+    /// later.
     fn is_replaced_by(&self, other: &Known) -> bool {
         let (old, new) = (&self.certificate, &other.certificate);
         (&old.name, &old.domain) == (&new.name, &new.domain)
@@ -54,26 +55,26 @@ impl Known {
     }
 }
 
-/// What is known of certificates.
+/// The daemon's own certificates, those of its clients, and the list of refused ones.
 pub struct Certificates {
     log: EventLog,
-    /// The daemon's own, with their files.
+    /// The daemon's own certificates, each with the path of its file.
     own: Mutex<Vec<(String, Certificate)>>,
     domains: Arc<Domains>,
-    /// Those that clients came with, by serial number.
+    /// The certificates that clients have presented, by serial number.
     clients: Mutex<BTreeMap<String, Known>>,
-    /// Names and serial numbers; why they are not known, where they cannot be read.
+    /// The refused names and serial numbers, or the reason why the pool's list cannot be read.
     refused: Mutex<Result<BTreeSet<String>, String>>,
     told: Mutex<Repeats>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each is changed in one step.
+    // A poisoned lock is safe to use, because each value is changed in one step.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Certificates {
-    /// Knows none yet.
+    /// Starts without any known certificate.
     pub fn new(log: EventLog, domains: Arc<Domains>) -> Self {
         Self {
             log,
@@ -85,7 +86,7 @@ impl Certificates {
         }
     }
 
-    /// Takes note of the daemon's own, when they come into force.
+    /// Reads the daemon's own certificates when they come into force, and warns about those that expire soon.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -100,7 +101,7 @@ impl Certificates {
         Ok(())
     }
 
-    /// Records which of the daemon's own end soon: each once a day.
+    /// Records a warning for each of the daemon's own certificates that expires soon, at most once a day for each.
     pub fn warn(&self) {
         for (file, certificate) in lock(&self.own).iter() {
             self.warn_of(certificate, file);
@@ -135,7 +136,7 @@ impl Certificates {
         }
     }
 
-    /// Those that the pool has issued for its members, and those of other CAs that clients have used.
+    /// The client certificates: those that the pool has issued for domain members, and those of other CAs that clients have used.
     fn of_clients(&self) -> Vec<Known> {
         let (holders, mut used) = (self.domains.holders(), lock(&self.clients).clone());
         let issued = holders.into_iter().flat_map(|it| it.certificates);
@@ -151,7 +152,7 @@ impl Certificates {
         all
     }
 
-    /// All that are known, the daemon's own first, and what is refused.
+    /// Lists the daemon's own certificates, then those of clients, then the refused entries that match no known certificate.
     pub fn list(&self) -> Vec<CertificateInfo> {
         let (refused, now) = (self.refused().unwrap_or_default(), Timestamp::now());
         let is_refused = |it: &Certificate| refused.iter().any(|entry| it.is_called(entry));
@@ -191,8 +192,8 @@ impl Certificates {
         all
     }
 
-    /// The members that could not fence, by `DOMAIN/MEMBER` and with the reason, if the pool had these settings and also refused
-    /// `more`. Only domains count in which a member has a certificate of the pool's CA.
+    /// The members that would be unable to fence if the pool had the settings `https` and also refused the entry `more`. Maps
+    /// `DOMAIN/MEMBER` to the reason. Covers only the domains in which some member has a certificate of the pool's CA.
     pub fn unable_to_fence(
         &self,
         https: &Https,
@@ -227,12 +228,12 @@ impl Certificates {
     /// The names and serial numbers that are refused.
     ///
     /// # Errors
-    /// In words: the pool's list cannot be understood.
+    /// A message, if the pool's list cannot be parsed.
     pub fn refused(&self) -> Result<BTreeSet<String>, String> {
         lock(&self.refused).clone()
     }
 
-    /// Refuses what the pool says.
+    /// Loads the list of refused certificates from the pool, and puts it in force.
     pub async fn follow(&self, pool: &Pool<Disk>) {
         let refused = pool.documents_of(KIND).load(NAME).await;
         let refused = refused.map(Option::unwrap_or_default).map_err(|error| {
@@ -241,10 +242,11 @@ impl Certificates {
         *lock(&self.refused) = refused;
     }
 
-    /// Adds an entry to what the pool refuses, or takes it away; false when it was so already.
+    /// Adds `entry` to the pool's list of refused certificates if `refuse` is set, and removes it otherwise. Returns whether the
+    /// list has changed.
     ///
     /// # Errors
-    /// In words; nothing has changed then.
+    /// A message for the operator. The list in force is then unchanged.
     pub async fn change(
         &self,
         pool: &Pool<Disk>,
@@ -272,7 +274,8 @@ impl Certificates {
     }
 }
 
-/// Names a server that agents would not reach if they knew only these addresses. Without any, nothing is known of the agents.
+/// Returns a message about a server that fence agents cannot reach at any of the `known` addresses. Returns `None` if they reach
+/// all servers, or if `known` is empty, because nothing is known about the agents then.
 fn unreached(https: &Https, known: &[IpAddr]) -> Option<String> {
     let mut servers = https.servers.iter().filter(|it| it.problems.is_empty());
     let server = servers
@@ -324,7 +327,7 @@ impl Certificates {
     ) -> Result<(), Failure> {
         let is_refused = match &*lock(&self.refused) {
             Ok(refused) => refused.iter().any(|entry| certificate.is_called(entry)),
-            // Nobody knows who is meant.
+            // The list is unreadable, so any certificate may be on it: refuse all.
             Err(reason) => return Err(Failure::refused(reason.clone())),
         };
         if is_refused {

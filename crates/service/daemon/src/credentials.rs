@@ -22,27 +22,27 @@ macro_rules! handles_credentials {
 }
 pub(super) use handles_credentials;
 
-/// What a server has in common with other servers.
+/// Whether this server shares its pool with other servers, and in which role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SharingRole {
-    /// Its pool is not shared.
+    /// The server's pool is not shared.
     Alone,
-    /// It serves a shared pool.
+    /// The server is the active server of a shared pool.
     Serving {
-        /// Whether every server keeps the templates of alerts.
+        /// Whether all servers of the pool run a version that supports alert templates.
         knows_templates: bool,
     },
-    /// It stands by.
+    /// The server is a standby.
     Standby,
 }
 
 /// Carries the commands out, on the active server or on a standby.
 pub struct Commands<'a> {
-    /// What they change.
+    /// The credentials that the commands change.
     pub credentials: &'a Credentials,
     /// Merges this server's copy with the pool.
     pub share: &'a dyn Fn() -> Result<Sharing, Failure>,
-    /// What this server is.
+    /// This server's role in the pool.
     pub role: SharingRole,
     /// The event log.
     pub log: &'a EventLog,
@@ -72,7 +72,8 @@ api::handles! { Commands<'_> (self, operator, sink):
             to: added.to.to_string(),
             by: operator.clone(),
         });
-        // An alert is needed most when the pool is not well. Health shows if the pool lacks it.
+        // Succeed even if the pool has not stored the alert: alerts matter most while the pool has problems. Health reports an
+        // alert that the pool lacks.
         match added.id {
             Some(_) => self.finish(false)?,
             None => self.credentials.check_saved()?,
@@ -89,7 +90,7 @@ api::handles! { Commands<'_> (self, operator, sink):
     TokenAdd { name, role, lifetime_s } => {
         let end = |seconds| jiff::Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
         let expires = lifetime_s.map(end).transpose().map_err(|_| Failure::usage("a token cannot last that long"))?;
-        // A standby's own token would work on no other server, and its name may be taken.
+        // A token that only this standby has would work on no other server, and the pool may already have a token of that name.
         if self.role == SharingRole::Standby && (self.share)()? != Sharing::Stored {
             return Err(older_server());
         }
@@ -145,8 +146,8 @@ api::handles! { Commands<'_> (self, operator, sink):
 }
 
 impl Commands<'_> {
-    /// An older server would drop a template from the pool's credentials. Only the active server knows the versions of all
-    /// servers.
+    /// Refuses a template unless all servers support templates, because an older server would drop it from the pool's
+    /// credentials. Only the active server knows the versions of all servers.
     fn check_template(&self, format: Option<api::alert::Format>) -> Result<(), Failure> {
         match self.role {
             _ if format.is_some() => {
@@ -170,15 +171,15 @@ impl Commands<'_> {
         }
     }
 
-    /// Fetches what was added elsewhere a moment ago, so that a standby can remove it.
+    /// On a standby, fetches the entries that other servers have just added, so that this server can remove them.
     fn refresh(&self) {
         if self.role == SharingRole::Standby {
-            // If this fails, so does `finish`, which says why.
+            // If this fails, `finish` fails too and reports the reason.
             let _ = (self.share)();
         }
     }
 
-    /// Shares a change. It fails if the change is not durable, or if `other_heads_need_it` and the pool has not stored it.
+    /// Shares a change. It fails if the change is not durable, or if `other_servers_need_it` and the pool has not stored it.
     fn finish(&self, other_servers_need_it: bool) -> Result<(), Failure> {
         let failure = match (self.share)() {
             Ok(Sharing::Stored) => return Ok(()),

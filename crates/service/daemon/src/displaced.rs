@@ -16,10 +16,12 @@ use volume_manager::volume::reports::SaveBlock;
 use volume_manager::{Feature, Pool};
 
 const FOLDER: &str = "replaced-blocks";
-/// How long it waits for the pool's lock, whose holder may be waiting for the resync.
+/// How long saving a block waits for the pool's lock. The lock's holder may itself be waiting for the resync that saves the
+/// block.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Writes each block to a file of its own, unless that would take it out of its encryption.
+/// Returns a callback that writes each block to its own file. The callback skips a block if saving it would put data of an
+/// encrypted pool into a state directory that is not encrypted.
 pub(crate) fn saver(links: &Arc<Links>, pool: &Arc<Pool<Disk>>) -> SaveBlock {
     let (links, pool) = (Arc::downgrade(links), Arc::downgrade(pool));
     Box::new(move |volume, offset_bytes, data| {

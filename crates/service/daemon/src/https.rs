@@ -1,7 +1,8 @@
-//! The ports that this server opens under the pool's CA. They follow [what the pool wants](cluster::https).
+//! The ports that this server opens under the pool's CA. They follow [the pool's HTTPS settings](cluster::https).
 //!
 //! Each address has listeners of its own. A wildcard address would collide with the web UI on loopback, and one busy address
-//! would close all. The server's certificate exists only in memory. It is made anew when the addresses change, and each month.
+//! would then prevent listening on all others. The server's certificate exists only in memory. It is issued again when the
+//! addresses change, and each month.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -25,10 +26,10 @@ use tls::pool_ca::Configs;
 /// How often the addresses of this server are listed, and a port that was busy is tried again.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const RENEW_AFTER: Duration = Duration::from_secs(30 * 86_400);
-/// Each address has two threads. A node of Kubernetes can have thousands of addresses.
+/// The most addresses to listen on. Each address costs two threads, and a Kubernetes node can have thousands of addresses.
 const MOST_ADDRESSES: usize = 32;
 
-/// Who answers over HTTPS.
+/// The settings and the command handler for the HTTPS listeners.
 pub struct Web {
     /// Carries the commands out.
     pub handler: Arc<dyn Handler>,
@@ -72,7 +73,7 @@ impl Open {
     }
 }
 
-/// What other threads tell the one that follows the pool.
+/// Messages from other threads to the thread that opens and closes the listeners.
 #[derive(Default)]
 struct Orders {
     has_thread: bool,
@@ -82,7 +83,7 @@ struct Orders {
     guard: Option<Arc<dyn Guard>>,
 }
 
-/// The listeners.
+/// The HTTPS and agent port listeners of this server.
 pub struct Ports {
     name: String,
     https: Arc<PoolHttps>,
@@ -94,7 +95,7 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Follows `https` from now on. It has no thread until HTTPS is turned on.
+    /// Opens and closes listeners from now on, as the settings in `https` change. No thread is started until HTTPS is turned on.
     pub fn start(name: &str, https: &Arc<PoolHttps>, portal_ports: &[u16], web: Web) -> Arc<Self> {
         let ports = Arc::new(Self {
             name: name.to_owned(),
@@ -220,7 +221,8 @@ impl Ports {
         }
     }
 
-    /// A current certificate for these addresses. The open listeners show it too.
+    /// Returns the TLS settings with a current certificate for `ips`. If a new certificate is needed, the open listeners switch
+    /// to it.
     fn certificate(
         &self,
         open: &mut Open,
@@ -249,7 +251,8 @@ impl Ports {
             .as_ref()
             .is_some_and(|it| it.ca != ca.certificate)
         {
-            // That also refuses the agents that are connected with a certificate of the old CA.
+            // The CA has changed. Closing the agent listeners also refuses the agents that are connected with a certificate of
+            // the old CA.
             std::mem::take(&mut open.agents)
                 .values()
                 .for_each(agent_port::Server::close);

@@ -1,4 +1,4 @@
-//! Who this daemon is to other servers that reach its devices.
+//! The identity by which other servers that reach the same devices know this daemon.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -23,7 +23,8 @@ pub fn server(state: &Path) -> Result<Server, Failure> {
             .to_string_lossy()
             .into_owned(),
         boot: boot_id()?,
-        // Two daemons of one boot have different state directories, also in containers, and one that starts again has its own.
+        // The state directory identifies the daemon. Two daemons of one boot have different directories, even in containers, and
+        // a restarted daemon has the same directory as before.
         daemon: Uuid::from_u64_pair(metadata.dev(), metadata.ino()),
     })
 }

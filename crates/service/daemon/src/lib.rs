@@ -1,4 +1,4 @@
-//! The daemon: brings the pool up, serves its volumes, answers the control socket, and stops in order.
+//! The daemon: brings the pool up, serves its volumes, answers the control socket, and shuts down cleanly.
 //!
 //! Startup has three stages. [`wait_for_pool`] opens the pool, or stands by for it. [`assemble`] builds what serves it.
 //! [`running`] admits initiators and operators until the daemon is told to stop.
@@ -93,7 +93,8 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
         let event = Event::DaemonStopped {
             reason: failure.to_string(),
         };
-        // A start that is tried until the disks are there must not push the audit trail out of the log.
+        // Do not record the same failure twice in a row. A start that is retried until the disks appear must not push the audit
+        // trail out of the log.
         if event_log::last(state).as_ref() != Some(&event) {
             log.record(event);
         }
@@ -114,13 +115,13 @@ pub fn run(state: &Path, args: ServeArgs, output: Output) -> Result<(), Failure>
 
 /// How serving ended.
 struct Ended {
-    /// The control server, which is closed, but may have answers under way.
+    /// The control server. It accepts no more requests, but may still be sending replies.
     server: Server,
     /// Why the daemon has to restart, if it has to.
     again: Option<String>,
 }
 
-/// Serves until an order ends it.
+/// Serves the pool or stands by for it, until the daemon is told to stop or restart.
 fn serve(
     state: &Path,
     args: &ServeArgs,

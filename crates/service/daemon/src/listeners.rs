@@ -1,5 +1,5 @@
-//! Where operators reach the daemon: its control socket and HTTP. Both are there while a server stands by, and go on when it
-//! serves.
+//! The control socket and the HTTP listeners, where operators reach the daemon. A standby opens them too, and keeps them open
+//! when it becomes active.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use tls::Identity;
 use crate::https::{Ports, Web};
 use crate::support::WithSupport;
 
-/// What is open, and who answers there.
+/// The open listeners for operators, and the relay that passes their requests to the current handler.
 pub struct Listeners {
     /// The control socket.
     pub control: Server,
     /// HTTP, if it was asked for and can be served.
     pub http: Option<web::server::Server>,
-    /// Why it cannot.
+    /// Why HTTP cannot be served, if it was asked for.
     pub without_http: Option<Failure>,
     /// HTTPS and the agent port under the pool's own CA.
     pub https: Arc<Ports>,
-    /// Health for other users of this server.
+    /// The health socket, at which the other Unix users of this server can query health.
     health: Option<HealthSocket>,
     _presence: Option<std::fs::File>,
     relay: Arc<Relay>,
 }
 
 impl Listeners {
-    /// Opens both; `handler` answers.
+    /// Opens the control socket, the health socket, HTTP and HTTPS. `handler` answers their requests.
     pub fn open(
         state: &Path,
         args: &ServeArgs,
@@ -62,7 +62,7 @@ impl Listeners {
         let presence = show_presence(state);
         let mut http = args.http.clone();
         if identity.is_none() && Identity::of(args).is_some() {
-            // Health reports the certificate.
+            // The certificate is unusable, so serve only loopback addresses, which need no TLS. Health reports the problem.
             http.retain(|address| address.ip().is_loopback());
         }
         let (mut server, mut without_http) = (None, None);
@@ -73,7 +73,7 @@ impl Listeners {
                 args.public_url.clone(),
             );
             match web::server::Server::start(&http, if_absent, tls, routes) {
-                // Guests need their disks, whoever has the port.
+                // Guests need their disks even if another program has the HTTP port.
                 Err(failure) if failure.kind == FailureKind::Failed => {
                     tracing::error!(%failure, "continuing without the HTTP server");
                     without_http = Some(failure);
@@ -87,7 +87,7 @@ impl Listeners {
             health: health.and_then(Result::ok),
             http: server,
             without_http,
-            // After the addresses that the operator has named, so that those get their ports.
+            // Opened last, so that the addresses that the operator gave with `--http` get their ports first.
             https: open_https(Web {
                 handler,
                 tokens: Arc::clone(tokens),
@@ -115,12 +115,12 @@ impl Listeners {
         urls.collect()
     }
 
-    /// Has `handler` answer from now on.
+    /// Passes all further requests to `handler`.
     pub fn hand_to(&self, handler: Arc<dyn Handler>) {
         self.relay.hand_to(handler);
     }
 
-    /// Takes no more requests; gives the control socket, which may have answers under way.
+    /// Stops accepting requests. Returns the control server, which may still be sending replies.
     pub fn close(self) -> Server {
         self.control.close();
         drop(self.health);

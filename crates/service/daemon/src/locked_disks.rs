@@ -14,14 +14,14 @@ use jiff::Timestamp;
 pub struct LockedDisks(pub BTreeMap<PathBuf, String>);
 
 impl LockedDisks {
-    /// Those among `paths`, by the record in the state directory `state`.
+    /// Finds the locked disks among `paths`, according to the record in the state directory `state`.
     pub fn among(state: &Path, paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let locks = Locks::of(state);
         let awaited = |path: PathBuf| locks.awaited(&path).map(|reason| (path, reason));
         Self(paths.into_iter().filter_map(awaited).collect())
     }
 
-    /// Those in the list of devices of the server called `server`.
+    /// Finds the locked disks among the `entries` of the device list that belong to the server named `server`.
     pub fn listed(state: &Path, entries: &[Entry], server: &str) -> Self {
         let own = entries.iter().filter_map(|entry| match lent(&entry.path) {
             Some(address) => (address.computer == server).then_some(address.path),
@@ -30,7 +30,7 @@ impl LockedDisks {
         Self::among(state, own)
     }
 
-    /// The problem, if any disk is locked. `effect` says what follows from that.
+    /// The health problem to report, if any disk is locked. `effect` describes the consequence, and begins the message.
     pub fn problem(&self, level: Level, effect: &str, since: Timestamp) -> Option<Problem> {
         let each = self
             .0

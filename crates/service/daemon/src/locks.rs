@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 /// not keep others from being fenced.
 pub struct ChangeLocks {
     pool: Arc<PoolLock>,
-    /// By name.
+    /// One lock for each volume name.
     volumes: Locks<String>,
 }
 
@@ -24,7 +24,7 @@ pub struct Changing<'a> {
 }
 
 impl ChangeLocks {
-    /// The crate `cluster` takes `pool` too.
+    /// `pool` is the lock of the whole pool, which the crate `cluster` also takes.
     pub fn new(pool: &Arc<PoolLock>) -> Self {
         Self {
             pool: Arc::clone(pool),
@@ -32,12 +32,12 @@ impl ChangeLocks {
         }
     }
 
-    /// For a change of a volume or device. It is refused while the pool is being imported or exported.
+    /// Takes the pool's lock in shared mode, to change a volume or device. Fails while the pool is being imported or exported.
     pub fn shared(&self) -> Result<RwLockReadGuard<'_, ()>, Failure> {
         self.pool.shared()
     }
 
-    /// For a change of the pool as a whole.
+    /// Takes the pool's lock exclusively, to change the pool as a whole.
     pub fn alone(&self) -> Result<RwLockWriteGuard<'_, ()>, Failure> {
         self.pool.alone()
     }

@@ -13,12 +13,13 @@ use volume_manager::{Access, DeviceInfo, Pool, Volume};
 use crate::explain::explain;
 use crate::threads::Threads;
 
-/// The volume `name`. A store or a slab is refused.
+/// Finds the volume `name`. Fails for a hidden volume: a store or a slab.
 pub fn volume(pool: &Pool<Disk>, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
     pool.own_volume(name).map_err(|error| explain(&error))
 }
 
-/// For the commands that only look at a volume's copies and jobs. They work on the store of its snapshots too.
+/// Finds the volume `name`, which may also be a snapshot store. This is for commands that only look at a volume's copies and
+/// jobs.
 pub fn volume_or_store(pool: &Pool<Disk>, name: &str) -> Result<Arc<Volume<Disk>>, Failure> {
     pool.volume(name).map_err(|error| explain(&error))
 }
@@ -28,7 +29,7 @@ pub fn check_unprotected(volume: &Volume<Disk>) -> Result<(), Failure> {
     SnapshotError::check_unprotected(&volume.record()).map_err(|error| explain(&error.into()))
 }
 
-/// The name of a volume, or else its identity.
+/// The name of the volume `uuid`, or the UUID as text if the pool has no such volume.
 pub fn volume_name(pool: &Pool<Disk>, uuid: Uuid) -> String {
     let mut volumes = pool.volumes().into_iter();
     volumes

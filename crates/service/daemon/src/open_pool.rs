@@ -41,9 +41,9 @@ struct Opened {
     device: Arc<Disk>,
 }
 
-/// Opens the devices of `list` and the pool on them, on the reactor `control`. A device that is in use by others
-/// stops the start; one that is missing does not, and is recorded unless it is `locked`. The pool decides what can be served
-/// without it.
+/// Opens the devices of `list` and the pool on them, on the reactor `control`. Fails if another process uses a device. A missing
+/// device is not an error: it is recorded in the event log, unless it is in `locked`. The pool decides what it can serve without
+/// that device.
 pub fn open(
     list: &mut DeviceList,
     control: &Handle,
@@ -70,7 +70,7 @@ pub fn open(
         leave_out(&path, failure);
     }
     let deadline = Instant::now() + patience::PATIENCE;
-    // At the same time: a target that does not answer takes seconds.
+    // Open the devices in parallel, because a target that does not answer takes seconds to fail.
     let attempts: Vec<_> = std::thread::scope(|scope| {
         let attempt = |entry| scope.spawn(move || patience::until(deadline, || opener.open(entry)));
         let attempts: Vec<_> = found.entries.iter().map(attempt).collect();
@@ -118,10 +118,10 @@ pub fn open(
     Ok(pool)
 }
 
-/// Closes the devices that have the label of another pool than the one that was served last; returns why.
+/// Closes the devices whose label is not that of the pool that was served last. Returns each one's path and the reason.
 ///
-/// Without this, one swapped LUN would keep the whole pool from opening, and the only device of a pool could bring in a foreign
-/// one.
+/// Without this, one swapped LUN would keep the whole pool from opening, and swapping the only device of a pool would make the
+/// daemon serve a foreign pool.
 fn leave_out_foreign(
     list: &DeviceList,
     control: &Handle,
@@ -157,7 +157,7 @@ fn leave_out_foreign(
     Ok(foreign)
 }
 
-/// The pool on `opened`, if need be without what was joining or leaving it.
+/// Opens the pool on `opened`. If that fails, tries again without the devices that were joining or leaving the pool.
 fn assemble_settled(
     list: &mut DeviceList,
     control: &Handle,
@@ -168,12 +168,12 @@ fn assemble_settled(
     match assemble(list, opened, server, control, |_| true)? {
         Ok(pool) => settle(list, opened, control, pool),
         Err(error) if unsettled => {
-            // A crash while a device joined or left: its label may be half there, or gone.
+            // After a crash while a device joined or left, its label may be partly written or already erased.
             tracing::warn!(%error, "opening the pool without the devices that were joining or leaving it");
             let settled = |entry: &Entry| !entry.unsettled;
             let expected = list.entries().iter().any(settled);
             if expected && !opened.iter().any(|device| settled(&device.entry)) {
-                // There is a pool, and none of its devices is here: an empty one would be a lie.
+                // The list has settled devices, but none of them could be opened. Starting with an empty pool would hide that.
                 return Err(cannot_open(&error));
             }
             let pool = assemble(list, opened, server, control, |device| {
@@ -228,7 +228,8 @@ fn assemble(
     })
 }
 
-/// Ends what a crash left open: unsettled devices that the pool knows stay, the others are forgotten.
+/// Resolves the joins and removals that a crash interrupted. An unsettled device stays in the list if the pool has it, and is
+/// removed from the list otherwise.
 fn settle(
     list: &mut DeviceList,
     opened: &[Opened],

@@ -1,4 +1,4 @@
-//! Recovering a pool without a daemon: there is none while the pool cannot be opened.
+//! Recovers a pool without a daemon, because no daemon runs while the pool cannot be opened.
 
 pub mod check;
 
@@ -20,17 +20,17 @@ use volume_manager::{DeviceSource, Recovery, Server};
 use super::open_pool::boot_id;
 use crate::explain::explain;
 
-/// A recovery that has been looked into. It has the devices open, so that nobody else changes them.
+/// A recovery that is planned, but not yet carried out. It keeps the devices open, so that no other process changes them.
 pub struct Offline {
     runtime: Runtime,
     recovery: Recovery<Disk>,
 }
 
 impl Offline {
-    /// Opens the devices and looks what is left of their pool. `from` is one of `paths`.
+    /// Opens the devices, and examines what is left of their pool. `from` is one of `paths`.
     ///
     /// # Errors
-    /// [`api::failure::FailureKind::Busy`] when another process has a device; what the pool says.
+    /// [`api::failure::FailureKind::Busy`] if another process has a device open, and the errors of [`Recovery::survey`].
     pub fn look(
         paths: &[PathBuf],
         from: Option<&Path>,
@@ -46,7 +46,7 @@ impl Offline {
         Ok(Self { runtime, recovery })
     }
 
-    /// What it would go on from, and without.
+    /// Describes the planned recovery: the chosen copy of the configuration, and the missing devices.
     pub fn info(&self) -> PoolRecovery {
         let info = self.recovery.info().clone();
         let missing = info.missing.into_iter().map(|device| MissingDevice {
@@ -65,10 +65,10 @@ impl Offline {
         }
     }
 
-    /// Goes on, and lets go of the devices.
+    /// Carries out the recovery, and closes the devices.
     ///
     /// # Errors
-    /// What the pool says.
+    /// Those of [`Recovery::go_on`].
     pub fn go_on(self) -> Result<(), Failure> {
         let Self { runtime, recovery } = self;
         let done = on_reactor(
@@ -123,6 +123,6 @@ fn open_devices(
 }
 
 fn handle(runtime: &Runtime) -> &Handle {
-    // There is one reactor.
+    // `open_devices` starts the runtime with exactly one reactor.
     &runtime.handles()[0]
 }

@@ -1,4 +1,4 @@
-//! SIGHUP: the CHAP file and the certificates are read again. What is wrong changes nothing.
+//! On SIGHUP, reads the CHAP file and the certificates again. If a file is invalid, its previous content stays in force.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,7 @@ use tls::Identity;
 
 use crate::certificates::Certificates;
 
-/// The files named on the command line, and who uses them.
+/// The files named on the command line, and the parts of the daemon that use them.
 pub struct Files<'a> {
     /// `--chap-file`.
     pub chap: Option<&'a Path>,
@@ -23,20 +23,20 @@ pub struct Files<'a> {
     pub identity: Option<&'a Identity>,
     /// Combines the accounts of the CHAP file with those of the pool.
     pub credentials: &'a Credentials,
-    /// Lets clients of the API in.
+    /// The server of the agent port, if it is open.
     pub api: Option<&'a ApiServer>,
-    /// Shows a certificate to browsers and programs.
+    /// The HTTP server, which presents the certificate to its clients.
     pub http: Option<&'a HttpServer>,
     /// Tracks when the certificates expire.
     pub certificates: &'a Certificates,
-    /// Asks other daemons.
+    /// The client that calls other daemons with the certificate.
     pub remote: Option<&'a RemoteClient>,
     /// Records the outcome.
     pub log: &'a EventLog,
 }
 
 impl Files<'_> {
-    /// Reads them all again.
+    /// Reads the CHAP file and the certificate files again, and records the outcome.
     pub fn read_again(&self) {
         notify::reloading();
         if self.chap.is_none() && self.identity.is_none() {
@@ -57,7 +57,7 @@ impl Files<'_> {
         notify::notify("READY=1");
     }
 
-    /// Both ends change, or neither.
+    /// Replaces the certificate in the listeners and in the client. If any file is invalid, none of them changes.
     fn certificates(&self, identity: &Identity) -> Result<(), Failure> {
         let (server, client, web) = (identity.server()?, identity.client()?, identity.web()?);
         self.certificates.use_own(identity)?;

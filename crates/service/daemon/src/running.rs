@@ -1,4 +1,4 @@
-//! A daemon that serves: it lets operators and initiators in, obeys signals, and stops in order.
+//! A daemon that serves: it lets operators and initiators in, obeys signals, and shuts down cleanly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use super::operations::Operations;
 use super::this_server::ThisServer;
 use super::{Ended, open_pool, reload};
 
-/// What has to be ended when the daemon stops.
+/// The parts of an active server that must be shut down when the daemon stops.
 pub struct Running<'a> {
     this_server: &'a ThisServer<'a>,
     operations: Arc<Operations>,
@@ -33,8 +33,8 @@ pub struct Running<'a> {
 }
 
 impl<'a> Running<'a> {
-    /// Admits operators and initiators, and reports that the daemon is ready. A former standby brings its `listeners`, and has
-    /// reported that already.
+    /// Admits operators and initiators, and reports that the daemon is ready. A former standby passes its open `listeners`, and
+    /// has already printed that it is ready.
     pub fn open(
         this_server: &'a ThisServer,
         assembled: Assembled,
@@ -48,7 +48,7 @@ impl<'a> Running<'a> {
         if (!is_takeover || this_server.args.wait_for_sites)
             && operations.replicas.has_primary_groups()
         {
-            // The other site may have been promoted, and the answer then changes these volumes.
+            // The other site may have been promoted meanwhile. Its answer then changes these volumes, so they must be open first.
             operations.wait_until_open()?;
             operations
                 .replicas
@@ -130,7 +130,7 @@ impl<'a> Running<'a> {
         Ok(running)
     }
 
-    /// Prints where it listens.
+    /// Prints the addresses at which the daemon listens, and then that it is ready.
     fn announce(&self) -> Result<(), Failure> {
         let (output, target_name) = (
             self.this_server.output,
@@ -165,7 +165,7 @@ impl<'a> Running<'a> {
         self.this_server.say_ready()
     }
 
-    /// Serves until it is told to stop or to restart, and stops.
+    /// Serves until the daemon is told to stop or to restart, and then shuts down.
     pub fn until_ordered(self, signals: &mut Inbox) -> Result<Ended, Failure> {
         let files = reload::Files {
             chap: self.this_server.args.chap_file.as_deref(),
@@ -203,7 +203,8 @@ impl<'a> Running<'a> {
                 Order::Look => {}
             }
         };
-        // After this message systemd kills the process when its time to stop is over, even if it has restarted meanwhile.
+        // Do not send this before a restart. After STOPPING=1, systemd kills the process when its stop timeout expires, even if
+        // the process has restarted meanwhile.
         if !again {
             notify::notify("STOPPING=1");
         }
@@ -213,7 +214,8 @@ impl<'a> Running<'a> {
         })
     }
 
-    /// Leaves the pool to the server with the key `heir`; gives the control socket, which may have answers under way.
+    /// Shuts down, and leaves the pool to the server with the key `heir`. Returns the control server, which may still be sending
+    /// replies.
     fn stop(self, reason: &str, heir: u64) -> Result<Server, Failure> {
         let (this_server, operations) = (self.this_server, &self.operations);
         role::handle(role::Input::Leave);
@@ -224,7 +226,7 @@ impl<'a> Running<'a> {
         if let Some(api) = &self.api {
             api.close();
         }
-        // Another server goes on: nobody has to log out first.
+        // In a shared pool another server takes over, so guests need no time to log out.
         let grace = match operations.servers.is_shared() {
             true => Duration::ZERO,
             false => Duration::from_secs(u64::from(this_server.args.shutdown_timeout)),
@@ -280,15 +282,15 @@ fn use_certificate(
 
 /// How long the devices may take for the last flushes.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(60);
-/// How long they may take to say that nobody serves them any more.
+/// How long the devices may take to store that no server serves them any more.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Makes everything durable and says on the devices that it was a clean stop.
+/// Flushes all data, and records a clean stop on the devices.
 fn close(background: &Handle, pool: Arc<Pool<Disk>>) -> Result<(), Failure> {
     let closed = on_reactor(background, move || async move {
         let closed = reactor::timeout(CLOSE_PATIENCE, pool.close()).await;
         if let Ok(Ok(())) = closed {
-            // Without it others wait until the mark stands still.
+            // A failure is harmless: the other servers then take over after they see that the serving mark has stopped changing.
             let _ = reactor::timeout(LEAVE_PATIENCE, servers::leave(&pool)).await;
         }
         closed

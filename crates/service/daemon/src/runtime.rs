@@ -1,4 +1,4 @@
-//! What the target needs of the reactors.
+//! Lets the SCSI target spawn tasks and use timers on the reactors.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ pub struct Reactors;
 
 impl Runtime for Reactors {
     fn spawn(&self, future: LocalFuture) {
-        // The task runs on when the handle is dropped.
+        // The task keeps running without a handle.
         spawn_detached(future);
     }
 

@@ -1,10 +1,10 @@
 //! The only code that updates the logical units to match the pool.
 //!
 //! A command commits its change, and then brings the logical unit *in line*: the unit is added, replaced, removed or updated to
-//! match the pool and the fence domains. The caller names only the volume, so any code may call at any time. The chores do so
-//! every few seconds. That covers a commit which proved durable after it was reported as failed.
+//! match the pool and the fence domains. The caller names only the volume, so any code may call at any time. The daemon's
+//! periodic tasks do so every few seconds. That covers a commit which proved durable after it was reported as failed.
 //!
-//! When it returns, nobody who lost access by the change has I/O in flight (promise 1).
+//! When such a call returns, no initiator that lost access by the change has I/O in flight.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use crate::lookup;
 
 type Volume = Arc<volume_manager::Volume<Disk>>;
 
-/// What had to be done with a logical unit.
+/// What was needed to make a logical unit match the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Done {
-    /// It was there, and has what is new.
+    /// No logical unit was added or removed. An existing one was at most updated.
     Told,
     /// The volume is served now, or again.
     Served,
@@ -44,7 +44,7 @@ pub struct Serving {
     target: Arc<Target<Disk>>,
     domains: Arc<Domains>,
     audit: Arc<Audit>,
-    /// By LUN: held by what changes through what a volume is served.
+    /// One lock for each LUN. Code that replaces a volume's logical unit or changes its access holds that lock.
     held: Locks<u16>,
 }
 
@@ -56,12 +56,13 @@ pub struct Held {
 }
 
 impl Held {
-    /// The volume as it was when it was taken; it may have been reopened since.
+    /// The volume as it was when the lock was taken. The pool may have reopened the volume since.
     pub fn volume(&self) -> &Volume {
         &self.volume
     }
 
-    /// As [`Serving::bring_in_line`], but for what may wait for a device where nobody loses anything.
+    /// Like [`Serving::bring_in_line`], but updates only the logical unit's presence and access. It skips the flush after a
+    /// change of the write mode, which may wait for a device and takes no access away.
     pub fn bring_in_line(&self) -> Result<Done, Failure> {
         let volume = Arc::clone(&self.volume);
         self.serving.run(move |serving| async move {
@@ -75,7 +76,8 @@ impl Held {
         })
     }
 
-    /// Takes the volume from the target: nothing of it is in use any more. When that is not possible it is served as before.
+    /// Removes the volume's logical unit from the target. On success the volume has no I/O in flight. On failure it is served as
+    /// before.
     pub fn withdraw(&self) -> Result<(), Failure> {
         let lun = self.volume.lun();
         self.serving
@@ -124,20 +126,20 @@ impl Serving {
     pub fn hold_named(self: &Arc<Self>, name: &str) -> Result<Held, Failure> {
         loop {
             let held = self.hold(lookup::volume(&self.pool, name)?);
-            // The previous holder may have given the name to another volume.
+            // The previous holder of the lock may have given the name to another volume.
             if Arc::ptr_eq(&lookup::volume(&self.pool, name)?, held.volume()) {
                 return Ok(held);
             }
         }
     }
 
-    /// See the [module](self).
+    /// Adds, replaces, removes or updates the logical unit of `volume` to match the pool. See the [module](self).
     pub fn bring_in_line(self: &Arc<Self>, volume: &Volume) -> Result<Done, Failure> {
         let volume = Arc::clone(volume);
         self.run(move |serving| async move { serving.follow(&volume).await })
     }
 
-    /// The same for many volumes, on one way to the reactor.
+    /// Like [`Serving::bring_in_line`] for many volumes, with a single call to the control reactor.
     pub fn bring_all_in_line(self: &Arc<Self>, volumes: Vec<Volume>) -> Result<(), Failure> {
         self.run(move |serving| async move {
             for volume in &volumes {
@@ -147,8 +149,8 @@ impl Serving {
         })
     }
 
-    /// Serves all volumes of a pool that has just been opened. In one go: a way to the reactor and back for each of thousands
-    /// takes seconds.
+    /// Serves all volumes of a pool that has just been opened. It makes a single call to the control reactor, because one call
+    /// for each of thousands of volumes takes seconds.
     pub fn serve_all(self: &Arc<Self>) -> Result<(), Failure> {
         self.run(move |serving| async move {
             for volume in serving.pool.volumes() {
@@ -169,9 +171,10 @@ impl Serving {
         })
     }
 
-    /// Brings the logical units of `luns` in line, and leaves in `luns` those that are not in line yet. A volume that somebody is
-    /// changing now is left alone: `is_free` says whether nobody changes the volume of a name. It does not wait for the end,
-    /// because an initiator that loses access may have I/O that hangs.
+    /// Starts to update the logical units of `luns` to match the pool, and removes from `luns` those that already match.
+    ///
+    /// Skips a volume that a command is changing: `is_free` returns whether no command is changing the volume of a name. Does not
+    /// wait for the updates, because an initiator that loses access may have I/O that hangs.
     pub fn look_after(
         self: &Arc<Self>,
         luns: &mut BTreeSet<u16>,
@@ -183,7 +186,7 @@ impl Serving {
         luns.retain(|lun| !self.held.is_idle(lun) || !self.is_in_line(*lun));
         for lun in luns.iter().copied() {
             let served = || Some(Arc::clone(self.target.logical_unit(lun)?.volume()));
-            // Of a LUN that was given to another volume, the new one.
+            // If the LUN was given to another volume, use the new volume.
             let Some(volume) = self.pool.volume_at(lun).or_else(served) else {
                 continue;
             };
@@ -206,7 +209,7 @@ impl Serving {
         }
     }
 
-    /// Tells the event log of what nobody asked for.
+    /// Records that a volume is now served or no longer served, after a change that no command asked for.
     pub fn tell(&self, volume: &Volume, done: Done) {
         let name = volume.record().name.clone();
         let reason = match done {
@@ -226,7 +229,7 @@ impl Serving {
         });
     }
 
-    /// Whether this is what the target serves, and not an older opening of the volume.
+    /// Whether the target serves this very instance of the volume, and not one from before the volume was reopened.
     pub fn serves(&self, volume: &Volume) -> bool {
         let unit = self.target.logical_unit(volume.lun());
         unit.is_some_and(|unit| {
@@ -234,12 +237,13 @@ impl Serving {
         })
     }
 
-    /// What the pool has under a LUN, if that is what the target serves there.
+    /// The pool's volume at `lun`, if the target already serves that volume there.
     fn placed(&self, lun: u16) -> Option<Volume> {
         self.to_serve(lun).filter(|now| self.serves(now))
     }
 
-    /// What the pool has under a LUN, unless it is a replica. A guest would take that for a second path to the other site's disk.
+    /// The pool's volume at `lun`, unless it is a replica. A guest would mistake a replica for a second path to the other site's
+    /// disk.
     fn to_serve(&self, lun: u16) -> Option<Volume> {
         self.pool
             .volume_at(lun)
@@ -258,7 +262,7 @@ impl Serving {
 
     async fn follow(&self, volume: &Volume) -> Result<Done, Failure> {
         let lun = volume.lun();
-        // To the end: as long, the chores leave it alone.
+        // Keep this reference until the function returns. While it exists, `look_after` sees the LUN as busy and skips it.
         let order = self.held.of(lun);
         let now = match self.placed(lun) {
             Some(now) => now,
@@ -270,7 +274,7 @@ impl Serving {
                 }
             }
         };
-        // What waits for nobody comes first, and what may wait for a device last.
+        // Do the updates that never wait first, and those that may wait for a device last.
         self.target.capacity_changed(lun);
         self.target.limits_changed(lun);
         if self.is_in_line(lun) {
@@ -287,7 +291,8 @@ impl Serving {
         Ok(Done::Told)
     }
 
-    /// Has the target serve `volume` if the pool has it, and nothing else under its LUN. The caller holds it.
+    /// Makes the target serve `volume` if the pool has it, and removes any other logical unit at its LUN. The caller holds the
+    /// lock of that LUN.
     async fn place(&self, volume: &Volume) -> Result<Done, Failure> {
         let (lun, uuid) = (volume.lun(), volume.uuid());
         if self.placed(lun).is_some() {
@@ -302,9 +307,9 @@ impl Serving {
             .is_some_and(|now| now.record().replica.is_some());
         let Some(now) = now.filter(|_| !is_replica) else {
             self.target.forget_withdrawn(lun);
-            // A replica that is about to be served has its fences already.
+            // Keep the policy of a replica: if the replica is about to be served, the policy already has its fences.
             if !is_replica {
-                // Nobody can use it: there is nothing to wait for.
+                // No initiator can use the volume, so there is no I/O to wait for.
                 let _ = self.target.forget_policy(uuid).await;
             }
             return Ok(if was_served {
@@ -341,7 +346,8 @@ impl Serving {
         }
         let names: Vec<String> = devices.into_iter().map(|device| device.name).collect();
         let names = names.join(" or ");
-        // What is given up of a copy may land there later: the only copy has to answer.
+        // A write that is abandoned may still reach its copy later. So advise failing the device only if the volume has another
+        // copy, or if only the keys are affected.
         let can_do_without = error == RemoveError::KeysNotWritten || map.plexes() > 1;
         let advice = match can_do_without {
             true => format!("if {names} no longer responds, run: ringfence device fail NAME"),
@@ -371,7 +377,7 @@ mod tests {
 
     const LUN: u16 = 0;
 
-    /// What serves the pool on one new device.
+    /// Creates a `Serving` for a pool on one new device.
     fn serving(state: &Path, control: &Handle) -> Arc<Serving> {
         let path = state.join("d0");
         let file = std::fs::File::create(&path).unwrap();
@@ -405,7 +411,7 @@ mod tests {
         Serving::new(control.clone(), pool, target, domains, audit)
     }
 
-    /// Does `change` to the pool without a word to the target.
+    /// Applies `change` to the pool without notifying the target.
     fn silently<F>(serving: &Arc<Serving>, change: impl FnOnce(Arc<Serving>) -> F + Send + 'static)
     where
         F: Future<Output = Result<(), volume_manager::PoolError>> + 'static,
@@ -451,7 +457,7 @@ mod tests {
         }
     }
 
-    /// What the pool did without a word is what a change does that is found later.
+    /// A change without notice to the target stands for a commit that is reported as failed, and later proves durable.
     #[test]
     fn logical_units_follow_what_nobody_told_the_target() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What a standby answers at the control socket.
+//! Handles the commands that a standby receives.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,20 +34,20 @@ use super::witness_handler::{leave_local_disks, metrics_without_pool, status_wit
 use crate::credentials::handles_credentials;
 use crate::locked_disks::LockedDisks;
 
-/// How long after a switch this server may need to see the heartbeat of the new one.
+/// How long after a switchover this server may need to see the heartbeat of the new active server.
 const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Answers for a standby.
 pub struct StandbyHandler {
-    /// The problem of its own disks that are locked.
+    /// The last result of the check for this server's own locked disks.
     pub locked: Reading<Option<Problem>>,
     /// The state directory.
     pub state: PathBuf,
-    /// What is known.
+    /// What this standby knows about the pool and its servers.
     pub view: Arc<Mutex<View>>,
     /// Opens devices of the pool.
     pub devices: PoolOpener,
-    /// Where the end of the daemon is asked for.
+    /// The channel that stops or restarts the daemon.
     pub orders: Mutex<Orders>,
     /// The event log.
     pub log: EventLog,
@@ -85,7 +85,7 @@ impl StandbyHandler {
         {
             unserved.advice = Some(advice);
         }
-        // In a pool of local disks, an active server reports them as devices.
+        // In a served pool of local disks, the active server already reports the locked disks as device problems.
         if !(self.links.is_in_pool() && view.is_served)
             && let Some(locked) = self.locked_disks()
         {
@@ -114,13 +114,13 @@ impl StandbyHandler {
             })
     }
 
-    /// In a pool of local disks that no server serves: what this server knows of their votes.
+    /// What this server knows about the votes of the disks, in a pool of local disks. `None` while a server serves the pool.
     fn votes_while_unserved(&self) -> Option<Votes> {
         let view = self.view.lock();
         view.votes.clone().filter(|_| !view.is_served)
     }
 
-    /// What an operator can do if this server reaches no majority of the servers.
+    /// Advice for the operator if this server cannot reach a majority of the pool's computers.
     fn way_back(&self) -> Option<String> {
         let advice = unserved::advice(&self.links, &self.probes, &self.votes_while_unserved()?)?;
         // Nobody should be told to recover a pool whose disks are only locked.
@@ -130,7 +130,7 @@ impl StandbyHandler {
         })
     }
 
-    /// The active server needs the address too, and may be another one.
+    /// Stores new link addresses for a computer. Also sends them to the active server, unless that is the computer that moved.
     fn name_address(&self, command: commands::MachineAddress) -> Result<(), Failure> {
         cluster::local_disks::moved::name_address(
             &self.links,
@@ -173,7 +173,8 @@ impl StandbyHandler {
         Ok(plan)
     }
 
-    /// In a pool of local disks it has the active server's problems too, because it tells whether a computer may be stopped.
+    /// This standby's health. In a pool of local disks the result includes the active server's problems, because operators use it
+    /// to decide whether a computer may be stopped.
     fn health_of_pool(&self) -> Health {
         let (own, view) = (self.health(), self.view());
         if !self.links.is_in_pool() {
@@ -229,7 +230,7 @@ impl StandbyHandler {
             servers: self.servers(),
             computers: match self.votes_while_unserved() {
                 Some(votes) => unserved::computers(&self.links, &self.probes, &votes),
-                // The active server knows them, but may have just failed.
+                // Ask the active server. The list is empty if that server has just failed.
                 None => self.computers().unwrap_or_default(),
             },
             ..status_without_pool(&self.state, self.health_of_pool())
@@ -256,7 +257,7 @@ impl StandbyHandler {
         Reply::from_answer(self.pass_on(command.into(), &operator, &mut NoFrames)?)
     }
 
-    /// Waits briefly if the pool has only just been closed. The next server may serve already, unseen by this one.
+    /// Waits briefly if the pool has only just been closed. The next server may already be active, before this one has seen it.
     fn wait_for_successor(&self) {
         let is_awaited = || {
             let view = self.view.lock();
@@ -270,7 +271,8 @@ impl StandbyHandler {
         }
     }
 
-    /// In a pool of local disks, the active server carries out what a standby cannot.
+    /// Forwards a command that a standby cannot run to the active server, in a pool of local disks. Fails with advice in a pool
+    /// of shared disks, or if no server is active.
     fn pass_on(
         &self,
         request: Request,
@@ -345,7 +347,8 @@ impl StandbyHandler {
             Duration::from_secs(30),
         )?;
         let mut answer = answer?;
-        // The list of servers here is up to a second older, and must not contradict this answer afterwards.
+        // This standby's list of servers lags by up to a second. Report `Ready` only once that list agrees, so that a later
+        // `server list` does not contradict this answer.
         let mut listed = view.servers().into_iter();
         if answer.state == MaintenanceState::Ready
             && listed.any(|it| {
@@ -379,7 +382,7 @@ impl StandbyHandler {
 
     fn order(&self, reason: &str) {
         daemon_process::restart::announce(false);
-        // The daemon ends already.
+        // Sending fails only if the daemon is already stopping.
         let _ = self.orders.lock().send(Order::StartAgain {
             reason: reason.to_owned(),
             heir: 0,

@@ -49,7 +49,7 @@ fn sections() -> Vec<(&'static str, Request)> {
     let jobs = commands::JobList {
         show: Some(JobScope::All),
     };
-    // Routine events soon push these out of the latest ones.
+    // Fences and failovers get their own section, because routine events soon push them out of the latest events.
     let fences = events(&["fenced", "preempted", "race", "member-fenced", "head"]);
     vec![
         ("status", commands::Status {}.into()),
@@ -79,7 +79,7 @@ fn sections() -> Vec<(&'static str, Request)> {
 /// Answers the command `support` for the listeners, and passes all other requests on.
 pub struct WithSupport {
     handler: Arc<dyn Handler>,
-    /// The options of `serve`. They name the files of secrets, and contain none.
+    /// The options of `serve`, as text. They contain the paths of secret files, but no secret.
     options: String,
 }
 
@@ -190,7 +190,7 @@ fn fit(file: &mut SupportFile, max_bytes: usize) {
     }
 }
 
-/// The reply as the HTTP API gives it, or the events that were streamed.
+/// Runs `request`, and returns its reply as the HTTP API would. For a request without an HTTP route, returns the streamed events.
 fn section(handler: &dyn Handler, request: Request, operator: &Operator) -> Result<Value, Failure> {
     let (route, mut events) = (request.definition().route, Events(Vec::new()));
     let answer = handler.handle(request, operator, &mut events)?;

@@ -1,5 +1,5 @@
-//! The target's name is kept in the pool, so that a start without `--target-name` does not take every disk from its guests: they
-//! know it by that name.
+//! Stores the target's name in the pool. Guests know their disks by that name, so a start without `--target-name` must not change
+//! it.
 
 use api::events::{Event, ServiceEvent};
 use api::failure::Failure;
@@ -8,12 +8,12 @@ use event_log::writer::EventLog;
 use volume_manager::Pool;
 use volume_manager::pool::{devices, documents};
 
-/// The document is of the same kind as that of the target's ports. A daemon that does not know it leaves it alone.
+/// The name is stored in the same kind of document as the target ports. Versions that do not know the document ignore it.
 const KIND: &str = cluster::target_ports::KIND.kind;
 const NAME: &str = "name";
 
-/// Refuses a given name that ends with a comment, unless the guests know the target by it. A server of a shared pool may be
-/// taking over, and must not fail for this: it ignores the name.
+/// Refuses a `given` name that ends with a comment, unless guests may already know the target by that name. A server of a shared
+/// pool may be taking over and must not fail here, so it uses the pool's stored name instead.
 pub async fn without_comment(
     pool: &Pool<Disk>,
     given: Option<String>,
@@ -28,7 +28,7 @@ pub async fn without_comment(
     };
     let kept = remembered(pool).await;
     let what = format!("the target's name ends with the comment {comment:?}");
-    // The first release did not store the name.
+    // The first release did not store the name, so a pool with volumes and no stored name may already be known by this one.
     if kept == given || (kept.is_none() && !pool.volumes().is_empty()) {
         tracing::warn!("{what}; it is kept, because guests may know the target by it");
         return Ok(given);
@@ -42,8 +42,8 @@ pub async fn without_comment(
     ))
 }
 
-/// The name to serve by: the one given, else the one that the pool was served by, else one from the host's. A pool that was
-/// served by another one is worth a warning.
+/// Chooses the target's name and stores it: `given`, or else the pool's stored name, or else a name made from the host name.
+/// Records a warning if the result differs from the stored name.
 pub async fn choose(pool: &Pool<Disk>, given: Option<String>, log: &EventLog) -> String {
     let kept = remembered(pool).await;
     let name = given
@@ -58,7 +58,7 @@ pub async fn choose(pool: &Pool<Disk>, given: Option<String>, log: &EventLog) ->
         log.record(Event::Service(renamed));
     }
     if let Err(error) = remember(pool, &name).await {
-        // It is tried again with the chores.
+        // The daemon's periodic tasks try again.
         tracing::warn!(error, "the pool cannot store the target's name yet");
     }
     name
@@ -78,17 +78,17 @@ fn default_target_name() -> String {
     format!("iqn.2026-11.dev.ringfence:{host}")
 }
 
-/// The name that the pool was served by last; `None` when it does not tell.
+/// The target name under which the pool was last served. `None` if the pool has no valid stored name.
 pub async fn remembered(pool: &Pool<Disk>) -> Option<String> {
     let document = documents::get(pool, KIND, NAME).await?;
     let name = String::from_utf8(document.body).ok()?;
     iscsi_name::normal(&name).ok()
 }
 
-/// Keeps `name` in the pool, where there is one.
+/// Stores `name` in the pool. Does nothing while there is no pool.
 ///
 /// # Errors
-/// In words; what was remembered before stays.
+/// A message, if the name cannot be stored. The previous name then stays.
 pub async fn remember(pool: &Pool<Disk>, name: &str) -> Result<(), String> {
     if devices::states(pool).await.is_empty() {
         return Ok(());

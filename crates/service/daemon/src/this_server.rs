@@ -1,4 +1,4 @@
-//! What a daemon has before it has a pool.
+//! The parts of a daemon that exist before it has opened a pool.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,29 +33,29 @@ use super::identity;
 use super::listeners::Listeners;
 use super::threads::Threads;
 
-/// What is the same whether the daemon stands by or serves.
+/// The parts of the daemon that are the same on a standby and on the active server.
 pub struct ThisServer<'a> {
     /// The state directory.
     pub state: &'a Path,
     /// The command line.
     pub args: &'a ServeArgs,
-    /// Where it says that it is ready.
+    /// The output on which the daemon prints that it is ready.
     pub output: Output,
     /// The event log.
     pub log: &'a EventLog,
-    /// It has started as a server or the witness of a shared pool.
+    /// Whether the daemon started as a server or the witness of a shared pool.
     pub is_shared: bool,
     /// Its certificate, if it has one.
     pub identity: Option<Identity>,
     /// The client that calls other daemons with that certificate.
     pub remote: Option<RemoteClient>,
-    /// Its identity in the marks on the devices.
+    /// This daemon's identity in the serving marks on the devices.
     pub server: Server,
     /// Opens devices.
     pub opener: Arc<Opener>,
     /// Its links to the other servers of a pool that is made of local disks.
     pub links: Arc<Links>,
-    /// Answers those servers.
+    /// Answers the requests that other servers send over the links.
     pub requests: Arc<Requests>,
     /// Checks the links.
     pub probes: Arc<Probes>,
@@ -71,7 +71,7 @@ pub struct ThisServer<'a> {
     pub https: Arc<PoolHttps>,
     /// The control, background and heartbeat reactors.
     pub threads: Threads,
-    // Last, so that a start that fails drops them after all that uses them.
+    // The runtimes are the last fields, so that a failed start drops them after everything that uses them.
     runtimes: [reactor::Runtime; 3],
     /// The reactors of the connections.
     pub data: reactor::Runtime,
@@ -81,7 +81,7 @@ pub struct ThisServer<'a> {
 pub struct PoolFiles {
     /// Which devices to open.
     pub devices: DeviceList,
-    /// Whether it is shared.
+    /// Whether the pool is shared, and this server's key in it.
     pub membership: Membership,
 }
 
@@ -136,7 +136,7 @@ impl<'a> ThisServer<'a> {
             probes.start()?;
         }
         cluster::local_disks::member::follow_roster(&links, &mut devices, &mut membership)?;
-        // The addresses of its disks contain the name under which it joined.
+        // The name under which this server joined overrides `--server`, because the addresses of its disks contain that name.
         let name = links.me().map(|me| me.name).or(args.server.clone());
         if let Some((wanted, name)) = args
             .server
@@ -218,7 +218,8 @@ impl<'a> ThisServer<'a> {
         }
     }
 
-    /// A shared pool needs this server, even if one of its networks is missing.
+    /// What a listener does if its address does not exist. A server of a shared pool waits for the address instead of failing,
+    /// because the pool needs the server even while one of its networks is missing.
     pub fn if_absent(&self) -> IfAbsent {
         match self.is_shared {
             true => IfAbsent::Wait,
@@ -240,13 +241,13 @@ impl<'a> ThisServer<'a> {
         )
     }
 
-    /// The last line of a start.
+    /// Prints `ready`, the last line of the startup output.
     pub fn say_ready(&self) -> Result<(), Failure> {
         self.output
             .line(&json!({ "ready": true }), || "ready".to_owned())
     }
 
-    /// The failure when the mark of a run cannot be set or removed.
+    /// The failure to report when the file that marks a running daemon cannot be written or removed.
     pub fn unmarked(&self, error: &std::io::Error) -> Failure {
         Failure::failed(format!(
             "the state directory {} cannot be written: {error}",
@@ -261,8 +262,8 @@ impl<'a> ThisServer<'a> {
     }
 }
 
-/// How long a data reactor that has run out of work looks for more before it sleeps, while its waits are about that short:
-/// longer than the next command of a client of depth 1 takes to come, and than a CPU takes to be woken.
+/// How long an idle data reactor polls for work before it sleeps, as long as its recent waits were about this short. The time is
+/// longer than the gap between two commands of a client at queue depth 1, and longer than a CPU takes to wake up.
 const SPIN: Duration = Duration::from_micros(50);
 
 fn start_reactors(

@@ -4,11 +4,11 @@
 //! | --- | --- |
 //! | control | what takes access away or decides a fence: grants, fence domains, and the updates of the logical units |
 //! | background | the keeper, and every other operation on the pool |
-//! | heartbeat | the marks on the devices, which renew the lease |
+//! | heartbeat | the serving marks on the devices, which renew the lease |
 //!
 //! **The keeper and all operations that change devices, copies, snapshots or jobs share the background reactor.** Their code
-//! relies on that: nothing of the other runs between two of its awaits. The control reactor may change only grants and documents
-//! in the pool, which it does under the pool's lock.
+//! relies on that: between two awaits of one of them, none of the others runs. The control reactor may change only grants and
+//! documents in the pool, which it does under the pool's lock.
 //!
 //! A write under a snapshot and a read of an unfilled clone wait for the background reactor. No guest's data passes the control
 //! reactor.
@@ -23,14 +23,14 @@ use reactor::{Config, Handle, Runtime, StartError};
 use volume_manager::Pool;
 use volume_manager::pool::servers;
 
-/// The addresses of the three reactors.
+/// The handles of the three reactors.
 #[derive(Clone)]
 pub struct Threads {
     /// Runs grants and fences. Nothing there may move data, or take longer in a larger pool.
     pub control: Handle,
     /// Runs the keeper and the other operations on the pool.
     pub background: Handle,
-    /// Writes the marks on the devices. Nothing else may compute or block there.
+    /// Writes the serving marks on the devices. Nothing else may compute or block there.
     pub heartbeat: Handle,
 }
 
@@ -80,7 +80,7 @@ impl Threads {
         on_reactor(&self.control, make)
     }
 
-    /// Writes the marks of `pool` until the reactors stop.
+    /// Writes the serving marks of `pool`, which renew the lease, until the reactors stop.
     pub fn start_heartbeat(&self, pool: &Arc<Pool<Disk>>) {
         let pool = Arc::clone(pool);
         let beating = move || async move { servers::run_heartbeat(&pool).await };

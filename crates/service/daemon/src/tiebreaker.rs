@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// How the names of tiebreaker files begin.
 const PREFIX: &str = "witness";
 
-/// The tiebreaker files in `state`, by name.
+/// The tiebreaker files in `state`, sorted by name.
 pub fn files(state: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(state) else {
         return Vec::new();
@@ -24,7 +24,7 @@ pub fn files(state: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// A path in `state` for a new tiebreaker: none of a file that is there.
+/// Returns an unused path in `state` for a new tiebreaker file.
 pub fn new_path(state: &Path) -> PathBuf {
     let taken = files(state);
     let free = (1..=taken.len() as u64 + 1)
@@ -33,7 +33,7 @@ pub fn new_path(state: &Path) -> PathBuf {
             _ => state.join(format!("{PREFIX}-{number}.img")),
         })
         .find(|path| !taken.contains(path));
-    // Of n + 1 names at most n are taken.
+    // The fallback is never used: of the n + 1 candidate names, at most n are taken.
     free.unwrap_or_else(|| state.join(format!("{PREFIX}-new.img")))
 }
 

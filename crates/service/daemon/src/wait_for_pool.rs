@@ -21,27 +21,27 @@ use super::witness_handler::WitnessHandler;
 use crate::this_server::{PoolFiles, ThisServer};
 use crate::wait_for_unlock::Unlocked;
 
-/// What came of waiting for the pool.
+/// The result of waiting for the pool.
 pub enum Waited {
-    /// This daemon has it.
+    /// This daemon has opened the pool, and is to serve it.
     Serves {
-        /// Open.
+        /// The open pool.
         pool: Arc<Pool<Disk>>,
-        /// The server that had it before.
+        /// The previous active server.
         before: Option<KnownServer>,
-        /// The portals that it has listened at as a standby.
+        /// The portal sockets that this server opened as a standby.
         portals: portals::forwarder::Listeners,
-        /// Another server was at work while this one stood by.
+        /// Whether another server was active while this one stood by.
         is_takeover: bool,
-        /// What was opened for operators while it stood by.
+        /// The listeners for operators that this daemon opened while it waited.
         listeners: Option<Box<Listeners>>,
     },
-    /// An order came first.
+    /// The daemon was told to stop or restart before it got the pool.
     Ended(Ended),
 }
 
 impl ThisServer<'_> {
-    /// Opens the pool; one that is shared, when it is this server's turn.
+    /// Opens the pool. If the pool is shared, stands by until this server may take over.
     pub fn wait_for_pool(
         &self,
         files: &mut PoolFiles,
@@ -87,7 +87,8 @@ impl ThisServer<'_> {
                 is_takeover,
                 portals,
             } => {
-                // The standby has recorded the devices that were added meanwhile.
+                // Load the device list again: while it stood by, this server has recorded the devices that were added to the
+                // pool.
                 host::state_file::worker::drain(self.state);
                 files.devices = DeviceList::load(self.state)?;
                 if before.is_some() {
@@ -136,7 +137,8 @@ impl ThisServer<'_> {
         }
     }
 
-    /// A witness only lends its file. A computer that was removed from its pool waits here too, until it is told to leave.
+    /// Runs the daemon as a witness, which only lends its file to the servers. A computer that was removed from its pool waits
+    /// here too, until it is told to leave.
     fn be_witness(&self, signals: &mut Inbox) -> Result<Ended, Failure> {
         self.https.forget();
         let listeners = self.open_listeners(Arc::new(WitnessHandler {
@@ -176,7 +178,7 @@ impl ThisServer<'_> {
             })?;
             return self.say_ready();
         };
-        // It gave the pool up by itself, which is no crash.
+        // The previous daemon gave up the pool and restarted on purpose, so it must not count as crashed.
         last_run::forget(self.state).map_err(|error| self.unmarked(&error))?;
         self.log.record(Event::Server(ServerEvent::ServerStandsBy {
             server: server.clone(),

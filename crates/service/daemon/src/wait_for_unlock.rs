@@ -1,4 +1,5 @@
-//! Starting while disks are locked: the state directory's, or so many of a single server's that its pool does not open.
+//! Starts the daemon while encrypted disks are still locked. The daemon waits if the state directory's disk is locked, or if a
+//! single server cannot open its pool without the locked disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,14 +29,15 @@ use crate::operations::{since_boot, stream_events};
 use crate::this_server::ThisServer;
 use crate::witness_handler::{metrics_without_pool, status_without_pool};
 
-/// Between two looks at what is awaited.
+/// The pause between two checks for the awaited mount or the locked disks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Between two attempts to open the pool while no disk is unlocked. A disk that was only late may have completed the majority.
+/// The pause between two attempts to open the pool while the set of locked disks is unchanged. A disk that was not locked, but
+/// only appeared late, may have completed the majority.
 const TRY_EVERY: Duration = Duration::from_secs(15);
-/// How long the first start after a boot waits for all disks. They are unlocked one after another, and the copies on those that
-/// come after the opening of the pool are detached and resynchronized.
+/// How long the first start after a boot waits for all disks. Disks are unlocked one after another. The copies on a disk that is
+/// unlocked after the pool has opened are detached, and need a resync.
 const FOR_ALL: Duration = Duration::from_secs(30);
-/// Alerts report only a longer wait, because every boot has a short one.
+/// How long the daemon must wait for disks before alerts report it. Every boot has a short wait.
 const ALERT_AFTER: Duration = Duration::from_secs(60);
 
 /// Waits until the file system of the state directory is mounted. Returns false if the daemon is told to stop first.
@@ -59,7 +61,7 @@ pub fn wait_for_state(state: &Path, signals: &mut Inbox) -> bool {
 pub enum Unlocked {
     /// The pool is open. The listeners are open too if the daemon has waited.
     Opened(Arc<Pool<Disk>>, Option<Listeners>),
-    /// An order came first.
+    /// The daemon was told to stop or restart before the pool opened.
     Ordered(Listeners, Order),
 }
 
@@ -76,7 +78,7 @@ impl ThisServer<'_> {
             let problem = locked.problem(Level::Critical, "the pool is not served", since);
             Health::new(problem.into_iter().collect(), "")
         };
-        // After a mere restart, guests are waiting.
+        // Wait for all disks only on the first start after a boot. If the daemon has only restarted, guests are waiting.
         let booted = since.checked_sub(since_boot()).ok();
         let has_run = event_log::last_time(self.state) > booted;
         let mut waiting: Option<(Listeners, Arc<LockedHandler>)> = None;
@@ -100,7 +102,8 @@ impl ThisServer<'_> {
                     Err(failure) if locked.0.is_empty() || failure.kind == FailureKind::Busy => {
                         return Err(failure);
                     }
-                    // Its advice would be to recover the pool without the missing devices.
+                    // Log only the message. The failure's advice would be to recover the pool without the disks, which are only
+                    // locked.
                     Err(failure) => {
                         tracing::warn!("waiting for locked disks, because {}", failure.message)
                     }

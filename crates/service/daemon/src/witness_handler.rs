@@ -1,4 +1,4 @@
-//! What a witness answers at the control socket. It knows nothing of the pool but which computers it has.
+//! Handles the commands that a witness receives. All that a witness knows about the pool is which computers it has.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use monitoring::usage::Sample;
 use crate::locked_disks::LockedDisks;
 use crate::operations::stream_events;
 
-/// A takeover needs less time.
+/// How long no server must have been active before the witness reports a problem. A takeover needs less time than this.
 const UNSERVED: Duration = Duration::from_secs(10);
 
 /// Answers for a witness, and for a computer that was removed from its pool.
@@ -38,13 +38,13 @@ pub struct WitnessHandler {
     pub links: Arc<Links>,
     /// What the checks of the links have found.
     pub probes: Arc<Probes>,
-    /// Where the end of the daemon is asked for.
+    /// The channel that stops or restarts the daemon.
     pub orders: mpsc::Sender<Order>,
     /// The event log.
     pub log: EventLog,
     /// When the daemon started.
     pub since: Timestamp,
-    /// What its files have shown last.
+    /// The last result of checking the witness's files.
     pub files: Reading<Files>,
 }
 
@@ -162,7 +162,7 @@ impl Handler for WitnessHandler {
                 leave_local_disks(&self.state, &self.links, &self.probes)?;
                 let reason = "it has left its pool".to_owned();
                 daemon_process::restart::announce(false);
-                // The daemon ends already.
+                // Sending fails only if the daemon is already stopping.
                 let _ = self.orders.send(Order::StartAgain { reason, heir: 0 });
                 Ok(Answer::Done)
             }
@@ -179,7 +179,7 @@ impl Handler for WitnessHandler {
     }
 }
 
-/// Forgets a pool of local disks, if that has removed this one.
+/// Makes this computer forget its pool of local disks. Fails unless the pool has removed this computer.
 pub fn leave_local_disks(state: &Path, links: &Links, probes: &Probes) -> Result<(), Failure> {
     probes.check_all();
     if let Some(me) = links.me().filter(|_| !probes.is_removed()) {
@@ -218,7 +218,7 @@ pub fn status_without_pool(state: &Path, health: Health) -> Status {
     }
 }
 
-/// The metrics of a daemon that does not serve. Those of the pool come from the server that does.
+/// The metrics of a daemon that does not serve the pool. The pool's metrics come from the active server.
 pub fn metrics_without_pool(
     facts: Facts,
     health: Health,

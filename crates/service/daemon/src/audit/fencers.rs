@@ -1,4 +1,4 @@
-//! Who fenced whom in the fence domains, for the events of the volumes: there a fence comes without a sender.
+//! Remembers who fenced each initiator in a fence domain. A volume's own fence events do not say who caused them.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,25 +7,25 @@ use logical_unit::EventKind;
 use parking_lot::Mutex;
 use reservation::{Cause, Fact, Nexus};
 
-/// By initiator that is fenced. That of a tenant is named `TENANT/NAME`.
+/// Maps each fenced initiator to the actor that fenced it. A tenant's initiator is named `TENANT/NAME`.
 #[derive(Debug, Default)]
 pub struct Fencers(Mutex<HashMap<String, Actor>>);
 
 impl Fencers {
-    /// These initiators are fenced by `actor`.
+    /// Records that `actor` has fenced these initiators.
     pub fn note(&self, initiators: &BTreeSet<String>, actor: &Actor) {
         let all = initiators.iter().cloned();
         let mut fencers = self.0.lock();
         fencers.extend(all.map(|initiator| (initiator, actor.clone())));
     }
 
-    /// These initiators are fenced no more.
+    /// Forgets these initiators, which are no longer fenced.
     pub fn forget(&self, initiators: &BTreeSet<String>) {
         let mut fencers = self.0.lock();
         fencers.retain(|initiator, _| !initiators.contains(initiator));
     }
 
-    /// Who made this happen, if it is what a fence does.
+    /// Returns the actor behind `event`, if the event is an effect of a domain's fence.
     pub fn of(&self, tenant: Option<&str>, event: &EventKind) -> Option<Actor> {
         let loser: &Nexus = match event {
             EventKind::Fenced { nexus, .. }

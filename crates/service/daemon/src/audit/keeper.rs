@@ -9,11 +9,11 @@ use volume_manager::pool::keeper::{PoolEvent, PoolEvents};
 
 use crate::audit::Audit;
 
-/// Writes what the keeper tells to the event log, and notes how jobs end.
+/// Writes the keeper's events to the event log, and records how jobs end.
 pub struct KeeperEvents {
     /// The log.
     pub audit: Arc<Audit>,
-    /// Where those who wait for jobs look.
+    /// How recent jobs ended, for the commands that wait for a job.
     pub endings: Arc<Endings>,
 }
 
@@ -63,7 +63,7 @@ impl PoolEvents for KeeperEvents {
             | PoolEvent::JobResumed { volume, .. }
             | PoolEvent::RollbackAccepted { volume, .. }
             | PoolEvent::JobCancelled { volume, .. } => Some(of_volume(volume)),
-            // Nobody asks for these.
+            // No operator causes the other events.
             _ => None,
         };
         let by = by.map(|operator| operator.map(Actor::Operator));
@@ -193,7 +193,8 @@ mod tests {
         ]
     }
 
-    /// What comes to the log when `acting` is being worked on, each line without its number and time.
+    /// Returns the log lines for all test events, while an operator works on the volumes or devices in `acting`. The lines lack
+    /// their number and time.
     fn logged(acting: &[&str]) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
         let (log, thread) = EventLog::start(dir.path(), Limits::default()).unwrap();

@@ -44,30 +44,30 @@ fn cause_name(cause: Cause) -> &'static str {
     }
 }
 
-/// Writes the audit trail. One for the daemon.
+/// Writes the audit trail. The daemon has one instance.
 pub struct Audit {
     log: EventLog,
     /// Where each live nexus is logged in from.
     addresses: Mutex<HashMap<(Option<String>, Nexus), String>>,
-    /// The operators whose work on a volume or device is under way: what target and keeper then do without a nexus is
-    /// theirs.
+    /// The operator who is working on each volume or device. Meanwhile, events of the target or the keeper that no initiator
+    /// caused are attributed to that operator.
     acting: Mutex<HashMap<String, Operator>>,
-    /// By tenant.
+    /// Limits how many refused logins are recorded, for each tenant.
     refusals: Mutex<HashMap<Option<String>, Refusals>>,
     /// Who fenced whom in the fence domains.
     pub fencers: Fencers,
-    /// What initiators asked for without a grant.
+    /// Limits repeated events about an initiator that asks for a volume without a grant.
     not_granted: Mutex<Repeats>,
-    /// Who ran a discovery, and where.
+    /// Limits repeated events about discoveries of the same initiator at the same portal.
     discoveries: Mutex<Repeats>,
     /// The discovery sessions whose start was not recorded. Their end is not recorded either.
     unrecorded: Mutex<HashSet<u64>>,
 }
 
-/// How often a discovery of one initiator at one portal is recorded. Some hosts run one every 10 s.
+/// The shortest time between two recorded discoveries of one initiator at one portal. Some hosts run a discovery every 10 s.
 const DISCOVERY_REST: Duration = Duration::from_secs(3600);
 
-/// How often it is recorded that an initiator has no grant for a volume.
+/// The shortest time between two events which report that the same initiator has no grant for the same volume.
 const NOT_GRANTED_REST: Duration = Duration::from_secs(3600);
 
 /// An operator's work on a volume or device; it ends when this is dropped.
@@ -83,7 +83,7 @@ impl Drop for Acting<'_> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Insertions and removals leave the maps whole, whatever happens around them.
+    // A poisoned lock is safe to use: each change is a single insertion or removal, which leaves the map consistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -102,12 +102,12 @@ impl Audit {
         }
     }
 
-    /// The log below.
+    /// The event log that this audit trail writes to.
     pub fn log(&self) -> &EventLog {
         &self.log
     }
 
-    /// Says that `operator` works on `volume` until the guard is dropped. The caller serializes work on a volume.
+    /// Records that `operator` works on `volume` until the guard is dropped. The caller serializes work on a volume.
     pub fn acting(&self, volume: &str, operator: &Operator) -> Acting<'_> {
         lock(&self.acting).insert(volume.to_owned(), operator.clone());
         Acting {
@@ -116,18 +116,18 @@ impl Audit {
         }
     }
 
-    /// Who works on the volume `name`, if anybody does.
+    /// The operator who is working on the volume `name`, if any.
     pub fn operator_of(&self, name: &str) -> Option<Operator> {
         lock(&self.acting).get(name).cloned()
     }
 
-    /// What stands for a device in [`Audit::acting`]; no volume has such a name.
+    /// The name under which to pass a device to [`Audit::acting`]. No volume can have such a name.
     pub fn device(name: &str) -> String {
         format!("device {name}")
     }
 
     fn party(&self, tenant: Option<&str>, nexus: &Nexus, key: Option<Key>) -> Party {
-        // Which queue of an NVMe host it was is of no interest.
+        // Events name the NVMe host, not its individual queue.
         let nexus = &*reservation::Identity::Session.registrant_of(nexus);
         Party {
             host_id: nexus.initiator.host.map(host_id_text),
@@ -395,7 +395,7 @@ mod tests {
         }
     }
 
-    /// Runs `act` on an audit trail and gives what came of it, without the sessions.
+    /// Runs `act` on a new audit trail, and returns the recorded events except the starts and ends of sessions.
     fn trail(act: impl FnOnce(&Audit)) -> Vec<Event> {
         let dir = tempfile::tempdir().unwrap();
         let (log, thread) = EventLog::start(dir.path(), Limits::default()).unwrap();
@@ -447,7 +447,8 @@ mod tests {
         );
     }
 
-    /// Where initiators are registrants, one that ends its own registration is not said to have been ended by somebody.
+    /// A registration can belong to a whole initiator. If one of that initiator's sessions unregisters it, the event names no
+    /// other party.
     #[test]
     fn a_registrant_of_many_sessions_is_named_as_such() {
         let trail = trail(|audit| {

@@ -1,9 +1,9 @@
-//! Which boot of each member was last given access by a request that named it (`fence_ringfence`, action `on`).
+//! Remembers which boot of each member was last given access by a request with a boot ID (`fence_ringfence`, action `on`).
 //!
-//! A member that is fenced has its boot in the domain's document, where it is never forgotten. Those that have access are in a
-//! document of a kind of its own, which versions that do not know it leave alone: where it is missing or old, a member that comes
-//! back is let in with a warning, as if its boot had never been named. While it cannot be read, only an operator lets
-//! members in.
+//! The boot of a fenced member is stored in the domain's document, where it is never forgotten. The boots of the members that
+//! have access are stored in a separate kind of document, which older versions ignore. If that document is missing or outdated, a
+//! returning member is admitted with a warning, as if its boot had never been named. While that document cannot be read, only an
+//! operator can unfence members.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use super::running::Running;
 /// The kind of these documents; each has the domain's identity as its name.
 pub(crate) const KIND: DocumentKind<Boots> = DocumentKind::new("domain-boots");
 
-/// What the document says.
+/// The content of a domain's document of boots.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Boots {
-    /// Incarnations by member.
+    /// The ID of the boot (incarnation) that has access, by member name.
     members: BTreeMap<String, Uuid>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) async fn read(domains: &Domains, domain: Uuid) -> Result<Boots, PoolE
         })
 }
 
-/// Tells the coordinator of a domain what is remembered.
+/// Passes the stored boots of a domain's members to its coordinator.
 pub(super) async fn recall(domains: &Domains, running: &Running) {
     let boots = match read(domains, running.uuid).await {
         Ok(boots) => boots,
@@ -55,7 +55,8 @@ pub(super) async fn recall(domains: &Domains, running: &Running) {
     }
 }
 
-/// Remembers that `incarnation` of a member has access, or that it is not known which one has; durable at `Ok`.
+/// Stores that the boot `incarnation` of a member has access. `None` means that the boot is not known. The change is durable when
+/// this returns `Ok`.
 ///
 /// # Errors
 /// When the pool's configuration cannot be written.

@@ -16,7 +16,7 @@ use super::running::Running;
 use super::volumes::{fence_all, follow_fences_on_granted, volumes};
 use super::{Domains, document, draining, methods, policy, quorum};
 
-/// Carries `action` out; gives the input that answers it, where there is one.
+/// Carries out `action`. Returns the input that reports the result to the coordinator, if the action has one.
 pub(super) async fn action(
     domains: &Arc<Domains>,
     running: &Arc<Running>,
@@ -76,12 +76,12 @@ pub(super) async fn action(
             ticket,
             result: restore(domains, running, &member).await,
         },
-        // The task has seen to these.
+        // `task::perform` handles these actions itself.
         Action::Reply { .. } | Action::Event(_) => return None,
     })
 }
 
-/// Who is registered and who holds. A volume that is not served says nothing.
+/// Finds which members are registered on the domain's volumes, and which hold reservations. Skips volumes that are not served.
 fn survey(domains: &Domains, domain: &Domain) -> Result<Survey, String> {
     let mut survey = Survey::default();
     let mut seen = 0;
@@ -112,7 +112,7 @@ fn survey(domains: &Domains, domain: &Domain) -> Result<Survey, String> {
     Ok(survey)
 }
 
-/// Members with a key on a volume of the domain; nobody while that cannot be seen.
+/// The members that have a key on a volume of the domain. The set is empty while none of the volumes is served.
 pub(super) fn registered(domains: &Domains, domain: &Domain) -> BTreeSet<String> {
     survey(domains, domain)
         .map(|survey| survey.registered)
@@ -144,7 +144,8 @@ async fn commit(domains: &Arc<Domains>, running: &Arc<Running>, domain: Domain) 
     CommitOutcome::Done
 }
 
-/// Takes a member's access to all volumes away. Volumes that are not served, to anybody, are named.
+/// Revokes a member's access to all volumes. The result names the volumes that count as fenced because they are not served at
+/// all.
 async fn revoke(domains: &Domains, domain: &Domain, member: &str) -> Result<Revoked, String> {
     let (Some(fenced), Some(_)) = (domain.state.fenced.get(member), domain.members.get(member))
     else {
@@ -178,7 +179,7 @@ async fn revoke(domains: &Domains, domain: &Domain, member: &str) -> Result<Revo
     }
 }
 
-/// Gives a member its access back: what its fence left on the volumes and at the portals ends.
+/// Restores a member's access: lifts its fence on the volumes, and lets its initiators log in again.
 async fn restore(domains: &Domains, running: &Running, member: &str) -> Result<(), String> {
     let domain = running.domain();
     if !domain.members.contains_key(member) {
@@ -190,7 +191,7 @@ async fn restore(domains: &Domains, running: &Running, member: &str) -> Result<(
     let all: Vec<Uuid> = domain.volumes.iter().copied().collect();
     let names = policy::names_to_unfence(&domain, member);
     let results = domains.target.unfence(&all, &names).await;
-    // Their errors are about the fences of other members.
+    // Ignore the results: any error here concerns the fence of another member.
     follow_fences_on_granted(domains, &domain).await;
     let failed = results.into_iter().filter_map(|(volume, result)| {
         let error = result.err().filter(|error| !error.counts_as_fenced())?;

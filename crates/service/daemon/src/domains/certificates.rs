@@ -1,7 +1,8 @@
 //! The certificates that the pool's CA has issued for the members of a domain: one document for each domain, by its name.
 //!
-//! A certificate is valid only while it is listed for a member of that very domain. Versions up to 0.4.0 keep no list, and leave
-//! these documents alone. Their certificates are listed when they are first used, unless they are older than a revocation.
+//! A certificate is valid only while it is listed for a member of the domain that it was issued for. Versions up to 0.4.0 keep no
+//! list, and ignore these documents. Certificates that those versions issued are listed when they are first used, unless they are
+//! older than a revocation.
 //!
 //! The functions block, and must not be called on a reactor.
 
@@ -32,7 +33,8 @@ const ADDRESSES_MAX: usize = 32;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     members: BTreeMap<String, OfMember>,
-    /// The addresses that the cluster's agents have connected to, and those of servers that they were given. The latest is last.
+    /// The server addresses that the domain's fence agents have connected to, or were given with a certificate. The latest is
+    /// last.
     addresses: Vec<IpAddr>,
 }
 
@@ -53,7 +55,7 @@ struct Listed {
     der: String,
 }
 
-/// What tells a member from a later one of its name, which may have joined at another site.
+/// Distinguishes a member from a later member of the same name, which may have joined at another site.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Owner {
     domain: Uuid,
@@ -75,7 +77,7 @@ impl Listed {
     }
 }
 
-/// What the record says of a certificate that a member shows.
+/// The status of a certificate that a member presents, according to the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Listed,
@@ -107,7 +109,7 @@ impl Record {
             .entry(new.name.clone())
             .or_default()
             .certificates;
-        // By a clock that is far ahead, they would all seem to have expired.
+        // Drop expired certificates only when the list is full: if the clock is far ahead, all of them seem expired.
         if all.len() >= OF_MEMBER_MAX {
             all.retain(|it| it.read().is_some_and(|it| it.ends > now));
         }
@@ -136,7 +138,7 @@ impl Record {
 
     fn revoke(&mut self, member: &str, now: Timestamp) {
         let member = self.members.entry(member.to_owned()).or_default();
-        // The clock may be behind.
+        // The clock may be behind, so date the revocation no earlier than the newest listed certificate or the last revocation.
         let made = member
             .certificates
             .drain(..)
@@ -149,9 +151,9 @@ impl Record {
 pub(crate) struct Holder {
     pub(crate) domain: String,
     pub(crate) member: String,
-    /// With the time since which each is known, the latest first.
+    /// The member's listed certificates, each with the time when it was issued or first used. The latest is first.
     pub(crate) certificates: Vec<(Certificate, Timestamp)>,
-    /// Where the agents of its domain are known to ask.
+    /// The server addresses that the fence agents of the member's domain are known to use.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
@@ -163,7 +165,8 @@ impl Holder {
 }
 
 impl Domains {
-    /// The record of a served domain stays in memory, so that a fence agent does not wait for a commit of the pool.
+    /// Returns a domain's record of certificates. The record of a served domain is cached, so that a fence agent does not wait
+    /// for a commit of the pool.
     fn certificate_record(&self, domain: &str) -> Result<Arc<Record>, Failure> {
         let running = self.named(domain);
         if let Some(known) = running
@@ -212,7 +215,8 @@ impl Domains {
         stored.map_err(|error| explain(&error))
     }
 
-    /// Lists a new certificate, before it is handed out with these `addresses`.
+    /// Adds a new certificate to the domain's record, before it is handed out. `addresses` are the server addresses that go with
+    /// it.
     pub(crate) fn list_certificate(
         &self,
         domain: &Domain,
@@ -303,8 +307,8 @@ impl Domains {
         Ok(())
     }
 
-    /// The members of `domain` with their certificates. It is empty if none has one, or if the record cannot be read, which
-    /// `health` reports.
+    /// The members of `domain` with their certificates. The list is empty if no member has a certificate, or if the record cannot
+    /// be read, which `health` reports.
     pub(crate) fn holders_in(&self, domain: &Domain) -> Vec<Holder> {
         let record = self.certificate_record(&domain.name).unwrap_or_default();
         let holder = |member: &String| {
@@ -328,11 +332,11 @@ impl Domains {
         }
     }
 
-    /// The same for all domains that this pool serves.
+    /// The result of `holders_in` for all domains that this pool serves.
     pub(crate) fn holders(&self) -> Vec<Holder> {
         let pool = Arc::clone(&self.pool);
         let list = move || async move { documents::list(&pool, KIND.kind).await };
-        // It fails only while the daemon stops.
+        // `on_reactor` fails only while the daemon stops.
         let records = on_reactor(&self.control, list).unwrap_or_default();
         let domains = records.iter().filter_map(|it| self.named(&it.name));
         domains

@@ -12,10 +12,11 @@ use reactor::sleep;
 use super::Domains;
 use super::running::Running;
 
-/// How long I/O may take to end before it is told of.
+/// How long a member's I/O may take to end before an event reports that it hangs.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Does `work`, which ends when the I/O of `members` has. Says whether it took so long that it was told of.
+/// Awaits `work`, which ends when the I/O of `members` has ended. Returns its result, and whether it took so long that the I/O
+/// was reported as hanging.
 pub(super) async fn watched<T>(
     domains: &Domains,
     running: &Running,

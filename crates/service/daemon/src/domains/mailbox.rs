@@ -1,5 +1,5 @@
-//! The server's side of a domain's mailbox: it reads the members' slots four times a second, takes their claims, and writes
-//! what it has to tell them.
+//! The server's side of a domain's mailbox. The server reads the members' slots four times a second, passes their claims to the
+//! coordinator, and writes the domain's state and its answers.
 
 mod heartbeat;
 mod post;
@@ -29,7 +29,8 @@ use super::{Domains, carry_out, volumes};
 
 /// How often the slots are read.
 const LOOK: Duration = Duration::from_millis(250);
-/// How often the server's area is written when there is nothing new to tell: its heartbeat. It pauses while nobody reads it.
+/// The interval of the server's heartbeat: the server rewrites its area this often even if nothing has changed. The heartbeat
+/// pauses while no initiator reads the mailbox.
 const BEAT: Duration = Duration::from_millis(500);
 
 type Volume = volume_manager::Volume<Disk>;
@@ -48,7 +49,7 @@ struct Mailbox {
     seen: BTreeMap<u16, Seen>,
     heartbeats: Heartbeats,
     beat: u64,
-    /// Sequence numbers to write next; `None` before the mailbox has been read for the first time.
+    /// The sequence numbers of the last server area and directory that were written. `None` until the mailbox has been read.
     sequences: Option<Sequences>,
     told: Option<(ServerArea, Instant)>,
     directory: Option<Directory>,
@@ -108,13 +109,14 @@ impl Mailbox {
             match slots.get(&member.slot) {
                 Some(Ok(read)) if read.payload.member == *name => {
                     match read.payload.status {
-                        // It has said so: nothing is to be suspected.
+                        // The member has announced that it left, so its missing heartbeat is not suspicious.
                         Status::Left => self.heartbeats.forget(name),
                         _ => self.heartbeats.note(name, read.payload.beat, now),
                     }
                     self.take(&domain, name, member.slot, &read.payload);
                 }
-                // Torn, somebody else's, or never written: no claim, no heartbeat.
+                // The slot is torn, belongs to another member, or was never written. It counts as neither a claim nor a
+                // heartbeat.
                 _ => {}
             }
         }
@@ -124,7 +126,7 @@ impl Mailbox {
         self.tell(&volume, &domain, now).await
     }
 
-    /// Goes on from what a daemon before wrote.
+    /// Reads the server's area and the directory that an earlier daemon wrote, to continue with their sequence numbers.
     async fn read_own_areas(&mut self, volume: &Volume, domain: &Domain) -> Result<(), String> {
         let head = read_place(volume, SERVER_AREA.offset_bytes, SERVER_AREA.copy_bytes).await?;
         let directory = read_place(volume, DIRECTORY.offset_bytes, DIRECTORY.copy_bytes).await?;
@@ -158,7 +160,7 @@ impl Mailbox {
         }
     }
 
-    /// Acts upon what a member says.
+    /// Passes the news in a member's slot to the domain's task: a new boot, a request to be unfenced, or a new claim.
     fn take(&mut self, domain: &Domain, name: &str, slot: u16, said: &MemberSlot) {
         let seen = self.seen.entry(slot).or_default();
         if seen.incarnation != Some(said.incarnation) {
@@ -199,7 +201,7 @@ impl Mailbox {
         }
     }
 
-    /// Says whose heartbeat has stopped and whose goes on.
+    /// Updates the set of suspect members, and records an event for each member whose heartbeat has stopped or resumed.
     fn suspect(&mut self, domain: &Domain, now: Instant) {
         let suspects = self.heartbeats.suspects(now);
         let before = {
@@ -221,7 +223,7 @@ impl Mailbox {
         }
     }
 
-    /// Writes what has changed, the directory first.
+    /// Writes the directory if it has changed, and then the server's area if it has changed or a heartbeat is due.
     async fn tell(&mut self, volume: &Volume, domain: &Domain, now: Instant) -> Result<(), String> {
         let has_reader = self.has_reader(volume);
         let Some(sequences) = &mut self.sequences else {
@@ -246,7 +248,8 @@ impl Mailbox {
         if let Some((told, at)) = &self.told
             && match has_reader {
                 true => *told == area && now.duration_since(*at) < BEAT,
-                // While a rack shuts down, a heartbeat would make the copy of the first server stale.
+                // Without a reader, write only real changes. While a rack shuts down, a heartbeat would make the mailbox's copy
+                // stale on the server that stopped first.
                 false => {
                     *told
                         == ServerArea {
@@ -276,7 +279,7 @@ pub(super) fn check(domain: &Domain, volumes: &[Arc<Volume>]) -> Result<(), Stri
     directory.map(drop).map_err(|error| error.to_string())
 }
 
-/// The members of the slots, or a slot that is nobody's.
+/// Returns the names of the members in `slots`, or breaks with the first slot that belongs to no member.
 fn group(domain: &Domain, slots: SlotSet) -> ControlFlow<u16, std::collections::BTreeSet<String>> {
     let mut group = std::collections::BTreeSet::new();
     for slot in slots.iter() {
@@ -304,7 +307,7 @@ async fn read_slots(volume: &Volume, domain: &Domain) -> Result<Slots, String> {
     let start = first.start;
     let bytes = read(volume, start, (last.end - start) as usize).await?;
     let slots = windows.iter().map(|(slot, window)| {
-        // Within what was read: the windows are between the first and the last.
+        // The indexes are in range, because the read covers everything from the first window to the last.
         let at = (window.start - start) as usize;
         let copies = [
             &bytes[at..at + UNIT_BYTES],

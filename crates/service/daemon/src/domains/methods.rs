@@ -1,4 +1,4 @@
-//! The methods beyond taking the access away.
+//! The fencing methods that run after a member's access has been revoked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) async fn execute(
 ) -> Result<MethodProof, String> {
     let domain = running.domain();
     match method {
-        // The revocation, which is over, is all of it.
+        // This method consists only of revoking access, which is already done.
         Method::Reservation => Ok("access is gone, and I/O has ended".to_owned()),
         Method::Fabric => {
             let cut = fabric(domains, &domain, member);
@@ -63,7 +63,7 @@ async fn fabric(domains: &Domains, domain: &Domain, member: &str) -> Result<Meth
     })
 }
 
-/// Makes an initiator of the other member the owner of every volume.
+/// Makes an initiator of the surviving member the SCSI-2 owner (RESERVE) of every volume.
 async fn reserve_release(
     domains: &Domains,
     domain: &Domain,
@@ -75,8 +75,8 @@ async fn reserve_release(
         heirs: Vec::new(),
         scsi2_owners: policy::owners(domain),
     };
-    // Where keys are registered RESERVE is not possible: there the keys say who has access, and those of the fenced one
-    // have gone.
+    // RESERVE is not possible on a volume with registered keys. There the keys decide who has access, and the fenced member's
+    // keys are already removed.
     let (mut owned, mut by_keys) = (0, 0);
     let mut without = Vec::new();
     for (name, result) in volumes::fence_all(domains, domain, &order).await {
@@ -89,7 +89,7 @@ async fn reserve_release(
                     return Err(format!("{} has reserved {name}", nexus.initiator.name));
                 }
             },
-            // Nobody can use it; the owner takes it when it comes up.
+            // No initiator can use this volume now. The owner gets the reservation when the volume is served again.
             Err(error) if error.counts_as_fenced() => {}
             Err(error) => return Err(format!("{name}: {error}")),
         }
@@ -105,7 +105,7 @@ async fn reserve_release(
     ))
 }
 
-/// Runs what blocks on a thread of its own.
+/// Runs the blocking function `work` on a new thread, and awaits its result.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

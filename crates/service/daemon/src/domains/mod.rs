@@ -1,11 +1,11 @@
-//! Fence domains in the daemon: a task a domain on the control reactor, which carries out what the domain's
-//! [`Coordinator`](fencing::coordinator::Coordinator) decides.
+//! Fence domains in the daemon. Each domain has one task on the control reactor, which carries out the decisions of the domain's
+//! [`Coordinator`](fencing::coordinator::Coordinator).
 //!
-//! **What is durable.** A domain is a document of the pool. Only the task of a domain writes it, and only when the coordinator
-//! says so; what others see of it ([`Running::domain`]) is what is durable.
+//! **Durability.** A domain is stored as a document of the pool. Only the domain's task writes that document, and only when the
+//! coordinator asks for it. Other code sees only the durable state ([`Running::domain`]).
 //!
-//! **Never in between.** The target keeps what the domains want of a volume whether the volume is served or not. So a unit that
-//! comes up is either there when a fence goes round, or comes up with it.
+//! **No volume misses a fence.** The target keeps the domains' policy for a volume even while the volume is not served. So a
+//! logical unit either exists when a fence is applied, or starts with that fence in force.
 
 pub(crate) mod boots;
 mod carry_out;
@@ -50,9 +50,9 @@ use crate::audit::Audit;
 /// The kind of document that a domain is kept as.
 pub const KIND: &str = "domain";
 const DOMAINS: DocumentKind<Domain> = DocumentKind::new(KIND);
-/// How long a domain may take to say whether something is under way.
+/// How long to wait for a domain's task to answer a request to stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// Between two looks at a configuration that has no quorum.
+/// The pause between two attempts to read a configuration that has no quorum.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// All domains of the daemon.
@@ -61,12 +61,12 @@ pub struct Domains {
     pool: Arc<Pool<Disk>>,
     target: Arc<Target<Disk>>,
     audit: Arc<Audit>,
-    /// What asks quorum servers, where the daemon has a certificate.
+    /// The client for quorum servers. `None` if the daemon has no certificate.
     remote: Option<RemoteClient>,
-    /// There from [`Domains::start`] on.
+    /// Set by [`Domains::start`].
     service: OnceLock<Arc<Service<Disk>>>,
     table: RwLock<BTreeMap<Uuid, Arc<Running>>>,
-    /// The table is that of the pool.
+    /// Whether `table` has been loaded from the current pool.
     are_known: AtomicBool,
     /// When this daemon has last fenced each member, by its domain and its name.
     fenced_at: parking_lot::Mutex<BTreeMap<(Uuid, String), jiff::Timestamp>>,
@@ -100,20 +100,21 @@ impl Domains {
         domains
     }
 
-    /// Another pool comes: whom its domains have fenced is not known until [`Domains::load`] has read them.
+    /// Marks the domains as unknown, because the pool is being replaced. The new pool's fenced members are not known until
+    /// [`Domains::load`] has read its domains.
     pub fn forget(&self) {
         self.are_known.store(false, SeqCst);
     }
 
-    /// Whether it is known who is fenced. As long as it is not, nothing may be served.
+    /// Whether the domains are loaded, so that the fenced members are known. Until then, no volume may be served.
     pub fn are_known(&self) -> bool {
         self.are_known.load(SeqCst)
     }
 
-    /// Reads the domains of the pool, before anything of it is served.
+    /// Reads the domains of the pool, before any volume is served.
     ///
     /// # Errors
-    /// When one cannot be understood: who is fenced in it is not known then, and nothing may be served.
+    /// A domain's document cannot be parsed. Its fenced members are then unknown, so no volume may be served.
     pub async fn load(&self) -> Result<(), Failure> {
         let mut table = BTreeMap::new();
         for document in documents::list(&self.pool, KIND).await {
@@ -147,12 +148,13 @@ impl Domains {
         }
     }
 
-    /// Takes up what the domains were doing when the daemon ended. Logins that must be refused are from here on.
+    /// Starts the domains' tasks, which resume the work that the last daemon left unfinished. From here on, the portals refuse
+    /// the logins of members that are fenced with the method `fabric`.
     pub async fn start(self: &Arc<Self>, service: &Arc<Service<Disk>>) {
-        // The daemon has one service; a second start is after a change of the pool.
+        // The daemon has only one service. `set` fails harmlessly on a second start, which follows a change of the pool.
         let _ = self.service.set(Arc::clone(service));
         for running in self.all() {
-            // While there is no pool, anybody may have logged in.
+            // End the sessions of fenced members: any initiator may have logged in while there was no pool.
             service.cut(running.refused()).await;
             self.spawn(running);
         }
@@ -173,15 +175,15 @@ impl Domains {
 
     fn spawn(self: &Arc<Self>, running: Arc<Running>) {
         let domains = Arc::clone(self);
-        // It ends when it is told to, or with the reactor.
+        // The handle is not needed: the task ends when it is told to stop, or when the reactor stops.
         drop(
             self.control
                 .spawn(move || async move { task::run(domains, running).await }),
         );
     }
 
-    /// Lets go of a domain: its task has ended, and nobody finds it any more. False when something is under way and not
-    /// `force`: then nothing has happened. Not to be called on a reactor.
+    /// Ends a domain's task, and removes the domain from the table. Returns false and changes nothing if the domain has work in
+    /// progress and `force` is not set. Also returns false if the task does not answer in time. Not to be called on a reactor.
     pub fn stop(&self, running: &Arc<Running>, force: bool) -> bool {
         let stopped = self.rest(running, force);
         if stopped {
@@ -190,7 +192,7 @@ impl Domains {
         stopped
     }
 
-    /// As [`Domains::stop`], but the domain is still there for all who look, until [`Domains::take_up`].
+    /// Like [`Domains::stop`], but the domain stays in the table. [`Domains::take_up`] starts its task again.
     pub fn rest(&self, running: &Arc<Running>, force: bool) -> bool {
         if running.has_ended() {
             return true;
@@ -200,8 +202,8 @@ impl Domains {
         stopped.recv_timeout(STOP_PATIENCE).unwrap_or(false)
     }
 
-    /// Takes up a domain whose task has ended, as its document is now. While that cannot be known it is tried again: nothing
-    /// could be decided meanwhile.
+    /// Restarts a domain whose task has ended, from its current document. Retries while the configuration cannot be read; the
+    /// domain could not decide anything during that time anyway.
     pub async fn take_up(self: &Arc<Self>, ended: &Arc<Running>) -> Result<(), Failure> {
         let documents = loop {
             match documents::list_settled(&self.pool, KIND).await {
@@ -220,7 +222,7 @@ impl Domains {
         let running = Running::new(parse(&document)?, document.extents);
         match self.table.write().get_mut(&ended.uuid) {
             Some(known) if Arc::ptr_eq(known, ended) => *known = Arc::clone(&running),
-            // It was deleted, or the pool was exported.
+            // The domain was deleted, or the pool was exported.
             _ => return Ok(()),
         }
         // Requests that arrived meanwhile have to be sent again.
@@ -273,14 +275,14 @@ impl Domains {
         domain.is_some_and(|domain| domain.mailbox == volume.uuid())
     }
 
-    /// All domains as they are durable, by name.
+    /// The durable state of all domains, sorted by name.
     pub fn documents(&self) -> Vec<Arc<Domain>> {
         let mut domains: Vec<_> = self.all().iter().map(|running| running.domain()).collect();
         domains.sort_by(|a, b| a.name.cmp(&b.name));
         domains
     }
 
-    /// The domain that a volume is in or the mailbox of.
+    /// The domain that has `volume` as one of its volumes or as its mailbox.
     pub fn of_volume(&self, volume: Uuid) -> Option<Arc<Domain>> {
         let mut domains = self.documents().into_iter();
         domains.find(|domain| domain.mailbox == volume || domain.volumes.contains(&volume))
@@ -293,7 +295,7 @@ impl Domains {
         policy::unit_policy(record.uuid, &record.grants, domains)
     }
 
-    /// Whether a logical unit has what the domains and the grants to them say now.
+    /// Whether the target's policy for `volume` matches the current domains and the volume's grants to them.
     pub fn are_followed(&self, volume: &PoolVolume<Disk>) -> bool {
         let (now, wanted) = (self.target.policy(volume.uuid()), self.policy(volume));
         now.grants == wanted.grants
@@ -302,10 +304,11 @@ impl Domains {
             && now.preempting_members == wanted.preempting_members
     }
 
-    /// Brings a logical unit in line with its grants, the members of the domains and the grants to them. Returns when nobody
-    /// who lost access by that has I/O in flight. On the volumes of a domain, its fenced members are left to the fence.
+    /// Updates a logical unit to match its grants, the members of the domains and the grants to those domains. Returns when no
+    /// initiator that lost access by the update has I/O in flight. On a domain's own volumes, the update does not apply the
+    /// domain's fences; the fence itself does that.
     pub async fn refresh(&self, volume: &PoolVolume<Disk>) {
-        // What stands in the way of a fence is the business of the one who fences.
+        // If a fence cannot be applied, the code that carries out that fence reports the error.
         let _ = self.apply_policy(volume).await;
     }
 
@@ -323,9 +326,11 @@ impl Domains {
         self.target.set_policy(volume.uuid(), policy).await
     }
 
-    /// Makes the domain what it is to be for others. The volumes follow: [`Running::is_followed_within`] says when nobody who
-    /// lost access by that has I/O in flight. That is not waited for here, where every fence of the domain would wait, too; but a
-    /// volume that joins is closed to those who are fenced when this returns.
+    /// Publishes the new durable state of a domain, and updates the logical units to match.
+    ///
+    /// The update normally runs in the background, because waiting for it here would delay every fence of the domain.
+    /// [`Running::is_followed_within`] tells when the initiators that lost access have no more I/O in flight. If a volume joins
+    /// the domain, this function does wait, so that the volume is closed to the fenced members when it returns.
     async fn adopt(self: &Arc<Self>, running: &Arc<Running>, domain: Domain) {
         let before = running.domain();
         running.adopt(domain);
@@ -365,10 +370,10 @@ impl Domains {
         }
     }
 
-    /// Brings all logical units in line after a change of a domain's members or volumes.
+    /// Updates all affected logical units after a change of a domain's members or volumes.
     pub async fn follow(&self, before: &Domain, after: &Domain) {
         let grantee = policy::grantee_of(&after.name);
-        // A volume that joins is closed to those who are fenced before anybody hears that it has joined.
+        // Close a joining volume to the fenced members before the join is acknowledged.
         let new: Vec<Uuid> = after.volumes.difference(&before.volumes).copied().collect();
         for (name, fenced) in &after.state.fenced {
             if after.members.contains_key(name) {
@@ -401,7 +406,7 @@ impl Domains {
         join_all(refreshes).await;
     }
 
-    /// Has the volumes of a domain opened before others, and waits until their keys are known.
+    /// Has the keeper open the volumes of a domain before other volumes, and waits until their keys are known.
     pub async fn open_first(&self, domain: &Domain) {
         let volumes = volumes::volumes(self, domain);
         let units = Vec::from_iter(
@@ -412,17 +417,18 @@ impl Domains {
         join_all(units.iter().map(|it| boxed(it.open_first()))).await;
     }
 
-    /// Members with a key on a volume of the domain; nobody while that cannot be seen.
+    /// The members that have a key on a volume of the domain. The set is empty while none of the volumes is served.
     pub fn registered(&self, domain: &Domain) -> BTreeSet<String> {
         carry_out::registered(self, domain)
     }
 
-    /// Whether the domain's mailbox has room for what its directory says.
+    /// Checks that the domain's directory of members and volumes fits into its mailbox.
     pub fn check_mailbox(&self, domain: &Domain) -> Result<(), String> {
         mailbox::check(domain, &volumes::volumes(self, domain))
     }
 
-    /// Remembers which boot of a member has access; `None`: that is not known any more. Durable at `Ok`.
+    /// Stores which boot of a member has access. `None` means that the boot is no longer known. The change is durable when this
+    /// returns `Ok`.
     pub async fn remember_boot(
         &self,
         running: &Running,
@@ -432,7 +438,7 @@ impl Domains {
         boots::remember(self, running, member, incarnation).await
     }
 
-    /// Forgets which boots of the members of a domain had access: it is deleted.
+    /// Removes the stored boots of the members of a deleted domain.
     pub async fn forget_boots(&self, domain: Uuid) -> Result<(), PoolError> {
         boots::forget(self, domain).await
     }
@@ -459,7 +465,7 @@ impl Domains {
         domain.is_fenced(member) && service.answers_on_any(&old)
     }
 
-    /// The member that an initiator is, and whether that is fenced.
+    /// Returns the member that an initiator belongs to, as `DOMAIN/MEMBER`, and whether that member is fenced.
     pub fn member_of(&self, tenant: Option<&str>, initiator: &str) -> Option<(String, bool)> {
         self.documents()
             .iter()
@@ -471,7 +477,7 @@ impl Domains {
             })
     }
 
-    /// Keeps in mind who fenced a member, for what its volumes will tell of it.
+    /// Remembers who fenced a member, so that the fence events of the volumes can name that actor. An unfence clears the entry.
     fn note_fencer(&self, domain: &Domain, event: &Event) {
         let Event::Fencing(Attributed { event, by }) = event else {
             return;
@@ -502,7 +508,7 @@ impl Domains {
     }
 }
 
-/// The domain of a document.
+/// Parses and validates the domain that is stored in `document`.
 pub fn parse(document: &DocumentRecord) -> Result<Domain, Failure> {
     let wrong = |why: String| {
         Failure::failed(format!(
@@ -522,10 +528,10 @@ pub fn parse(document: &DocumentRecord) -> Result<Domain, Failure> {
     Ok(domain)
 }
 
-/// The document of a domain.
+/// Encodes a domain as a document of the pool.
 ///
 /// # Errors
-/// In words; nothing of it can fail to be written as JSON.
+/// A message, if the encoding fails. This is not expected, because every field of a domain can be written as JSON.
 pub fn document(
     domain: &Domain,
     extents: Vec<volume_manager::config::Extent>,

@@ -1,4 +1,4 @@
-//! What the fence domains want of a logical unit and of the portals: pure.
+//! Pure functions that compute what the fence domains require of a logical unit and of the portals.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +71,7 @@ fn windows(domain: &Domain) -> BTreeMap<String, Range<u64>> {
     let members = domain.members.values();
     members
         .flat_map(|member| {
-            // A member without a slot, of which there is none, would write nothing.
+            // Every member has a valid slot. If one did not, the empty window would let it write nothing.
             let window = fencing::mailbox::slot_window_bytes(member.slot).unwrap_or(0..0);
             let initiators = member.initiators.iter();
             initiators.map(move |initiator| (initiator.clone(), window.clone()))
@@ -146,7 +146,8 @@ fn fence(policy: &mut UnitPolicy, domain: &Domain) {
     }
 }
 
-/// Initiators that own the volumes by SCSI-2 RESERVE while another member is fenced so: those of members that are not fenced.
+/// The initiators that own the volumes by SCSI-2 RESERVE while a member is fenced with that method: those of the unfenced
+/// members.
 pub(super) fn owners(domain: &Domain) -> Vec<String> {
     let members = domain.unfenced();
     members
@@ -154,7 +155,7 @@ pub(super) fn owners(domain: &Domain) -> Vec<String> {
         .collect()
 }
 
-/// The names of initiators outside their tenant, which are `TENANT/NAME`. Two tenants may use the same initiator name.
+/// Qualifies initiator names with the domain's tenant, as `TENANT/NAME`, because two tenants may use the same initiator name.
 pub(super) fn full_names(domain: &Domain, initiators: &BTreeSet<String>) -> BTreeSet<String> {
     let owner = api::names::tenant::of(&domain.name);
     initiators
@@ -163,7 +164,7 @@ pub(super) fn full_names(domain: &Domain, initiators: &BTreeSet<String>) -> BTre
         .collect()
 }
 
-/// The initiators of a member whose logins are refused, each with why.
+/// The initiators whose logins are refused while `member` is fenced, each with the reason.
 pub(super) fn refused(domain: &Domain, member: &str) -> BTreeMap<String, String> {
     let initiators = full_names(domain, &names_to_fence(domain, member)).into_iter();
     let reason = format!("{member} is fenced in domain {}", domain.name);
@@ -172,8 +173,8 @@ pub(super) fn refused(domain: &Domain, member: &str) -> BTreeMap<String, String>
         .collect()
 }
 
-/// Members whose logins are to be refused from the start: `fabric` has been proven, or was the first to be tried when the
-/// daemon ended.
+/// The fenced members whose logins must be refused as soon as the daemon starts. Either the method `fabric` has proven their
+/// fence, or the fence is unproven and `fabric` is its first method.
 pub(super) fn cut_off(domain: &Domain) -> BTreeSet<&str> {
     let cut = |fenced: &FencedMember| match &fenced.proven {
         Some(method) => *method == Method::Fabric,

@@ -14,7 +14,7 @@ use super::running::Running;
 
 const LIMIT: Duration = Duration::from_millis(QUORUM_LIMIT_MS);
 
-/// Asks for the votes of an epoch; granted means durably.
+/// Asks the quorum device for its votes in an epoch. A grant is durable before it is returned.
 pub(super) async fn ask(
     domains: &Domains,
     running: &Running,
@@ -26,7 +26,7 @@ pub(super) async fn ask(
     }
 }
 
-/// What the quorum device remembers, if it can be reached.
+/// Reads the register of the quorum device.
 pub(super) async fn probe(domains: &Domains, running: &Running) -> Result<QuorumRegister, String> {
     match request(domains, running, QuorumRequest::Read).await? {
         QuorumReply::Register(register) => Ok(register),
@@ -34,12 +34,13 @@ pub(super) async fn probe(domains: &Domains, running: &Running) -> Result<Quorum
     }
 }
 
-/// Lets the quorum device keep a verdict, if it can be reached.
+/// Stores a verdict on the quorum device. A failure is only logged.
 pub(super) async fn tell(domains: &Domains, running: &Running, verdict: &DecidedRace) {
     try_to(domains, running, QuorumRequest::Tell(verdict.clone())).await;
 }
 
-/// Lets the quorum device know that nobody is fenced any more for what it granted up to `epoch`, if it can be reached.
+/// Tells the quorum device that no member is still fenced because of votes that it granted up to `epoch`. A failure is only
+/// logged.
 pub(super) async fn close(domains: &Domains, running: &Running, epoch: u64) {
     let by = running.uuid;
     try_to(domains, running, QuorumRequest::Close { by, epoch }).await;
@@ -52,7 +53,7 @@ async fn try_to(domains: &Domains, running: &Running, wanted: QuorumRequest) {
     }
 }
 
-/// Asks the quorum device, wherever it is.
+/// Sends a request to the domain's quorum device, which is on a device of the pool or at a quorum server.
 async fn request(
     domains: &Domains,
     running: &Running,
@@ -70,14 +71,14 @@ async fn request(
             None => Err("the domain has no quorum device".to_owned()),
         }
     };
-    // On the heap: what reads and writes a page store is large.
+    // Boxed, because the future that reads and writes a page store is large.
     match reactor::timeout(LIMIT, Box::pin(asked)).await {
         Ok(result) => result,
         Err(_) => Err(format!("no answer within {} s", LIMIT.as_secs())),
     }
 }
 
-/// What it changes is durable before the answer.
+/// Applies a request to the register on a device of the pool. Any change is durable before the reply is returned.
 async fn on_device(
     domains: &Domains,
     running: &Running,

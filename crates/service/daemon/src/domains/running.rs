@@ -1,4 +1,4 @@
-//! One domain: what others see of it, and how they speak to the task that runs it.
+//! One running domain: the state that other code can read, and the inbox of the domain's task.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
@@ -18,23 +18,23 @@ use volume_manager::config::Extent;
 use super::policy;
 use super::tell::Askers;
 
-/// What the task of a domain is given.
+/// A message to the task of a domain.
 #[derive(Debug)]
 pub(super) enum Item {
-    /// For the coordinator.
+    /// An input for the coordinator.
     Input(Input),
     /// The node of a fenced member has come back and asks for its access.
     Return {
         /// The member.
         member: String,
-        /// Its incarnation now.
+        /// The ID of the member's current boot.
         incarnation: Uuid,
     },
-    /// The task is to end; it says whether it has, or does not because something is under way and it was asked kindly.
+    /// Asks the task to end. Without `force`, the task refuses while it has work in progress.
     Stop {
-        /// Also when something is under way, which goes on when the domain is taken up again.
+        /// Stop even with work in progress. That work resumes when the domain's task is started again.
         force: bool,
-        /// Whom it is said to.
+        /// Receives whether the task has stopped.
         answer: mpsc::Sender<bool>,
     },
 }
@@ -44,7 +44,7 @@ pub(super) enum Item {
 pub(super) struct Observed {
     /// Why the quorum device cannot be used.
     pub(super) quorum_lost: Option<String>,
-    /// Members whose heartbeat on storage has stopped while others go on.
+    /// The members whose heartbeat in the mailbox has stopped while other heartbeats still advance.
     pub(super) suspects: BTreeSet<String>,
     /// The members that have lost access, and whose I/O in flight hangs.
     pub(super) draining: BTreeSet<String>,
@@ -52,17 +52,17 @@ pub(super) struct Observed {
     pub(super) answers: BTreeMap<String, (Uuid, Reply)>,
 }
 
-/// What an answer is known by: the identity of the request, and for a claim its member, since members choose the identities of
-/// their claims themselves and read each other's.
+/// Identifies a request that awaits a reply: its ID and, for a claim, the member. A claim's ID alone is not enough, because
+/// members choose their own IDs and can read each other's.
 type Asked = (Uuid, Option<String>);
 
 /// A domain and its inbox. The task that empties the inbox is in [`super::task`].
 #[derive(Debug)]
 pub struct Running {
     pub(super) uuid: Uuid,
-    /// What the document holds space with: the region of the quorum device.
+    /// The device space that the domain's document owns: the region of the quorum device.
     pub(super) extents: Vec<Extent>,
-    /// As it is durable.
+    /// The last durable state of the domain.
     domain: Mutex<Arc<Domain>>,
     pub(super) observed: Mutex<Observed>,
     pub(super) askers: Mutex<Askers>,
@@ -74,11 +74,11 @@ pub struct Running {
     /// The last claim of each member that came through the mailbox.
     mailed: Mutex<HashMap<String, Uuid>>,
     ended: AtomicBool,
-    /// One at a time speaks to the quorum device.
+    /// Serializes requests to the quorum device.
     pub(super) quorum: async_lock::Mutex<()>,
-    /// Changes that the volumes do not follow yet.
+    /// Counts the changes of the domain that are not yet applied to all logical units.
     pub(super) following: Following,
-    /// One at a time changes what is remembered of the members' boots.
+    /// Serializes changes to the document of the members' boots.
     pub(super) boots: async_lock::Mutex<()>,
     /// The pool's record of the members' certificates, once it has been read.
     pub(super) certificates: Mutex<Option<Arc<super::certificates::Record>>>,
@@ -106,28 +106,28 @@ impl Running {
         })
     }
 
-    /// The domain as it is durable.
+    /// The last durable state of the domain.
     pub fn domain(&self) -> Arc<Domain> {
         self.domain.lock().clone()
     }
 
-    /// What its document holds space with.
+    /// The device space that the domain's document owns: the region of the quorum device.
     pub fn extents(&self) -> &[Extent] {
         &self.extents
     }
 
-    /// The claim `id` is made for `operator`.
+    /// Records that `operator` made the claim `id`, for the event log.
     pub fn claimed_by(&self, id: Uuid, operator: &Operator) {
         self.askers.lock().claims.insert(id, operator.clone());
     }
 
-    /// What is now done to `member` is done for `operator`.
+    /// Attributes the next fence or unfence of `member` to `operator` in the event log.
     pub fn asked_by(&self, member: &str, operator: &Operator) {
         let mut askers = self.askers.lock();
         askers.members.insert(member.to_owned(), operator.clone());
     }
 
-    /// What was asked for is done, or was done before: what happens to `member` from now on is not for `operator`.
+    /// Undoes `asked_by` once the request is answered, so that later events about `member` are not attributed to `operator`.
     pub fn answered(&self, member: &str, operator: &Operator) {
         let mut askers = self.askers.lock();
         if askers.members.get(member) == Some(operator) {
@@ -144,7 +144,7 @@ impl Running {
         self.observed.lock().quorum_lost.clone()
     }
 
-    /// Whether the heartbeat of a member on storage has stopped while others go on.
+    /// Whether a member's heartbeat in the mailbox has stopped while other heartbeats still advance.
     pub fn is_suspect(&self, member: &str) -> bool {
         self.observed.lock().suspects.contains(member)
     }
@@ -154,13 +154,13 @@ impl Running {
         self.observed.lock().draining.iter().cloned().collect()
     }
 
-    /// Whether all volumes follow what the domain is, and who lost access by that has no I/O in flight, within `patience`. Not to
-    /// be called on a reactor.
+    /// Waits at most `patience` until all logical units match the domain, and the initiators that lost access have no I/O in
+    /// flight. Returns whether that happened in time. Not to be called on a reactor.
     pub fn is_followed_within(&self, patience: Duration) -> bool {
         self.following.wait(patience)
     }
 
-    /// Initiators whose logins are to be refused from the start, and why.
+    /// The initiators whose logins must be refused as soon as the domain is loaded, each with the reason.
     pub(super) fn refused(&self) -> BTreeMap<String, String> {
         let domain = self.domain();
         let cut_off = policy::cut_off(&domain).into_iter();
@@ -186,8 +186,8 @@ impl Running {
         self.wakeup.listen()
     }
 
-    /// Gives `input`, whose answer has the identity `id`; a claim also says whose it is. The receiver ends without an answer
-    /// when the domain is let go of.
+    /// Sends `input` to the coordinator, and returns a receiver for the reply with the ID `id`. For a claim, `member` names the
+    /// claiming member. If the domain stops, the receiver is disconnected without a reply.
     pub fn ask(&self, id: Uuid, member: Option<&str>, input: Input) -> mpsc::Receiver<Reply> {
         let (answer, receiver) = mpsc::channel();
         let asked = (id, member.map(str::to_owned));
@@ -209,18 +209,18 @@ impl Running {
         receiver
     }
 
-    /// Nobody waits for this answer any more.
+    /// Drops the receivers and the operator of the request `id`, because its caller no longer waits for the reply.
     pub fn forget(&self, id: Uuid) {
         self.waiting.lock().retain(|(other, _), _| *other != id);
         self.askers.lock().claims.remove(&id);
     }
 
-    /// The claim `id` came through the mailbox of `member`.
+    /// Records that the claim `id` came through the mailbox slot of `member`, so that the reply is written to the mailbox.
     pub(super) fn mail(&self, id: Uuid, member: &str) {
         self.mailed.lock().insert(member.to_owned(), id);
     }
 
-    /// Hands an answer to those who wait for it.
+    /// Delivers a reply to everything that waits for it: the mailbox, operators' commands, and a guest's preempt.
     pub(super) fn reply(&self, id: Uuid, member: Option<&str>, reply: Reply) {
         if let Some(member) = member
             && self.mailed.lock().get(member) == Some(&id)
@@ -242,7 +242,7 @@ impl Running {
         }
     }
 
-    /// Takes note of what the coordinator tells.
+    /// Updates `quorum_lost` from an event of the coordinator.
     pub(super) fn note(&self, event: &Event) {
         let mut observed = self.observed.lock();
         match event {
@@ -257,7 +257,7 @@ impl Running {
         self.ended.load(SeqCst)
     }
 
-    /// Ends all waiting without an answer: the task has ended.
+    /// Marks the task as ended, and disconnects all waiting requests without a reply.
     pub(super) fn end(&self) {
         self.ended.store(true, SeqCst);
         self.waiting.lock().clear();
@@ -266,7 +266,7 @@ impl Running {
     }
 }
 
-/// Counts changes of a domain that are durable, and that not all volumes follow yet.
+/// Counts the changes of a domain that are durable, but not yet applied to all logical units.
 #[derive(Debug, Default)]
 pub(super) struct Following {
     count: Mutex<usize>,
@@ -287,7 +287,7 @@ impl Following {
         *self.count.lock() > 0
     }
 
-    /// Waits until all volumes follow, `patience` at most; says whether they do. Not to be called on a reactor.
+    /// Waits at most `patience` until all changes are applied, and returns whether they are. Not to be called on a reactor.
     pub(super) fn wait(&self, patience: Duration) -> bool {
         let until = Instant::now() + patience;
         let mut count = self.count.lock();

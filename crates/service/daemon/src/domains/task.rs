@@ -1,4 +1,4 @@
-//! The task of a domain: inputs in, actions out, one after the other.
+//! The task of a domain. It feeds inputs to the coordinator one at a time, and starts the actions that result.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,12 +14,12 @@ use super::{Domains, boots, carry_out, mailbox, tell};
 /// Runs a domain until it is told to stop.
 pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
     let started = Instant::now();
-    // A daemon does not run for half a billion years.
+    // The milliseconds overflow a `u64` only after half a billion years.
     let now_ms = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     let domain = running.domain().as_ref().clone();
     let mut coordinator = Coordinator::resume(domain, now_ms());
     let mailbox = spawn_local(mailbox::run(Arc::clone(&domains), Arc::clone(&running)));
-    // Beside the fences that are to be completed: they do not wait for it.
+    // Load the members' boots in a separate task, so that unfinished fences do not wait for that read.
     let (recalling, recalled) = (Arc::clone(&domains), Arc::clone(&running));
     spawn_detached(async move { boots::recall(&recalling, &recalled).await });
     loop {
@@ -66,7 +66,7 @@ pub(super) async fn run(domains: Arc<Domains>, running: Arc<Running>) {
     }
 }
 
-/// Starts an action; its answer comes through the inbox.
+/// Starts an action. Its result, if it has one, comes back through the domain's inbox.
 fn perform(domains: &Arc<Domains>, running: &Arc<Running>, action: Action) {
     match action {
         Action::Reply { id, member, reply } => running.reply(id, member.as_deref(), reply),
@@ -79,9 +79,9 @@ fn perform(domains: &Arc<Domains>, running: &Arc<Running>, action: Action) {
         }
         other => {
             let (domains, running) = (Arc::clone(domains), Arc::clone(running));
-            // It ends by itself, and a late answer changes nothing.
+            // The task can be detached: it ends by itself, and a result that arrives late changes nothing.
             spawn_detached(async move {
-                // On the heap: some actions are large.
+                // Boxed, because the futures of some actions are large.
                 let work = Box::pin(carry_out::action(&domains, &running, other));
                 if let Some(input) = work.await {
                     running.input(input);

@@ -1,4 +1,4 @@
-//! What a domain does, as events of the log.
+//! Turns the events of a domain's coordinator into events of the log.
 
 use api::events::{Actor, Attributed, Event, FencingEvent, Operator};
 use fencing::Domain;
@@ -6,13 +6,13 @@ use fencing::Domain;
 /// The operators who asked for races and fences.
 #[derive(Debug, Default)]
 pub(super) struct Askers {
-    /// By claim.
+    /// The operator who made each claim, by claim ID.
     pub(super) claims: std::collections::BTreeMap<uuid::Uuid, Operator>,
-    /// By member.
+    /// The operator who asked to fence or unfence each member, by member name.
     pub(super) members: std::collections::BTreeMap<String, Operator>,
 }
 
-/// What the coordinator of `domain` tells, with who made it happen.
+/// Converts an event of the coordinator of `domain` into a log event, and adds who caused it.
 pub(super) fn event_of(domain: &Domain, event: FencingEvent, askers: &mut Askers) -> Event {
     let by = match &event {
         FencingEvent::RaceClaimed { id, .. } => Some(askers.claims.remove(id).map(Actor::Operator)),
@@ -31,7 +31,8 @@ pub(super) fn event_of(domain: &Domain, event: FencingEvent, askers: &mut Askers
     Event::Fencing(Attributed { event, by })
 }
 
-/// The member that has asked for a fence which no operator has asked for. The sender of a preempt is the first heir.
+/// Returns the member whose PREEMPT AND ABORT fenced `member`, for a requested fence that no operator asked for. The sender of a
+/// preempt is stored as the fence's first heir.
 fn preempter(domain: &Domain, member: &str) -> Option<Actor> {
     let fenced = domain.state.fenced.get(member)?;
     let winner = domain.member_of(fenced.heirs.first()?)?;
@@ -44,7 +45,7 @@ fn preempter(domain: &Domain, member: &str) -> Option<Actor> {
     })
 }
 
-/// Who fenced a member in this epoch: the winners of the race that began it, or else the operator, if known.
+/// Returns who fenced a member in `epoch`: the winners of the race that began the epoch, or else the operator, if known.
 pub(super) fn fencer(domain: &Domain, epoch: u64, operator: Option<Operator>) -> Actor {
     let verdict = domain.state.verdict.as_ref();
     let verdict = verdict.filter(|verdict| verdict.epoch == epoch);
@@ -184,7 +185,7 @@ mod tests {
         let operator = Operator::Local { uid: 0, pid: 9 };
         let mut lines = Vec::new();
         for event in told() {
-            // Once by itself, and once as an operator asked for it.
+            // Convert each event twice: without an operator, and with an operator who asked for it.
             let mut asked = Askers::default();
             asked.claims.insert(Uuid::from_u128(7), operator.clone());
             asked.members.insert("c".to_owned(), operator.clone());

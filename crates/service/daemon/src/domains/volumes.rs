@@ -24,7 +24,7 @@ pub(super) fn volumes(domains: &Domains, domain: &Domain) -> Vec<PoolVolume> {
     volumes
 }
 
-/// Carries `order` out on all volumes of a domain at once; the results by name of the volume.
+/// Carries out `order` on all volumes of a domain at once. Returns each volume's name and result.
 pub(super) async fn fence_all(
     domains: &Domains,
     domain: &Domain,
@@ -34,7 +34,7 @@ pub(super) async fn fence_all(
         .iter()
         .map(|volume| (volume.uuid(), volume.record().name.clone()))
         .collect();
-    // Those that the pool does not have are among them: they are served to nobody.
+    // Include the volumes that the pool does not have now. They are served to no initiator.
     let mut all: Vec<Uuid> = domain.volumes.iter().copied().collect();
     if !planted::keeps(planted::Rule::FenceOnEveryVolume) {
         all.pop();
@@ -47,7 +47,8 @@ pub(super) async fn fence_all(
     named.collect()
 }
 
-/// Applies the fences of a domain to the other volumes that its members reach through a grant to it. The results are by name.
+/// Applies the fences of a domain to the other volumes that its members reach through a grant to the domain. Returns each
+/// volume's name and result.
 pub(super) async fn follow_fences_on_granted(
     domains: &Domains,
     domain: &Domain,
@@ -56,7 +57,8 @@ pub(super) async fn follow_fences_on_granted(
     let mut granted = domains.pool.volumes();
     granted.retain(|volume| {
         let (uuid, record) = (volume.uuid(), volume.record());
-        // A grant that is being removed is gone from the record. The unit has it until the I/O under it has ended.
+        // A grant that is being removed is already gone from the volume's record. The logical unit keeps the grant until the I/O
+        // that it allowed has ended.
         let is_in_force = || {
             let unit = domains.target.logical_unit(record.lun);
             unit.is_some_and(|it| {

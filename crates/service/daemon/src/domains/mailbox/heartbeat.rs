@@ -1,19 +1,19 @@
-//! Whose heartbeat on storage has stopped.
+//! Detects members whose heartbeat in the mailbox has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long a heartbeat may stand still while others go on.
+/// How long a member's heartbeat may stay unchanged, while others advance, before the member is suspect.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// When each member's heartbeat was last seen to go on.
+/// Each member's last heartbeat counter, and when that counter was seen to change.
 #[derive(Debug, Default)]
 pub(super) struct Heartbeats {
     members: BTreeMap<String, (u64, Instant)>,
 }
 
 impl Heartbeats {
-    /// A slot shows `beat` at `now`.
+    /// Records that the slot of `member` shows the counter `beat` at `now`.
     pub(super) fn note(&mut self, member: &str, beat: u64, now: Instant) {
         match self.members.get_mut(member) {
             Some((known, _)) if *known == beat => {}
@@ -24,18 +24,18 @@ impl Heartbeats {
         }
     }
 
-    /// The member has stopped in order.
+    /// Forgets a member that has shut down cleanly.
     pub(super) fn forget(&mut self, member: &str) {
         self.members.remove(member);
     }
 
-    /// Forgets those that are not wanted any more.
+    /// Keeps only the members for which `wanted` returns true.
     pub(super) fn keep(&mut self, wanted: impl Fn(&str) -> bool) {
         self.members.retain(|name, _| wanted(name));
     }
 
-    /// Members that have had a heartbeat and stand still while another one goes on. When all stand still it is the storage,
-    /// or a cluster that is down: nobody is suspect.
+    /// The members whose heartbeat has stopped while another member's still advances. If all heartbeats have stopped, the storage
+    /// has failed or the whole cluster is down, so no member is suspect.
     pub(super) fn suspects(&self, now: Instant) -> BTreeSet<String> {
         let still = |at: &Instant| now.saturating_duration_since(*at) >= PATIENCE;
         if self.members.values().all(|(_, at)| still(at)) {
@@ -63,7 +63,7 @@ mod tests {
         assert_eq!(beats.suspects(at(4)), BTreeSet::new());
         beats.note("a", 9, at(5));
         assert_eq!(beats.suspects(at(5)), names(&["b"]));
-        // Everybody stands still: nobody is to be blamed.
+        // All heartbeats have stopped, so no member is suspect.
         assert_eq!(beats.suspects(at(10)), BTreeSet::new());
         beats.note("b", 8, at(11));
         assert_eq!(beats.suspects(at(11)), names(&["a"]));

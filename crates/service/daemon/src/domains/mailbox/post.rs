@@ -1,4 +1,4 @@
-//! What the server writes into a mailbox: pure.
+//! Pure functions that build what the server writes into a mailbox.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::domains::running::Observed;
 
-/// The slots of these members; who is no member has none.
+/// The slots of the named members. Names that are not members are skipped.
 fn slots<'a>(domain: &Domain, names: impl IntoIterator<Item = &'a String>) -> SlotSet {
     let names = names.into_iter();
     names
@@ -21,7 +21,7 @@ fn slots<'a>(domain: &Domain, names: impl IntoIterator<Item = &'a String>) -> Sl
         .collect()
 }
 
-/// The server's area but for its heartbeat and what it says of the directory.
+/// Builds the server's area of the mailbox. The caller fills in `incarnation`, `beat` and `directory_sequence`.
 pub(super) fn head_area(
     domain: &Domain,
     registered: &BTreeSet<String>,
@@ -60,7 +60,7 @@ pub(super) fn head_area(
     }
 }
 
-/// The answer to a claim in the mailbox's words.
+/// Converts the coordinator's reply to a claim into the mailbox's format.
 fn answer(domain: &Domain, claim: Uuid, reply: &Reply) -> Option<Answer> {
     match reply {
         Reply::Claim(answer) => Some(Answer {
