@@ -1,4 +1,5 @@
-//! Whether the daemon before this one stopped by itself: a file is there from the moment that it serves until all is flushed.
+//! Detects whether the previous daemon crashed. A marker file exists from when a daemon starts to serve until it has flushed all
+//! data.
 //!
 //! Only reports depend on the file, so a daemon serves without it on a file system that is full or read-only.
 
@@ -17,19 +18,19 @@ use crate::state_dir::if_room;
 const NAME: &str = "running.json";
 const FILE: StateFile<Running> = StateFile::new(NAME);
 
-/// What the file says.
+/// The content of the marker file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Running {
     pid: u32,
     boot_id: Uuid,
 }
 
-/// The mark of a daemon that serves.
+/// The marker file of a daemon that serves a pool.
 #[derive(Debug)]
 pub struct RunMark(PathBuf);
 
 impl RunMark {
-    /// Marks that this daemon serves, and says how the one before ended; `None` when it stopped by itself.
+    /// Writes the marker file. Also returns how the previous daemon crashed, or `None` if it stopped cleanly.
     ///
     /// # Errors
     /// The state directory cannot be written.
@@ -46,7 +47,7 @@ impl RunMark {
             pid: std::process::id(),
             boot_id,
         };
-        // It is written in place, because even an empty file on a full file system shows a crash.
+        // Write the file in place. On a full file system it may stay empty, but even an empty file reveals a crash.
         let write = || {
             let mut file = File::create(&path)?;
             file.write_all(&serde_json::to_vec(&running)?)?;
@@ -57,7 +58,7 @@ impl RunMark {
         Ok((Self(path), crash))
     }
 
-    /// All is flushed: the next start is not one after a crash.
+    /// Removes the marker file after all data is flushed, so that the next start reports no crash.
     ///
     /// # Errors
     /// The state directory cannot be written.
@@ -66,7 +67,7 @@ impl RunMark {
     }
 }
 
-/// The daemon before this one gave up what it served, which is no crash.
+/// Removes any marker file, so that no crash is reported. This is for a previous daemon that gave up the pool on purpose.
 ///
 /// # Errors
 /// The state directory cannot be written.

@@ -1,9 +1,9 @@
-//! Writing the daemon's log without ever stopping a reactor for long.
+//! Writes the daemon's log without ever blocking a reactor for long.
 //!
 //! A write to standard error blocks while its reader does not read: journald on a stalled disk, a full pipe, a paused terminal.
-//! The reactors that fence and write the heartbeat log too. So one thread writes the log. Whoever logs waits a moment for that
-//! thread, so that lines are normally out before the process ends. While the thread is stuck, nobody waits, and lines are queued
-//! up to a limit.
+//! The reactors that fence and write the heartbeat also log, so a separate thread does the writing. A thread that logs waits
+//! briefly for the writer thread, so that lines are normally written before the process ends. While the writer thread is stuck,
+//! no thread waits for it, and lines are queued up to a limit.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// How long a line is waited for.
+/// How long a thread that logs waits for its line to be written.
 const PATIENCE: Duration = Duration::from_millis(100);
 /// The most lines that are queued. Later ones are counted and dropped.
 const MOST_LINES: usize = 10_000;
@@ -23,7 +23,7 @@ struct State {
     queued: u64,
     written: u64,
     dropped: u64,
-    /// A line was waited for in vain, and the queue has not been empty since.
+    /// Set when the wait for a line times out, and cleared when the queue is empty again.
     is_stuck: bool,
 }
 
@@ -34,7 +34,8 @@ struct Shared {
     has_written: Condvar,
 }
 
-/// Takes whole lines. `None`: no thread could be started, and lines go to standard error directly.
+/// Queues log lines for the writer thread. Each write must be one whole line. Holds `None` if the thread could not be started;
+/// lines then go directly to standard error.
 pub(super) struct LogWriter(Option<Arc<Shared>>);
 
 impl LogWriter {
@@ -105,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// With direct writes this would never end: the pipe is read only afterwards.
+    /// With direct writes this test would hang, because the pipe is read only after all lines are logged.
     #[test]
     fn a_log_that_nobody_reads_stops_nobody_and_tells_what_it_lost() {
         let (reader, writer) = io::pipe().unwrap();

@@ -34,7 +34,7 @@ const PROGRAM: [&str; 14] = [
     "stonith",
 ];
 
-/// Names that released versions have in `RUST_LOG`, and where that code is now.
+/// Module names that released versions accept in `RUST_LOG`, each with the current path of that code.
 const MOVED: [(&str, &str); 10] = [
     ("audit", "daemon::audit"),
     ("certificates", "daemon::certificates"),
@@ -75,13 +75,13 @@ pub fn start() {
         .fmt_fields(fields())
         .with_ansi(false)
         .with_writer((|| recent_log::Writer).with_max_level(tracing::Level::INFO));
-    // It fails when there is a subscriber already, which then serves as well.
+    // `try_init` fails only if a subscriber is already installed, and that subscriber is good enough.
     let _ = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
         .fmt_fields(fields())
         .with_writer(writer.with_filter(|line| restart::allows_log_of(line.target())))
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        // Telling of it would end the thread that logs when the terminal has gone.
+        // Reporting a failed log write would panic the thread that logs, once the terminal is gone.
         .log_internal_errors(false)
         .finish()
         .with(recent)
@@ -131,14 +131,14 @@ fn filter(text: &str) -> Result<Targets, String> {
         .map_err(|error| format!("{error}"))
 }
 
-/// `message name=value`, each in plain text: a line of the log is one line, whatever an initiator calls itself.
+/// Formats a line as `message name=value`, with control characters escaped. So an initiator's name cannot break or forge a line.
 fn fields() -> impl for<'writer> FormatFields<'writer> + Send + Sync + 'static {
     debug_fn(
         |writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug| {
             let value = format!("{value:?}");
             let value = for_people(&value);
             match field.name() {
-                // What the `log` crate adds for itself.
+                // Skip the metadata fields that the `log` crate adds.
                 name if name.starts_with("log.") => Ok(()),
                 "message" => writer.write_str(&plain(&value)),
                 name => write!(writer, "{name}={}", plain(&value)),

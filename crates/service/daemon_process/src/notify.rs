@@ -1,11 +1,10 @@
-//! Telling systemd (sd_notify(3)).
+//! Sends status notifications to systemd (sd_notify(3)).
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends `state` (`READY=1`, `STOPPING=1`) to the service manager, if one is listening. Failing that is no reason
-/// not to serve.
+/// Sends `state` (`READY=1`, `STOPPING=1`) to the service manager, if one is listening. A failure is only logged.
 pub fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
@@ -24,12 +23,12 @@ pub fn notify(state: &str) {
     }
 }
 
-/// Gives a stop that is under way the unit's whole `TimeoutStopSec` again.
+/// Asks systemd for 90 more seconds to finish the start or stop that is in progress.
 pub fn extend_timeout() {
     notify("EXTEND_TIMEOUT_USEC=90000000");
 }
 
-/// Says that files are being read again; `READY=1` ends it.
+/// Tells systemd that the daemon is reloading its files. A later `READY=1` reports the end of the reload.
 pub fn reloading() {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let micros = now.tv_sec.saturating_mul(1_000_000) + now.tv_nsec / 1000;

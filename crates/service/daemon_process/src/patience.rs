@@ -1,7 +1,7 @@
-//! Waiting for what a daemon before us still holds.
+//! Waits for sockets and devices that the previous daemon still holds.
 //!
-//! When a process with io_uring is killed, the kernel ends its operations, and lets go of the sockets and devices
-//! they use, a moment after the process is gone. A restart right after a crash must not fail for that.
+//! When a process that uses io_uring is killed, the kernel ends its operations and releases their sockets and devices only a
+//! moment after the process is gone. A restart right after a crash must not fail because of that delay.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ pub const PATIENCE: Duration = Duration::from_secs(3);
 
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Tries `attempt` until it gives something other than [`FailureKind::Busy`], or `deadline` has passed.
+/// Tries `attempt` until it returns something other than [`FailureKind::Busy`], or `deadline` has passed.
 pub fn until<T>(
     deadline: Instant,
     mut attempt: impl FnMut() -> Result<T, Failure>,

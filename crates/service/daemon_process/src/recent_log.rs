@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use parking_lot::Mutex;
 
-/// How many lines are kept, and how much of each.
+/// How many lines are kept. Each is cut off after `LINE_BYTES` bytes.
 const LINES: usize = 2000;
 const LINE_BYTES: usize = 2000;
 
@@ -16,7 +16,7 @@ pub fn lines() -> Vec<String> {
     RECENT.lock().iter().cloned().collect()
 }
 
-/// Takes whole lines.
+/// Appends to the recent lines. Each write must be one whole line.
 pub(super) struct Writer;
 
 impl Write for Writer {

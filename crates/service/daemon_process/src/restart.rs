@@ -1,4 +1,5 @@
-//! Restarting in the same process: all sockets and devices close at once, and nothing that hangs is waited for.
+//! Restarts the daemon by replacing the program in the same process. All sockets and devices close at once, and the restart does
+//! not wait for anything that hangs.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use host::restart_mark::RestartMark;
 
-/// The variable that tells the program why it was restarted.
+/// The environment variable that tells the program why it was restarted.
 const WHY: &str = "RINGFENCE_STARTED_AGAIN";
 
 /// Why this process was restarted; `None` when it was not.
@@ -15,11 +16,11 @@ pub fn why() -> Option<String> {
     std::env::var(WHY).ok()
 }
 
-/// The variable that is set after the restart that ends the import of a pool.
+/// The environment variable that is set after the restart that completes the import of a pool.
 const AFTER_IMPORT: &str = "RINGFENCE_STARTED_AFTER_IMPORT";
 static ENDS_IMPORT: AtomicBool = AtomicBool::new(false);
 
-/// The next restart ends the import of a pool.
+/// Records that the next restart completes the import of a pool.
 pub fn note_import() {
     ENDS_IMPORT.store(true, Ordering::SeqCst);
 }
@@ -29,10 +30,11 @@ pub fn follows_import() -> bool {
     std::env::var_os(AFTER_IMPORT).is_some()
 }
 
-/// What makes commands wait for a restart of this daemon.
+/// The restart mark in the state directory. While it is set, commands wait for this daemon to restart.
 static MARK: OnceLock<RestartMark> = OnceLock::new();
 
-/// This process is the daemon of `state`. Unless it has restarted itself, a mark that is set there was left behind.
+/// Keeps the restart mark in the state directory `state` from now on. Unless this process comes from a restart, an existing mark
+/// is a leftover of an earlier daemon, and is removed.
 pub fn keep_mark_in(state: &Path) {
     MARK.get_or_init(|| RestartMark::of(state));
     if why().is_none() {
@@ -40,21 +42,23 @@ pub fn keep_mark_in(state: &Path) {
     }
 }
 
-/// A restart has been decided, so commands wait from now on. With `resumes`, they wait until this daemon serves its pool again.
+/// Sets the restart mark, so that commands wait for the coming restart. With `resumes`, they wait until this daemon serves its
+/// pool again.
 pub fn announce(resumes: bool) {
     if let Some(Err(error)) = MARK.get().map(|mark| mark.set(resumes)) {
         tracing::warn!(%error, "commands cannot be made to wait for the restart");
     }
 }
 
-/// The daemon answers commands as a standby. They keep waiting if it is about to take its own pool back.
+/// Called when the daemon starts to answer as a standby. Removes the restart mark, unless the daemon is about to serve its pool
+/// again.
 pub fn stands_by() {
     if !MARK.get().is_some_and(RestartMark::resumes) {
         end_wait();
     }
 }
 
-/// Commands no longer wait: the daemon answers them, or it ends.
+/// Removes the restart mark, so that commands stop waiting. Called when the daemon answers commands again, or exits.
 pub fn end_wait() {
     if let Some(Err(error)) = MARK.get().map(RestartMark::remove) {
         tracing::warn!(%error, "the mark of the restart cannot be removed");
@@ -64,23 +68,25 @@ pub fn end_wait() {
 /// A signal has told the daemon to stop.
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
-/// From now on the program ends where it would restart. The new start would not know of the signal.
+/// Makes any later restart exit instead. Called on a stop signal, which the restarted program would not know about.
 pub(crate) fn never_again() {
     IS_STOPPING.store(true, Ordering::SeqCst);
 }
 
-/// The sockets are being shut down.
+/// Set once a restart has begun to shut down the sockets.
 static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
 
-/// During a restart only this module logs. All listeners and links would report the errors that the restart causes.
+/// Whether the module `target` may log. During a restart only this module may, because all listeners and links would otherwise
+/// report the errors that the restart causes.
 pub(crate) fn allows_log_of(target: &str) -> bool {
     target == module_path!() || !IS_RESTARTING.load(Ordering::SeqCst)
 }
 
-/// Replaces this program by a new start of it, with the same arguments.
+/// Restarts the program in this process, with the same arguments. Exits instead if a stop signal has arrived.
 pub fn start_again(reason: &str) -> ! {
     IS_RESTARTING.store(true, Ordering::SeqCst);
-    // First of all nobody hears anything more: the kernel may have to wait for a disk before it replaces a program.
+    // Shut down the sockets first, so that no peer gets another response. The kernel may have to wait for a disk before it
+    // replaces the program.
     reactor::hang_up();
     if IS_STOPPING.load(Ordering::SeqCst) {
         tracing::warn!(reason, "stopping at once");
@@ -105,12 +111,12 @@ pub fn start_again(reason: &str) -> ! {
         std::env::args_os().collect(),
         environment.collect(),
     );
-    // Whoever supervises the daemon starts it.
+    // Abort, so that the daemon's supervisor starts it again.
     tracing::error!(%error, "the program cannot be restarted");
     std::process::abort()
 }
 
-/// Where this program is; after an upgrade its successor.
+/// The path of this program. After an upgrade, the path leads to the new version.
 fn program() -> PathBuf {
     const GONE: &str = " (deleted)";
     let own = PathBuf::from("/proc/self/exe");
@@ -157,7 +163,7 @@ mod tests {
             link.set_nonblocking(true).unwrap();
             WRITING.wait();
             loop {
-                // As TLS writes. Unlike `write`, this raises SIGPIPE on a socket that was shut down.
+                // TLS uses vectored writes. Unlike `write`, they raise SIGPIPE on a socket that was shut down.
                 drop(link.write_vectored(&[IoSlice::new(b"data")]));
             }
         });

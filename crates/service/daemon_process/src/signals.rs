@@ -1,5 +1,5 @@
-//! Signals: some end the daemon in order, one has it read its files again, and no other ends it. Only SIGKILL and a crash of its
-//! own end it while initiators have I/O under way.
+//! Signal handling. SIGTERM, SIGINT, SIGQUIT and SIGPWR shut the daemon down cleanly, SIGHUP reloads its files, and other signals
+//! have no effect. Only SIGKILL or a crash ends the daemon while initiators have I/O in flight.
 
 use std::ffi::c_int;
 use std::io;
@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// Those that would end a process and mean nothing here. They are caught, not ignored: what is ignored stays so in the fence
-/// agents that the daemon runs.
+/// Signals that would end a process by default, and have no meaning for the daemon. They are caught rather than ignored, because
+/// the fence agents that the daemon runs would inherit an ignored signal.
 const DEAF: [Signal; 9] = [
     Signal::USR1,
     Signal::USR2,
@@ -21,7 +21,7 @@ const DEAF: [Signal; 9] = [
     Signal::IO,
     Signal::STKFLT,
     Signal::XCPU,
-    // A write past a limit of file sizes fails, and the device with it, and no more.
+    // With this signal caught, a write past the file size limit fails only that write and its device, not the daemon.
     Signal::XFSZ,
 ];
 
@@ -31,32 +31,32 @@ const REAL_TIME: std::ops::RangeInclusive<c_int> = 34..=64;
 /// What the daemon is to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// To stop; with why.
+    /// Stop. The text is the reason, such as the name of a signal.
     Stop(&'static str),
-    /// To read the files named on the command line again. It is also what a terminal sends that closes.
+    /// Read the files named on the command line again. This comes from SIGHUP, which a closing terminal also sends.
     Reload,
-    /// To read the marks on the devices now, if it stands by.
+    /// On a standby: read the serving marks on the devices now.
     Look,
-    /// To leave the pool, if it has one, to another server, and to start anew.
+    /// Leave the pool, if the daemon has one, to another server, and restart.
     StartAgain {
-        /// Why.
+        /// The reason for the restart.
         reason: String,
-        /// The key of the server that is to serve next; 0 for whichever comes.
+        /// The key of the server that should take over, or 0 for any server.
         heir: u64,
     },
 }
 
-/// Where orders come in: from signals, and from inside.
+/// Receives the daemon's orders, which come from signals and from the daemon's own threads.
 pub struct Inbox {
     orders: mpsc::Receiver<Order>,
     sender: mpsc::Sender<Order>,
 }
 
 impl Inbox {
-    /// From now on signals come here.
+    /// Installs the signal handlers, and starts the thread that turns signals into orders.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// A handler cannot be installed, or the thread cannot be started.
     pub fn open() -> io::Result<Self> {
         let ours = [SIGTERM, SIGINT, SIGQUIT, Signal::POWER.as_raw(), SIGHUP];
         let deaf = DEAF.iter().map(|signal| signal.as_raw());
@@ -69,14 +69,14 @@ impl Inbox {
         Ok(Self { orders, sender })
     }
 
-    /// Where orders from inside are given.
+    /// Returns a sender through which other threads give orders.
     pub fn sender(&self) -> mpsc::Sender<Order> {
         self.sender.clone()
     }
 
     /// Waits for the next order.
     pub fn wait(&mut self) -> Order {
-        // It ends only when there is no sender, and one is here.
+        // `recv` fails only when no sender is left, and `self` holds one.
         self.orders
             .recv()
             .unwrap_or(Order::Stop("the end of signals"))
@@ -88,7 +88,7 @@ impl Inbox {
     }
 }
 
-/// Turns signals into orders until nobody takes them.
+/// Turns signals into orders until the inbox is dropped.
 fn listen(mut signals: Signals, orders: &mpsc::Sender<Order>) {
     for signal in signals.forever() {
         let order = match signal {

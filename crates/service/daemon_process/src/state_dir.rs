@@ -1,4 +1,4 @@
-//! The state directory and the lock that makes its daemon the only one.
+//! The state directory, and the lock that allows only one daemon to use it.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,7 +9,7 @@ use api::failure::Failure;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-/// The name of the lock file in the state directory. It holds the daemon's process number, for people.
+/// The name of the lock file in the state directory. It holds the daemon's process ID, which is only for information.
 pub const LOCK_NAME: &str = "lock";
 
 /// Makes the state directory (mode 0700) if it is not there.
@@ -29,14 +29,14 @@ pub fn prepare(state: &Path) -> Result<(), Failure> {
     })
 }
 
-/// The lock on a state directory, held as long as it lives; the kernel lets go of it when the process dies.
+/// The lock on a state directory. It is released when this value is dropped, or by the kernel when the process dies.
 #[derive(Debug)]
 pub struct StateLock {
     _file: File,
 }
 
 impl StateLock {
-    /// Takes the lock, or says who has it.
+    /// Takes the lock. If another daemon has it, the error names that process.
     pub fn take(state: &Path) -> Result<Self, Failure> {
         let path = state.join(LOCK_NAME);
         let failed = |error: io::Error| {
@@ -66,7 +66,8 @@ impl StateLock {
     }
 }
 
-/// Ignores that a file which only informs could not be written because its file system is full or read-only. Health reports that.
+/// Turns the error of a full or read-only file system into a logged warning. This is for files that are only informational.
+/// Health reports the state of the file system.
 pub(crate) fn if_room(name: &str, written: io::Result<()>) -> io::Result<()> {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     match written {

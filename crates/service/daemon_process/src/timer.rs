@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use api::failure::{Code, Failure};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// How many threads wait when no task runs. With one, each run would have to start a thread.
+/// How many idle threads are kept. With only one, each run of a task would have to start a thread.
 const SPARE_THREADS: usize = 2;
 
 /// The periodic tasks.
@@ -22,15 +22,15 @@ pub enum Task {
     Carrier,
     /// Prepares a server for its maintenance, and notices its return.
     Maintenance,
-    /// Takes back the disks of servers that return.
+    /// Brings the disks of a returning server back online.
     Servers,
     /// Checks the devices, and keeps the logical units and the documents in step with the pool.
     Chores,
     /// Watches the health of the disks, and stores their checksum errors.
     DiskHealth,
-    /// Judges health for the alerts.
+    /// Evaluates health for the alerts.
     Health,
-    /// Follows the space of thin volumes.
+    /// Monitors the space of thin volumes.
     Space,
     /// Takes scheduled snapshots.
     Schedules,
@@ -72,7 +72,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// Leaves `work` for its next run.
+    /// Stores `work`, and schedules its next run according to `next`.
     fn plan(&mut self, work: Work, next: Next, now: Instant) {
         self.is_running = false;
         (self.work, self.due) = match next {
@@ -120,7 +120,7 @@ struct Shared {
 pub struct Timer(Arc<Shared>);
 
 impl Timer {
-    /// Adds a task. `work` is told whether it was woken, and says when to run it again.
+    /// Adds a task whose first run is at `first`. `work` gets whether the task was woken, and returns when to run it again.
     pub fn add(
         &self,
         task: Task,
@@ -183,7 +183,8 @@ impl Timer {
             if let Some((task, work, is_woken)) = schedule.take_due(Instant::now()) {
                 self.run(&mut schedule, task, work, is_woken);
             } else if schedule.free_threads > SPARE_THREADS {
-                // The others may be waiting for a later time than that of the task which has just run.
+                // Wake the other threads before this one exits. Their timeouts may be later than the next run of the task that
+                // has just run.
                 self.0.changed.notify_all();
                 break;
             } else if let Some(due) = schedule.next_due() {
@@ -211,7 +212,7 @@ impl Timer {
         let ran = MutexGuard::unlocked(schedule, || {
             catch_unwind(AssertUnwindSafe(|| work(is_woken)))
         });
-        // A panic has been logged, and may have left the task's state broken.
+        // A task that has panicked never runs again, because its state may be broken. The panic is already logged.
         let next = ran
             .ok()
             .filter(|_| !schedule.has_stopped)
@@ -226,7 +227,7 @@ impl Timer {
     }
 }
 
-/// A task that only has to wait for a command is repeated soon, and is no cause for a warning.
+/// Logs the failure of a periodic task. A task that only has to wait for a command runs again soon, so it gets no warning.
 pub fn report(failure: &Failure) {
     match failure.code {
         Code::TryAgain => tracing::debug!(%failure, "a background task has to wait"),
