@@ -1,4 +1,4 @@
-//! The disks of this computer that nobody uses: what could be taken into the pool.
+//! Lists the unused disks of this computer, which could be added to the pool.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,14 +10,15 @@ use rustix::fs::OFlags;
 use volume_manager::label::{self, LABEL_AREA_BYTES, LabelError, MIN_DEVICE_BYTES};
 use volume_manager::pool::{Ends, PROBE_BYTES, recognise};
 
-/// What the kernel counts sizes in, whatever the disk's blocks are.
+/// The unit of the sizes in sysfs, regardless of the disk's block size.
 const SECTOR_BYTES: u64 = 512;
-/// Kinds of block devices that are no disks, by the beginnings of their names.
+/// Name prefixes of the block devices that are not disks.
 const NO_DISKS: [&str; 5] = ["ram", "zram", "sr", "fd", "mtdblock"];
-/// Links that are made of numbers alone; others tell a person which disk it is.
+/// Prefixes of the links in `/dev/disk/by-id` that hold only an identifier. Other links are preferred, because they tell a person
+/// which disk it is.
 const NUMBERS: [&str; 4] = ["wwn-", "nvme-eui.", "scsi-3", "lvm-pv-uuid-"];
 
-/// Where the kernel and udev show them.
+/// The folders in which the kernel and udev show this computer's block devices. Tests substitute their own folders.
 pub struct Computer<'a> {
     /// `/sys`
     pub sys: &'a Path,
@@ -35,10 +36,10 @@ impl Default for Computer<'_> {
 }
 
 impl Computer<'_> {
-    /// All that could be taken, by path. What cannot be looked at is left out.
+    /// Lists the disks that could be added to a pool, sorted by path. Disks that are in use or cannot be read are left out.
     ///
     /// # Errors
-    /// The kernel shows no block devices.
+    /// The list of block devices in sysfs cannot be read.
     pub fn available(&self) -> io::Result<Vec<AvailableDisk>> {
         let links = self.links();
         let names = self.names()?;
@@ -63,7 +64,7 @@ impl Computer<'_> {
         self.sys.join("class/block").join(name)
     }
 
-    /// What a file in that folder says.
+    /// The trimmed content of `file` in the sysfs folder of the block device `name`. `None` if it is missing or empty.
     pub(super) fn fact(&self, name: &str, file: &str) -> Option<String> {
         let text = std::fs::read_to_string(self.about(name).join(file)).ok()?;
         Some(text.trim().to_owned()).filter(|text| !text.is_empty())
@@ -71,7 +72,7 @@ impl Computer<'_> {
 
     /// The node of a block device.
     pub(super) fn node(&self, name: &str) -> PathBuf {
-        // In sysfs a slash is an exclamation mark.
+        // sysfs writes a slash in a device's name as an exclamation mark.
         self.dev.join(name.replace('!', "/"))
     }
 
@@ -90,7 +91,7 @@ impl Computer<'_> {
         let size_bytes = self.size_bytes(name)?;
         let node = self.node(name);
         let (content, of_pool) = content(&node, size_bytes).ok()?;
-        // A locked container may hold a device of this pool.
+        // Leave out LUKS containers: a locked one may hold a device of this pool.
         if self.container(&node).is_some() {
             return None;
         }
@@ -106,7 +107,7 @@ impl Computer<'_> {
         })
     }
 
-    /// The links of `/dev/disk/by-id` and where they lead, those first that people can read.
+    /// The links in `/dev/disk/by-id`, each with its target. Links with readable names come first.
     pub(super) fn links(&self) -> Vec<(PathBuf, PathBuf)> {
         let Ok(folder) = std::fs::read_dir(self.dev.join("disk/by-id")) else {
             return Vec::new();
@@ -127,12 +128,13 @@ impl Computer<'_> {
     }
 }
 
-/// What is on a disk that nobody uses; `None` when nothing is. Also whether that is a device of a pool.
+/// Describes the content of an unused disk, or returns `None` for an empty one. Also returns whether the disk is a device of a
+/// pool.
 ///
 /// # Errors
-/// Somebody uses it, or it cannot be read.
+/// The disk is in use, or cannot be read.
 fn content(node: &Path, size_bytes: u64) -> io::Result<(Option<String>, bool)> {
-    // The kernel's exclusive claim (open(2)), let go of at once: whoever wants the disk now is not kept from it.
+    // Test whether the disk is in use with an exclusive open (open(2)). Close it at once, so that other users are not locked out.
     drop(
         OpenOptions::new()
             .read(true)
@@ -165,12 +167,12 @@ fn content(node: &Path, size_bytes: u64) -> io::Result<(Option<String>, bool)> {
 }
 
 fn flags(flags: OFlags) -> i32 {
-    // All flags of open(2) are in the lower half.
+    // The flags of open(2) never use the top bit, so they fit into an `i32`.
     flags.bits() as i32
 }
 
 fn read(disk: &File, offset_bytes: u64, length_bytes: u64) -> io::Result<Vec<u8>> {
-    // At most PROBE_BYTES.
+    // The length is at most `PROBE_BYTES`, so it fits into a `usize`.
     let mut bytes = vec![0; length_bytes as usize];
     disk.read_exact_at(&mut bytes, offset_bytes)?;
     Ok(bytes)
@@ -182,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    /// A computer of files: nodes are files, and what sysfs tells of them.
+    /// Adds a fake disk below `root`: a file as its device node, and files with its sysfs attributes.
     fn add(root: &Path, name: &str, facts: &[(&str, &str)], content: &[u8]) {
         let about = root.join("sys/class/block").join(name);
         std::fs::create_dir_all(about.join("device")).unwrap();
@@ -200,7 +202,7 @@ mod tests {
     #[test]
     fn disks_that_could_be_taken() {
         let root = tempfile::tempdir().unwrap();
-        // Links are followed.
+        // Resolve the root, because the code under test compares paths after it has followed links.
         let root = root.path().canonicalize().unwrap();
         add(
             &root,

@@ -4,7 +4,7 @@ use advice::shell_word;
 use api::failure::Failure;
 use rbd_disk::{Address, OpenError};
 
-/// The failure for an operator.
+/// Turns the error from opening a Ceph image into a failure with advice for the operator.
 pub(super) fn explain(address: &Address, error: &OpenError) -> Failure {
     let message = format!("the image {address} cannot be opened: {error}");
     let (user, pool, image) = (

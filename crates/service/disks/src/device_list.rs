@@ -1,7 +1,8 @@
 //! `STATE/devices.json`: which devices to open at start. Everything else is on the devices themselves.
 //!
-//! An entry is written as *unsettled* before its device joins or leaves the pool, and settled after it, so that a
-//! crash in between loses no device: at start an unsettled one is used if the pool knows it and forgotten if not.
+//! An entry is written as *unsettled* before its device joins or leaves the pool, and is settled afterwards. So a crash in
+//! between loses no device. At the next start, an unsettled device is used if the pool has it, and is removed from the list
+//! otherwise.
 
 pub mod known;
 
@@ -41,7 +42,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// A disk that several computers reach: past the page cache of this one, which the others know nothing of.
+    /// The entry for a disk that several servers reach. A file or block device bypasses the page cache, because the other servers
+    /// know nothing of this server's cache.
     pub fn shared(path: PathBuf) -> Self {
         Self {
             direct: matches!(address(&path), Ok(None)),
@@ -79,8 +81,8 @@ impl Published {
 }
 
 impl DeviceList {
-    /// Reads the list of `state`; there is none before the first device. One that cannot be understood is an
-    /// error: to start without the devices would look as if there were no volumes.
+    /// Reads the list in the state directory `state`. A missing file is an empty list. A file that cannot be parsed is an error,
+    /// because a start without the devices would look as if there were no volumes.
     pub fn load(state: &Path) -> Result<Self, Failure> {
         let entries = FILE
             .load(state)?
@@ -93,8 +95,8 @@ impl DeviceList {
         })
     }
 
-    /// As [`DeviceList::load`], but an empty file is first rebuilt from the identities of the devices. Those do not have the
-    /// secrets of disks over the network, so a list with such a disk is not rebuilt.
+    /// As [`DeviceList::load`], but an empty file is first rebuilt from the identities of the devices. The identities do not
+    /// include the secrets of network disks, so a list with such a disk is not rebuilt.
     ///
     /// A missing file is not rebuilt either, because removing it is how an operator leaves a pool to another server.
     pub fn load_or_rebuild(state: &Path) -> Result<Self, Failure> {
@@ -119,12 +121,12 @@ impl DeviceList {
         Self::load(state)
     }
 
-    /// The pool that this server had, if its list is missing.
+    /// If the device list is missing, returns the recorded identities of the pool that this server had.
     pub fn lost_pool(state: &Path) -> Option<Known> {
         (!FILE.path(state).exists()).then(|| Known::last(state))?
     }
 
-    /// The state directory that it is in.
+    /// The state directory that holds the list.
     pub fn state(&self) -> &Path {
         &self.state
     }
@@ -183,7 +185,7 @@ impl DeviceList {
         self.store(Vec::new())
     }
 
-    /// Settles `path` one way or the other.
+    /// Clears the `unsettled` flag of the entry of `path`.
     pub fn settle(&mut self, path: &Path) -> io::Result<()> {
         let mut entries = self.entries.clone();
         for entry in &mut entries {
@@ -194,7 +196,7 @@ impl DeviceList {
         self.store(entries)
     }
 
-    /// Durable when it returns.
+    /// Replaces the entries, and writes the file. The change is durable when this returns.
     fn store(&mut self, entries: Vec<Entry>) -> io::Result<()> {
         let content = Content {
             version: VERSION,
@@ -209,14 +211,14 @@ impl DeviceList {
             Some(known) => self.know(known),
         };
         if let Err(error) = followed {
-            // The old file does not match the list, so it is ignored. The chores write it again.
+            // The old file of identities no longer matches the list, so it is ignored. A periodic task writes it again.
             tracing::warn!(%error, "the identities of the devices are not recorded");
         }
         Ok(())
     }
 }
 
-/// The list of devices could not be stored.
+/// The failure to report when the list of devices cannot be stored.
 pub fn unwritten(error: &io::Error) -> Failure {
     Failure::failed(format!(
         "the list of devices in the state directory cannot be written: {error}"

@@ -25,10 +25,10 @@ use rustix::io::Errno;
 
 pub use self::remote::{Address, address, lent};
 
-/// What the kernel says of a write that meets a reservation of somebody else (EBADE).
+/// The kernel's error for a write that conflicts with another initiator's reservation (EBADE).
 const CONFLICT: i32 = Errno::BADE.raw_os_error();
 
-/// What it is.
+/// The kind of storage behind a [`Disk`].
 #[derive(Debug)]
 enum Medium {
     /// A file or block device.
@@ -41,7 +41,7 @@ enum Medium {
     Lent(Box<LentDisk>),
 }
 
-/// Is called with a device that another server has taken. If it returns, the operation fails with its error.
+/// A callback for when another server has taken a device. If the callback returns, the operation fails with its original error.
 pub type OnTaken = fn(&dyn fmt::Display);
 
 /// A storage device.
@@ -51,7 +51,7 @@ pub struct Disk {
     on_taken: OnTaken,
 }
 
-/// The same call on whichever it is.
+/// Makes the same call on any kind of medium.
 macro_rules! each {
     ($disk:expr, $inner:ident => $call:expr) => {
         match &$disk.medium {
@@ -121,7 +121,7 @@ impl Disk {
         matches!(&self.medium, Medium::Lent(disk) if disk.is_reconnecting())
     }
 
-    /// Passes the result of an operation on. If another server has taken the device, [`OnTaken`] comes first.
+    /// Returns `result` unchanged. If it shows that another server has taken the device, calls [`OnTaken`] first.
     fn told<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
             && (Taken::is_cause_of(error) || error.raw_os_error() == Some(CONFLICT))
@@ -178,7 +178,7 @@ impl BlockDevice for Disk {
 
     async fn read(&self, offset_bytes: u64, buf: BytesMut) -> (io::Result<()>, BytesMut) {
         let (done, buf) = transfer!(self, disk => disk.read(offset_bytes, buf));
-        // Ceph lets a client that was shut out read no more.
+        // Ceph also refuses the reads of a fenced client, so a read can show that the device was taken.
         (self.told(done), buf)
     }
 
@@ -231,7 +231,7 @@ impl BlockDevice for Disk {
     async fn flush(&self) -> io::Result<()> {
         let flushed = transfer!(self, disk => disk.flush());
         match self.medium {
-            // After a reconnect, whatever was waiting learns that the computer was taken.
+            // After a reconnect, a waiting flush can learn that another server has taken over the lender's disks.
             Medium::Lent(_) => self.told(flushed),
             _ => flushed,
         }
@@ -306,7 +306,7 @@ impl BlockDevice for Disk {
             Medium::File(file) => scsi_client::take(&kernel::paths_of(file).await?, key).await,
             Medium::Iscsi(disk) => disk.take(key).await,
             Medium::Rbd(disk) => disk.take(key).await,
-            // A computer refuses only a server that a newer one has replaced.
+            // A lender refuses a take only if a newer active server has replaced this one.
             Medium::Lent(disk) => self.told(disk.take(key).await),
         }
     }
@@ -333,7 +333,7 @@ impl BlockDevice for Disk {
 }
 
 impl std::fmt::Display for Disk {
-    /// Where it is.
+    /// Shows the device's path or address.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.medium {
             Medium::File(disk) => disk.path().display().fmt(f),
@@ -344,7 +344,8 @@ impl std::fmt::Display for Disk {
     }
 }
 
-/// Where a device is, as it is kept: an address in its one form, or an absolute path, which a relative one is an error for.
+/// Returns a device's location in the form in which it is stored: a normalized address, or an absolute path. A relative path is
+/// an error.
 pub fn kept_form(path: PathBuf) -> Result<PathBuf, Failure> {
     match address(&path)? {
         Some(address) => Ok(address.to_string().into()),

@@ -8,7 +8,7 @@ use volume_manager::pool::jobs::JobError;
 use volume_manager::volume::SnapshotReadError;
 use volume_manager::{PoolError, PoolErrorKind};
 
-/// What the pool says, as a failure.
+/// Converts an error of the pool into a failure with a code and advice.
 pub fn explain(error: &PoolError) -> Failure {
     let kind = match error.kind() {
         PoolErrorKind::NotFound => FailureKind::NotFound,
@@ -44,7 +44,8 @@ pub fn explain(error: &PoolError) -> Failure {
     }
 }
 
-/// What to do when a pool cannot be opened because its copies of the configuration have no majority or contradict one another.
+/// The advice for a pool that cannot be opened because its copies of the configuration are damaged, have no majority, or
+/// contradict one another.
 pub fn way_out(error: &PoolError) -> Option<String> {
     if let PoolError::NotOpened {
         source:

@@ -25,15 +25,15 @@ const NOT_READ: &str = "its SMART data has not been read yet";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskFacts {
-    /// The disks below it, sorted by the kernel's names.
+    /// The disks below the path, sorted by their kernel names.
     pub disks: Vec<PhysicalDisk>,
     /// Why `disks` is empty.
     pub no_disks: Option<String>,
-    /// Whether dm-crypt encrypts what is written to it. That is not known while it does not exist.
+    /// Whether dm-crypt encrypts what is written to the path. This is unknown while the path does not exist.
     pub encryption: Encryption,
-    /// What it waits for, if it does not exist because it is locked.
+    /// If the path is missing because its disk is locked, a message about what it waits for.
     pub locked: Option<String>,
-    /// What is known about it if it is a LUKS container. Only an answer to [`Smart::Skip`] has this.
+    /// Set if the path is a LUKS container. This is checked only with [`Smart::Skip`].
     pub container: Option<Container>,
 }
 
@@ -81,7 +81,8 @@ fn of(computer: &Computer<'_>, path: &Path, smart: Smart) -> DiskFacts {
     };
     DiskFacts {
         disks: computer.physical_disks(&stack, smart),
-        // The folder of a missing file may be a mount point, whose own disk says nothing.
+        // The folder of a missing file may be a mount point that is not mounted. The disk that holds the folder then says nothing
+        // about the file.
         encryption: match path.exists() {
             true => computer.encryption(&stack),
             false => Encryption::Unknown,

@@ -14,16 +14,17 @@ use super::place;
 /// `BTRFS_SUPER_MAGIC`, statfs(2).
 const BTRFS: i64 = 0x9123_683e;
 
-/// Whether a new file takes its space.
+/// When the file system allocates the space of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Space {
-    /// As it is written to.
+    /// As the file is written.
     Sparse,
-    /// Now.
+    /// When the file is created.
     Taken,
 }
 
-/// Makes a file of `size_bytes` that reads as zeroes; durable, with its name. There is none after an error.
+/// Creates a file of `size_bytes` that reads as zeroes. The file and its directory entry are durable on return. After an error,
+/// the new file is removed.
 pub fn create(path: &Path, size_bytes: u64, space: Space) -> Result<(), Failure> {
     place::check(path)?;
     let made = OpenOptions::new()
@@ -36,7 +37,7 @@ pub fn create(path: &Path, size_bytes: u64, space: Space) -> Result<(), Failure>
             fill(&file, size_bytes, space)
                 .and_then(|()| sync_parent(path))
                 .inspect_err(|_| {
-                    // It is ours and empty; if it stays, the error below tells of the path.
+                    // The file is new and holds no data. If it cannot be removed, the error below still names its path.
                     let _ = std::fs::remove_file(path);
                 })
         });
@@ -52,8 +53,8 @@ fn fill(file: &File, size_bytes: u64, space: Space) -> io::Result<()> {
     file.sync_all()
 }
 
-/// On btrfs overwriting takes new space, unless the file says otherwise while it is empty: a fence would fail where guests have
-/// filled the file system.
+/// Turns off copy-on-write on btrfs, which works only while the file is empty. Otherwise each overwrite needs new space, and a
+/// fence would fail once guests have filled the file system.
 fn overwrite_in_place(file: &File) -> io::Result<()> {
     if fstatfs(file)?.f_type as i64 != BTRFS {
         return Ok(());

@@ -20,29 +20,29 @@ use crate::disk::OnTaken;
 use crate::disk::{Address, Disk, address};
 use crate::on_reactor::on_reactor;
 
-/// Where the name of this computer as an initiator is kept by open-iscsi.
+/// The file in which open-iscsi keeps this computer's initiator name.
 const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
-/// How long a target may take to accept a connection when a disk is only looked for.
+/// How long `is_there` waits for an iSCSI target to accept a connection.
 const KNOCK: Duration = Duration::from_secs(1);
 /// For how many paths the last failure is remembered.
 const MOST_FAILURES: usize = 1024;
 
 /// Opens devices.
 pub struct Opener {
-    /// Sessions of disks over the network live there.
+    /// The reactors that run the sessions of network disks.
     reactors: Reactors,
     initiator_name: String,
-    /// Tells this daemon from others of the computer.
+    /// Distinguishes this daemon's sessions from those of other daemons on the same computer.
     port: String,
     on_taken: OnTaken,
     /// Why paths could not be opened at their last attempt, the oldest first.
     failures: Mutex<VecDeque<(PathBuf, Failure)>>,
-    /// Only a daemon has them.
+    /// The links to the other servers. Only the opener of a daemon has them.
     links: Option<Arc<Links>>,
 }
 
 impl Opener {
-    /// For the daemon `server`.
+    /// Creates an opener that logs in to network disks with the identity of `server`.
     pub fn new(reactors: Reactors, server: &Server) -> Self {
         Self {
             reactors,
@@ -54,7 +54,8 @@ impl Opener {
         }
     }
 
-    /// The opener of a daemon: it also opens the disks of the other servers, and reports a device that one of them has taken.
+    /// Extends the opener for a daemon: it can then open the local disks of other servers, and its disks call `on_taken` when
+    /// another server has taken them.
     pub fn in_cluster(self, links: Arc<Links>, on_taken: OnTaken) -> Self {
         Self {
             links: Some(links),
@@ -83,7 +84,7 @@ impl Opener {
         }
     }
 
-    /// Records why the device at `path` could not be opened or found, or that it could.
+    /// Records why the device at `path` could not be opened or found. `None` clears the recorded failure.
     pub fn note(&self, path: &Path, failure: Option<&Failure>) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         failures.retain(|(failed, _)| failed != path);
@@ -95,8 +96,8 @@ impl Opener {
         }
     }
 
-    /// Why a path could not be opened at the last attempt, and what to do. `None` if it could, or if it is a file of a single
-    /// server that is not there.
+    /// Why `path` could not be opened at the last attempt, with advice. `None` if that attempt succeeded, or if a single server's
+    /// file is simply missing.
     pub fn why_not_opened(&self, path: &Path) -> Option<(Option<DeviceCause>, String)> {
         let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, failure) = failures.iter().find(|(failed, _)| failed == path)?;
@@ -104,8 +105,8 @@ impl Opener {
             (FailureKind::Unreachable, _) if crate::disk::lent(path).is_some() => {
                 Some(DeviceCause::Disconnected)
             }
-            // No attempt to open a device ends with these codes. The daemon notes them for a device that it must not try, and
-            // for one whose check has not ended.
+            // A real attempt to open a device never fails with these codes. The daemon records `WrongState` for a device that it
+            // must not try, and `Interrupted` for a device whose check has not ended.
             (_, api::failure::Code::WrongState) => Some(DeviceCause::LeftOut),
             (_, api::failure::Code::Interrupted) => Some(DeviceCause::Hung),
             _ => None,
@@ -131,8 +132,8 @@ impl Opener {
         }
     }
 
-    /// Whether it may be worth opening a device that was not there: its file exists, or its target listens. Whether an image is
-    /// there is known when it is opened.
+    /// A quick check of whether a missing device may be worth opening again: its file exists, or its iSCSI target accepts
+    /// connections. Always true for a Ceph image, which can be checked only by opening it.
     pub fn is_there(path: &Path) -> bool {
         match address(path) {
             Ok(Some(Address::Iscsi(address))) => {
@@ -239,7 +240,7 @@ impl Opener {
     }
 }
 
-/// Whether a new device bypasses the page cache, by the operator's two options and the default for its kind.
+/// Whether a new device bypasses the page cache, given `--direct`, `--page-cache` and the default for its kind.
 ///
 /// # Errors
 /// The options contradict each other, or the device cannot have a page cache.
@@ -270,8 +271,8 @@ pub fn open_to_lend(path: &Path) -> Result<FileDevice, Failure> {
     opened.map_err(|error| explain(path, &error))
 }
 
-/// The name that this computer has as an initiator already, so that what a target grants to it holds here too; else one made of
-/// the computer's name.
+/// Returns this computer's initiator name from open-iscsi, so that a target's existing grants apply to the daemon too. Without
+/// one, derives a name from the host name `computer`.
 fn initiator_name(computer: &str) -> String {
     let file = std::fs::read_to_string(INITIATOR_NAME_FILE).unwrap_or_default();
     named_in(&file).unwrap_or_else(|| {
@@ -289,7 +290,7 @@ fn named_in(file: &str) -> Option<String> {
         .filter_map(|line| line.trim().strip_prefix("InitiatorName="))
         .map(str::trim)
         .find(|name| iscsi_name::normal(name).is_ok())
-        // As it is written: tgt compares the names in its access lists with regard to case.
+        // Do not normalize the name: tgt compares the names in its access lists case-sensitively.
         .map(str::to_owned)
 }
 

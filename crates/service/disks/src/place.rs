@@ -1,4 +1,4 @@
-//! Whether a device's file can stay where it is named: what the mounts of this process say of its path.
+//! Checks the path of a device's file against the mounts of this process: private temporary folders and read-only mounts.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ const MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 struct Mount {
     /// The folder of the file system that is mounted.
     root: String,
-    /// Where.
+    /// The mount point.
     point: PathBuf,
     read_only: bool,
     file_system: String,
@@ -25,8 +25,7 @@ struct Mount {
     source: PathBuf,
 }
 
-/// Refuses a file that goes with this process: one in a /tmp that systemd made for the service alone, and deletes when it
-/// stops.
+/// Refuses a file in a private /tmp or /var/tmp, which systemd creates for this service alone and deletes when the service stops.
 pub fn check(path: &Path) -> Result<(), Failure> {
     if address(path)?.is_some() {
         return Ok(());
@@ -45,13 +44,13 @@ pub fn check(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Why nothing can be written at `path`, where a mount of this process says it; with what to do.
+/// Returns a failure with advice if `path` is on a mount that is read-only for this process.
 pub fn read_only(path: &Path) -> Option<Failure> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let path = resolved(path);
     let mount = mount_of(&mounts, &path).filter(|mount| mount.read_only)?;
     let point = mount.point.display();
-    // What the rest of the computer may write, only this service may not.
+    // If the mount is writable for process 1, it is the service's unit that makes it read-only.
     let computer = std::fs::read_to_string("/proc/1/mountinfo").ok();
     let computer = computer
         .as_deref()
@@ -74,7 +73,7 @@ pub(crate) fn file_system_of(path: &Path) -> Option<(String, PathBuf)> {
     mount_of(&mounts, &resolved(path)).map(|mount| (mount.file_system, mount.source))
 }
 
-/// The path without links, as far as it exists.
+/// Resolves the symbolic links in the part of `path` that exists.
 fn resolved(path: &Path) -> PathBuf {
     let existing = path.ancestors().find_map(|folder| {
         let real = folder.canonicalize().ok()?;
@@ -86,7 +85,7 @@ fn resolved(path: &Path) -> PathBuf {
     existing.unwrap_or_else(|| path.to_owned())
 }
 
-/// Whether process 1 has something else there.
+/// Whether process 1 sees a different directory at `folder` than this process does.
 fn differs_from_the_computer(folder: &Path) -> bool {
     let Ok(below) = folder.strip_prefix("/") else {
         return false;
@@ -109,7 +108,7 @@ fn is_private(mounts: &str, path: &Path, differs: impl Fn(&Path) -> bool) -> boo
         return false;
     };
     let bound = mount.root.split('/').any(|part| part.starts_with(PRIVATE));
-    // `PrivateTmp=disconnected` is a file system in memory of its own.
+    // With `PrivateTmp=disconnected`, the service gets its own in-memory file system.
     let temporary = ["/tmp", "/var/tmp"].map(Path::new);
     let disconnected = temporary.contains(&mount.point.as_path())
         && MEMORY.contains(&mount.file_system.as_str())
@@ -117,7 +116,8 @@ fn is_private(mounts: &str, path: &Path, differs: impl Fn(&Path) -> bool) -> boo
     bound || disconnected
 }
 
-/// The mount that a path without links is on: the last of the longest.
+/// The mount that holds `path`, which must have no symbolic links. The longest matching mount point wins, and among equal ones
+/// the last, which hides the others.
 fn mount_of(mounts: &str, path: &Path) -> Option<Mount> {
     let over = mounts.lines().filter_map(parse);
     over.filter(|mount| path.starts_with(&mount.point))
@@ -141,7 +141,7 @@ fn parse(line: &str) -> Option<Mount> {
     })
 }
 
-/// Blanks, tabs, line ends and backslashes are there as `\` and three octal digits.
+/// Decodes a field of mountinfo, in which spaces, tabs, newlines and backslashes are written as `\` and three octal digits.
 fn unescaped(field: &str) -> String {
     [
         (r"\040", " "),
@@ -181,7 +181,7 @@ mod tests {
         }
         assert!(!private(SERVICE, "/var/lib/disk", true));
         assert!(!private(SERVICE, "/tmpfiles/disk", true));
-        // Disconnected: it has no name, but nobody else sees it.
+        // `PrivateTmp=disconnected`: the mount has no `systemd-private-` name, but process 1 does not see it.
         assert!(private(COMPUTER, "/tmp/disk", true));
         assert!(!private(COMPUTER, "/srv/disk", true));
     }

@@ -32,8 +32,8 @@ impl<K, V> Default for Readings<K, V> {
 }
 
 impl<K: Ord + Clone + Send + 'static, V: Clone + Send + 'static> Readings<K, V> {
-    /// Starts a reading, unless one is running. If there is a value, `is_due` decides from it and from its age. `read` gets that
-    /// value.
+    /// Starts a reading of `key` in the background, unless one is running. If the key has a value already, `is_due` decides from
+    /// that value and its age whether to read again. `read` gets the previous value.
     pub fn refresh(
         &self,
         key: K,

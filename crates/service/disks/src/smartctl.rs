@@ -21,7 +21,8 @@ pub(crate) use self::report::clean;
 const PERIOD: Duration = Duration::from_secs(300);
 /// smartctl is killed after this time.
 const LIMIT: Duration = Duration::from_secs(30);
-/// How long an answer is waited for. A process that waits for a disk in the kernel outlives its kill.
+/// How long to wait for smartctl's answer. This limit is needed besides the kill, because a process that waits for a disk in the
+/// kernel does not end when it is killed.
 pub const PATIENCE: Duration = Duration::from_secs(32);
 
 /// The value of `serve --smartctl`.
@@ -117,9 +118,10 @@ fn run(program: &Path, node: &Path, limit: Duration) -> Result<Report, String> {
         "--attributes",
     ];
     arguments.extend_from_slice(match name.contains("/nvme") {
-        // The limits of the temperature.
+        // For an NVMe disk, this option adds the temperature limits.
         true => &["--capabilities"][..],
-        // The wear and the temperature limit of a SATA disk, the errors and defects of a SAS disk, and the self-tests of both.
+        // These logs have the wear and temperature limit of a SATA disk, the errors and defects of a SAS disk, and the self-tests
+        // of both.
         false => &[
             "--log=ssd",
             "--log=devstat,5",

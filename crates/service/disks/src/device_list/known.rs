@@ -32,13 +32,14 @@ pub struct Known {
 /// A device of the pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownDevice {
-    /// What its label says.
+    /// The device's identity, from its label.
     pub uuid: Uuid,
     /// Where it was last opened. Another device may be there now.
     pub path: PathBuf,
     /// It is opened with O_DIRECT.
     pub direct: bool,
-    /// An import did not name it. After the import of a copy of the pool, a disk with its label belongs to the original.
+    /// Set if the import of the pool did not name this device. If a copy of the pool was imported, a disk with this device's
+    /// label belongs to the original pool, and must not be used.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_left_out: bool,
 }
@@ -57,7 +58,7 @@ impl KnownDevice {
 
 #[derive(Serialize, Deserialize)]
 struct Content {
-    /// Seconds and nanoseconds.
+    /// The modification time of `devices.json` when this file was written, as seconds and nanoseconds.
     list_modified: (i64, i64),
     #[serde(flatten)]
     known: Known,
@@ -85,18 +86,19 @@ impl Known {
         self.get(device).is_some()
     }
 
-    /// What the file says, if it belongs to the list as that is now. Without it, the labels at the listed paths tell the pool.
+    /// Reads the file, unless the device list has changed since it was written. Without the file, the labels at the listed paths
+    /// identify the pool.
     pub fn load(state: &Path) -> Option<Self> {
         let content = FILE.load_or_ignore(state)?;
         (content.list_modified == list_modified(state).ok()?).then_some(content.known)
     }
 
-    /// What the file says, whatever has happened to the list since.
+    /// Reads the file, even if the device list has changed since it was written.
     pub(super) fn last(state: &Path) -> Option<Self> {
         Some(FILE.load_or_ignore(state)?.known)
     }
 
-    /// How the devices were last opened, without their secrets. A path that two devices have had comes once.
+    /// The entries with which the devices were last opened, without their secrets. A path that two devices have had appears once.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         let mut seen = std::collections::BTreeSet::new();
         let listed = self
@@ -110,7 +112,7 @@ impl Known {
         })
     }
 
-    /// Writes the file for the list as that is now.
+    /// Writes the file, with the current modification time of the device list.
     pub fn store(&self, state: &Path) -> io::Result<()> {
         let content = Content {
             list_modified: list_modified(state)?,

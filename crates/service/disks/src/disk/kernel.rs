@@ -1,5 +1,5 @@
-//! Disks of this computer's kernel that several computers reach: SCSI disks, and multipath devices over them. Reservations are
-//! made on each path by itself: through the multipath device a path that fails would take the key from all.
+//! Shared disks that this server reaches through its kernel: SCSI disks, and multipath devices over them. Reservation commands
+//! are sent on each path separately. Through the multipath device, one failing path would remove the key from all paths.
 //!
 //! The callers run on the reactor that writes the heartbeat. While a path is in error recovery, the kernel blocks `open`, `close`
 //! and SG_IO on it. So each path has a thread that opens it, sends its commands and closes it.
@@ -21,7 +21,7 @@ use super::threads::{self, Reply};
 
 /// How long a command may take.
 const LIMIT: Duration = Duration::from_secs(5);
-/// How often a command is sent again that was refused for a reason that passes.
+/// How many times a command is retried after the disk has refused it for a temporary reason.
 const MOST_REFUSALS: u32 = 20;
 /// How long the other paths may take after the first one has answered.
 const GRACE: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ impl DiskPath {
             data_in_bytes,
         };
         let (reply, answer) = Reply::new();
-        // If the thread has ended, the reply is dropped here, and the answer says so.
+        // If the thread has ended, `reply` is dropped here, and `answer` returns an error.
         drop(self.commands.send((command, reply)));
         answer.await
     }
@@ -119,11 +119,12 @@ impl Ask for DiskPath {
     }
 }
 
-/// The paths to a device that can be taken from other computers, as far as they answer. It waits until one does; the caller sets
-/// the limit.
+/// Opens the paths to a device that supports reservations, and returns the paths that answer. Waits until one path answers, so
+/// the caller must set a time limit.
 ///
 /// # Errors
-/// `Unsupported`, with the reason: nothing could keep others from it. Otherwise why no path answers.
+/// `Unsupported`, with the reason, if the device has no reservations that could block other servers. Otherwise, the reason why no
+/// path answers.
 pub async fn paths_of(device: &FileDevice) -> io::Result<Vec<DiskPath>> {
     if !device.is_block_device() {
         return Err(unsupported("it is a local file"));
@@ -136,8 +137,8 @@ pub async fn paths_of(device: &FileDevice) -> io::Result<Vec<DiskPath>> {
 
 /// Asks all paths at once, and leaves out those that fail or are late.
 ///
-/// A late path has been sent INQUIRY at most. If a registration waited in its error recovery instead, that could reach the disk
-/// after another server has taken it.
+/// At most an INQUIRY is pending on a late path. A registration that waited there during error recovery could reach the disk
+/// after another server has taken the disk.
 async fn answering<N: Node>(
     names: &[PathBuf],
     open: impl Fn(&Path) -> io::Result<N> + Clone + Send + 'static,
@@ -199,7 +200,7 @@ fn names_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
         }
         Err(_) => vec![folder.to_owned()],
     };
-    // Only SCSI disks have a level of SCSI.
+    // Only SCSI disks have the attribute `scsi_level`.
     if !below
         .iter()
         .all(|disk| disk.join("device/scsi_level").exists())
@@ -247,13 +248,13 @@ mod tests {
 
     impl Drop for Recording {
         fn drop(&mut self) {
-            // As `close` does while the disk is in error recovery.
+            // Block, as `close` does while the disk is in error recovery.
             drop(self.recovery.read());
             self.seen.send((self.name.clone(), None)).unwrap();
         }
     }
 
-    /// Were any of the calls made on the reactor, or one path after the other, this would never end.
+    /// This test would hang if any call ran on the reactor, or if the paths were tried one after the other.
     #[test]
     fn paths_in_error_recovery_hold_up_nothing_and_get_no_late_command() {
         let recovery = Arc::new(RwLock::new(()));
@@ -287,7 +288,7 @@ mod tests {
         })
         .unwrap();
         drop(in_recovery);
-        // It ends when all threads have ended.
+        // The iterator ends when the threads of all paths have ended.
         let mut seen: Vec<_> = all_seen.iter().collect();
         seen.sort();
         let seen: Vec<_> = seen
@@ -305,7 +306,7 @@ mod tests {
         assert_eq!(seen, expected);
     }
 
-    /// A folder as sysfs has it.
+    /// Creates a fake sysfs folder for a block device, with these files.
     fn disk(root: &Path, name: &str, files: &[(&str, &str)]) -> PathBuf {
         let folder = root.join(name);
         for (file, content) in files {

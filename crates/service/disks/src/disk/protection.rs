@@ -33,7 +33,7 @@ impl Disk {
         parse_mode_data(ModeSize::Six, &data).is_ok_and(|mode| mode.write_protected)
     }
 
-    /// Whether it is a LUN of an iSCSI target that is not a ringfence.
+    /// Whether the disk is a LUN of an iSCSI target other than ringfence.
     pub fn is_foreign_lun(&self) -> bool {
         matches!(&self.medium, Medium::Iscsi(disk) if !disk.facts().product.starts_with(OWN_VENDOR))
     }

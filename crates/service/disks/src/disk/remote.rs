@@ -5,7 +5,7 @@ use std::path::Path;
 
 use api::failure::Failure;
 
-/// Where such a disk is.
+/// The address of a network disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
     /// A logical unit of an iSCSI target.
@@ -17,7 +17,7 @@ pub enum Address {
 }
 
 impl Address {
-    /// Whether it takes a secret of its own. Those of Ceph are in its keyrings.
+    /// Whether the disk needs a secret file. A Ceph image does not, because Ceph's secrets are in its keyrings.
     pub fn needs_secret(&self) -> bool {
         matches!(self, Address::Iscsi(address) if address.user.is_some())
     }
@@ -36,7 +36,7 @@ impl fmt::Display for Address {
 /// The address in a device's path; `None` for a file or block device.
 ///
 /// # Errors
-/// It is meant to be an address, and is wrong.
+/// The path has the form of an address, but is not a valid one.
 pub fn address(path: &Path) -> Result<Option<Address>, Failure> {
     let text = path.to_string_lossy();
     let wrong = |error: &dyn fmt::Display| Failure::usage(format!("{text}: {error}"));

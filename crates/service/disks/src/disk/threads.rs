@@ -52,14 +52,14 @@ pub fn start(path: &Path, work: impl FnOnce() + Send + 'static) -> io::Result<()
     started.map(drop)
 }
 
-/// Where a thread puts one result for a task.
+/// The sending end through which a thread passes one result to an async task.
 pub(super) struct Reply<T>(MutexGuardArc<Option<io::Result<T>>>);
 
 impl<T: Send> Reply<T> {
     /// The reply, and the future that waits for it.
     pub(super) fn new() -> (Self, impl Future<Output = io::Result<T>>) {
         let slot = Arc::new(async_lock::Mutex::new(None));
-        // Nobody else has the new lock, so this does not wait.
+        // The lock was just created, so this does not block.
         let reply = Self(slot.lock_arc_blocking());
         let result = async move {
             let result = slot.lock().await.take();
@@ -68,7 +68,7 @@ impl<T: Send> Reply<T> {
         (reply, result)
     }
 
-    /// Whether the future still exists.
+    /// Whether the future that waits for this reply still exists.
     pub(super) fn is_wanted(&self) -> bool {
         Arc::strong_count(MutexGuardArc::source(&self.0)) > 1
     }

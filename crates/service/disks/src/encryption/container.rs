@@ -19,7 +19,8 @@ use crate::stack::names_in;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Where LUKS2 may have its secondary header, in KiB (LUKS2 On-Disk Format Specification, table 1).
 const SECONDARY_KIB: [u64; 9] = [16, 32, 64, 128, 256, 512, 1024, 2048, 4096];
-/// The fields of a header. LUKS1 and LUKS2 have the UUID at the same place, and only LUKS2 has the header's own offset.
+/// The byte ranges of two fields of a LUKS header. LUKS1 and LUKS2 have the UUID at the same place. Only LUKS2 has the field with
+/// the header's own offset.
 const UUID: std::ops::Range<usize> = 168..204;
 const OWN_OFFSET: std::ops::Range<usize> = 256..264;
 
@@ -31,15 +32,16 @@ pub struct Container {
     pub mapping: Option<String>,
     /// Whether it is unlocked.
     pub is_open: bool,
-    /// The disk has not answered in time, so it only may be a container.
+    /// The disk has not answered in time, so it is not known whether it is a container.
     pub is_silent: bool,
 }
 
 impl Container {
-    /// Why the container at `path` cannot become a device. `force` overrides that only for one that its server does not use.
+    /// Why the container at `path` cannot become a device, or `None` if it can. `force` overrides the refusal only for a
+    /// container that is neither open nor listed in `/etc/crypttab`.
     pub fn refusal(&self, path: &str, force: bool) -> Option<Failure> {
         if self.is_silent && self.mapping.is_none() {
-            // Without `force`, the pool refuses whatever it finds when the disk answers.
+            // Only `force` needs this refusal. Without it, the pool refuses a disk with any content once the disk answers.
             let failure = Failure::refused(format!(
                 "{path} is slow to answer, and may be a LUKS container"
             ));
@@ -84,13 +86,13 @@ impl Computer<'_> {
             });
         }
         let ((sender, receiver), owned) = (mpsc::channel(), node.clone());
-        // Nobody may be waiting any more.
+        // Sending fails if the caller has stopped waiting.
         let started = threads::start(path, move || drop(sender.send(luks_uuid(&owned))));
         let answer = started
             .ok()
             .and_then(|()| receiver.recv_timeout(PATIENCE).ok());
         let (is_silent, uuid) = (answer.is_none(), answer.flatten());
-        // A container with a detached header is known only by its entry.
+        // A container with a detached header can be recognized only by its entry in `/etc/crypttab`.
         let listed = host::mounts::table(crypttab).find_map(|fields| {
             let (name, source) = (fields.first()?, fields.get(1)?);
             let has_uuid = uuid
@@ -133,9 +135,10 @@ impl Computer<'_> {
     }
 }
 
-/// The UUID in a LUKS header of the disk or file. A device of a pool has none, whatever an earlier user has left on it.
+/// The UUID in a LUKS header of the disk or file. A device of a pool has none, even if a secondary header is left from earlier
+/// use.
 fn luks_uuid(path: &Path) -> Option<String> {
-    // All flags of open(2) are in the lower half.
+    // The flags of open(2) never use the top bit, so they fit into an `i32`.
     let flags = OFlags::NONBLOCK.bits() as i32;
     let kind = std::fs::metadata(path).ok()?.file_type();
     if !kind.is_file() && !kind.is_block_device() {

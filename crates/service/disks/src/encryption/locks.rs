@@ -1,4 +1,5 @@
-//! `STATE/device-locks.json`: the LUKS containers below this server's devices, by which a locked disk is told from a lost one.
+//! `STATE/device-locks.json`: the LUKS containers below this server's devices. The record distinguishes a locked disk from a lost
+//! one.
 //!
 //! Nothing on a locked disk can be read, so the containers are recorded while the device is there. A missing device is *locked*
 //! while one of its containers is attached and not open, and for a few minutes after all have been opened. Otherwise it is lost,
@@ -22,7 +23,7 @@ const FILE: StateFile<BTreeMap<PathBuf, Below>> = StateFile::new("device-locks.j
     .without_secrets()
     .advice("a locked disk counts as missing until it has been unlocked once");
 
-/// The most paths that are recorded. Those of former devices make room for new ones.
+/// The most paths that are recorded. At this limit, the paths whose containers are no longer attached are dropped.
 const MAX_PATHS: usize = 1024;
 
 /// How long a path may take to appear after its containers are unlocked. Then it counts as missing.
@@ -31,10 +32,10 @@ const APPEARING: Duration = Duration::from_secs(300);
 /// The paths that are missing although their containers are unlocked, and since when.
 static UNLOCKED: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
 
-/// It is held from reading the file to writing it.
+/// Held from reading the file until writing it, so that no concurrent change is lost.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// What must be there before a path exists.
+/// The LUKS containers that must be open, and the file system that must be mounted, before a device's path exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Below {
     containers: Vec<Luks>,
@@ -60,7 +61,7 @@ fn luks_of(dm_uuid: &str) -> Option<(Uuid, &str)> {
     Some((uuid.parse().ok()?, mapping))
 }
 
-/// The record of one server.
+/// One server's record of the LUKS containers below its devices.
 pub struct Locks<'a> {
     state: &'a Path,
     computer: Computer<'a>,
@@ -114,7 +115,8 @@ impl<'a> Locks<'a> {
         }
     }
 
-    /// What the device at `path` waits for, and what to do. `None` if it is there, or missing for another reason.
+    /// If the device at `path` is locked, returns a message about what it waits for and what to do. `None` if the device exists,
+    /// or is missing for another reason.
     pub fn awaited(&self, path: &Path) -> Option<String> {
         self.awaited_at(path, Instant::now())
     }
@@ -238,7 +240,7 @@ mod tests {
         write(&volume, "");
         assert_eq!(locks.awaited(&volume), None);
 
-        // A plain disk has taken its place.
+        // An unencrypted disk has replaced the container below the file.
         locks.record(&file, &[disk], None);
         assert_eq!(locks.awaited(&file), None);
     }

@@ -1,8 +1,8 @@
 //! Whether dm-crypt encrypts what is written to a path.
 //!
 //! The name and the UUID of a mapping prove nothing: cryptsetup gives the same kind to a mapping with the null cipher, and to one
-//! that is only partly encrypted yet. Only the mapping's table tells. `dmsetup` prints it without the key, so no key enters this
-//! process.
+//! that is only partly encrypted yet. Only the mapping's table shows whether data is encrypted. `dmsetup` prints it without the
+//! key, so no key enters this process.
 
 pub mod container;
 pub mod locks;
@@ -18,7 +18,7 @@ use crate::stack::KernelDevice;
 /// How long `dmsetup` may take.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Gives the table of the device-mapper device with a kernel name.
+/// Returns the table of the device-mapper device that has the given kernel name.
 type Tables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl Computer<'_> {
@@ -66,7 +66,7 @@ impl Computer<'_> {
             };
         }
         let below = worst(device.below.iter().map(of));
-        // LVM, multipath and kpartx name their mappings, and never encrypt.
+        // The mappings of LVM, multipath and kpartx have these UUID prefixes, and never encrypt.
         let is_other_kind = |uuid: &str| {
             ["LVM-", "mpath-", "part"]
                 .iter()
@@ -99,7 +99,7 @@ impl Computer<'_> {
     }
 }
 
-/// The encryption of something that consists of `parts`.
+/// The encryption of a device that consists of `parts`: that of its least protected part.
 fn worst(parts: impl Iterator<Item = Encryption>) -> Encryption {
     let rank = |part: &Encryption| match part {
         Encryption::Encrypted => 0,
@@ -177,14 +177,14 @@ mod tests {
                 "0 2048 integrity 8:0 0 4 J 1 internal_hash:crc32c\n".to_owned(),
                 Plain,
             ),
-            // It is being encrypted in place.
+            // The device is being encrypted in place, so a part of it is still plain.
             (format!("{aes}2048 2048 linear 8:0 34816\n"), Plain),
             (String::new(), Unknown),
         ] {
             assert_eq!(judge(&mapping, Some(&table)), expected, "{table}");
         }
         assert_eq!(judge(&mapping, None), Unknown, "without dmsetup");
-        // Its key is being changed, and a part of it lies on another mapping.
+        // The device's key is being changed, and a part of the device lies on another encrypted mapping.
         let table = format!("{aes}2048 2048 linear 253:0 0\n");
         assert_eq!(
             judge(&on("dm-1", "CRYPT-SUBDEV-2", &[&disk, &luks]), Some(&table)),

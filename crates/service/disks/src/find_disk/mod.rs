@@ -53,7 +53,7 @@ impl Kind {
         found.map_or(Self::Plain, |(start, _)| Self::Stacked(start))
     }
 
-    /// Of a path that may lead nowhere now.
+    /// The kind of the block device at `path`. If the path no longer exists, its name decides.
     fn of_path(computer: &Computer<'_>, path: &Path) -> Self {
         let path = path
             .canonicalize()
@@ -73,7 +73,7 @@ impl Kind {
     }
 }
 
-/// `path`, or what it points to if it is a link that somebody keeps outside `/dev`.
+/// Returns `path`, or its target if `path` is a symbolic link outside `/dev`.
 fn in_dev(computer: &Computer<'_>, path: &Path) -> PathBuf {
     match std::fs::read_link(path) {
         Ok(target) if !path.starts_with(computer.dev) => path.with_file_name("").join(target),
@@ -93,7 +93,8 @@ pub fn is_block_device(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|it| it.file_type().is_block_device())
 }
 
-/// Whether a name leads to the same disk after a reboot. A copy of a disk can take the links that udev makes of its content.
+/// Whether `path` leads to the same disk after a reboot. The links that udev derives from a disk's content are not stable,
+/// because a copy of the disk can take them over.
 fn is_stable(computer: &Computer<'_>, path: &Path) -> bool {
     let path = in_dev(computer, path);
     let folders = [
@@ -111,7 +112,7 @@ fn is_stable(computer: &Computer<'_>, path: &Path) -> bool {
 struct Disks<'a> {
     computer: Computer<'a>,
     scanned: std::cell::OnceCell<Arc<Vec<Labelled>>>,
-    /// An earlier scan will do if no device has changed since.
+    /// Whether an earlier scan may be reused if no device has changed since.
     recent: bool,
 }
 
@@ -140,7 +141,7 @@ impl<'a> Disks<'a> {
         })
     }
 
-    /// What the label at `path` says. `None`: there is nothing, no label, or only a part of a stacked device.
+    /// Reads the label at `path`. `None` if the path does not exist, has no label, or lies below a stacked device.
     fn at(&self, path: &Path) -> std::io::Result<Option<Identity>> {
         if is_below_another(&self.computer, path) {
             return Ok(None);
@@ -160,7 +161,8 @@ impl<'a> Disks<'a> {
         devices
     }
 
-    /// Where the device is that was at `path`, which has `there` now.
+    /// Finds the current path of the device `wanted`, which was last at `path`. `there` is the result of reading the label at
+    /// `path` now.
     fn locate(
         &self,
         wanted: Identity,
@@ -193,7 +195,7 @@ impl<'a> Disks<'a> {
                 nodes()
             ))
             .advise("start multipathd, or choose a path: ringfence device online NAME --path PATH")),
-            // Opening it tells what is wrong with it.
+            // The old path cannot be read. Return it anyway, so that opening it reports the real error.
             [] if there.is_err() => Ok(path.to_owned()),
             [] => Err(Failure::not_found(format!(
                 "{} does not have the device's label, and neither does any other disk of this server",
@@ -213,8 +215,8 @@ impl<'a> Disks<'a> {
         pools.all(|pool| pool == first).then_some(first)
     }
 
-    /// Adds the disks among `entries` that `known` lacks. Such an entry stands for the device whose label it has, or else for any
-    /// device of the pool that no entry leads to.
+    /// Adds the disks among `entries` that `known` lacks. Each such entry is taken to be the device whose label it has. An entry
+    /// without a label of the pool is taken to be any device of the pool that no other entry leads to.
     fn complete(&self, known: &mut Known, entries: &[Entry]) {
         let mut vacant = Vec::new();
         for entry in entries {
@@ -236,14 +238,15 @@ impl<'a> Disks<'a> {
         }
         for entry in vacant {
             let mut unknown = self.devices_of(known.pool).into_iter();
-            // An identity that no label has makes the entry missing.
+            // If no device is left, use a random identity. No label has it, so the entry is reported as missing.
             let device = unknown.find(|device| !known.has(*device));
             let device = device.unwrap_or_else(Uuid::new_v4);
             known.devices.push(KnownDevice::at(device, entry));
         }
     }
 
-    /// The new list, and what to open of it. The list keeps a missing disk's entry until another disk has its name.
+    /// Returns the device list with corrected paths, and the devices to open. The list keeps the entry of a missing disk until
+    /// another disk has its name.
     fn relocate(&self, entries: &[Entry], known: Option<Known>) -> (Vec<Entry>, AtStart) {
         let (mut list, mut missing) = (entries.to_vec(), Vec::new());
         let unchanged = || {
@@ -315,9 +318,10 @@ impl<'a> Disks<'a> {
 
 /// The devices to open at a start.
 pub struct AtStart {
-    /// Where they are now.
+    /// The entries, with the devices' current paths.
     pub entries: Vec<Entry>,
-    /// The disks that cannot be used, by their old paths. What is at these paths now may be somebody else's, and is not opened.
+    /// The disks that cannot be used, each with its old path and the reason. These paths are not opened, because they may now
+    /// lead to unrelated disks.
     pub missing: Vec<(PathBuf, Failure)>,
 }
 
@@ -334,8 +338,8 @@ pub fn at_start(list: &mut DeviceList) -> std::io::Result<AtStart> {
     Ok(at_start)
 }
 
-/// Where the device `device` of `pool` is that was at `path`. `None`: it is not a block device of this computer. With `recent` a
-/// recent scan is used again, for callers that ask every few seconds.
+/// Finds the current path of `device` of `pool`, which was last at `path`. `None` if `path` is not a block device of this
+/// computer. With `recent`, a recent scan is reused; this is for callers that ask every few seconds.
 pub fn locate(
     pool: Uuid,
     device: Uuid,
@@ -347,7 +351,8 @@ pub fn locate(
     is_disk(&disks.computer, path).then(|| disks.locate(wanted, path, &disks.at(path)))
 }
 
-/// For a standby, which knows only its pool: `entry`, or in its place another disk with a device that the standby still wants.
+/// Finds a disk for a standby, which knows the identity of its pool but not which device each entry is. Returns `entry`, or
+/// instead the entry of another disk that holds a device for which `is_wanted` returns true.
 ///
 /// # Errors
 /// Two disks have the label of such a device, or it cannot be used for another reason.
@@ -383,7 +388,7 @@ impl Disks<'_> {
                 path: path?,
                 ..entry.clone()
             }),
-            // Opening it tells what is wrong with it.
+            // Return the entry unchanged, so that opening it reports what is wrong with it.
             None if is_ours || there.is_err() => Ok(entry.clone()),
             None => Err(Failure::not_found(format!(
                 "{} has no label of the pool, and no other disk of this server is a missing device of the pool",

@@ -18,7 +18,7 @@ use crate::disk::threads;
 /// How long a scan waits for the disks, which are all read at once.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a label says.
+/// The pool and the device that a label names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) pool: Uuid,
@@ -34,7 +34,7 @@ pub(super) struct Labelled {
     /// Its link in `/dev/disk/by-id`, or else its node.
     pub(super) path: PathBuf,
     pub(super) kind: Kind,
-    /// The same for all paths to one disk.
+    /// An identifier of the physical disk, which is the same for all paths to it.
     pub(super) disk: String,
 }
 
@@ -87,7 +87,7 @@ pub(super) fn is_below_another(computer: &Computer<'_>, path: &Path) -> bool {
     name.is_some_and(|name| is_held(computer, name))
 }
 
-/// What tells a disk from others, but not its paths from each other.
+/// Returns an identifier that differs between disks, but is the same for all paths to one disk.
 fn disk_of(computer: &Computer<'_>, name: &str) -> String {
     let start = computer.fact(name, "start");
     let whole = if start.is_some() { "../" } else { "" };
@@ -105,7 +105,7 @@ fn disk_of(computer: &Computer<'_>, name: &str) -> String {
     disk.map_or_else(|| name.to_owned(), |disk| format!("{disk} {start:?}"))
 }
 
-/// For each of `paths` what its label says; `None` where it has no usable label.
+/// Reads the labels at `paths` in parallel. The result for a path without a usable label is `None`.
 pub(super) fn identities(paths: &[PathBuf]) -> Vec<io::Result<Option<Identity>>> {
     let late = || Err(io::Error::from(io::ErrorKind::TimedOut));
     let mut found: Vec<_> = paths.iter().map(|_| late()).collect();
@@ -129,11 +129,11 @@ pub(super) fn identities(paths: &[PathBuf]) -> Vec<io::Result<Option<Identity>>>
 
 fn read_identity(path: &Path) -> io::Result<Option<Identity>> {
     let open = |more: OFlags| -> io::Result<File> {
-        // All flags of open(2) are in the lower half.
+        // The flags of open(2) never use the top bit, so they fit into an `i32`.
         let flags = (OFlags::NONBLOCK | more).bits() as i32;
         OpenOptions::new().read(true).custom_flags(flags).open(path)
     };
-    // Another computer may have written the label. Some file systems have no direct I/O.
+    // Bypass the page cache, because another server may have written the label. Fall back on file systems without direct I/O.
     let disk = open(OFlags::DIRECT).or_else(|_| open(OFlags::empty()))?;
     let mut area = block::aligned_buffer(LABEL_AREA_BYTES as usize);
     disk.read_exact_at(&mut area, 0)?;

@@ -1,4 +1,4 @@
-//! A computer made of files: its nodes are files, and so is what sysfs says about them.
+//! Tests on a fake computer, whose device nodes and sysfs attributes are ordinary files.
 
 use std::os::unix::fs::{FileExt, symlink};
 
@@ -66,7 +66,8 @@ impl Lab {
         path.strip_prefix(&self.dev).unwrap().display().to_string()
     }
 
-    /// What a start opens, and why it opens no more, if the devices 1, 2, ... were at `names`.
+    /// Simulates a start with the devices 1, 2, ... last seen at `names`. Returns the paths to open, and why the others are
+    /// missing.
     fn start(&self, names: &[&str], is_known: bool) -> (Vec<String>, Vec<String>) {
         let entries: Vec<Entry> = names.iter().map(|name| self.entry(name)).collect();
         let devices = (1..).zip(&entries);
@@ -93,7 +94,7 @@ fn disks_are_found_after_their_names_have_shifted() {
     lab.disk("sdb", (0, 0), &[])
         .disk("sdc", (POOL, 1), &[])
         .disk("sdd", (POOL, 2), &[]);
-    // Also right after an upgrade, when nothing is recorded yet.
+    // The disks are also found right after an upgrade, when no identities are recorded yet.
     for is_known in [true, false] {
         assert_eq!(
             lab.start(&["sdb", "sdc"], is_known),
@@ -162,7 +163,7 @@ fn two_disks_with_one_label_are_refused_unless_a_stable_name_tells() {
         lab.start(&["disk/by-id/ata-X"], true).0,
         ["disk/by-id/ata-X"]
     );
-    // A read-only snapshot cannot be taken for the original.
+    // A read-only snapshot is not mistaken for the original.
     lab.disk("sdc", (POOL, 1), &[("ro", "1")]);
     assert_eq!(lab.start(&["sdb"], true).0, ["sdb"]);
 }

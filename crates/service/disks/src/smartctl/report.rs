@@ -14,7 +14,7 @@ pub(super) const SLEEPING: &str = "the disk is in standby, and is not woken";
 
 /// The most characters of a text from a disk or from smartctl.
 const MAX_TEXT: usize = 200;
-/// The limits of disks that state none. They are the usual highest operating temperatures in data sheets.
+/// The temperature limits for disks that report none. They are the usual highest operating temperatures in data sheets.
 const HARD_DISK_CELSIUS: i64 = 60;
 const SSD_CELSIUS: i64 = 70;
 
@@ -22,7 +22,7 @@ const SSD_CELSIUS: i64 = 70;
 const NVME_TEMPERATURE: u64 = 1 << 1;
 /// The bit for degraded reliability. Many disks set it as soon as their rated endurance is used.
 const NVME_RELIABILITY: u64 = 1 << 2;
-/// All bits of that field but the temperature.
+/// The bits of the NVMe Critical Warning field, except the temperature bit, each with its message.
 const NVME_WARNINGS: [(u64, &str); 5] = [
     (1 << 0, "its spare space is below the threshold"),
     (NVME_RELIABILITY, "its reliability is degraded"),
@@ -33,7 +33,7 @@ const NVME_WARNINGS: [(u64, &str); 5] = [
 /// The additional sense code WARNING. The qualifiers below are about the disk's surroundings, and not about the disk.
 const SCSI_WARNING: u64 = 0x0b;
 const SCSI_TEMPERATURE: [u64; 5] = [0x01, 0x0a, 0x0b, 0x0c, 0x0d];
-/// The enclosure, an expected loss of power, and humidity.
+/// The qualifiers for the enclosure, an expected loss of power, and humidity.
 const SCSI_ENVIRONMENT: [u64; 6] = [0x02, 0x08, 0x0e, 0x0f, 0x10, 0x11];
 /// ATA attributes whose normalized value falls from 100 to 0 with wear. Vendors use the same numbers for other things, so only
 /// the names from smartctl's database of drives count.
@@ -51,12 +51,13 @@ pub(super) struct Report {
     pub(super) model: Option<String>,
     pub(super) serial: Option<String>,
     pub(super) smart: Smart,
-    /// The errors on its cables in the disk's whole life.
+    /// The number of cable (CRC) errors over the disk's whole life.
     cable_errors: Option<u64>,
 }
 
 impl Report {
-    /// Continues the count of the `last` report. Only new errors count, because a disk remembers those of every earlier cable.
+    /// Sets `new_cable_errors` by continuing the count of the `last` report. Only errors since the first report count, because a
+    /// disk also remembers the errors of every earlier cable.
     pub(super) fn count_cable_errors(&mut self, last: Option<Self>) {
         let last = last.filter(|last| last.serial == self.serial);
         let before = last.and_then(|last| last.cable_errors.zip(last.smart.new_cable_errors));
@@ -81,7 +82,7 @@ pub(super) fn parse(output: &str, read_at: Timestamp) -> Option<Result<Report, S
     let json: Value = serde_json::from_str(output).ok()?;
     let status = json["smartctl"]["exit_status"].as_u64()?;
     let smart = smart(&json, read_at);
-    // The other bits of the status are set for healthy disks too, for example if an optional log is missing.
+    // Judge by the data, not the exit status: healthy disks set status bits too, for example if an optional log is missing.
     let has_data = smart.passed.is_some() || !attributes(&json).is_empty();
     // smartctl calls a SCSI disk without SMART healthy.
     let is_unsupported = json["smart_support"]["available"] == false;
@@ -154,7 +155,8 @@ fn count(json: &Value, id: u64, words: &[&str]) -> Option<u64> {
     let is_meant =
         |it: &&Value| it["id"] == id && words.iter().any(|word| name_of(it).contains(word));
     let attribute = attributes(json).iter().find(is_meant)?;
-    // Some disks pack several numbers into the raw value. So many real errors would have lowered the normalized value.
+    // Some disks pack several numbers into the raw value. A count above 0xffff is not real if the normalized value is still at
+    // least 100, because so many errors would have lowered it.
     let is_packed = |raw: u64| raw > 0xffff && attribute["value"].as_u64() >= Some(100);
     raw_of(attribute).filter(|raw| is_possible_count(raw) && !is_packed(*raw))
 }
@@ -252,7 +254,7 @@ fn failures(json: &Value) -> (Vec<String>, bool) {
         failures.push(format!("it reports the critical warning {bits:#04x}"));
     }
 
-    // Something other than a failure explains a FAILED verdict.
+    // Whether wear, heat or the environment explains a FAILED verdict, so that the verdict does not count as a failure.
     let mut is_explained = is_only_worn;
     let scsi = &status["scsi"];
     match scsi["asc"].as_u64().zip(scsi["ascq"].as_u64()) {
@@ -287,7 +289,7 @@ fn failures(json: &Value) -> (Vec<String>, bool) {
 
 /// The temperature at which the disk is too hot. `None` for an NVMe disk that states no limit, because it warns by itself.
 fn temperature_limit(json: &Value) -> Option<i64> {
-    // Some SSDs state 40 °C, and exceed that in normal use.
+    // Ignore limits below 50 °C: some SSDs report a limit of 40 °C, and exceed it in normal use.
     let stated = ["op_limit_max", "drive_trip"].into_iter().find_map(|key| {
         json["temperature"][key]
             .as_i64()
@@ -304,7 +306,7 @@ fn wear_percent(json: &Value) -> Option<u64> {
     json["nvme_smart_health_information_log"]["percentage_used"]
         .as_u64()
         .or(json["scsi_percentage_used_endurance_indicator"].as_u64())
-        // For an ATA disk, smartctl may have guessed this value.
+        // Ignore this value for an ATA disk, because smartctl may have guessed it.
         .or(json["endurance_used"]["current_percent"]
             .as_u64()
             .filter(|_| attributes(json).is_empty()))
@@ -322,15 +324,17 @@ fn endurance_statistic(json: &Value) -> Option<u64> {
         .as_u64()
 }
 
-/// The standard statistic decides, except in two cases in which the vendor's attribute shows that it is wrong.
+/// The wear of an ATA SSD. It comes from the standard endurance statistic, unless that is missing or the vendor's attribute shows
+/// that it has wrapped around or is stuck.
 fn ata_wear_percent(json: &Value) -> Option<u64> {
-    // Some hard disks fill in the statistic of SSDs.
+    // Some hard disks report the endurance statistic too, although it applies only to SSDs.
     if json["rotation_rate"].as_u64() > Some(0) {
         return None;
     }
     let statistic = endurance_statistic(json);
     let is_stuck = statistic == Some(255);
-    // For an unknown disk, smartctl guesses the names. Attribute 230 has such a name on some disks, and rises with wear.
+    // For a disk that is not in its database, smartctl guesses the attribute names. Attribute 230 has a name from `LIFE_LEFT` on
+    // some disks, but rises with wear instead of falling.
     let is_trusted = |it: &Value| {
         it["id"] != 230 && (json["in_smartctl_database"] == true || is_stuck && it["id"] == 233)
     };
@@ -358,7 +362,7 @@ fn ata_wear_percent(json: &Value) -> Option<u64> {
     match (left, raw) {
         // The statistic of some disks begins again at 0 when it has reached 100.
         (..=1, Some(..=1)) => statistic.max(used),
-        // That of others is 255 for all their life.
+        // On other disks the statistic is always 255.
         (11..=100, _) if is_stuck => used,
         _ => statistic.or(used),
     }
