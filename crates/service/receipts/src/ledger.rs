@@ -11,16 +11,16 @@ use uuid::Uuid;
 
 use crate::{Conflicts, Identity, Subject, interrupted};
 
-/// How long a key is kept, in seconds.
+/// How long an idempotency key is kept, in seconds.
 const KEPT_S: i64 = 24 * 3600;
-/// How long a key is kept when its document is full.
+/// How long a key is kept at least, in seconds, even if its document is full.
 const KEPT_AT_LEAST_S: i64 = 3600;
 const DOCUMENT_MAX_BYTES: usize = 32 << 10;
 const ANSWER_MAX_BYTES: usize = 8 << 10;
-/// So many results of a document are worth more than its old keys.
+/// When a document is full, this many of its newest results are kept in preference to old keys.
 const NEWEST_RESULTS: usize = 2;
 
-/// The subject of a request before its first try.
+/// The state of the object that a request changes, before the request's first attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Before {
     /// The UUID of its volume, or the UUID that the new volume gets.
@@ -36,26 +36,27 @@ pub struct Before {
 pub enum Found {
     /// The answer to the first request.
     Answer(Box<Answer>),
-    /// The first request did not finish, and may be repeated.
+    /// The first attempt did not finish, and the request may be repeated.
     Unfinished(Before),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum State {
-    /// It has begun, and can be repeated.
+    /// The request has begun, and may be repeated if it does not finish.
     Open { topic: String, before: Before },
-    /// It has begun, and is never repeated.
+    /// The request has begun, and must never be repeated.
     Begun,
-    /// It did not finish, and another request on its topic has come since.
+    /// The request did not finish, and another request on its topic has arrived since.
     Superseded,
-    /// An [`Answer`]. One that a newer version has written must not make the other receipts unreadable.
+    /// The request's [`Answer`]. It is kept as raw JSON, so that an answer of a newer version cannot make other receipts
+    /// unreadable.
     Answered(Value),
     /// A [`Failure`].
     Failed(Value),
-    /// Its answer was dropped to make room.
+    /// The request has succeeded. Its answer was too large, or was dropped to make room.
     Succeeded,
-    /// Its failure was dropped to make room.
+    /// The request has failed. Its failure was too large, or was dropped to make room.
     NotSucceeded,
 }
 
@@ -104,10 +105,11 @@ impl Ledger {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// What is known of a key; `None` if it is new.
+    /// Looks up the receipt of an idempotency key. `None` if the key is new or has expired.
     ///
     /// # Errors
-    /// What the retry is to be told.
+    /// The failure to return for the retry: the first attempt's failure, or the reason why the request cannot be answered or
+    /// repeated.
     pub fn look_up(&self, identity: &Identity, now: Timestamp) -> Result<Option<Found>, Failure> {
         let Some(receipt) = self
             .0
@@ -170,7 +172,7 @@ impl Ledger {
         }
     }
 
-    /// Notes the result. A failure that may pass leaves the request unfinished.
+    /// Records the result of a request. A failure that may be temporary is not recorded, so the request stays unfinished.
     pub fn finish(
         &mut self,
         identity: &Identity,
@@ -189,7 +191,8 @@ impl Ledger {
             Err(failure) if may_pass(failure) => return,
             Err(failure) => json(failure).map_or(State::NotSucceeded, State::Failed),
         };
-        // Without its result, a receipt is only a few bytes longer than it was.
+        // The size limit can be ignored here: even if the result must be dropped, the receipt is at most a few bytes longer than
+        // before.
         self.put(identity, state, now);
     }
 

@@ -1,8 +1,8 @@
 //! Idempotency keys, without I/O and without a clock.
 //!
 //! The pool stores a receipt before a request with a key runs, and the result afterwards. A retry gets that result. A receipt
-//! without a result belongs to a request that was interrupted. It is repeated only if it has a [`Subject`], and no other request
-//! on its [topic](Conflicts) has come since. So a late retry never undoes a later change.
+//! without a result belongs to a request that was interrupted. Such a request is repeated only if it has a [`Subject`], and no
+//! other request on its [topic](Conflicts) has come since. So a late retry never undoes a later change.
 
 #![forbid(unsafe_code)]
 
@@ -32,14 +32,14 @@ fn digest(parts: &[&str]) -> String {
     hex::encode(&hash.finalize()[..12])
 }
 
-/// The failure for a retry of a request that did not finish, and why it is not repeated.
+/// The failure for a retry of a request that did not finish. `why` says why the request is not repeated.
 pub fn interrupted(why: &str) -> Failure {
     Failure::refused(format!("the first request with this idempotency key did not finish, and {why}"))
         .with_code(Code::Interrupted)
         .advise("it may have been carried out: look at the object, and send the request with a new key if it is still needed")
 }
 
-/// A key of one sender, and the request that it came with.
+/// Identifies an idempotency key of one sender, and the request that the key came with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     key: String,
@@ -48,7 +48,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Each token has its own keys.
+    /// Hashes the key and the request. The same key from different tokens gives different identities.
     ///
     /// # Errors
     /// The key is not valid, or the request takes none.
@@ -68,7 +68,7 @@ impl Identity {
             .advise("send it without one"));
         }
         let mut request = request.clone();
-        // A standby adds its own name when it passes this on.
+        // Ignore the server's name, because a standby adds its own name when it forwards this request.
         if let Request::DeviceAdd(add) = &mut request {
             add.server = None;
         }
@@ -90,12 +90,12 @@ impl Identity {
         &self.key
     }
 
-    /// Whether a tenant has sent it.
+    /// Whether the sender is a tenant.
     pub fn is_of_tenant(&self) -> bool {
         self.tenant.is_some()
     }
 
-    /// The name of the document that has its receipt.
+    /// The name of the pool document that holds this key's receipt.
     pub fn document(&self) -> String {
         let count = if self.tenant.is_some() {
             DOCUMENTS_OF_TENANT

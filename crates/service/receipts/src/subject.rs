@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::names::Grantee;
 use api::protocol::{Request, VolumeCreate};
 
-/// What a request changes, if it can be repeated.
+/// The object or property that a repeatable request changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject<'a> {
     /// Whether there is a volume with this name.
@@ -31,7 +31,7 @@ pub enum Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// `None` for a request that is never repeated.
+    /// The subject of `request`, or `None` if the request is never repeated.
     pub fn of(request: &'a Request) -> Option<Self> {
         Some(match request {
             Request::VolumeCreate(new) => Self::Existence(&new.name),
@@ -39,7 +39,7 @@ impl<'a> Subject<'a> {
             Request::VolumeDelete(delete) => Self::Existence(&delete.name),
             Request::VolumeGrow(grow) => Self::Size(&grow.name),
             Request::VolumeSet(set) => Self::Settings(&set.name),
-            // Deleting a domain removes its grants without a request on their topic.
+            // A grant to a domain is never repeated: deleting the domain removes its grants without superseding their receipts.
             Request::Grant(grant) if Grantee::parse(&grant.initiator).domain().is_some() => {
                 return None;
             }
@@ -83,31 +83,33 @@ const GRANTS: &str = "grants";
 /// All snapshots with one name are one topic, because their sets of volumes can overlap.
 const SNAPSHOT: &str = "snapshot";
 
-/// What a request could undo of others. A topic is a name for all requests that change the same thing.
+/// Describes which unfinished requests a request supersedes, because repeating them would undo it. A *topic* names all requests
+/// that change the same thing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflicts {
     /// Requests with the same lock run one at a time.
     pub lock: String,
-    /// Its own topic, and then others. Unfinished requests on these are never repeated after it.
+    /// The request's own topic first, then the others that it affects. After the request, no unfinished request on these topics
+    /// is repeated.
     pub topics: Vec<String>,
-    /// The tenants that own its volumes. Only their receipts and the provider's can be about the same thing.
+    /// The tenants that own the request's volumes. Only their receipts and the provider's can concern the same objects.
     pub tenants: BTreeSet<String>,
 }
 
 impl Conflicts {
-    /// `None` for a request that undoes none that can be repeated.
+    /// The conflicts of `request`, or `None` if it conflicts with no repeatable request.
     pub fn of(request: &Request) -> Option<Self> {
         let (name, kinds, volume): (&str, &[&str], _) = match request {
             Request::VolumeCreate(new) => (&new.name, &[EXISTENCE], None),
             Request::SnapshotClone(clone) => (&clone.new.name, &[EXISTENCE], None),
             Request::VolumeDelete(delete) => (&delete.name, &[EXISTENCE], None),
-            // Under its new name, the volume has other topics.
+            // Supersede all topics of the old name, because later requests use the topics of the new name.
             Request::VolumeRename(rename) => {
                 (&rename.name, &[EXISTENCE, SIZE, SETTINGS, GRANTS], None)
             }
             Request::TenantAssign(it) => (&it.volume, &[EXISTENCE, SIZE, SETTINGS, GRANTS], None),
             Request::VolumeGrow(grow) => (&grow.name, &[SIZE], None),
-            // Finishing a create applies its settings again.
+            // Also supersede an unfinished create, because repeating it would apply its original settings again.
             Request::VolumeSet(set) => (&set.name, &[SETTINGS, EXISTENCE], None),
             Request::Grant(grant) => (&grant.volume, &[GRANTS], None),
             Request::GrantRemove(grant) => (&grant.volume, &[GRANTS], None),
@@ -157,7 +159,7 @@ impl Conflicts {
     }
 }
 
-/// Whether the body of a ledger may have a receipt on a topic. This is faster than reading it.
+/// Whether the body of a ledger may have a receipt on a topic. This is faster than parsing the ledger.
 pub(crate) fn mentions(body: &[u8], topic: &str) -> bool {
     String::from_utf8_lossy(body).contains(topic)
 }
@@ -166,7 +168,8 @@ fn names<'a>(volumes: &'a [String], domain: &'a Option<String>) -> Vec<&'a str> 
     volumes.iter().chain(domain).map(String::as_str).collect()
 }
 
-/// Whether a request can only take access away. It is safe to carry it out twice, and it must not fail for lack of a receipt.
+/// Whether a request can only take access away. Such a request is safe to carry out twice, and must not fail for lack of a
+/// receipt.
 pub fn only_revokes(request: &Request) -> bool {
     match request {
         Request::Grant(grant) => grant.access == api::model::AccessRight::None,
