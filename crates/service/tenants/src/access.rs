@@ -21,18 +21,18 @@ pub(crate) const KIND: DocumentKind<Access> = DocumentKind::new("tenant-access")
 const TOKENS_MAX: usize = 64;
 const ACCOUNTS_MAX: usize = 256;
 
-/// A field that this version does not know may restrict an entry, so it is an error.
+/// The tokens and CHAP accounts of one tenant. An unknown field is a parse error, because it may restrict an entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Access {
-    /// Named `TENANT/NAME`.
+    /// The tokens, each named `TENANT/NAME`.
     pub(crate) tokens: Vec<token::Stored>,
     pub(crate) chap: Vec<ChapAccount>,
 }
 
 impl Access {
     pub(crate) fn decode(tenant: &str, document: &DocumentRecord) -> Result<Self, Failure> {
-        // The error may quote a secret.
+        // Drop the parse error, because it may quote a secret.
         KIND.decode(document).map_err(|_| {
             Failure::failed(format!(
                 "the tokens and CHAP accounts of tenant {tenant} cannot be read"
@@ -80,7 +80,7 @@ fn check_room(count: usize, most: usize, what: &str) -> Result<(), Failure> {
     }
 }
 
-/// Removes the entries that `is_meant` selects. There must be one.
+/// Removes the entries that `is_meant` selects. Fails if there is none.
 fn remove<T>(
     entries: &mut Vec<T>,
     what: &str,
@@ -99,7 +99,8 @@ impl Tenants {
         edit: impl FnOnce(&mut Access) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         self.change(|| {
-            // An earlier removal that failed may have taken effect, and must not be undone.
+            // Read the pool again first. An earlier removal that was reported as failed may have taken effect, and must not be
+            // undone.
             self.put_in_force(self.read()?);
             let mut access = Arc::unwrap_or_clone(self.get(name)?.access);
             let result = edit(&mut access)?;
@@ -204,7 +205,7 @@ impl Tenants {
         self.accounts(name)
     }
 
-    /// Without its last account, a tenant admits only its addresses.
+    /// Removes a CHAP account. Once the last one is gone, initiators can log in only from the tenant's networks.
     pub(crate) fn remove_account(
         &self,
         name: &str,

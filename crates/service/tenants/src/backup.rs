@@ -13,7 +13,7 @@ use crate::access::Access;
 use crate::settings::new_record;
 
 impl Tenants {
-    /// What a backup has of them.
+    /// The tenants, as a backup stores them. CHAP accounts are included only with `secrets`; otherwise only their user names are.
     pub fn saved(&self, secrets: bool) -> Vec<BackupTenant> {
         let all = self.all();
         let saved = all.iter().map(|(name, stored)| {
@@ -45,7 +45,7 @@ impl Tenants {
     /// Checks the tenants of a backup, and returns the warnings for the operator.
     ///
     /// # Errors
-    /// One is not valid or exists already, or something belongs to a tenant that the backup lacks.
+    /// A tenant is not valid or exists already, or a volume or domain belongs to a tenant that the backup lacks.
     pub fn check_saved(&self, backup: &Backup) -> Result<Vec<String>, Failure> {
         let (mut names, mut warnings) = (BTreeSet::new(), Vec::new());
         for BackupTenant {
@@ -101,8 +101,8 @@ impl Tenants {
         Ok(warnings)
     }
 
-    /// Creates a tenant of a backup. If it was over its quota, it gets what its volumes need until [`Tenants::finish_restore`].
-    /// Its devices and its least number of copies wait for that too, so that each volume is restored as it was.
+    /// Creates a tenant of a backup. Until [`Tenants::finish_restore`], its quota is raised as far as its volumes need, and its
+    /// rules for devices and the minimum number of copies are off. So each volume is restored as it was.
     ///
     /// # Errors
     /// The pool cannot store it.

@@ -12,7 +12,7 @@ use volume_manager::{Access, Pool};
 use crate::Tenants;
 
 impl Tenants {
-    /// What the provider must know about its tenants. `has_chap` says whether its own target requires CHAP.
+    /// What the provider must know about its tenants. `has_chap` says whether the provider's own target requires CHAP.
     pub fn findings(&self, has_chap: bool) -> Vec<Finding> {
         if self.is_empty() {
             return Vec::new();
@@ -42,7 +42,7 @@ impl Tenants {
     }
 }
 
-/// The provider's own volumes that give somebody access. Only volumes that have changed are looked at again.
+/// Tracks the provider's own volumes that grant access to any initiator. Only volumes that have changed are examined again.
 pub(crate) struct GrantedVolumes {
     changed: ChangedVolumes,
     names: BTreeMap<u16, String>,

@@ -10,8 +10,8 @@
 //! - The view refuses every request and answer that it does not list.
 //! - The pool checks the quota under its lock, before the commit that takes the space.
 //!
-//! A command waits for its rate limits before the gate, so no drain waits for it. It is also *set aside*: it counts neither in
-//! the command window nor in the connection's buffers. A PREEMPT of the same session can therefore pass it.
+//! A command waits for its rate limits before the gate, so no drain waits for it. A waiting command is also *set aside*: it
+//! counts neither in the command window nor in the connection's buffers. A PREEMPT of the same session can therefore overtake it.
 // The pool's futures are nested almost as deeply as the compiler allows by default.
 #![recursion_limit = "256"]
 #![forbid(unsafe_code)]
@@ -45,21 +45,21 @@ use volume_manager::{Pool, PoolError};
 
 use crate::access::Access;
 
-/// The parts of the daemon that tenants concern.
+/// The parts of the daemon in which tenants are put in force.
 pub struct Parts {
-    /// Where the pool's operations run.
+    /// The control reactor, on which this crate runs its operations on the pool.
     pub control: reactor::Handle,
-    /// It stores the tenants.
+    /// The pool, which stores the tenants.
     pub pool: Arc<Pool<Disk>>,
-    /// It has a node for each.
+    /// The SCSI target, which has a node for each tenant.
     pub target: Arc<Target<Disk>>,
-    /// It admits their initiators.
+    /// The portals' service, which admits the tenants' initiators.
     pub service: Arc<Service<Disk>>,
-    /// They admit their programs.
+    /// The API tokens, which admit the tenants' clients.
     pub tokens: Arc<Tokens>,
-    /// It keeps a log for each.
+    /// The event log, which keeps a separate log for each tenant.
     pub log: EventLog,
-    /// It has the I/O of their volumes.
+    /// The I/O history of all volumes, including those of tenants.
     pub history: Arc<monitoring::history::History>,
 }
 
@@ -72,10 +72,10 @@ struct Stored {
 }
 
 impl Stored {
-    /// What decides the logins of its initiators.
+    /// The tenant's login settings, in the form that the portals use.
     fn at_portals(&self, name: &str) -> portals::Tenant {
         let accounts = credentials::accounts_in_force(None, self.access.chap.iter());
-        // They were checked before they were stored.
+        // The networks were validated before they were stored, so none is skipped here.
         let from = self.record.from.iter().filter_map(|it| it.parse().ok());
         let (id, sessions_max) = (self.uuid.as_u128(), self.record.sessions_max as usize);
         let mut tenant = portals::Tenant::new(name, id, accounts, from.collect(), sessions_max);
@@ -87,9 +87,9 @@ impl Stored {
 /// The tenants of the pool. Its functions block, and must not be called on a reactor.
 pub struct Tenants {
     parts: Parts,
-    /// What is in force; `None` before a pool was read.
+    /// The tenants in force, by name. `None` until a pool has been read, and while the daemon has no pool.
     in_force: Mutex<Option<Arc<BTreeMap<String, Stored>>>>,
-    /// Held from a change of the pool until that is in force.
+    /// Held from the start of a change to the pool until the result is in force.
     changing: Mutex<()>,
     /// When each problem in a tenant's health was first seen.
     problems: Mutex<BTreeMap<String, BTreeMap<String, jiff::Timestamp>>>,
@@ -125,12 +125,12 @@ impl Tenants {
     /// Puts the tenants of the pool in force. The daemon calls it regularly, because a commit that failed may have taken effect.
     ///
     /// # Errors
-    /// The tenants cannot be read. What was in force stays.
+    /// The tenants cannot be read. The previous tenants then stay in force.
     pub fn follow(&self) -> Result<(), Failure> {
         self.change(|| Ok(()))
     }
 
-    /// Changes the pool, and puts the result in force whether that has succeeded or not.
+    /// Runs `work`, which changes the pool. Then puts the pool's tenants in force, even if `work` has failed.
     fn change<T>(&self, work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
         let _changing = self.changing.lock();
         let result = work();
@@ -138,7 +138,7 @@ impl Tenants {
         result.and_then(|value| followed.map(|()| value))
     }
 
-    /// `None` if the daemon has no pool.
+    /// Reads the tenants from the pool. `None` if the daemon has no pool.
     fn read(&self) -> Result<Option<BTreeMap<String, Stored>>, Failure> {
         let (has_pool, tenants, documents) = self.on_pool(async |pool| {
             Ok((
@@ -155,7 +155,7 @@ impl Tenants {
             let access = documents
                 .get(&Some(&*name))
                 .map_or_else(|| Ok(Access::default()), |it| Access::decode(&name, it))?;
-            // It changes with each new volume, and concerns only the pool.
+            // Ignore `next_lun`: it changes with each new volume, and only the pool uses it.
             let record = TenantRecord {
                 next_lun: 0,
                 ..record
@@ -200,7 +200,7 @@ impl Tenants {
             }
             at_portals.insert(name.clone(), stored.at_portals(name));
         }
-        // The logs of an exported pool are kept for its return.
+        // Without a pool, leave the tenants' logs alone, so that they are still there if the exported pool is imported again.
         if stored.is_some() {
             log.set_tenants(
                 all.iter()
@@ -209,7 +209,7 @@ impl Tenants {
             );
         }
         service.set_tenants(at_portals);
-        // The events of an exported pool still name its tenants.
+        // After an export, local clients must still present a token, because the event log still names the pool's tenants.
         let had_tenants = stored.is_none() && tokens.has_tenants();
         tokens.set_of_tenants((had_tenants || !all.is_empty()).then(|| {
             all.values()
@@ -244,10 +244,10 @@ impl Tenants {
         })
     }
 
-    /// Refuses what a tenant would add to the pool's configuration, once the rest of its room is kept for fences and repairs.
+    /// Checks that tenants may still add to the pool's configuration. The remaining room is reserved for fences and repairs.
     ///
     /// # Errors
-    /// It is.
+    /// The pool's configuration is half full.
     pub fn check_room(&self) -> Result<(), Failure> {
         match self.on_pool(async |pool| Ok(tenants::has_room(pool).await))? {
             true => Ok(()),
@@ -336,7 +336,7 @@ impl Tenants {
         }
     }
 
-    /// What would decide the logins of a tenant after `request`.
+    /// The login settings that the tenant `name` would have after `request`.
     ///
     /// # Errors
     /// The request would fail.
@@ -357,7 +357,8 @@ impl Tenants {
         Ok(stored.at_portals(name))
     }
 
-    /// Whether an initiator of the tenant may need an account.
+    /// Whether an initiator of the tenant may need a CHAP account: the tenant has accounts, or has no network that is admitted
+    /// without one.
     pub fn has_accounts(&self, name: &str) -> bool {
         self.all()
             .get(name)

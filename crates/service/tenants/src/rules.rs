@@ -1,5 +1,5 @@
-//! The devices of a tenant, and its least number of copies. Both apply when a volume is created. Health names the volumes that
-//! break them later.
+//! A tenant's placement rules: the devices that it may use, and its minimum number of copies. Both apply when a volume is
+//! created. Health reports volumes that break the rules later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use volume_manager::{DeviceInfo, VolumeRecord};
 
 use crate::Tenants;
 
-/// Checks `--min-copies`. One copy is no rule. A migration needs as many plexes again.
+/// Validates `--min-copies`. Returns `None` for 1, which restricts nothing. The limit is half of `MAX_PLEXES`, because a
+/// migration doubles the number of copies for a while.
 pub(crate) fn copies_min(copies: usize) -> Result<Option<usize>, Failure> {
     const MOST: usize = MAX_PLEXES / 2;
     match copies {
@@ -71,10 +72,10 @@ impl Tenants {
         Some(self.all().get(tenant::of(volume)?)?.record.clone())
     }
 
-    /// The devices for the new volume of this name, if the request names none. Empty for any.
+    /// The devices for the new volume named `volume`, if the request names none. An empty list allows any device.
     ///
     /// # Errors
-    /// Its tenant has devices, and the pool has none of them any more.
+    /// The volume's tenant is restricted to certain devices, and the pool no longer has any of them.
     pub fn devices_for(&self, volume: &str) -> Result<Vec<String>, Failure> {
         let mut on = self.record_of_owner(volume).unwrap_or_default().on;
         if !on.is_empty() {

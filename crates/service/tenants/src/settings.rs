@@ -41,7 +41,7 @@ pub(crate) fn networks(texts: &[String]) -> Result<Vec<String>, Failure> {
     texts.iter().map(normal).collect()
 }
 
-/// Checks a new tenant.
+/// Validates the settings of a new tenant, and builds its record.
 pub(crate) fn new_record(new: &TenantCreate) -> Result<TenantRecord, Failure> {
     tenant_name(&new.name).map_err(Failure::usage)?;
     Ok(TenantRecord {
@@ -66,7 +66,7 @@ fn in_words(tenant: &Tenant) -> String {
     } else {
         format!(", from {}", tenant.from.join(" "))
     };
-    // The tenant reads this too, and must learn no device's name.
+    // The tenant can read this text too, so it must not name a device.
     let rules = [
         tenant
             .copies_min
@@ -131,7 +131,7 @@ impl Tenants {
         self.store_settings(set, by)
     }
 
-    /// As [`Tenants::set`], whichever devices the pool has.
+    /// Like [`Tenants::set`], but does not check the rules against the pool's devices.
     pub(crate) fn store_settings(&self, set: TenantSet, by: &Operator) -> Result<Tenant, Failure> {
         let copies = set.copies_min.map(copies_min).transpose()?;
         let (iops, rate) = (

@@ -54,7 +54,7 @@ fn volume(volume: &mut Volume) {
         origin.snapshot.iter_mut().for_each(shorten);
         withhold(&mut origin.trouble);
     }
-    // The other ranges are tables of stores and slabs.
+    // Keep only the volume's own damaged ranges. The others are in the tables of hidden stores and slabs.
     volume.damaged.retain(|range| range.volume == full_name);
     for range in &mut volume.damaged {
         shorten(&mut range.volume);
@@ -115,13 +115,13 @@ fn domain(domain: &mut Domain) {
 }
 
 impl View<'_> {
-    /// Keeps the tenant's own items, as `show` makes them.
+    /// Keeps only the tenant's own items, and applies `show` to each to turn it into the tenant's view.
     fn keep<T>(&self, items: &mut Vec<T>, name: fn(&T) -> &String, show: fn(&mut T)) {
         items.retain(|item| tenant::of(name(item)) == Some(self.name));
         items.iter_mut().for_each(show);
     }
 
-    /// A kind of answer that is not listed here is withheld.
+    /// Reduces an answer of the daemon to what the tenant may see. A kind of answer that is not listed here is refused.
     pub(super) fn answer(&self, mut answer: Answer) -> Result<Answer, Failure> {
         match &mut answer {
             Answer::Done | Answer::Fencing(_) => {}
@@ -189,7 +189,7 @@ impl View<'_> {
             Answer::Tokens(all) => self.keep(all, |it| &it.name, |it| shorten(&mut it.name)),
             _ => return Err(Failure::failed("this answer is not for a tenant")),
         }
-        // The daemon lists by the numbers in the pool, which depend on other tenants.
+        // Sort by name. The daemon's order follows the pool's LUN numbers, which depend on other tenants.
         match &mut answer {
             Answer::AllGrants(all) => all.sort_by(|a, b| a.volume.cmp(&b.volume)),
             Answer::Uses(all) => all.sort_by(|a, b| a.volume.cmp(&b.volume)),
@@ -231,8 +231,9 @@ const SHOWN_CODES: &[Code] = &[
     Code::JobWaits,
 ];
 
-/// A failure keeps its text if its cause lies in the request or in the tenant's own objects. Only its code decides that, because
-/// any text can be a disk's path or a server's name.
+/// Converts a failure into what the tenant `name` may see. The text is kept only if the cause lies in the request or in the
+/// tenant's own objects. The failure's kind and code decide that, not its text, because any word could be a disk's path or a
+/// server's name.
 pub(super) fn failure(name: &str, mut failure: Failure) -> Failure {
     let instead = match (failure.kind, failure.code) {
         (_, Code::NoSpace) => {

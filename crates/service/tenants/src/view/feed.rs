@@ -1,4 +1,5 @@
-//! The overview and the history of a tenant. Its feed follows the provider's, and has cursors of its own.
+//! The overview and the history of a tenant. The tenant's feed of changes is filtered from the provider's feed, and has its own
+//! cursors.
 
 use api::commands;
 use api::failure::{Code, Failure};
@@ -9,13 +10,13 @@ use monitoring::feed::{Feed, Pace};
 use super::View;
 use super::answers::shorten;
 
-/// How long a request waits for another one of the tenant.
+/// How long a request for the overview waits while another request of the same tenant holds the feed.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct TenantFeed {
     feed: Feed,
-    /// How far it has read the provider's.
+    /// The position up to which this feed has read the provider's feed.
     cursor: Option<String>,
     summaries: Pace,
 }
@@ -44,7 +45,7 @@ impl View<'_> {
                 .for_each(shorten);
             volume.devices.clear();
         }
-        // The removal of another's session changes nothing in this feed.
+        // Session keys name no tenant, so pass them all on. Removing another tenant's session changes nothing in this feed.
         let removed = all
             .removed
             .iter()

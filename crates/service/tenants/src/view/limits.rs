@@ -12,11 +12,11 @@ use super::View;
 
 /// How often a request that waits checks that its client is still there.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How often a write that waits keeps its transfer alive.
+/// How often a write that waits for the rate limit sends an empty write, so that its transfer does not time out.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 
-/// What the parts of a write cost. Zeroes cost as a guest's discard does, or as data if the volume has to write them. No request
-/// costs more than the largest valid one.
+/// What the parts of a write count against the rate limits. Zeroes count like a guest's discard, or like data if the volume has
+/// to write them. No request counts more than the largest valid one.
 fn costs(parts: &[TransferPart], capacity_bytes: u64, deallocates: bool) -> Vec<Cost> {
     let (mut data_bytes, mut zero_bytes) = (0, 0_u64);
     for part in parts {
@@ -37,7 +37,7 @@ fn costs(parts: &[TransferPart], capacity_bytes: u64, deallocates: bool) -> Vec<
 }
 
 impl View<'_> {
-    /// Waits until the tenant's limits allow `request`, which has full names.
+    /// Waits until the tenant's rate limits allow `request`. The names in `request` must already have the tenant's prefix.
     pub(super) fn pay(&self, request: &Request, sink: &dyn Sink) -> Result<(), Failure> {
         let costs = match request {
             Request::SnapshotRead(read) => {
@@ -49,7 +49,7 @@ impl View<'_> {
                     volume.capacity_bytes(),
                     volume.deallocates() == Some(true),
                 ),
-                // The daemon refuses the write.
+                // The volume does not exist, so the daemon will refuse the write. It costs nothing.
                 Err(_) => Vec::new(),
             },
             _ => return Ok(()),

@@ -1,8 +1,8 @@
 //! The API as a tenant sees it.
 //!
-//! A request is refused unless `requests` lists it. Its names get the tenant's prefix, so it can name nothing of others. The
-//! daemon carries it out as it would for the provider. Then `answers` removes what is another's, the prefix, and all about
-//! devices.
+//! A request is refused unless the module `requests` lists it. The names in a request get the tenant's prefix, so the request
+//! cannot name another tenant's objects. The daemon carries it out as it would for the provider. Then the module `answers`
+//! removes other tenants' objects, the prefix, and all information about devices from the reply.
 
 mod answers;
 mod feed;
@@ -21,7 +21,7 @@ use api::protocol::{JobChoice, JobScope};
 use crate::Tenants;
 pub(crate) use feed::TenantFeed;
 
-/// One request of a tenant.
+/// The context in which one request of a tenant is handled.
 struct View<'a> {
     tenants: &'a Tenants,
     daemon: &'a dyn Handler,
@@ -113,7 +113,7 @@ impl View<'_> {
         if requests::takes_room(request.without_key())
             && let Err(no_room) = tenants.check_room()
         {
-            // A retry still gets its first answer.
+            // There is no room for a new request, but a retry with a known idempotency key still gets its first answer.
             let Request::Keyed(keyed) = &mut request else {
                 return Err(no_room);
             };
@@ -199,7 +199,8 @@ impl View<'_> {
         ))
     }
 
-    /// A job of the tenant. Jobs that move or compare copies are the provider's.
+    /// Finds a current job on a volume of the tenant. Jobs that move or compare copies are hidden, because they are the
+    /// provider's.
     fn job(&self, volume: &str, choice: JobChoice<'_>) -> Result<Job, Failure> {
         self.ask(commands::VolumeShow {
             name: self.full(volume)?,
@@ -232,7 +233,8 @@ impl View<'_> {
             .ok_or_else(|| no_job(volume))
     }
 
-    /// The daemon finds a job by its ID alone, so it is given only the IDs of the tenant's own jobs.
+    /// Waits for a job of the tenant. The daemon finds a job by its ID alone, so the ID is passed on only if the job is the
+    /// tenant's.
     fn wait(
         &self,
         mut job: api::protocol::JobName,

@@ -213,7 +213,8 @@ impl View<'_> {
                 "take one by hand to see why",
             );
         }
-        // These are caused by the tenant's own grants and guests, and name nothing else.
+        // Pass on these kinds of the provider's problems. The tenant's own grants and guests cause them, and they name nothing
+        // else.
         let prefix = format!("{}/", self.name);
         for problem in of_provider {
             if problem.id.split_once(':').is_some_and(|(kind, of)| {
@@ -365,7 +366,7 @@ impl View<'_> {
         event_log::stream::send(log, reader, events.follow, sink)
     }
 
-    /// To a tenant, its quota is the pool.
+    /// The pool as a tenant sees it: its own volumes, with its quota as the size of the pool.
     pub(super) fn pool(&self, own: Tenant, volumes: &[Volume]) -> Result<Pool, Failure> {
         let with = |health| {
             volumes

@@ -11,13 +11,13 @@ use super::View;
 /// How many grants a volume may have before one that gives access is refused. Grants take room in the pool's configuration.
 const GRANTS_MAX: usize = 256;
 
-/// The same for a grant that takes access away.
+/// How many grants a volume may have before even a grant that takes access away is refused.
 const REVOKES_MAX: usize = 4 * GRANTS_MAX;
 
 /// How many grants of `none` a volume can always have. They fit into one page of the configuration.
 const REVOKES_RESERVED: usize = 16;
 
-/// What a tenant calls its quorum device. The device itself is chosen for it.
+/// The name by which a tenant refers to its quorum device. The daemon chooses the actual device.
 pub(super) const QUORUM_DEVICE: &str = "auto";
 
 pub(super) fn only_provider(what: &str) -> Failure {
@@ -30,7 +30,8 @@ fn too_many_grants() -> Failure {
         .advise("remove old grants, or grant a prefix")
 }
 
-/// Whether a request takes more room in the pool's configuration. Grants are judged one by one.
+/// Whether a request takes more room in the pool's configuration. Grants are not listed here, because `translate` checks the room
+/// for each.
 pub(super) fn takes_room(request: &Request) -> bool {
     use Request as R;
     match request {
@@ -51,21 +52,21 @@ pub(super) fn takes_room(request: &Request) -> bool {
     }
 }
 
-/// Whether a suspended tenant may send a request. Its cluster must be able to fence a node that returns with the suspension's
-/// end.
+/// Whether a suspended tenant may send a request. Fencing is allowed, because the tenant's cluster must be able to fence a node
+/// that would get its access back when the suspension ends.
 pub(super) fn is_for_suspended(request: &Request) -> bool {
     use Request as R;
     match request {
         R::Grant(it) => it.access == AccessRight::None,
         R::GrantRemove(_) | R::Fence(_) | R::TokenRemove(_) | R::ChapRemove(_) => true,
-        // They tell the names of what can be removed.
+        // The tenant needs these lists to learn the names of the tokens and accounts that it may remove.
         R::TokenList(_) | R::ChapList(_) => true,
         R::Warnings(about) => is_for_suspended(&about.request),
         other => other.definition().role == api::protocol::command::AccessRole::Read,
     }
 }
 
-/// A tenant's fence methods run no program of the provider.
+/// Refuses fence methods that would run a program on the provider's server.
 fn check_methods(mut methods: impl Iterator<Item = impl ToString>) -> Result<(), Failure> {
     match methods
         .all(|method| ["reservation", "fabric", "reserve-release"].contains(&&*method.to_string()))
@@ -120,7 +121,7 @@ impl View<'_> {
         if new.provider_limits.is_some() {
             return Err(only_provider("set the provider's limits"));
         }
-        // The limits that a tenant gives its volume stay its own.
+        // Set empty provider limits, so that the limits in the request count as the tenant's own and not as the provider's.
         new.provider_limits = new
             .iops
             .or(new.rate_bytes_per_second)
@@ -135,7 +136,7 @@ impl View<'_> {
         self.own([&mut new.name])
     }
 
-    /// The quorum device lies beside the first volume of the domain.
+    /// Replaces the quorum device `auto` with a device that holds `volume`, the domain's first volume. Refuses any other choice.
     fn quorum(
         &self,
         quorum: &mut Option<QuorumLocation>,
@@ -271,7 +272,8 @@ impl View<'_> {
                     .iter()
                     .filter(|old| old.initiator != "*" && old.access == AccessRight::None);
                 match (old, it.access) {
-                    // Otherwise the room that is kept for revokes could be used again and again.
+                    // Turning a `none` grant into access needs room. Otherwise the room that is reserved for revoking could be
+                    // used repeatedly.
                     (Some(AccessRight::None), AccessRight::ReadOnly | AccessRight::ReadWrite) => {
                         self.tenants.check_room()
                     }
@@ -297,7 +299,7 @@ impl View<'_> {
                 Err(only_provider("describe or place a mailbox"))
             }
             R::DomainCreate(it) => {
-                // Each has a mailbox, which the quota does not count.
+                // Limit the number of domains, because each has a mailbox that the quota does not count.
                 let others = self
                     .seen(commands::DomainList {})?
                     .into_iter()

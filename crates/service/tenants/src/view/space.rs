@@ -1,4 +1,5 @@
-//! The space of a tenant. Its quota is its pool, and a thin volume counts with its whole size.
+//! The space report of a tenant. The tenant's quota stands for the size of the pool, and a thin volume counts with its whole
+//! size.
 
 use api::commands;
 use api::failure::Failure;
@@ -7,8 +8,8 @@ use api::model::{PoolSpace, Room, SpaceLevel, Tenant, Volume};
 use super::View;
 
 impl View<'_> {
-    /// Of the provider's space it shows only how many copies it can keep, the default number, and whether the tenant's own
-    /// writes lack space.
+    /// The tenant's space report. It reveals only three facts about the provider's pool: how many copies the pool can keep, the
+    /// default number of copies, and whether the tenant's own writes lack space.
     pub(super) fn space(&self, own: &Tenant, volumes: &[Volume]) -> Result<PoolSpace, Failure> {
         let provider = self.ask(commands::PoolSpace {})?;
         let mut groups = provider.groups.iter();
@@ -35,7 +36,7 @@ impl View<'_> {
                         ..Room::default()
                     };
                 }
-                // The size of a volume is a multiple of 4096.
+                // Round down, because the size of a volume is a multiple of 4096 bytes.
                 let left_bytes = free_bytes / *copies as u64 / 4096 * 4096;
                 Room {
                     copies: *copies,
